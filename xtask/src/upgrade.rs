@@ -13,8 +13,8 @@ const HELP: &str = "Usage: cargo xtask upgrade [--from REVISION] [--allow-missin
     \x20 --from REVISION   a commit or tag (default: the newest release)\n\
     \x20 --allow-missing   succeed without a test if the clone does not have the revision\n";
 
-/// The commit that counts as a release until there is a tag.
-const RELEASED: &str = "0f47c58";
+/// The newest commit that counts as a release, until there is a tag.
+const RELEASED: &str = "2526ff8";
 
 /// Runs the test with the older server.
 pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
