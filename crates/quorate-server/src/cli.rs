@@ -307,13 +307,18 @@ mod tests {
                 && arg.get_action().takes_values() != value.is_empty()
     }
 
-    /// `commands-0.1.txt` lists the arguments of version 0.1. It is never edited.
+    /// Each file lists the arguments of a release. It is never edited.
     #[test]
     fn command_lines_of_releases_work() {
+        accepts_all_of(include_str!("../tests/golden/commands-0.1.txt"));
+        accepts_all_of(include_str!("../tests/golden/commands-2526ff8.txt"));
+    }
+
+    fn accepts_all_of(release: &str) {
         let mut all = Cli::command();
         all.build();
         let mut released = BTreeMap::<_, Vec<_>>::new();
-        for line in include_str!("../tests/golden/commands-0.1.txt").lines() {
+        for line in release.lines() {
             let (path, argument) = line.split_once(": ").unwrap();
             released.entry(path).or_default().push(argument);
         }

@@ -2,5 +2,6 @@
 //! current crates.
 //!
 //! `tests/v0_1` was written for version 0.1. It has one program for each way to use Quorate: `library`, `node` and `client`.
+//! `tests/at_2526ff8` has programs for what that commit added.
 //! **Never edit these programs.** If one does not compile or fails, a change to the crates has broken the promise of
-//! `CONTRIBUTING.md`. A later release gets a folder of its own.
+//! `CONTRIBUTING.md`. A later release gets a folder of its own, and a line in `tests/main.rs`.

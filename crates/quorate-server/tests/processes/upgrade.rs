@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_node::AlarmKind;
+use quorate_node::{AlarmKind, QuorumStatus};
 use quorate_server::api::{Pair, StatusReply};
 use quorate_server::client::{Consistency, RangeQuery};
+use quorate_server::secret::Secret;
 
-use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, copy_dir, stderr};
+use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, copy_dir, quorate, stderr};
 
 /// A data directory of each version, written by [`write_data`]. The zeroes at the end of the log are left out.
 ///
@@ -143,6 +144,8 @@ async fn the_data_of_every_version_is_read() {
 /// Copies a golden directory, and appends the zeroes that it leaves out.
 fn copy_golden(golden: &Path, to: &Path) {
     copy_dir(golden, to);
+    // Git keeps no empty folder.
+    fs::create_dir_all(to.join("snapshots")).unwrap();
     for file in segments(to) {
         let bytes = fs::read(&file).unwrap();
         let size = bytes[SEGMENT_SIZE_AT..][..8].try_into().map(u64::from_le_bytes).unwrap();
@@ -160,8 +163,6 @@ async fn the_data_of_the_first_version_is_read() {
     let members = servers.each_ref().map(|server| server.peer_addr.clone()).join(",");
     for server in &mut servers {
         copy_golden(&golden.join(format!("node-{}", server.id)), &server.data);
-        // Git keeps no empty folder.
-        fs::create_dir_all(server.data.join("snapshots")).unwrap();
         server.flags = vec!["--join".to_owned(), members.clone()];
     }
     // The second start reads what the first one has changed.
@@ -181,6 +182,86 @@ async fn the_data_of_the_first_version_is_read() {
             assert_eq!(server.terminate().await, Some(0));
         }
     }
+}
+
+/// What commit 2526ff8 wrote: the directories of a cluster that was killed, a backup, and a dump of the same state.
+fn of_2526ff8(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-2526ff8").join(name)
+}
+
+/// Writes the access token of that cluster to a file, and returns its name.
+fn token_of_2526ff8(dir: &Path) -> String {
+    let file = dir.join("token");
+    fs::write(&file, "the-admin-token-of-the-golden-files").unwrap();
+    file.to_str().unwrap().to_owned()
+}
+
+/// Node 1 has its state on disk, with large values, and later writes only in its log. Node 2 has a snapshot, and after it an entry
+/// that all members skip. Node 3 is log-only. Each has a zone, the rule counts zones, and node 4 was removed.
+#[tokio::test]
+async fn the_data_of_2526ff8_is_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = token_of_2526ff8(dir.path());
+    let ask =
+        async |server: &Server, args: &[&str]| server.ok(&[args, &["--token-file", &token]].concat()).await;
+    let mut servers = [1, 2, 3].map(|id| Server::new(id, dir.path().join(id.to_string())));
+    let members = servers.each_ref().map(|server| server.peer_addr.clone()).join(",");
+    for server in &mut servers {
+        copy_golden(&of_2526ff8(&format!("node-{}", server.id)), &server.data);
+        server.flags = vec!["--join".to_owned(), members.clone()];
+    }
+    // The second start reads what the first one has changed.
+    for _ in 0..2 {
+        servers.iter_mut().for_each(Server::start);
+        for server in &servers[..2] {
+            // A dump comes from this member, but only a read waits until it has a leader.
+            assert_eq!(ask(server, &["get", "replaced"]).await, "2");
+            assert_eq!(ask(server, &["dump"]).await, fs::read_to_string(of_2526ff8("dump")).unwrap());
+            assert!(server.fails(1, &["get", "replaced"]).await.contains("needs a token"));
+        }
+        let quorum: QuorumStatus =
+            serde_json::from_str(&ask(&servers[0], &["member", "rule", "--json"]).await).unwrap();
+        let attributes = quorum.attributes.values().map(|of| (of.zone.as_str(), of.priority, of.log_only));
+        assert_eq!(attributes.collect::<Vec<_>>(), [("a", 1, false), ("b", 0, false), ("c", 0, true)]);
+        assert_eq!(quorum.rule.to_string(), "zones=a,b,c");
+        let client = servers[0].client().with_token(&Secret::read(Path::new(&token)).unwrap());
+        let StatusReply { node, members, .. } = client.status(false).await.unwrap();
+        assert_eq!(node.cluster_id.unwrap().to_string(), "7946a494ac1c833e2e3b36a53522729c");
+        assert_eq!(members.tombstones.iter().map(|removed| removed.id).collect::<Vec<_>>(), [4]);
+        // These writes need the log-only node.
+        assert_eq!(servers[1].terminate().await, Some(0));
+        ask(&servers[0], &["put", "new", "1"]).await;
+        ask(&servers[0], &["delete", "new"]).await;
+        ask(&servers[0], &["snapshot"]).await;
+        for server in [0, 2] {
+            assert_eq!(servers[server].terminate().await, Some(0));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_backup_and_the_dump_of_2526ff8_are_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = token_of_2526ff8(dir.path());
+    let [backup, dump] = ["backup", "dump"].map(|name| of_2526ff8(name).to_str().unwrap().to_owned());
+    let expected = fs::read_to_string(&dump).unwrap();
+    assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, expected.as_bytes());
+    for state in ["memory", "disk"] {
+        let mut server = Server::new(1, dir.path().join(state));
+        let data = server.data.to_str().unwrap();
+        server.ok(&["restore", "--from", &backup, "--data", data, "--state", state]).await;
+        server.start();
+        assert_eq!(server.ok(&["get", "replaced", "--token-file", &token]).await, "2");
+        assert_eq!(server.ok(&["dump", "--token-file", &token]).await, expected);
+    }
+    let cluster = Cluster::of(1).await;
+    cluster.servers[0].ok(&["load", &dump]).await;
+    // The revisions are new.
+    let pairs = |text: &str| {
+        let pair = |line| serde_json::from_str::<Pair>(line).map(|pair| (pair.key, pair.value)).unwrap();
+        text.lines().map(pair).collect::<Vec<_>>()
+    };
+    assert_eq!(pairs(&cluster.servers[0].ok(&["dump"]).await), pairs(&expected));
 }
 
 /// Starts a node on a copy of the directory, and checks everything that [`write_data`] wrote.

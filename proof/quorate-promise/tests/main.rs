@@ -1,0 +1,6 @@
+//! The programs of all releases in one test, so that the libraries are linked once.
+
+#[path = "at_2526ff8/main.rs"]
+mod at_2526ff8;
+#[path = "v0_1/main.rs"]
+mod v0_1;
