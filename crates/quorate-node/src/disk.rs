@@ -8,6 +8,7 @@ pub(crate) mod log;
 pub(crate) mod log_only;
 pub(crate) mod parts;
 pub(crate) mod place;
+pub(crate) mod probe;
 pub(crate) mod repair;
 pub(crate) mod replace;
 pub(crate) mod skip;

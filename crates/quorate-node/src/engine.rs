@@ -13,6 +13,7 @@ use quorate::sessions::RequestId;
 use crate::disk::backup::{Backup, BackupError};
 use crate::inner::Inner;
 use crate::leader::many::Checked;
+use crate::observe::ready::NotReady;
 use crate::peers::messages::{Change, Request};
 use crate::start::{Running, start};
 use crate::state::command::Command;
@@ -128,7 +129,15 @@ impl Engine {
         Box::pin(self.0.backup(within))
     }
 
-    pub(crate) fn hand_over(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.hand_over())
+    pub(crate) fn ask_voters(&self, question: Bytes, within: Duration) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.0.ask_voters(question, within))
+    }
+
+    pub(crate) fn ready(&self, within: Duration) -> BoxFuture<'_, Result<(), NotReady>> {
+        Box::pin(self.0.ready(within))
+    }
+
+    pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.prepare_stop())
     }
 }

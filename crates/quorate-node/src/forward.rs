@@ -6,4 +6,5 @@ pub(crate) mod call;
 pub(crate) mod change;
 pub(crate) mod join;
 pub(crate) mod propose;
+pub(crate) mod question;
 pub(crate) mod read;

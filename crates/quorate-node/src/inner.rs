@@ -15,6 +15,7 @@ use crate::disk::space::Space;
 use crate::peers::batches::Batches;
 use crate::peers::clocks::Clocks;
 use crate::peers::contact::Contact;
+use crate::peers::fitness::Fitness;
 use crate::peers::messages::Bootstrapping;
 use crate::peers::roster::Strangers;
 use crate::peers::rounds::ReadRounds;
@@ -35,6 +36,9 @@ use crate::types::status::Role;
 /// Why a leader rejects reads and membership changes while too few voters answer.
 pub(crate) const UNCONFIRMED: &str = "no quorum of the voters confirmed in time that it leads";
 
+/// How the application answers the questions of other members.
+pub(crate) type Answers = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
+
 /// One running node.
 pub(crate) struct Inner {
     pub(crate) options: Builder,
@@ -51,6 +55,7 @@ pub(crate) struct Inner {
     pub(crate) space: Arc<Space>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) repair: Arc<Repair>,
+    pub(crate) fitness: Arc<Fitness>,
     pub(crate) clocks: Clocks,
     pub(crate) contact: Arc<Contact>,
     /// The proposals of local callers, until they are answered.
@@ -63,6 +68,8 @@ pub(crate) struct Inner {
     pub(crate) batches: Batches,
     /// Held while this node bootstraps a cluster, or makes a membership change as the leader.
     pub(crate) changing: tokio::sync::Mutex<()>,
+    /// Held while this node hands leadership over, so that two reasons do not name two successors.
+    pub(crate) handing_over: tokio::sync::Mutex<()>,
     /// On a leader: why the voters do not have the quorum rule that the settings ask for.
     pub(crate) rule_refusal: Mutex<Option<MembershipError>>,
     pub(crate) bootstrapping: Mutex<Bootstrapping>,
@@ -70,6 +77,7 @@ pub(crate) struct Inner {
     pub(crate) agreed_to_bootstrap: Notify,
     pub(crate) meters: Meters,
     pub(crate) checks: Checks,
+    pub(crate) answers: Mutex<Option<Answers>>,
     pub(crate) leader: watch::Sender<Option<Leader>>,
     /// When that changed.
     pub(crate) leader_since: Mutex<Instant>,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use crate::disk::backup::{Backup, BackupError, BackupInfo};
 use crate::engine::Engine;
 use crate::observe::prometheus;
+use crate::observe::ready::NotReady;
 use crate::observe::survey::ClusterStatus;
 use crate::peers::messages::{Change, Request};
 use crate::start::Running;
@@ -244,6 +245,16 @@ impl<S: StateMachine> Node<S> {
         self.engine.status()
     }
 
+    /// Waits until this node does its part: it has caught up with a leader, and none of its disks hangs. For readiness
+    /// checks, also of [log-only](Builder::log_only) nodes. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`NotReady`], at the latest after `within`.
+    pub async fn ready(&self, within: Duration) -> Result<(), NotReady> {
+        self.engine.ready(within).await
+    }
+
     /// The cluster of this node, if it belongs to one.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.engine.cluster_id()
@@ -257,6 +268,22 @@ impl<S: StateMachine> Node<S> {
     /// Whether this node is [log-only](Builder::log_only): it votes, but holds no state.
     pub fn is_log_only(&self) -> bool {
         self.engine.is_log_only()
+    }
+
+    /// Asks the other voters with a state, the leader first, until one [answers](Self::answer_with). Each has `within`
+    /// for that. `None` if none answers. Cancellation safe.
+    ///
+    /// For a log-only node that needs something from the state, such as whether a client may see its metrics. The answer
+    /// is as recent as a [stale read](Self::read_stale) on that voter.
+    pub async fn ask_voters(&self, question: &[u8], within: Duration) -> Option<Vec<u8>> {
+        self.engine.ask_voters(Bytes::copy_from_slice(question), within).await.map(Vec::from)
+    }
+
+    /// Sets how this node answers the [questions](Self::ask_voters) of other members.
+    ///
+    /// `answer` must not block. It must not own a handle of this node, which would then never be dropped.
+    pub fn answer_with(&self, answer: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
+        *self.engine.answers.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(answer));
     }
 
     /// The index of the last log entry that is applied here.
@@ -547,7 +574,8 @@ impl<S: StateMachine> Node<S> {
     ///
     /// # Errors
     ///
-    /// [`MembershipError::UnknownNode`], [`NotVoter`](MembershipError::NotVoter), and
+    /// [`MembershipError::UnknownNode`], [`NotVoter`](MembershipError::NotVoter),
+    /// [`Invalid`](MembershipError::Invalid) if the voter cannot lead, for example because its disk hangs, and
     /// [`NotTakenOver`](MembershipError::NotTakenOver) if the voter did not take over in time.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), MembershipError> {
         self.engine.change(Request::TransferLeader { to }, self.request_timeout()).await
@@ -598,11 +626,11 @@ impl<S: StateMachine> Node<S> {
         reason
     }
 
-    /// Stops the node in order: a leader first hands leadership to the most up-to-date voter. Takes at most two
-    /// election timeouts, plus the time to finish pending writes. Idempotent. Proposals in flight end with an
-    /// unknown outcome.
+    /// Stops the node in order: a leader first hands leadership to a voter that is fit for it, a preferred one first.
+    /// Takes about two election timeouts at most, plus the time to finish pending writes. Idempotent. Proposals in
+    /// flight end with an unknown outcome.
     pub async fn shutdown(&self) {
-        self.engine.hand_over().await;
+        self.engine.prepare_stop().await;
         self.abort().await;
     }
 

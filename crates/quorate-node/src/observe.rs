@@ -4,5 +4,6 @@ pub(crate) mod alarms;
 pub(crate) mod explain;
 pub(crate) mod prometheus;
 mod quorum;
+pub(crate) mod ready;
 pub(crate) mod status;
 pub(crate) mod survey;

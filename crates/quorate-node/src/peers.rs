@@ -3,6 +3,7 @@
 pub(crate) mod batches;
 pub(crate) mod clocks;
 pub(crate) mod contact;
+pub(crate) mod fitness;
 pub(crate) mod listen;
 pub(crate) mod messages;
 pub(crate) mod roster;

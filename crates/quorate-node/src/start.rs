@@ -17,14 +17,17 @@ use tokio::time::Instant;
 use crate::disk::identity::Identity;
 use crate::disk::log_only;
 use crate::disk::place;
+use crate::disk::probe::Probes;
 use crate::disk::repair::Repair;
 use crate::disk::skip::skip;
 use crate::disk::storage::Storage;
+use crate::forward::question::QUESTION_KIND;
 use crate::inner::Inner;
 use crate::observe::survey::REPORT_KIND;
 use crate::peers::batches::Batches;
 use crate::peers::clocks::Clocks;
 use crate::peers::contact::Contact;
+use crate::peers::fitness::{FITNESS_KIND, Fitness, Flaw};
 use crate::peers::listen::listen;
 use crate::peers::messages::{CALL_KIND, Call, Request};
 use crate::peers::roster::NodeRoster;
@@ -81,6 +84,9 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
     let roster = NodeRoster::new(&options, identity.clone(), shared.clone());
     let transport = transport(&options, &member, &identity, roster.clone(), &security);
     let repair = Arc::new(Repair::of(&options.data_dir));
+    let fitness =
+        Fitness::new(probe(&options).await?, storage.space.clone(), repair.clone(), security.clone());
+    fitness.mark(Flaw::LogOnly, !shared.application.holds_state());
     let raft = Raft::build(
         options.id,
         Arc::new(Config { enable_elect: !repair.is_running(), ..library_config(&options, &machines) }),
@@ -89,7 +95,7 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
         Machine::new(shared.clone(), storage.snapshots.clone()),
     );
     let raft = raft.await.map_err(|error| shared.start_error(&error))?;
-    run_raft(&raft, &shared, options.id);
+    run_raft(&raft, &shared, &fitness);
     roster.starts.begin(raft.metrics().borrow_watched().current_term);
     let limits = (options.in_flight_max, options.in_flight_bytes_max);
     let inner = Arc::new(Inner {
@@ -105,6 +111,7 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
         space: storage.space,
         snapshots: storage.snapshots,
         repair,
+        fitness: Arc::new(fitness),
         clocks: Clocks::default(),
         contact: Arc::new(Contact::default()),
         in_flight: InFlight::new(limits.0, limits.1),
@@ -113,19 +120,25 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
         reads: ReadRounds::default(),
         batches: Batches::default(),
         changing: tokio::sync::Mutex::new(()),
+        handing_over: tokio::sync::Mutex::new(()),
         rule_refusal: Mutex::default(),
         bootstrapping: Mutex::default(),
         agreed_to_bootstrap: Notify::new(),
         meters: Meters::default(),
         checks: Checks::default(),
+        answers: Mutex::default(),
         leader: watch::Sender::new(None),
         leader_since: Mutex::new(Instant::now()),
         stopped: roster.stopped,
     });
-    let mut running = run(inner.clone(), listener);
-    let entered = enter(&inner, fresh, founder).await;
+    enter_or_stop(run(inner, listener), fresh, founder).await
+}
+
+/// Returns a node once it has entered its cluster. Stops it if that fails.
+async fn enter_or_stop(mut running: Running, fresh: bool, founder: bool) -> Result<Running, StartError> {
+    let entered = enter(&running.inner, fresh, founder).await;
     if entered.is_err() {
-        inner.stop(StopReason::Shutdown);
+        running.inner.stop(StopReason::Shutdown);
         // An error means that the node's task has ended, and so has the node.
         let _ = running.down.wait_for(|down| *down).await;
     }
@@ -142,6 +155,13 @@ async fn as_before(
         true => (options.log_only(), machines.log_only()),
         false => (options, machines),
     })
+}
+
+/// Begins to watch the disks. They hang after the time at which the library lets a leader step down.
+async fn probe(options: &Builder) -> Result<Probes, StartError> {
+    let (dir, stall_max) = (options.data_dir.clone(), options.election_max.saturating_mul(2));
+    let started = TokioRuntime::spawn_blocking(move || Probes::start(&dir, stall_max)).await;
+    started.and_then(|started| started).map_err(|error| StartError::io("watch", &options.data_dir, &error))
 }
 
 /// Sets up the connections to other nodes.
@@ -175,6 +195,7 @@ fn run(inner: Arc<Inner>, listener: TcpListener) -> Running {
             raft: inner.raft.clone(),
             space: inner.space.clone(),
             repair: inner.repair.clone(),
+            fitness: inner.fitness.clone(),
             contact: inner.contact.clone(),
             admission: Box::new(admission(Arc::downgrade(&inner))),
         });
@@ -199,7 +220,7 @@ fn run(inner: Arc<Inner>, listener: TcpListener) -> Running {
     });
     TokioRuntime::spawn({
         let inner = inner.clone();
-        async move { tokio::join!(inner.keep_standings(), inner.keep_rule()) }
+        async move { tokio::join!(inner.keep_standings(), inner.keep_rule(), inner.keep_fit()) }
     });
     TokioRuntime::spawn({
         let inner = inner.clone();
@@ -352,6 +373,13 @@ impl CallHandler for Calls {
                 || self.inner.upgrade().ok_or(CallRefusal::Overloaded { retry_after: Duration::ZERO });
             if kind == REPORT_KIND && caller.is_member {
                 return inner()?.encoded_report().map_err(|message| CallRefusal::NotPermitted { message });
+            }
+            if kind == FITNESS_KIND && caller.is_member {
+                let flaws = serde_json::to_vec(&inner()?.fitness.told()).map(Bytes::from);
+                return flaws.map_err(|error| CallRefusal::NotPermitted { message: error.to_string() });
+            }
+            if kind == QUESTION_KIND && caller.is_member {
+                return inner()?.answer_question(&body).ok_or(CallRefusal::UnknownKind { kind });
             }
             if kind != CALL_KIND {
                 return Err(CallRefusal::UnknownKind { kind });

@@ -12,7 +12,7 @@ use quorate_node::{
     AlarmKind, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StopReason, Uid, restore,
 };
 
-use crate::common::{DEADLINE, Place, Words, add, copy, numbered, within, words};
+use crate::common::{DEADLINE, Place, Words, add, copy, leader_of, numbered, within, words};
 
 quorate::declare_raft_types!(
     /// The members of these clusters, for the transport alone.
@@ -179,4 +179,44 @@ async fn the_starts_of_removed_members_are_forgotten() {
     within(nodes[1].abort()).await;
     let second = place.restart(2).await;
     until(&second, |_| stored() == uids(&nodes[1..2])).await;
+}
+
+/// The first of the voters leads, and each has the priority at its place.
+async fn led_by_first(place: &Place, priorities: &[u8]) -> Vec<Node<Words>> {
+    let nodes = place.cluster(priorities.len().try_into().unwrap()).await;
+    for (id, priority) in (1..).zip(priorities) {
+        let mut change = quorate_node::AttributesChange::default();
+        change.priority = Some(*priority);
+        within(nodes[0].set_attributes(id, change)).await.unwrap();
+    }
+    within(nodes[0].transfer_leader(1)).await.unwrap();
+    words(&nodes[0]).await;
+    nodes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_stops_hands_over_to_the_preferred_voter() {
+    let place = Place::new();
+    let nodes = led_by_first(&place, &[2, 1, 0]).await;
+    within(nodes[0].shutdown()).await;
+    assert_eq!(leader_of(&nodes[2], |leader| leader.id != 1).await.id, 2);
+}
+
+/// Otherwise, no leader would be known when the removal returns.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_successor_of_a_leader_removes_it() {
+    for (caller, is_replaced) in [(0, false), (2, false), (2, true)] {
+        let place = Place::new();
+        let nodes = led_by_first(&place, &[2, 1, 0]).await;
+        let _new = place.start(place.builder(4).join_as_learner(place.addr(1))).await;
+        let term = nodes[0].status().term;
+        match is_replaced {
+            true => within(nodes[caller].replace(1, 4)).await.unwrap(),
+            false => within(nodes[caller].remove(1)).await.unwrap(),
+        }
+        let successor = nodes[1].status();
+        assert!(successor.term > term, "{successor:?}");
+        let members = within(nodes[1].fetch_members()).await.unwrap();
+        assert_eq!(members.tombstones.iter().map(|removed| removed.id).collect::<Vec<_>>(), [1]);
+    }
 }

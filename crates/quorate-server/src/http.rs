@@ -20,6 +20,7 @@ mod routes;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod testing;
+mod vouch;
 mod watch;
 mod websites;
 

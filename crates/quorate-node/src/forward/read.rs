@@ -21,12 +21,14 @@ impl Inner {
             return Err(ReadError::LogOnly);
         }
         let begun = Instant::now();
-        let result = self.wait_until(begun + within.min(Duration::from_secs(86_400)), within).await;
+        let result = self.catch_up(within).await;
         self.meters.reads.record(begun.elapsed(), &result);
         result
     }
 
-    async fn wait_until(&self, deadline: Instant, within: Duration) -> Result<(), ReadError> {
+    /// The same on any node, without counting it as a read.
+    pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
+        let deadline = Instant::now() + within.min(Duration::from_secs(86_400));
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let wanted = loop {
             match timeout(remaining() + GRACE, self.read_index(remaining())).await {

@@ -1,4 +1,4 @@
-//! Changes of the membership and of the leader, made by the leader.
+//! Changes of the membership, made by the leader.
 
 use std::time::Duration;
 
@@ -6,10 +6,9 @@ use futures_util::future::join_all;
 use quorate::ChangeMembers;
 use quorate::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use quorate::raft::ChangeMembershipRequest;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::inner::{Inner, UNCONFIRMED};
-use crate::leader::members::Progress;
 use crate::leader::plan::{Step, View};
 use crate::leader::respond::forward_to;
 use crate::peers::messages::{Call, Change, Elsewhere, Failure, Request, Response, UNEXPECTED_RESPONSE};
@@ -20,8 +19,10 @@ use crate::state::settings::Settings;
 use crate::types::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::types::member::{ClusterId, Member, NodeId};
 
-/// The result of a change of the members or the leader.
+/// The result of a change of the members.
 type Changed = Result<(), MembershipError>;
+/// The step for a change, if it needs one, or why it is refused.
+type Planned = Result<Option<Step>, MembershipError>;
 /// Why the library did not write an entry.
 type Refused = RaftError<NodeConfig, ClientWriteError<NodeConfig>>;
 
@@ -34,13 +35,16 @@ impl Inner {
             return Err(self.elsewhere("another change of the members is in progress".to_owned()));
         };
         // Planning writes nothing. So a change that takes too long to plan was not made, and never will be.
-        let Ok(view) = timeout_at(deadline, self.current_view(within)).await else {
+        let Ok(planned) = timeout_at(deadline, self.plan(&change, deadline)).await else {
             return Err(self.elsewhere(UNCONFIRMED.to_owned()));
         };
-        let step = match view?.plan(&change) {
+        let step = match planned? {
             Ok(Some(step)) => step,
             done => return Ok(done.map(drop)),
         };
+        if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
+            return Err(self.elsewhere("it hands leadership over before it is removed".to_owned()));
+        }
         tracing::info!(?change, ?step, "changing the membership");
         let sets = matches!(step, Step::Settings(_));
         let taken = async {
@@ -52,6 +56,34 @@ impl Inner {
         };
         let timed_out = |_| Ok(Err(OutcomeUnknown::Timeout { waited: within }.into()));
         timeout_at(deadline, taken).await.unwrap_or_else(timed_out)
+    }
+
+    /// Plans a change. A leader that was just elected refuses it only once it has heard from all members, or could have.
+    async fn plan(&self, change: &Change, deadline: Instant) -> Result<Planned, Elsewhere> {
+        let pause = self.options.heartbeat;
+        loop {
+            let view = self.current_view(deadline.saturating_duration_since(Instant::now())).await?;
+            let planned = view.plan(change);
+            let knows_all = view.nodes.keys().all(|id| view.lag.contains_key(id));
+            let is_late = self.led() >= self.options.election_max || Instant::now() + pause * 2 >= deadline;
+            if planned.is_ok() || knows_all || is_late {
+                return Ok(planned);
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Hands leadership over if a step removes this node, and returns whether another voter makes the change. Members refuse
+    /// a removed node, so that it could not hand over afterwards.
+    async fn leaves_to_successor(&self, step: &Step) -> bool {
+        let Step::Voters(rule) = step else { return false };
+        let staying = rule.voters();
+        let has_left = !staying.contains(&self.options.id) && self.hand_over_to_one_of(&staying).await;
+        if has_left {
+            // A successor of an earlier version refuses the change until it has heard from the voters.
+            sleep(self.options.heartbeat).await;
+        }
+        has_left
     }
 
     /// Gives the voters the rule that follows from the settings, unless they have it.
@@ -217,60 +249,6 @@ impl Inner {
         let Some(cluster_id) = self.cluster_id() else { return Ok(Err(MembershipError::Uninitialized)) };
         let added = self.change_here(Change::AddLearner { id, member }, within).await?;
         Ok(added.map(|()| cluster_id))
-    }
-
-    /// Transfers leadership to a voter, and returns when that voter leads.
-    pub(crate) async fn transfer_here(&self, to: NodeId, within: Duration) -> Result<Changed, Elsewhere> {
-        let metrics = self.metrics();
-        // A request that is repeated after the transfer succeeds.
-        let is_done = metrics.current_leader == Some(to);
-        if !metrics.state.is_leader() && !is_done {
-            return Err(self.elsewhere("this node does not lead".to_owned()));
-        }
-        if is_done || to == self.options.id {
-            return Ok(Ok(()));
-        }
-        if metrics.membership_config.get_node(&to).is_none() {
-            return Ok(Err(MembershipError::UnknownNode { id: to }));
-        }
-        if !metrics.membership_config.voter_ids().any(|voter| voter == to) {
-            return Ok(Err(MembershipError::NotVoter { id: to }));
-        }
-        let within = within.min(self.options.election_max.saturating_mul(4));
-        let mut leader = self.leader.subscribe();
-        if let Err(error) = self.raft.trigger().transfer_leader(to).await {
-            return Ok(Err(MembershipError::Stopped(StopReason::Fatal { cause: error.to_string() })));
-        }
-        let handed_over = leader.wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id == to));
-        Ok(match timeout(within, handed_over).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(MembershipError::NotTakenOver { id: to, waited: within }),
-        })
-    }
-
-    /// Hands leadership to the most up-to-date voter that answers, if this node leads.
-    pub(crate) async fn hand_over(&self) {
-        let metrics = self.metrics();
-        if self.stop_reason().is_some() || !metrics.state.is_leader() {
-            return;
-        }
-        let progress = Progress::of(&metrics, self.options.id);
-        let answers =
-            |id: &NodeId| progress.contact.get(id).is_some_and(|age| *age < self.options.election_max);
-        let settings = &self.shared.members().settings;
-        let may_lead = |id: &NodeId| *id != self.options.id && !settings.of(*id).log_only && answers(id);
-        let others = metrics.membership_config.voter_ids().filter(may_lead);
-        let Some(to) = others.max_by_key(|id| progress.matched.get(id).copied()) else { return };
-        self.hand_over_to(to, "this node stops").await;
-    }
-
-    /// Hands leadership to a voter, and logs why.
-    pub(crate) async fn hand_over_to(&self, to: NodeId, reason: &str) {
-        tracing::info!(to, reason, "handing leadership over");
-        let within = self.options.election_max.saturating_mul(2);
-        if let Ok(Err(error)) = self.transfer_here(to, within).await {
-            tracing::warn!(to, %error, "cannot hand leadership over");
-        }
     }
 }
 

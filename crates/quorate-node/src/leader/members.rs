@@ -58,6 +58,7 @@ impl Inner {
             newest.log_id() != members.membership.log_id() || newest.get_joint_config().len() > 1;
         let progress = Progress::of(metrics, self.options.id);
         let recent = progress.contact.iter().filter(|(_, age)| **age < self.options.election_max);
+        let recent = recent.filter(|(id, _)| self.flaws_of(**id).stores());
         View {
             rule: newest.membership().rules().last().unwrap_or_else(|| Rule::Majority(BTreeSet::new())),
             nodes: newest.nodes().map(|(id, member)| (*id, member.clone())).collect(),

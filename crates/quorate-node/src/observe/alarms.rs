@@ -8,6 +8,7 @@ use std::sync::PoisonError;
 use quorate::RaftMetrics;
 
 use crate::inner::Inner;
+use crate::peers::fitness::{Flaw, Flaws};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 use crate::types::alarm::{Alarm, AlarmKind};
@@ -17,14 +18,21 @@ impl Inner {
     pub(crate) fn alarms(&self, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
         let mut alarms = Vec::new();
         let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });
+        let hanging: Vec<&str> = self.fitness.probes.hanging().iter().map(|folder| folder.name).collect();
+        if !hanging.is_empty() {
+            let text = format!(
+                "the disk hangs: a sync takes seconds for {}; repair or replace the disk",
+                hanging.join(", ")
+            );
+            raise(AlarmKind::DiskHangs, text);
+        }
         let is_cut_off = self.stop_reason().is_none() && self.confirmed_leader(metrics).is_none();
         if is_cut_off && metrics.state.is_leader() {
-            let text = "too few voters respond to this leader: start them, or check the network";
-            raise(AlarmKind::LostMajority, text.to_owned());
+            let advice = self.advice("start them, or check the network");
+            raise(AlarmKind::LostMajority, format!("too few voters respond to this leader: {advice}"));
         } else if is_cut_off && self.cluster_id().is_some() {
-            let text =
-                "no leader responds: check that a quorum of the voters runs, and the network between them";
-            raise(AlarmKind::NoLeader, text.to_owned());
+            let advice = self.advice("check that a quorum of the voters runs, and the network between them");
+            raise(AlarmKind::NoLeader, format!("no leader responds: {advice}"));
         }
         for (addr, cluster) in self.strangers_at_members() {
             let text = format!(
@@ -72,20 +80,44 @@ impl Inner {
         alarms
     }
 
+    /// What to do about members that do not respond. They are not at fault if they refuse this node.
+    fn advice(&self, usual: &'static str) -> &'static str {
+        match self.security.has_expired() {
+            true => "the certificate of this node has expired, so issue a new one first",
+            false => usual,
+        }
+    }
+
     /// The alarms about other members. Only the leader hears from all of them.
     fn leader_alarms(&self, metrics: &RaftMetrics<NodeConfig>, raise: &mut impl FnMut(AlarmKind, String)) {
         let silent = self.silent(metrics);
         for id in &silent {
-            let text = format!("node {id} does not respond to the leader; start it again, or replace it");
-            raise(AlarmKind::SilentMember, text);
+            let advice = self.advice(match self.flaws_of(*id).has(Flaw::CertificateExpired) {
+                true => "its certificate has expired: issue a new one",
+                false => "start it again, or replace it",
+            });
+            raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));
         }
         let quorums = Quorums::of(metrics.membership_config.membership());
+        let unfit = |is_named: fn(&Flaws) -> bool| -> Vec<String> {
+            let voters = quorums.voters().into_iter().filter(|id| !silent.contains(id));
+            let named = voters.map(|id| (id, self.flaws_of(id))).filter(|(_, flaws)| is_named(flaws));
+            named.map(|(id, flaws)| format!("node {id}: {flaws}")).collect()
+        };
+        if quorums.can_commit(|id| !silent.contains(id)) && !self.can_commit(&quorums, &silent) {
+            let causes = unfit(|flaws| !flaws.stores()).join("; ");
+            let text = format!("nothing can be committed ({causes}): repair or replace these disks");
+            raise(AlarmKind::LostMajority, text);
+        }
         // One or two voters never have a successor. That is the operator's choice.
-        let is_possible = self.has_successor(&quorums, &BTreeSet::new());
+        let is_possible = quorums.can_elect(|id| *id != self.options.id);
         if is_possible && !self.has_successor(&quorums, &silent) {
-            let text = "if this leader fails, no other node can be elected: start or replace the voters that do not \
-                        respond";
-            raise(AlarmKind::NoSuccessor, text.to_owned());
+            let mut causes = unfit(|flaws| !flaws.votes() || flaws.has(Flaw::StateHangs));
+            if !silent.is_empty() {
+                causes.push(self.advice("start or replace the voters that do not respond").to_owned());
+            }
+            let text = format!("if this leader fails, no other node can be elected: {}", causes.join("; "));
+            raise(AlarmKind::NoSuccessor, text);
         }
         if let Some(error) = &*self.rule_refusal.lock().unwrap_or_else(PoisonError::into_inner) {
             let rule = &self.shared.members().settings.rule;

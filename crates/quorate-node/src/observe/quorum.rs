@@ -6,6 +6,7 @@ use quorate::{Instant as _, RaftMetrics};
 
 use crate::inner::Inner;
 use crate::observe::explain::{explain, needs};
+use crate::peers::fitness::{Flaws, Grade};
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::raft_types::NodeConfig;
 use crate::types::member::NodeId;
@@ -25,15 +26,20 @@ impl Inner {
         if metrics.state.is_leader() {
             let (quorums, silent) = (Quorums::of(membership), self.silent(metrics));
             let is_confirmed = self.confirmed_leader(metrics).is_some();
-            status.can_commit = Some(is_confirmed && quorums.can_commit(|id| !silent.contains(id)));
+            status.can_commit = Some(is_confirmed && self.can_commit(&quorums, &silent));
             status.could_elect = Some(self.has_successor(&quorums, &silent));
         }
         status
     }
 
+    /// Whether the voters that respond to this leader and store entries are enough for a commit.
+    pub(crate) fn can_commit(&self, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
+        quorums.can_commit(|id| !silent.contains(id) && self.flaws_of(*id).stores())
+    }
+
     /// Whether the voters without this leader and the silent ones could elect another leader.
     pub(crate) fn has_successor(&self, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
-        quorums.can_elect(|id| *id != self.options.id && !silent.contains(id))
+        could_elect(quorums, |id| (id != self.options.id && !silent.contains(&id)).then(|| self.flaws_of(id)))
     }
 
     /// The members that have not responded to this leader for a while.
@@ -63,4 +69,11 @@ impl Inner {
         }
         lines
     }
+}
+
+/// Whether enough voters would vote, and one of them could lead. `flaws_of` returns `None` for a voter that is missing.
+pub(super) fn could_elect(quorums: &Quorums, flaws_of: impl Fn(NodeId) -> Option<Flaws>) -> bool {
+    let voting = |id: NodeId| flaws_of(id).filter(Flaws::votes);
+    quorums.can_elect(|id| voting(*id).is_some())
+        && quorums.voters().into_iter().filter_map(voting).any(|flaws| flaws.grade() > Grade::Unable)
 }

@@ -9,6 +9,8 @@ use quorate::metrics::Latencies;
 use serde::{Deserialize, Serialize};
 
 use crate::inner::Inner;
+use crate::observe::quorum::could_elect;
+use crate::peers::fitness::{Flaw, Flaws};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 use crate::types::alarm::AlarmKind;
@@ -53,6 +55,16 @@ struct Report {
     /// Members of earlier versions do not report it.
     #[serde(default)]
     quorum: QuorumStatus,
+    /// Members of earlier versions do not report them.
+    #[serde(default)]
+    flaws: Option<Flaws>,
+}
+
+impl Report {
+    fn flaws(&self) -> Flaws {
+        let repairs = self.node.status.alarms.iter().filter(|alarm| alarm.kind == AlarmKind::Repairing);
+        self.flaws.clone().unwrap_or_else(|| repairs.map(|_| Flaw::Repairing).collect())
+    }
 }
 
 impl Inner {
@@ -61,19 +73,20 @@ impl Inner {
         let own = self.report();
         let others = own.members.members.iter().filter(|member| member.id != self.options.id);
         let reports = join_all(others.map(|other| self.ask_for_report(other.id, &other.member))).await;
-        let (status, mut quorum) = gather(own, reports.into_iter().flatten());
-        let nodes = || status.nodes.iter().map(|node| &node.status);
-        let is_repairing = |node: &Status| node.alarms.iter().any(|alarm| alarm.kind == AlarmKind::Repairing);
-        let has_leader = quorum.can_commit.is_some() || nodes().any(|node| node.role == Role::Leader);
+        let reports: Vec<Report> = reports.into_iter().flatten().collect();
+        let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);
+        let flaws: BTreeMap<NodeId, Flaws> =
+            followers.map(|report| (report.node.status.id, report.flaws())).collect();
+        let (status, mut quorum) = gather(own, reports.into_iter());
+        let has_leader =
+            quorum.can_commit.is_some() || status.nodes.iter().any(|node| node.status.role == Role::Leader);
         if !has_leader {
             quorum.can_commit = Some(false);
         }
-        // The leader does not know which members are being repaired, and do not vote until then.
-        if !has_leader || quorum.could_elect == Some(true) && nodes().any(is_repairing) {
+        // The leader may not know of these flaws yet, or run an earlier version.
+        if !has_leader || quorum.could_elect == Some(true) && !flaws.values().all(Flaws::votes) {
             let quorums = Quorums::of(self.metrics().membership_config.membership());
-            let votes = |node: &Status| node.role != Role::Leader && !is_repairing(node);
-            let could_elect = quorums.can_elect(|id| nodes().any(|node| node.id == *id && votes(node)));
-            quorum.could_elect = Some(could_elect);
+            quorum.could_elect = Some(could_elect(&quorums, |id| flaws.get(&id).cloned()));
         }
         (status, quorum)
     }
@@ -87,7 +100,8 @@ impl Inner {
         let metrics = self.operations();
         let (writes, reads) = (buckets(&metrics.writes), buckets(&metrics.reads));
         let quorum = self.quorum_status(&self.metrics());
-        Report { node: NodeReport { status: self.status(), writes, reads }, members: self.members(), quorum }
+        let node = NodeReport { status: self.status(), writes, reads };
+        Report { node, members: self.members(), quorum, flaws: Some(self.fitness.own()) }
     }
 
     async fn ask_for_report(&self, id: NodeId, member: &Member) -> Option<Report> {
@@ -116,7 +130,7 @@ fn gather(own: Report, others: impl Iterator<Item = Report>) -> (ClusterStatus, 
     let (mut members, mut quorum) = (own.members.clone(), own.quorum.clone());
     let mut term = None;
     let mut nodes = Vec::new();
-    for Report { node, members: known, quorum: counted } in std::iter::once(own).chain(others) {
+    for Report { node, members: known, quorum: counted, .. } in std::iter::once(own).chain(others) {
         if node.status.role == Role::Leader && term < Some(node.status.term) {
             (members, quorum, term) = (known, counted, Some(node.status.term));
         }

@@ -62,6 +62,15 @@ impl Security {
         }
     }
 
+    /// Whether the certificate of this node has expired, so that the other members refuse new connections.
+    pub(crate) fn has_expired(&self) -> bool {
+        match self {
+            Self::Plain => false,
+            #[cfg(feature = "tls")]
+            Self::Tls(tls) => tls.expiry().is_some_and(Expiry::is_over),
+        }
+    }
+
     /// The certificates of a node with these options.
     pub(crate) fn certificates(&self, options: &Builder) -> Vec<CertificateStatus> {
         #[cfg(feature = "tls")]

@@ -16,6 +16,7 @@ use quorate_grpc::PeerService;
 use crate::disk::repair::Repair;
 use crate::disk::space::Space;
 use crate::peers::contact::Contact;
+use crate::peers::fitness::{Fitness, Flaw};
 use crate::state::apply::Raft;
 use crate::state::raft_types::{NodeConfig, SnapshotMetaOf, SnapshotOf, Vote};
 use crate::state::snapshots::SnapshotFile;
@@ -28,6 +29,7 @@ pub(crate) struct RaftRequests {
     pub(crate) raft: Raft,
     pub(crate) space: Arc<Space>,
     pub(crate) repair: Arc<Repair>,
+    pub(crate) fitness: Arc<Fitness>,
     pub(crate) contact: Arc<Contact>,
     pub(crate) admission: Box<Admission>,
 }
@@ -100,7 +102,11 @@ impl PeerService<NodeConfig> for RaftRequests {
         &self,
         req: TransferLeaderRequest<NodeConfig>,
     ) -> Result<TransferLeaderResponse<NodeConfig>, Fatal<NodeConfig>> {
-        if self.repair.is_running() {
+        // The leader then tries another voter. A campaign of this node would end its term.
+        let own = self.fitness.own();
+        let is_leaving =
+            req.to_node_id() == self.raft.node_id() && (own.has(Flaw::Stopping) || !own.stores());
+        if self.repair.is_running() || is_leaving {
             let expected = req.last_log_id().cloned();
             return Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }));
         }

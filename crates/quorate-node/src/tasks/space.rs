@@ -28,8 +28,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const QUORUM_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of successive answers without space after which too few voters count as having space.
 const ASKS_UNTIL_FULL: u32 = 2;
-/// Pause between two attempts of a leader with a full disk to hand leadership over.
-const HAND_OVER_PAUSE: Duration = Duration::from_secs(5);
 
 /// The results of snapshots that were taken to free space.
 struct Attempts {
@@ -39,8 +37,6 @@ struct Attempts {
     grown: u64,
     /// Number of successive checks that found no room.
     failed_checks: u32,
-    /// When leadership may be handed over again.
-    hand_over: Instant,
     quorum: Quorum,
 }
 
@@ -59,8 +55,7 @@ impl Inner {
     pub(crate) async fn keep_space(&self) {
         let now = Instant::now();
         let quorum = Quorum { next: now, last: None, failed_checks: 0 };
-        let mut attempts =
-            Attempts { next: now, pause: PAUSE_MIN, grown: 0, failed_checks: 0, hand_over: now, quorum };
+        let mut attempts = Attempts { next: now, pause: PAUSE_MIN, grown: 0, failed_checks: 0, quorum };
         while timeout(CHECK_INTERVAL, self.stopping()).await.is_err() {
             if let Some(missing) = self.identity.missing() {
                 let missing = missing.display();
@@ -102,12 +97,7 @@ impl Inner {
         if let Some(last) = space.last_before(kept) {
             let _ = self.raft.trigger().purge_unneeded_log(last).await;
         }
-        let is_full = attempts.failed_checks >= CHECKS_UNTIL_FULL;
-        space.set_full(is_full);
-        if is_full && now >= attempts.hand_over {
-            attempts.hand_over = now + HAND_OVER_PAUSE;
-            self.hand_over_to_space().await;
-        }
+        space.set_full(attempts.failed_checks >= CHECKS_UNTIL_FULL);
         self.check_quorum(attempts).await;
     }
 
@@ -148,24 +138,6 @@ impl Inner {
         match decode(&answer) {
             Ok(Response::HasRoom(has_space)) => Some(has_space),
             _ => None,
-        }
-    }
-
-    /// Hands leadership to a voter that has space, if this node leads. A full disk should stop only its own node.
-    async fn hand_over_to_space(&self) {
-        let metrics = self.metrics();
-        if !metrics.state.is_leader() {
-            return;
-        }
-        let membership = &metrics.membership_config;
-        let settings = &self.shared.members().settings;
-        let may_lead = |id: &NodeId| *id != self.options.id && !settings.of(*id).log_only;
-        for id in membership.voter_ids().filter(may_lead) {
-            let Some(member) = membership.get_node(&id) else { continue };
-            if self.has_space(id, member).await == Some(true) {
-                self.hand_over_to(id, "the disk of this node is full").await;
-                return;
-            }
         }
     }
 }

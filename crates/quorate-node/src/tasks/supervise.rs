@@ -127,6 +127,7 @@ impl Inner {
             tracing::warn!(%error, "the Raft library failed while stopping");
         }
         self.leader.send_replace(None);
+        self.fitness.probes.stop();
         self.batches.clear();
         self.transport.close();
     }

@@ -91,8 +91,14 @@ impl<T> Reloaded<T> {
 
     /// What the operator should know about these files, and the certificate in them that expires then.
     pub(crate) fn alarm(&self, whose: &str, expiry: Option<Expiry>) -> Option<String> {
-        if let Some(problem) = &self.made().problem {
-            return Some(format!("the new certificates are not in use: {problem}"));
+        let problem = self.made().problem.clone();
+        let problem = problem.map(|problem| format!("the new certificates are not in use: {problem}"));
+        if expiry.is_some_and(Expiry::is_over) {
+            let advice = problem.as_deref().unwrap_or("issue a new one");
+            return Some(format!("the {whose} certificate has expired, so new connections fail; {advice}"));
+        }
+        if problem.is_some() {
+            return problem;
         }
         let expiry = expiry.filter(|expiry| expiry.is_due())?;
         Some(format!("the {whose} certificate expires in {} days; issue a new one", expiry.days_left()))
@@ -208,9 +214,15 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// Reads the lifetime of the first certificate in a chain.
+    /// Reads the lifetime of the certificate in a chain that expires first. That of a root is never checked.
     pub(super) fn of(chain: &[CertificateDer<'_>]) -> Option<Self> {
-        let certificate = EndEntityCert::try_from(chain.first()?).ok()?;
+        let mut chain = chain.iter().filter_map(|der| EndEntityCert::try_from(der).ok());
+        let own = chain.next();
+        let needed = own.into_iter().chain(chain.filter(|issuer| issuer.subject() != issuer.issuer()));
+        needed.filter_map(|certificate| Self::of_one(&certificate)).min_by_key(|expiry| expiry.end)
+    }
+
+    fn of_one(certificate: &EndEntityCert<'_>) -> Option<Self> {
         // The verifier looks at the lifetime first, and its errors name the two ends.
         let verify = |at| {
             let at = UnixTime::since_unix_epoch(at);
@@ -229,6 +241,11 @@ impl Expiry {
     /// Whole days until the certificate expires.
     pub(crate) fn days_left(self) -> u64 {
         self.end.saturating_sub(UnixTime::now().as_secs()) / (24 * 3600)
+    }
+
+    /// Returns whether the certificate has expired.
+    pub(crate) fn is_over(self) -> bool {
+        UnixTime::now().as_secs() > self.end
     }
 
     /// Returns whether the operator should replace the certificate.

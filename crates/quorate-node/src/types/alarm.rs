@@ -21,7 +21,7 @@ pub struct Alarm {
 pub enum AlarmKind {
     /// This node has no contact with a leader.
     NoLeader,
-    /// This node leads, but too few voters respond.
+    /// This node leads, but too few voters respond, or the disks of too many hang.
     LostMajority,
     /// If the leader fails, no other node can be elected.
     NoSuccessor,
@@ -33,7 +33,7 @@ pub enum AlarmKind {
     Repairing,
     /// The last snapshot of this node failed, so its log grows.
     SnapshotFailed,
-    /// A certificate of this node expires soon, or new ones cannot be used.
+    /// A certificate of this node expires soon or has expired, or new ones cannot be used.
     Certificate,
     /// The clock of a member runs faster or slower than the leader's.
     ClockDrift,
@@ -45,6 +45,8 @@ pub enum AlarmKind {
     Backup,
     /// A node of another cluster answers at the address of a member.
     OtherCluster,
+    /// A sync on a disk of this node takes seconds. The node is not ready, and hands leadership over.
+    DiskHangs,
     /// A kind that this version does not know.
     #[serde(other)]
     Other,
@@ -52,7 +54,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All known kinds.
-    pub(crate) const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 14] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -66,6 +68,7 @@ impl AlarmKind {
         Self::MembershipChange,
         Self::Backup,
         Self::OtherCluster,
+        Self::DiskHangs,
     ];
 }
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
-use axum::http::{HeaderName, HeaderValue, header};
+use axum::http::{HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use tracing::Instrument as _;
@@ -16,7 +16,7 @@ use super::body::{Counted, Held};
 use super::error::ApiError;
 use super::memory::ClientId;
 use super::routes::Terms;
-use crate::api::{BATCH_FORMAT, BATCH_HEADER, CLUSTER_HEADER, LEADER_HEADER};
+use crate::api::{BATCH_FORMAT, BATCH_HEADER, CLUSTER_HEADER};
 
 /// Memory that a request needs besides its body, in bytes.
 const REQUEST_OVERHEAD: usize = 4 * 1024;
@@ -53,12 +53,7 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
     span.record("http.response.status_code", response.status().as_u16());
     let mut response = response.map(|body| Held::body(body, memory));
     response.headers_mut().insert(BATCH_HEADER, HeaderValue::from_static(BATCH_FORMAT));
-    if let Some(address) = app.elsewhere() {
-        response.headers_mut().insert(LEADER_HEADER, address);
-        let cluster = app.node.cluster_id().and_then(|id| HeaderValue::try_from(id.to_string()).ok());
-        response.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
-    }
-    response
+    app.with_leader(response)
 }
 
 /// The first two parts of a path, such as `/v1/kv`. The rest may be a key.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
-use axum::http::HeaderValue;
 use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue};
+use axum::response::Response;
 use quorate_node::sessions::RequestId;
 use quorate_node::{LeadershipWatch, Node};
 use tokio::sync::watch::Receiver;
@@ -15,8 +16,9 @@ use super::authorize::Authorizer;
 use super::error::ApiError;
 use super::memory::Memory;
 use super::page::Live;
+use super::vouch::Vouchers;
 use super::watch::Watches;
-use crate::api::{REQUEST_HEADER, TIMEOUT_HEADER};
+use crate::api::{CLUSTER_HEADER, LEADER_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
 use crate::backups::Backups;
 use crate::node::KeyValueNode;
 
@@ -30,6 +32,7 @@ pub(super) struct App(Arc<Shared>);
 pub(super) struct Shared {
     pub(super) node: KeyValueNode,
     pub(super) authorizer: Authorizer,
+    pub(super) vouchers: Vouchers,
     pub(super) leadership: LeadershipWatch,
     pub(super) memory: Arc<Memory>,
     pub(super) watches: Watches,
@@ -47,6 +50,7 @@ impl App {
     ) -> Self {
         Self(Arc::new(Shared {
             authorizer,
+            vouchers: Vouchers::new(&node),
             leadership: node.leadership(),
             node,
             memory: Memory::new(REQUEST_BYTES_MAX),
@@ -57,8 +61,18 @@ impl App {
         }))
     }
 
+    /// Names the leader in a response, so that the client can go there.
+    pub(super) fn with_leader(&self, mut response: Response) -> Response {
+        if let Some(address) = self.elsewhere() {
+            response.headers_mut().insert(LEADER_HEADER, address);
+            let cluster = self.node.cluster_id().and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+            response.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
+        }
+        response
+    }
+
     /// Returns the client address of the leader, if that is another node with which this one has contact.
-    pub(super) fn elsewhere(&self) -> Option<HeaderValue> {
+    fn elsewhere(&self) -> Option<HeaderValue> {
         // The leader itself answers most requests, and needs no closer look.
         self.leadership.current().filter(|leader| !leader.here)?;
         let address = self.node.leader()?.member?.client_addr;

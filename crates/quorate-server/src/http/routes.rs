@@ -127,20 +127,18 @@ async fn healthz(State(app): State<App>) -> Response {
     }
 }
 
-/// Readiness check: the node is a member and can serve a linearizable read. Lists the alarms, which do not make it fail.
+/// Readiness check: the node has caught up with a leader, and its disks work. Lists the alarms; most do not make it fail.
 async fn readyz(State(app): State<App>) -> Response {
     let role = app.node.role();
     if matches!(role, Role::Uninitialized | Role::Stopped) {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{role}\n")).into_response();
     }
-    match app.node.read_within(|_| (), READY_WITHIN).await {
-        Ok(()) => {
-            let alarms =
-                app.node.status().alarms.into_iter().map(|alarm| format!("{}: {alarm}\n", alarm.kind));
-            format!("ok\n{}", alarms.collect::<String>()).into_response()
-        }
-        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
-    }
+    let (status, verdict) = match app.node.ready(READY_WITHIN).await {
+        Ok(()) => (StatusCode::OK, "ok".to_owned()),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+    };
+    let alarms = app.node.status().alarms.into_iter().map(|alarm| format!("{}: {alarm}\n", alarm.kind));
+    (status, format!("{verdict}\n{}", alarms.collect::<String>())).into_response()
 }
 
 async fn no_route(request: Request) -> ApiError {

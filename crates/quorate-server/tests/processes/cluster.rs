@@ -323,6 +323,17 @@ pub(crate) async fn quorate(args: &[&str]) -> Output {
     tokio::time::timeout(LONG, run).await.expect("the command does not end").unwrap()
 }
 
+/// Repeats a check until it holds.
+pub(crate) async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    tokio::time::timeout(LONG, async { while !holds().await {} }).await.expect(what);
+}
+
+/// The status code and the text at a path of a server.
+pub(crate) async fn fetch(server: &Server, path: &str) -> (u16, String) {
+    let response = reqwest::get(format!("http://{}{path}", server.client_addr)).await.unwrap();
+    (response.status().as_u16(), response.text().await.unwrap())
+}
+
 pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }

@@ -11,6 +11,8 @@ mod commands;
 mod deployment;
 mod disasters;
 mod disk;
+#[cfg(target_os = "linux")]
+mod fitness;
 mod guide;
 mod life;
 mod migrate;

@@ -8,7 +8,7 @@ use quorate_server::api::{Done, MemberId};
 use quorate_server::client::{Client, Consistency};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, stderr};
+use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, fetch, stderr, until};
 
 /// Short logs, so that snapshots replace them all the time. The third must keep what one of the others lacks all the same.
 const SHORT_LOG: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
@@ -60,11 +60,40 @@ async fn each_of_two_machines_can_fail_beside_a_small_third() {
 
     let status = cluster.server(2).ok(&["status"]).await;
     assert!(status.lines().any(|line| line.trim_start().starts_with("3  follower")), "{status}");
-    let refused = cluster.server(3).quorate(&["--timeout", "1", "get", "without"]).await;
-    assert!(stderr(&refused).contains("only stores the log"), "{}", stderr(&refused));
+    let (code, refused) = fetch(cluster.server(3), "/v1/kv/without").await;
+    assert!(code == 503 && refused.contains("only stores the log"), "{refused}");
     let third = std::fs::read_dir(cluster.server(3).data.join("snapshots")).unwrap();
     let bytes = third.map(|file| file.unwrap().metadata().unwrap().len()).max();
     assert!(bytes.is_some_and(|bytes| bytes < 16 * 1024), "it has a snapshot of {bytes:?} bytes");
+}
+
+#[tokio::test]
+async fn the_small_third_is_ready_names_the_leader_and_guards_its_metrics() {
+    let mut cluster = start().await;
+    let [first, _, third] = &cluster.servers[..] else { panic!() };
+    until("ready", async || fetch(third, "/readyz").await.0 == 200).await;
+    until("metrics", async || fetch(third, "/metrics").await.1.contains("quorate_up 1")).await;
+    third.ok(&["put", "key", "value"]).await;
+
+    let file = first.data.with_extension("token");
+    let created =
+        first.quorate(&["token", "create", "--role", "admin", "--to", file.to_str().unwrap()]).await;
+    assert!(created.status.success(), "{}", stderr(&created));
+    let token = std::fs::read_to_string(file).unwrap();
+    let url = format!("http://{}/metrics", third.client_addr);
+    let with = async |token: &str| {
+        reqwest::Client::new().get(&url).bearer_auth(token.trim()).send().await.unwrap().status()
+    };
+    until("no metrics without a token", async || fetch(third, "/metrics").await.0 == 401).await;
+    until("none with a wrong one", async || with("wrong").await == 401).await;
+    until("metrics with a token", async || with(&token).await == 200).await;
+
+    cluster.server(1).kill().await;
+    cluster.server(2).kill().await;
+    assert_eq!(with(&token).await, 200);
+    assert_eq!(with("wrong").await, 503);
+    assert_eq!(fetch(cluster.server(3), "/metrics").await.0, 503);
+    assert_eq!(fetch(cluster.server(3), "/readyz").await.0, 503);
 }
 
 #[tokio::test]

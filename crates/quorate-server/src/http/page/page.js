@@ -10,7 +10,7 @@ const CONTACT_MAX = 1500;
 /** Number of entries in the list of events. */
 const EVENTS_MAX = 30;
 /** Alarms about the node that raises them. Others name the node that they are about. */
-const OWN_ALARMS = ["no_leader", "no_space", "repairing", "snapshot_failed", "certificate", "backup"];
+const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "repairing", "snapshot_failed", "certificate", "backup"];
 
 /** What the charts show: one entry for each event of the server, the newest last. */
 const samples = [];
@@ -268,13 +268,17 @@ function verdict({ leader, term, quorum }, known, isJoint) {
     return ["Writes fail", `${since} ${count}, and ${needed} are needed.${missing}`];
   }
   const leads = `Node ${leader} leads in term ${term}. ${count}`;
+  if (quorum.can_commit === false) return ["Writes fail", `${leads}, but too few of them can store writes.`];
   if (isJoint) return ["The cluster works", `${leads}. A membership change is in progress.`];
   if (voters.length === 1) return ["The cluster works", `Node ${leader} is the only voter: if it fails, writes fail.`];
-  if (quorum.rule !== "majority") {
+  const spare = live - needed;
+  // Voters that respond may still be unable to vote, for example because a disk hangs.
+  const hangs = ({ node }) => node?.alarms.some(({ kind }) => kind === "disk_hangs");
+  const hasUnfit = spare > 0 && (quorum.could_elect === false || voters.some(hangs));
+  if (quorum.rule !== "majority" || hasUnfit) {
     const next = quorum.could_elect ? "another voter can take over" : "no other voter can take over";
     return ["The cluster works", `${leads}. If node ${leader} fails, ${next}.`];
   }
-  const spare = live - needed;
   if (spare <= 0) {
     return ["The cluster works", `${leads}: if one more fails, writes fail.`];
   }

@@ -1,0 +1,147 @@
+//! Members that run and respond, but are not fit to lead: a disk hangs, or a certificate has expired.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use quorate_node::AlarmKind;
+use tokio::process::Command;
+
+use crate::cluster::{Cluster, PROGRAM, Server, fetch, quorate, stderr, until};
+
+/// A library that changes two things for a server. Syncs wait while the file `$DATA.hangs` exists, if their path contains its
+/// text. The date is twenty days later while the file `$DATA.later` exists.
+const MISHAPS: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+static int hangs(int descriptor) {
+    char link[64], path[4096] = "", part[64] = "";
+    int file = open(getenv("HANGS"), O_RDONLY);
+    if (file < 0) return 0;
+    snprintf(link, sizeof link, "/proc/self/fd/%d", descriptor);
+    int is_read = read(file, part, sizeof part - 1) > 0 && readlink(link, path, sizeof path - 1) > 0;
+    close(file);
+    return is_read && strstr(path, part);
+}
+static int sync_later(const char *name, int descriptor) {
+    while (hangs(descriptor)) usleep(20000);
+    return ((int (*)(int))dlsym(RTLD_NEXT, name))(descriptor);
+}
+int fsync(int descriptor) { return sync_later("fsync", descriptor); }
+int fdatasync(int descriptor) { return sync_later("fdatasync", descriptor); }
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    static int (*real)(clockid_t, struct timespec *);
+    if (!real) real = dlsym(RTLD_NEXT, "clock_gettime");
+    int result = real(clock, time);
+    if (clock == CLOCK_REALTIME && access(getenv("LATER"), F_OK) == 0) time->tv_sec += 20 * 86400;
+    return result;
+}
+"#;
+
+/// A program that runs the server with [`MISHAPS`] and these further arguments. `$3` is the id of the node.
+async fn with_mishaps(dir: &Path, arguments: &str) -> PathBuf {
+    let [source, library, program] = ["mishaps.c", "mishaps.so", "server"].map(|name| dir.join(name));
+    fs::write(&source, MISHAPS).unwrap();
+    let mut compile = Command::new("cc");
+    let compiled = compile.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").output();
+    let compiled = compiled.await.unwrap();
+    assert!(compiled.status.success(), "{}", stderr(&compiled));
+    // The arguments are `serve --id ID --data DIR …`.
+    let variables = format!(r#"HANGS="$5.hangs" LATER="$5.later" LD_PRELOAD={}"#, library.display());
+    fs::write(&program, format!("#!/bin/sh\n{variables} exec {PROGRAM} \"$@\" {arguments}\n")).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
+    program
+}
+
+/// Lets the syncs of a server hang whose path contains `part`; none if it is empty.
+fn hang(server: &Server, part: &str) {
+    fs::write(server.data.with_extension("hangs"), part).unwrap();
+}
+
+async fn says(server: &Server, text: &str) {
+    let status = async || String::from_utf8(server.quorate(&["status"]).await.stdout).unwrap();
+    until(text, async || status().await.contains(text)).await;
+}
+
+async fn alarms(server: &Server) -> Vec<AlarmKind> {
+    server.status().await.node.alarms.iter().map(|alarm| alarm.kind).collect()
+}
+
+/// Nothing is written, so only the probes can notice it.
+#[tokio::test]
+async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &[]).await;
+    let [first, second, third] = &cluster.servers[..] else { panic!() };
+    first.ok(&["transfer-leader", "1"]).await;
+
+    hang(second, "/log/");
+    until("not ready", async || fetch(second, "/readyz").await.1.starts_with("a disk of this node hangs"))
+        .await;
+    assert_eq!(fetch(second, "/readyz").await.0, 503);
+    assert!(fetch(second, "/metrics").await.1.contains("quorate_alarm{kind=\"disk_hangs\"} 1"));
+    says(first, "the cluster can commit; if the leader fails, no other voter can take over").await;
+    until("an alarm of the leader", async || alarms(first).await.contains(&AlarmKind::NoSuccessor)).await;
+    let refused = first.quorate(&["transfer-leader", "2"]).await;
+    assert!(!refused.status.success(), "{}", stderr(&refused));
+    let refused = first.quorate(&["member", "remove", "3"]).await;
+    assert!(!refused.status.success(), "nothing could be committed after that");
+
+    hang(third, "/log/");
+    says(first, "the cluster cannot commit").await;
+    until("an alarm of the leader", async || alarms(first).await.contains(&AlarmKind::LostMajority)).await;
+
+    hang(second, "");
+    hang(third, "");
+    says(first, "the cluster can commit; if the leader fails, another voter can take over").await;
+    until("ready", async || fetch(second, "/readyz").await == (200, "ok\n".to_owned())).await;
+}
+
+#[tokio::test]
+async fn an_idle_leader_hands_over_whichever_of_its_disks_hangs() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &["--state", "disk"]).await;
+    for folder in ["snapshots", "state", "log"] {
+        let id = cluster.leader().await;
+        let (leaders, others): (Vec<_>, Vec<_>) = cluster.servers.iter().partition(|server| server.id == id);
+        hang(leaders[0], &format!("/{folder}/"));
+        until(folder, async || others[0].status().await.node.leader.is_some_and(|leader| leader != id)).await;
+        let alarm = format!("a sync takes seconds for the {folder};");
+        until(&alarm, async || fetch(leaders[0], "/readyz").await.1.contains(&alarm)).await;
+        others[0].ok(&["put", folder, "written"]).await;
+        hang(leaders[0], "");
+        until("ready", async || fetch(leaders[0], "/readyz").await.0 == 200).await;
+    }
+}
+
+#[tokio::test]
+async fn a_leader_whose_certificate_has_expired_hands_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = dir.path().to_str().unwrap();
+    for command in [&["init"][..], &["issue", "1", "--days", "10"], &["issue", "2", "3", "--days", "100"]] {
+        let done = quorate(&[&["tls"], command, &["--dir", tls]].concat()).await;
+        assert!(done.status.success(), "{}", stderr(&done));
+    }
+    let files = format!("--peer-cert {tls}/node-$3.pem --peer-key {tls}/node-$3.key --peer-ca {tls}/ca.pem");
+    let mut cluster = Cluster::with(3, with_mishaps(dir.path(), &files).await, &[]).await;
+    cluster.server(1).ok(&["transfer-leader", "1"]).await;
+    for server in &cluster.servers {
+        fs::write(server.data.with_extension("later"), "").unwrap();
+    }
+    let third = &cluster.servers[2];
+    until("another leader", async || third.status().await.node.leader.is_some_and(|id| id != 1)).await;
+    assert!(fetch(&cluster.servers[0], "/readyz").await.1.contains("certificate has expired"));
+
+    let second = cluster.server(2);
+    second.terminate().await;
+    second.start();
+    second.status().await;
+    second.ok(&["put", "key", "value"]).await;
+}
