@@ -698,6 +698,8 @@ impl Builder {
     /// Some engines, such as redb, open a file only once in a process. To start a stopped node again in the same process, drop
     /// all handles of the old one first.
     ///
+    /// A [log-only](Self::log_only) node calls `open` once, for an empty state to which nothing is applied.
+    ///
     /// A node that had its state in memory moves it to disk: its snapshot is passed to
     /// [`read_snapshot`](DiskStateMachine::read_snapshot), which must be able to read it.
     ///

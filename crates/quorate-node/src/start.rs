@@ -152,7 +152,10 @@ async fn as_before(
     identity: &Identity,
 ) -> Result<(Builder, Machines), StartError> {
     Ok(match log_only::settle(&options, identity.cluster_id().is_none()).await? {
-        true => (options.log_only(), machines.log_only()),
+        true => {
+            log_only::show_empty_state(&options, &machines).await?;
+            (options.log_only(), machines.log_only())
+        }
         false => (options, machines),
     })
 }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_node::{
-    BackupError, Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason, inspect, recover,
+    BackupError, Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason, has_state_on_disk, inspect, recover,
     recover_on_disk, restore, restore_on_disk,
 };
 
 use tokio::task::yield_now;
 
 use crate::common::book::{Book, OnDisk, add, cut_power, start, words};
-use crate::common::{DEADLINE, Place, Words, numbered, refused, within};
+use crate::common::{DEADLINE, Place, Words, numbered, refused, until, within};
 
 /// The folder of the state of a node.
 fn state_of(place: &Place, id: NodeId) -> PathBuf {
@@ -214,7 +214,8 @@ async fn a_lost_damaged_or_outdated_state_is_fetched_from_the_others() {
     }
     let old = place.dir(0);
     crate::common::copy(&state_of(&place, 3), &old);
-    let damages: [(&str, &dyn Fn(&Path)); 4] = [
+    let damages: [(&str, &dyn Fn(&Path)); 5] = [
+        ("empty folder", &|state| empty(state.parent().unwrap())),
         ("removed", &|state| fs::remove_dir_all(state.parent().unwrap()).unwrap()),
         ("emptied", &|state| fs::remove_file(state.join("pages")).unwrap()),
         ("damaged", &|state| fs::write(state.join("pages"), [0xff; 99]).unwrap()),
@@ -224,6 +225,9 @@ async fn a_lost_damaged_or_outdated_state_is_fetched_from_the_others() {
         within(nodes[2].abort()).await;
         damage(&state_of(&place, 3));
         all.append(&mut add(&nodes[0], numbered(name, 3)).await);
+        let in_memory = refused(place.builder(3)).await;
+        assert!(matches!(in_memory, StartError::StateOnDisk { .. }), "{name}: {in_memory}");
+        assert!(has_state_on_disk(place.dir(3)), "{name}");
         nodes[2] = start(place.builder(3), &applied).await;
         assert_eq!(words(&nodes[2]).await, all, "{name}");
     }
@@ -247,6 +251,43 @@ async fn a_state_that_only_one_node_has_is_not_replaced_by_an_empty_one() {
     assert!(matches!(refused, StartError::State { .. }), "{refused}");
     fs::write(&pages, intact).unwrap();
     assert_eq!(words(&start(place.builder(1), &Arc::default()).await).await.len(), 50);
+}
+
+fn empty(folder: &Path) {
+    fs::remove_dir_all(folder).unwrap();
+    fs::create_dir(folder).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_only_node_votes_and_is_no_reason_to_give_up_a_state() {
+    let (place, applied) = (Place::new(), Arc::default());
+    let first = cluster(&place, 1).await.remove(0);
+    let second = start(place.builder(2).log_only().join(place.addr(1)), &applied).await;
+    within(first.promote_within(2, DEADLINE)).await.unwrap();
+    let mut all = add(&first, numbered("w", 3)).await;
+    stop(&[second]).await;
+    let second = start(place.builder(2), &applied).await;
+    all.append(&mut add(&first, numbered("later", 3)).await);
+    assert!(second.is_log_only() && second.read_stale(|book| book.words().is_empty()));
+    assert_eq!(applied.load(Ordering::Relaxed), 0);
+
+    let voters = place.dir(1).join("voters");
+    until(|| fs::read_to_string(&voters).is_ok_and(|voters| voters == "2 log-only\n")).await;
+    stop(&[first]).await;
+    let pages = state_of(&place, 1).join("pages");
+    let intact = fs::read(&pages).unwrap();
+    fs::write(&pages, "?").unwrap();
+    let damaged = refused_on_disk(place.builder(1)).await;
+    assert!(matches!(damaged, StartError::State { .. }), "{damaged}");
+    fs::write(&pages, intact).unwrap();
+    // Its disk is not mounted.
+    let (state, away) = (place.dir(1).join("state"), place.dir(0));
+    fs::rename(&state, &away).unwrap();
+    fs::create_dir(&state).unwrap();
+    let missing = refused_on_disk(place.builder(1)).await;
+    assert!(matches!(missing, StartError::PartMissing { .. }), "{missing}");
+    fs::rename(&away, &state).unwrap();
+    assert_eq!(words(&start(place.builder(1), &applied).await).await, all);
 }
 
 async fn refused_on_disk(builder: Builder) -> StartError {

@@ -28,9 +28,6 @@ use crate::access::Tokens;
 use crate::disk::KeyValueOnDisk;
 use crate::machine::{Command, KeyValue, Readable, Response};
 
-/// The folder of a data directory in which the node keeps a state on disk.
-const STATE_FOLDER: &str = "state";
-
 /// Where a node keeps its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
@@ -85,7 +82,7 @@ pub(crate) enum QueryError {
 impl StatePlace {
     /// Where the state of a data directory is. A new one is for a state in memory.
     pub fn of(data_dir: &Path) -> Self {
-        match data_dir.join(STATE_FOLDER).is_dir() {
+        match quorate_node::has_state_on_disk(data_dir) {
             #[cfg(feature = "disk")]
             true => Self::Disk,
             _ => Self::Memory,

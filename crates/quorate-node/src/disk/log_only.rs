@@ -9,12 +9,15 @@ use std::path::Path;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 
-use crate::disk::files::replace_file;
+use crate::disk::files::{create_private_dir, remove_all, replace_file};
+use crate::state::on_disk::Machines;
 use crate::types::builder::Builder;
 use crate::types::error::StartError;
 
 /// The file that marks such a directory.
 const FILE: &str = "log-only";
+/// The folder of the empty state that callers see, if the application has its state on disk.
+const EMPTY_STATE: &str = "empty-state";
 
 /// Whether the node is log-only: a fresh one if its builder says so, and any other as before.
 pub(crate) async fn settle(options: &Builder, is_fresh: bool) -> Result<bool, StartError> {
@@ -42,6 +45,19 @@ fn settle_in(dir: &Path, wanted: bool, is_fresh: bool) -> Result<bool, StartErro
         }
         false => Ok(false),
     }
+}
+
+/// Shows callers the state before any command, as with a state in memory. It is created at each start, so its damage does no harm.
+pub(crate) async fn show_empty_state(options: &Builder, machines: &Machines) -> Result<(), StartError> {
+    let Machines::Disk(engines) = machines.clone() else { return Ok(()) };
+    let dir = options.data_dir.join(EMPTY_STATE);
+    let shown = TokioRuntime::spawn_blocking(move || {
+        remove_all(&dir).map_err(|error| StartError::io("remove", &dir, &error))?;
+        create_private_dir(&dir)?;
+        let engine = engines.open(&dir);
+        engine.map(|engine| drop(engine.show())).map_err(|error| StartError::io("open", &dir, &io::Error::other(error)))
+    });
+    shown.await.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }))
 }
 
 /// Checks that a stopped node holds a state.

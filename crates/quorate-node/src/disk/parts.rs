@@ -3,7 +3,8 @@
 //! The log holds the vote. A node that starts without its log, because a disk is not mounted yet, could vote twice in a
 //! term, or elect a leader that lacks acknowledged entries. So an empty folder, or a link without a target, is never used:
 //! the start fails, and changes nothing. The disk may come back. Only if there is no folder at all, nothing can be mounted
-//! there, and the node is [repaired](crate::disk::repair).
+//! there, and the node is [repaired](crate::disk::repair). The folder `state` holds no vote, so an empty one is filled again if
+//! another voter has a state.
 //!
 //! An identity that belongs to a cluster proves that there was a log, because the log is created first. Two small files
 //! show more. `log/owner` names the data directory to which the log belongs, and its last start with this log. `parts` says
@@ -82,7 +83,10 @@ pub(crate) fn check(dir: &Path, last: &Owner, is_member: bool) -> Result<Vec<&'s
         && exists(&state)?
         && !states::exists(dir).map_err(|error| StartError::io("read", &state, &error))?
     {
-        return Err(missing(&state, "holds no state, and there was one"));
+        if !repair::others_hold_state(dir) {
+            return Err(missing(&state, "holds no state, and there was one"));
+        }
+        tracing::warn!(dir = %state.display(), "the folder of the state is empty; filling it again");
     }
     if found.is_some_and(|found| found.snapshots) && !removed.contains(&SNAPSHOTS) && !holds_snapshot(dir)? {
         return Err(missing(&dir.join(SNAPSHOTS), "holds no snapshot, and there was one"));
@@ -112,6 +116,11 @@ fn check_log(log: &Path, last: &Owner, found: Option<&Found>) -> Result<(), Star
 /// The error for a folder without which a node cannot start.
 pub(crate) fn missing(part: &Path, cause: impl Into<String>) -> StartError {
     StartError::PartMissing { part: part.to_owned(), cause: cause.into() }
+}
+
+/// Whether the last start of a directory had its state on disk.
+pub(crate) fn had_state(dir: &Path) -> bool {
+    matches!(read(&dir.join(FOUND_FILE)), Ok(Some(Found { state: true, .. })))
 }
 
 /// The last start that has marked the log. `None` if it is unknown, or an older version was started since.

@@ -41,6 +41,8 @@ use crate::types::member::NodeId;
 pub(crate) const REPAIR_FILE: &str = "repair";
 /// The ids of the other voters, one in each line. Without others, a damaged log cannot be fetched.
 const VOTERS_FILE: &str = "voters";
+/// Follows the id of a voter that holds no state.
+const LOG_ONLY: &str = " log-only";
 /// Where older versions keep the damaged files until the repair is complete.
 const DAMAGED_DIR: &str = "damaged";
 /// The new log of an older version, until the damaged one is out of the way.
@@ -75,9 +77,10 @@ impl Repair {
         Ok(())
     }
 
-    /// Stores the other voters of the cluster. Blocks.
-    pub(crate) fn note_voters(&self, voters: &[NodeId]) -> io::Result<()> {
-        let lines: String = voters.iter().map(|id| format!("{id}\n")).collect();
+    /// Stores the other voters of the cluster, and whether each is log-only. Blocks.
+    pub(crate) fn note_voters(&self, voters: &[(NodeId, bool)]) -> io::Result<()> {
+        let line = |(id, log_only): &(_, bool)| format!("{id}{}\n", if *log_only { LOG_ONLY } else { "" });
+        let lines: String = voters.iter().map(line).collect();
         replace_file(&self.data_dir, VOTERS_FILE, lines.as_bytes())
     }
 }
@@ -99,9 +102,14 @@ pub(crate) fn resume(data_dir: &Path) -> io::Result<()> {
     sync(data_dir)
 }
 
-/// Whether other voters may have what is damaged here.
+/// Whether other voters may have the entries of a damaged log.
 pub(crate) fn has_others(data_dir: &Path) -> bool {
     others(data_dir).is_some_and(|others| !others.is_empty())
+}
+
+/// Whether another voter may have the state or the snapshots. Otherwise, the damaged ones are all that is left of them.
+pub(crate) fn others_hold_state(data_dir: &Path) -> bool {
+    others(data_dir).is_some_and(|others| others.lines().any(|line| !line.ends_with(LOG_ONLY)))
 }
 
 /// The lines of the file with the other voters. `None` if no node has written it.
@@ -125,7 +133,8 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 pub(crate) fn begin_without(removed: &[&'static str], dir: &Path, last: &Owner) -> Result<(), StartError> {
     let Some(first) = removed.first() else { return Ok(()) };
     let (is_log, vote) = (removed.contains(&LOG), vote::read(dir, last));
-    if !has_others(dir) || is_log && vote.is_err() {
+    let is_held = if removed.contains(&SNAPSHOTS) { others_hold_state(dir) } else { has_others(dir) };
+    if !is_held || is_log && vote.is_err() {
         return Err(parts::missing(&dir.join(first), "is missing"));
     }
     let cause = format!("removed: {}", removed.join(", "));

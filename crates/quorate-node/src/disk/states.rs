@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::disk::files::{create_private_dir, remove_all, remove_file, replace_file, sync};
+use crate::disk::parts;
 use crate::state::notes::decode_row;
 use crate::state::on_disk::Folders;
 use crate::state::raft_types::Position;
@@ -184,10 +185,18 @@ pub(crate) fn exists(data_dir: &Path) -> io::Result<bool> {
     StateFolders::of(data_dir).newest_number().map(|newest| newest.is_some())
 }
 
-/// Fails if the state of a node is on disk, and must not be ignored.
+/// Whether the node of this data directory keeps its state [on disk](crate::DiskStateMachine), also if that state is lost. Blocks.
+///
+/// For programs that can start a node with either kind of state.
+pub fn has_state_on_disk(data_dir: impl AsRef<Path>) -> bool {
+    let data_dir = data_dir.as_ref();
+    data_dir.join(STATE).is_dir() || parts::had_state(data_dir)
+}
+
+/// Fails if the state of a node is on disk, and must not be ignored. A node whose state is lost stays on disk too.
 pub(crate) fn refuse(data_dir: &Path) -> Result<(), StartError> {
     let dir = data_dir.join(STATE);
-    match exists(data_dir) {
+    match exists(data_dir).map(|exists| exists || parts::had_state(data_dir)) {
         Ok(false) => Ok(()),
         Ok(true) => Err(StartError::StateOnDisk { dir }),
         Err(error) => Err(StartError::io("read", &dir, &error)),

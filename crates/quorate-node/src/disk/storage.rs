@@ -76,7 +76,7 @@ impl Storage {
     ) -> Result<Self, StartError> {
         let dir = &options.data_dir;
         let fault = match Self::open_parts(options, identity, machines) {
-            Err(fault) if fault.is_damage && repair::has_others(dir) => fault,
+            Err(fault) if fault.is_damage && fault.is_held_by_others(dir) => fault,
             opened => {
                 let storage = opened.map_err(StartError::from)?;
                 return storage.check_identity(dir, identity).map(|()| storage);
@@ -111,7 +111,7 @@ impl Storage {
         let snapshot_dir = options.data_dir.join(SNAPSHOTS);
         let directory = open(&snapshot_dir)?;
         let snapshots = <Snapshots>::open(directory.clone()).map_err(|error| match error.downcast() {
-            Ok(error) => Fault { are_snapshots: true, ..Fault::of(error, &snapshot_dir) },
+            Ok(error) => Fault { is_log: false, are_snapshots: true, ..Fault::of(error, &snapshot_dir) },
             Err(error) => Fault::other(unusable(&error)),
         })?;
         let log_dir = options.data_dir.join(LOG);
@@ -196,6 +196,8 @@ struct Fault {
     error: StartError,
     /// Whether data is damaged or missing that other members have.
     is_damage: bool,
+    /// Whether it is the log. Log-only members have that too.
+    is_log: bool,
     /// Whether no snapshot is intact.
     are_snapshots: bool,
     /// Whether the state on disk is damaged.
@@ -206,11 +208,15 @@ impl Fault {
     fn of(error: LogError, dir: &Path) -> Self {
         // There is a copy of the vote.
         let is_damage = error.is_damage() || matches!(error, LogError::VoteLost { .. });
-        Self { error: refusal(error, dir), is_damage, are_snapshots: false, is_state: false }
+        Self { error: refusal(error, dir), is_damage, is_log: true, are_snapshots: false, is_state: false }
     }
 
     fn other(error: StartError) -> Self {
-        Self { error, is_damage: false, are_snapshots: false, is_state: false }
+        Self { error, is_damage: false, is_log: false, are_snapshots: false, is_state: false }
+    }
+
+    fn is_held_by_others(&self, dir: &Path) -> bool {
+        if self.is_log { repair::has_others(dir) } else { repair::others_hold_state(dir) }
     }
 }
 

@@ -97,12 +97,17 @@ impl Inner {
             let membership = server.borrow_and_update().membership_config.clone();
             // A new node has not received the members yet. An empty file would say that it is the only voter.
             let is_known = membership.voter_ids().next().is_some();
-            if is_known && !self.repair.is_running() && noted.as_ref() != Some(&membership) {
-                self.note_voters(&membership).await;
-                noted = Some(membership);
+            // The settings that say which voters are log-only come before the membership in the log.
+            let entry = membership.log_id().map(|entry| entry.index);
+            let awaited = entry.filter(|entry| self.shared.applied() < Some(*entry));
+            let voters = self.other_voters(&membership);
+            if is_known && !self.repair.is_running() && noted.as_ref() != Some(&voters) {
+                self.note_voters(voters.clone()).await;
+                noted = Some(voters);
             }
             tokio::select! {
                 _ = self.stopping() => return,
+                () = self.shared.wait_applied_index(awaited.unwrap_or(0)), if awaited.is_some() => {}
                 changed = server.changed() => if changed.is_err() {
                     return;
                 },
@@ -110,8 +115,14 @@ impl Inner {
         }
     }
 
-    async fn note_voters(&self, membership: &StoredMembership) {
-        let voters: Vec<NodeId> = membership.voter_ids().filter(|id| *id != self.options.id).collect();
+    /// The other voters, and whether each is log-only.
+    fn other_voters(&self, membership: &StoredMembership) -> Vec<(NodeId, bool)> {
+        let settings = &self.shared.members().settings;
+        let others = membership.voter_ids().filter(|id| *id != self.options.id);
+        others.map(|id| (id, settings.of(id).log_only)).collect()
+    }
+
+    async fn note_voters(&self, voters: Vec<(NodeId, bool)>) {
         let (repair, identity) = (self.repair.clone(), self.identity.clone());
         let noted =
             TokioRuntime::spawn_blocking(move || identity.while_locked(|| repair.note_voters(&voters))).await;

@@ -112,6 +112,16 @@ pub async fn within<F: Future>(future: F) -> F::Output {
     timeout(DEADLINE + Duration::from_secs(5), future).await.expect("it takes longer than anything may take")
 }
 
+/// Waits until a condition holds.
+pub async fn until(condition: impl Fn() -> bool) {
+    within(async {
+        while !condition() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+}
+
 /// Waits until a node knows a leader for which `accepted` returns true.
 pub async fn leader_of(node: &Node<Words>, accepted: impl Fn(&Leader) -> bool) -> Leader {
     let mut watch = node.leadership();

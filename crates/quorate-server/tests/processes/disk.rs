@@ -148,5 +148,19 @@ async fn a_damaged_state_is_fetched_again() {
     cluster.server(2).start();
     cluster.server(2).caught_up().await;
     writer.compare(cluster.server(2)).await;
+    // The repair of `trouble.md`, and what people do instead. The node stays on disk without being told again.
+    cluster.server(2).flags = Vec::new();
+    for is_folder_kept in [true, false] {
+        cluster.server(2).kill().await;
+        let state = cluster.server(2).data.join("state");
+        fs::remove_dir_all(&state).unwrap();
+        if is_folder_kept {
+            fs::create_dir(&state).unwrap();
+        }
+        cluster.server(2).start();
+        cluster.server(2).caught_up().await;
+        writer.compare(cluster.server(2)).await;
+        assert!(state.join("1").is_dir());
+    }
     writer.check(cluster.server(2)).await;
 }
