@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use quorate::AsyncRuntime as _;
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::impls::TokioRuntime;
+use quorate::storage::RaftLogStorage as _;
 use quorate::{Config, SnapshotPolicy, sessions};
 use quorate_grpc::{CallHandler, CallRefusal, Caller, Transport, TransportOptions};
 use tokio::net::TcpListener;
@@ -27,14 +28,14 @@ use crate::observe::survey::REPORT_KIND;
 use crate::peers::batches::Batches;
 use crate::peers::clocks::Clocks;
 use crate::peers::contact::Contact;
-use crate::peers::fitness::{FITNESS_KIND, Fitness, Flaw};
+use crate::peers::fitness::{FITNESS_KIND, Fitness};
 use crate::peers::listen::listen;
 use crate::peers::messages::{CALL_KIND, Call, Request};
 use crate::peers::roster::NodeRoster;
 use crate::peers::rounds::ReadRounds;
 use crate::peers::security::Security;
 use crate::peers::serve::RaftRequests;
-use crate::state::apply::{Machine, Raft};
+use crate::state::apply::{LogReader, Machine, Raft};
 use crate::state::command::{decode, encode};
 use crate::state::limits::InFlight;
 use crate::state::on_disk::Machines;
@@ -80,13 +81,12 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
     let mut storage = when_free(&options, open).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
 
-    let shared = storage.shared;
+    let (shared, log) = (storage.shared, storage.log.get_log_reader().await);
     let roster = NodeRoster::new(&options, identity.clone(), shared.clone());
     let transport = transport(&options, &member, &identity, roster.clone(), &security);
     let repair = Arc::new(Repair::of(&options.data_dir));
-    let fitness =
-        Fitness::new(probe(&options).await?, storage.space.clone(), repair.clone(), security.clone());
-    fitness.mark(Flaw::LogOnly, !shared.application.holds_state());
+    let (probes, space) = (probe(&options).await?, storage.space);
+    let fitness = Fitness::new(probes, space.clone(), repair.clone(), security.clone(), shared.clone());
     let raft = Raft::build(
         options.id,
         Arc::new(Config { enable_elect: !repair.is_running(), ..library_config(&options, &machines) }),
@@ -108,7 +108,7 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
         transport,
         strangers: roster.strangers,
         security,
-        space: storage.space,
+        space,
         snapshots: storage.snapshots,
         repair,
         fitness: Arc::new(fitness),
@@ -131,7 +131,7 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
         leader_since: Mutex::new(Instant::now()),
         stopped: roster.stopped,
     });
-    enter_or_stop(run(inner, listener), fresh, founder).await
+    enter_or_stop(run(inner, listener, log), fresh, founder).await
 }
 
 /// Returns a node once it has entered its cluster. Stops it if that fails.
@@ -189,7 +189,7 @@ fn transport(
 }
 
 /// Starts the tasks of a node: one serves peers, one keeps disk space free, and one supervises the node.
-fn run(inner: Arc<Inner>, listener: TcpListener) -> Running {
+fn run(inner: Arc<Inner>, listener: TcpListener, log: LogReader) -> Running {
     let (handles, last_handle) = watch::channel(());
     let (down, is_down) = watch::channel(false);
     let (stop_serving, stopped_serving) = oneshot::channel::<()>();
@@ -229,15 +229,7 @@ fn run(inner: Arc<Inner>, listener: TcpListener) -> Running {
         let inner = inner.clone();
         async move { inner.greet_members().await }
     });
-    if inner.repair.is_running() {
-        let inner = inner.clone();
-        TokioRuntime::spawn(async move {
-            tokio::select! {
-                _ = inner.stopping() => {}
-                () = inner.finish_repair() => {}
-            }
-        });
-    }
+    run_repairs(&inner, log);
     TokioRuntime::spawn({
         let inner = inner.clone();
         async move {
@@ -255,6 +247,28 @@ fn run(inner: Arc<Inner>, listener: TcpListener) -> Running {
         }
     });
     Running { inner, handles, down: is_down }
+}
+
+/// Starts the tasks that fetch from other members what is damaged here.
+fn run_repairs(inner: &Arc<Inner>, log: LogReader) {
+    if inner.repair.is_running() {
+        let inner = inner.clone();
+        TokioRuntime::spawn(async move {
+            tokio::select! {
+                _ = inner.stopping() => {}
+                () = inner.finish_repair() => {}
+            }
+        });
+    }
+    if inner.shared.on_disk.is_some() {
+        let inner = inner.clone();
+        TokioRuntime::spawn(async move {
+            tokio::select! {
+                _ = inner.stopping() => {}
+                () = inner.keep_state_intact(log) => {}
+            }
+        });
+    }
 }
 
 /// Opens a part of the data directory. Waits while another process uses it: a node that was told to stop first hands

@@ -4,6 +4,7 @@ pub(crate) mod application;
 pub(crate) mod apply;
 pub(crate) mod check;
 pub(crate) mod command;
+pub(crate) mod damage;
 pub(crate) mod disk_state_machine;
 pub(crate) mod fingerprint;
 pub(crate) mod header;

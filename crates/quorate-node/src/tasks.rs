@@ -4,6 +4,7 @@ pub(crate) mod announce;
 #[cfg(feature = "tls")]
 pub(crate) mod certificates;
 pub(crate) mod clocks;
+pub(crate) mod damage;
 pub(crate) mod fitness;
 pub(crate) mod repair;
 pub(crate) mod rule;

@@ -7,6 +7,7 @@ mod bad_input;
 mod cluster;
 mod commands;
 mod common;
+mod damage;
 mod edges;
 mod identity;
 mod life;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_node::{
-    BackupError, Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason, has_state_on_disk, inspect, recover,
-    recover_on_disk, restore, restore_on_disk,
+    BackupError, Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason, has_state_on_disk,
+    inspect, recover, recover_on_disk, restore, restore_on_disk,
 };
 
 use tokio::task::yield_now;
@@ -17,7 +17,7 @@ use crate::common::book::{Book, OnDisk, add, cut_power, start, words};
 use crate::common::{DEADLINE, Place, Words, numbered, refused, until, within};
 
 /// The folder of the state of a node.
-fn state_of(place: &Place, id: NodeId) -> PathBuf {
+pub(crate) fn state_of(place: &Place, id: NodeId) -> PathBuf {
     let states = fs::read_dir(place.dir(id).join("state")).unwrap();
     let is_whole = |path: &PathBuf| path.is_dir() && path.with_extension("whole").exists();
     let whole: Vec<PathBuf> = states.map(|entry| entry.unwrap().path()).filter(is_whole).collect();
@@ -25,7 +25,7 @@ fn state_of(place: &Place, id: NodeId) -> PathBuf {
     whole[0].clone()
 }
 
-async fn cluster(place: &Place, size: NodeId) -> Vec<OnDisk> {
+pub(crate) async fn cluster(place: &Place, size: NodeId) -> Vec<OnDisk> {
     let applied = Arc::default();
     let first = start(place.builder(1).bootstrap(), &applied).await;
     let mut nodes = vec![first.clone()];
@@ -115,7 +115,7 @@ async fn a_slow_engine_reads_ahead() {
 }
 
 /// Three nodes in memory, whose logs begin after a snapshot. Returns their words.
-async fn with_short_logs(place: &Place) -> BTreeSet<String> {
+pub(crate) async fn with_short_logs(place: &Place) -> BTreeSet<String> {
     let nodes = place.cluster_of(3, |builder| builder.snapshot_every(20).snapshot_keep(5)).await;
     let all = crate::common::add(&nodes[0], numbered("in memory", 50)).await;
     for node in &nodes {

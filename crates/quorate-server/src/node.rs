@@ -17,7 +17,7 @@ use quorate_node::{
     Recovered, StartError, Survivor,
 };
 #[cfg(feature = "disk")]
-use quorate_node::{Disk, recover_on_disk, restore_on_disk};
+use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, Role, recover_on_disk, restore_on_disk};
 use serde::{Deserialize, Serialize};
 #[cfg(feature = "disk")]
 use tokio::sync::Semaphore;
@@ -148,6 +148,7 @@ impl KeyValueNode {
 
     /// As [`Node::propose`].
     pub(crate) async fn propose(&self, command: Command) -> Result<Response, ProposeError> {
+        self.check(&command).await?;
         either!(&self.typed, node => node.propose(command).await)
     }
 
@@ -157,6 +158,7 @@ impl KeyValueNode {
         id: Option<RequestId>,
         command: Command,
     ) -> Result<Response, ProposeError> {
+        self.check(&command).await?;
         either!(&self.typed, node => node.propose_for_client(id, command).await)
     }
 
@@ -165,7 +167,34 @@ impl KeyValueNode {
         &self,
         commands: Vec<(Option<RequestId>, Command)>,
     ) -> Vec<Result<Response, ProposeError>> {
-        either!(&self.typed, node => node.propose_many_for_clients(commands).await)
+        let (mut accepted, mut refusals) =
+            (Vec::with_capacity(commands.len()), Vec::with_capacity(commands.len()));
+        for (id, command) in commands {
+            let checked = self.check(&command).await;
+            refusals.push(checked.map(|()| accepted.push((id, command))).err());
+        }
+        let mut results =
+            either!(&self.typed, node => node.propose_many_for_clients(accepted).await).into_iter();
+        refusals.into_iter().filter_map(|refusal| refusal.map(Err).or_else(|| results.next())).collect()
+    }
+
+    /// Rejects a command that needs a part of this leader's state that is known to be damaged. If no other member has a state,
+    /// nothing could be applied after it.
+    #[cfg(feature = "disk")]
+    async fn check(&self, command: &Command) -> Result<(), ProposeError> {
+        let Typed::Disk(node, reads) = &self.typed else { return Ok(()) };
+        if node.read_stale(|state| state.damage().is_none()) || node.role() != Role::Leader {
+            return Ok(());
+        }
+        let (state, command, _place) = (node.read_stale(Disk::clone), command.clone(), reads.acquire().await);
+        let rehearsed =
+            TokioRuntime::spawn_blocking(move || state.rehearse(command)).await.and_then(|done| done);
+        rehearsed.map_err(|error| NotAccepted::DamagedState { cause: error.to_string() }.into())
+    }
+
+    #[cfg(not(feature = "disk"))]
+    fn check(&self, _command: &Command) -> impl Future<Output = Result<(), ProposeError>> {
+        std::future::ready(Ok(()))
     }
 
     /// Calls `read` with the state, after everything that was acknowledged before is applied. With `is_stale`, calls it with

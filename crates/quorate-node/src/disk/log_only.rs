@@ -55,7 +55,9 @@ pub(crate) async fn show_empty_state(options: &Builder, machines: &Machines) -> 
         remove_all(&dir).map_err(|error| StartError::io("remove", &dir, &error))?;
         create_private_dir(&dir)?;
         let engine = engines.open(&dir);
-        engine.map(|engine| drop(engine.show())).map_err(|error| StartError::io("open", &dir, &io::Error::other(error)))
+        engine
+            .map(|engine| drop(engine.show()))
+            .map_err(|error| StartError::io("open", &dir, &io::Error::other(error)))
     });
     shown.await.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }))
 }

@@ -47,10 +47,16 @@ impl Inner {
                 Some((vote, end)) => Response::Held { vote, end },
                 None => return Err(self.elsewhere("it does not lead".to_owned())),
             },
+            Request::HoldsState => self.done(self.holds_state())?,
+            Request::SendState { to, applied } => self.done(self.send_state(to, applied).await)?,
             Request::ProposeMany(commands) => {
                 Response::Many(self.propose_many_here(commands.into_iter().map(Ok).collect(), within).await?)
             }
         })
+    }
+
+    fn done(&self, result: Result<(), String>) -> Result<Response, Elsewhere> {
+        result.map(|()| Response::Changed(Ok(()))).map_err(|cause| self.elsewhere(cause))
     }
 
     /// Handles a request of another node.

@@ -57,6 +57,9 @@ impl Inner {
             };
             raise(AlarmKind::Repairing, text.to_owned());
         }
+        if let Some(damage) = self.shared.damage() {
+            raise(AlarmKind::DamagedState, damage.advice());
+        }
         if let Some(cause) = self.snapshots.failure() {
             let text = format!("the last snapshot failed ({cause}); until one succeeds, the log grows");
             raise(AlarmKind::SnapshotFailed, text);
@@ -112,7 +115,8 @@ impl Inner {
         // One or two voters never have a successor. That is the operator's choice.
         let is_possible = quorums.can_elect(|id| *id != self.options.id);
         if is_possible && !self.has_successor(&quorums, &silent) {
-            let mut causes = unfit(|flaws| !flaws.votes() || flaws.has(Flaw::StateHangs));
+            let mut causes =
+                unfit(|flaws| !flaws.votes() || flaws.has(Flaw::StateHangs) || flaws.has(Flaw::StateHalted));
             if !silent.is_empty() {
                 causes.push(self.advice("start or replace the voters that do not respond").to_owned());
             }

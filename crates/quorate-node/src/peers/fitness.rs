@@ -13,6 +13,7 @@ use crate::disk::probe::Probes;
 use crate::disk::repair::Repair;
 use crate::disk::space::Space;
 use crate::peers::security::Security;
+use crate::state::replicated::Shared;
 use crate::state::settings::Settings;
 use crate::types::member::NodeId;
 
@@ -25,6 +26,7 @@ pub(crate) struct Fitness {
     space: Arc<Space>,
     repair: Arc<Repair>,
     security: Security,
+    shared: Arc<Shared>,
     marks: Mutex<Flaws>,
     /// The last answer of each member.
     others: Mutex<BTreeMap<NodeId, Flaws>>,
@@ -44,6 +46,8 @@ pub(crate) enum Flaw {
     /// Its connections work, but it gets no new ones.
     CertificateExpired,
     StateDamaged,
+    /// It applies nothing until its damaged state is replaced.
+    StateHalted,
     DiskFull,
     /// A reason of a later version.
     #[serde(other)]
@@ -65,8 +69,14 @@ pub(crate) enum Grade {
 }
 
 impl Fitness {
-    pub(crate) fn new(probes: Probes, space: Arc<Space>, repair: Arc<Repair>, security: Security) -> Self {
-        Self { probes, space, repair, security, marks: Mutex::default(), others: Mutex::default() }
+    pub(crate) fn new(
+        probes: Probes,
+        space: Arc<Space>,
+        repair: Arc<Repair>,
+        security: Security,
+        shared: Arc<Shared>,
+    ) -> Self {
+        Self { probes, space, repair, security, shared, marks: Mutex::default(), others: Mutex::default() }
     }
 
     /// Sets or clears a flaw of this node that is not derived here. A leader with a flaw soon hands over.
@@ -84,6 +94,9 @@ impl Fitness {
             (Flaw::StateHangs, !log_hangs && !hanging.is_empty()),
             (Flaw::Repairing, self.repair.is_running()),
             (Flaw::CertificateExpired, self.security.has_expired()),
+            (Flaw::LogOnly, !self.shared.application.holds_state()),
+            (Flaw::StateDamaged, self.shared.damage().is_some()),
+            (Flaw::StateHalted, self.shared.is_halted()),
             (Flaw::DiskFull, self.space.is_full()),
         ];
         flaws.0.extend(derived.into_iter().filter_map(|(flaw, is_present)| is_present.then_some(flaw)));
@@ -130,9 +143,12 @@ impl Flaws {
 
     pub(crate) fn grade(&self) -> Grade {
         let grade = |flaw: &Flaw| match flaw {
-            Flaw::Stopping | Flaw::LogHangs | Flaw::StateHangs | Flaw::Repairing | Flaw::LogOnly => {
-                Grade::Unable
-            }
+            Flaw::Stopping
+            | Flaw::LogHangs
+            | Flaw::StateHangs
+            | Flaw::StateHalted
+            | Flaw::Repairing
+            | Flaw::LogOnly => Grade::Unable,
             Flaw::CertificateExpired | Flaw::StateDamaged | Flaw::DiskFull | Flaw::Other => Grade::Impaired,
         };
         self.0.iter().map(grade).min().unwrap_or(Grade::Fit)
@@ -167,6 +183,7 @@ impl fmt::Display for Flaws {
             Flaw::LogOnly => "it only stores the log",
             Flaw::CertificateExpired => "its certificate has expired",
             Flaw::StateDamaged => "its state is damaged",
+            Flaw::StateHalted => "it applies no commands",
             Flaw::DiskFull => "its disk is full",
             Flaw::Other => "see its alarms",
         };
@@ -185,7 +202,7 @@ mod tests {
     #[test]
     fn flaws_have_fixed_names_and_later_ones_impair() {
         let read = |json: &str| serde_json::from_str::<Flaws>(json).unwrap();
-        let all = r#"["stopping","log_hangs","state_hangs","repairing","log_only","certificate_expired","state_damaged","disk_full"]"#;
+        let all = r#"["stopping","log_hangs","state_hangs","repairing","log_only","certificate_expired","state_damaged","state_halted","disk_full"]"#;
         assert_eq!(serde_json::to_string(&read(all)).unwrap(), all);
         let grades = ["[]", r#"["of_a_later_version"]"#, all].map(|json| read(json).grade());
         assert_eq!(grades, [Grade::Fit, Grade::Impaired, Grade::Unable]);

@@ -62,6 +62,10 @@ pub(crate) enum Request {
     Held,
     /// Ask the leader which entries members with a state hold that are a quorum without any other.
     HeldByQuorum,
+    /// Ask whether the node has an intact state.
+    HoldsState,
+    /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
+    SendState { to: NodeId, applied: u64 },
 }
 
 impl Request {
@@ -82,6 +86,8 @@ impl Request {
                 | Self::ReadsSettings
                 | Self::Held
                 | Self::HeldByQuorum
+                | Self::HoldsState
+                | Self::SendState { .. }
         )
     }
 }

@@ -118,6 +118,11 @@ impl PeerService<NodeConfig> for RaftRequests {
         vote: Vote,
         snapshot: SnapshotOf<SnapshotFile>,
     ) -> Result<SnapshotResponse<NodeConfig>, Fatal<NodeConfig>> {
+        // Its sender does not act as a leader: this node has asked for it.
+        if !vote.is_committed() {
+            self.repair.receive_state(snapshot.snapshot);
+            return Ok(SnapshotResponse::new(vote));
+        }
         self.contact.heard(&vote);
         if self.repair.is_running() && !(self.admission)(vote, snapshot.meta.clone()).await {
             return Err(Fatal::Stopped);

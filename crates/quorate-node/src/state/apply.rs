@@ -4,14 +4,15 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::{Stream, StreamExt as _};
-use quorate::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use quorate::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
-use quorate_log::{Directory, DiskDirectory};
+use quorate_log::{Directory, DiskDirectory, LogStoreReader};
 
 use crate::state::command::invalid;
 use crate::state::header::Frozen;
-use crate::state::on_disk::OnDisk;
+use crate::state::old_formats::EntryCodec;
+use crate::state::on_disk::{OnDisk, Prepared};
 use crate::state::raft_types::{
     EntryPayload, LogId, NodeConfig, NodeTypes, Position, SnapshotMetaOf, SnapshotOf, StoredMembership,
 };
@@ -20,6 +21,7 @@ use crate::state::replicated::Shared;
 use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
 
 pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::Machine>;
+pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, DiskDirectory>;
 
 /// Maximum number of entries in one transaction of a state on disk.
 pub(crate) const BATCH_ENTRIES_MAX: usize = 1024;
@@ -34,12 +36,15 @@ pub struct Machine<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
     shared: Arc<Shared<C>>,
     snapshots: Arc<Snapshots<C, D>>,
     read_ahead: ReadAhead,
+    /// The index of the last entry that the library has passed, if the state lacks it because it is damaged. The library counts
+    /// such entries as applied, but purges none of them: snapshots end where the state does.
+    passed: Option<u64>,
 }
 
 impl<C: NodeTypes, D: Directory> Machine<C, D> {
     /// Applies to `shared`, and keeps snapshots of it in `snapshots`.
     pub fn new(shared: Arc<Shared<C>>, snapshots: Arc<Snapshots<C, D>>) -> Self {
-        Self { shared, snapshots, read_ahead: ReadAhead::default() }
+        Self { shared, snapshots, read_ahead: ReadAhead::default(), passed: None }
     }
 }
 
@@ -95,6 +100,7 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
     ) -> io::Result<()> {
         let (shared, snapshots) = (self.shared.clone(), self.snapshots.clone());
         let expected = meta.last_log_id.clone();
+        self.passed = None;
         let installed = C::spawn_blocking(move || {
             if let Some(on_disk) = &shared.on_disk {
                 let state = match snapshot {
@@ -124,8 +130,7 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
         if let Some(stored) = newer.or_else(|| self.snapshots.sent()) {
             return Ok(Some(snapshot_of(stored)));
         }
-        let data = SnapshotFile::View(Mutex::new(Some(self.view())));
-        Ok(Some(Snapshot { meta: meta_of(&position), snapshot: data }))
+        Ok(Some(self.view_to_send()))
     }
 }
 
@@ -135,8 +140,66 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
         self.shared.freeze()
     }
 
+    /// Takes a view of the present state, as a snapshot for another member.
+    pub(crate) fn view_to_send(&self) -> SnapshotOf<SnapshotFile<C, D>, C> {
+        let data = SnapshotFile::View(Mutex::new(Some(self.view())));
+        Snapshot { meta: meta_of(&self.shared.position()), snapshot: data }
+    }
+
+    /// Applies nothing to a damaged state until [`resume`](Self::resume). Returns its last index; `None` if it is intact.
+    pub(crate) fn pause(&self) -> Option<u64> {
+        self.shared.damage()?.set_paused(true);
+        Some(self.shared.applied().unwrap_or(0))
+    }
+
+    /// Puts a state that was fetched, if any, in place of the damaged one. Then applies the entries that the state lacks.
+    ///
+    /// # Errors
+    ///
+    /// Those of the log and of the state. The node must stop then.
+    pub(crate) async fn resume(
+        &mut self,
+        state: Option<Box<Prepared<C>>>,
+        mut log: impl RaftLogReader<C>,
+    ) -> io::Result<()> {
+        if let Some(state) = state
+            && let Err(error) = self.replace_damaged(*state).await
+        {
+            tracing::warn!(%error, "cannot use the state that was fetched");
+        }
+        self.shared.damage().inspect(|damage| damage.set_paused(false));
+        let Some(last) = self.passed.take_if(|_| !self.shared.is_halted()) else { return Ok(()) };
+        let first = self.shared.applied().map_or(0, |applied| applied.saturating_add(1));
+        let entries = log.entries_stream(first..last.saturating_add(1)).await;
+        let applied = self.apply(Box::pin(entries.map(|entry| Ok((entry?, None))))).await;
+        if self.shared.applied() == Some(last) {
+            return applied;
+        }
+        // Later entries must not be applied after a gap.
+        self.passed = Some(last);
+        applied?;
+        if self.shared.is_halted() {
+            Ok(())
+        } else {
+            Err(invalid(format!("entries up to {last} are missing")))
+        }
+    }
+
+    async fn replace_damaged(&self, state: Prepared<C>) -> io::Result<()> {
+        let (shared, applied) = (self.shared.clone(), self.shared.applied());
+        let expected = state.position().applied.clone();
+        let fits = (applied..=self.passed.or(applied)).contains(&expected.as_ref().map(|last| last.index));
+        let replaced = C::spawn_blocking(move || match &shared.on_disk {
+            Some(on_disk) if fits => shared.replace(on_disk, expected, state),
+            _ => Err(invalid("it is older than the present state, or newer than the log")),
+        });
+        replaced.await?.map(|()| self.snapshots.forget_growth())
+    }
+
     /// Applies the next entries to a state on disk, in one transaction. Returns false if there were none.
-    async fn apply_batch<Strm>(&self, on_disk: &Arc<OnDisk>, entries: &mut Strm) -> io::Result<bool>
+    ///
+    /// Leaves them out if the state is too damaged. Their callers then propose them again, to the next leader.
+    async fn apply_batch<Strm>(&mut self, on_disk: &Arc<OnDisk>, entries: &mut Strm) -> io::Result<bool>
     where
         Strm: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + OptionalSend,
     {
@@ -150,14 +213,21 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
             batch.push((entry, responder.is_some()));
             responders.push(responder);
         }
-        if batch.is_empty() {
-            return Ok(false);
+        let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(false) };
+        if self.passed.is_some() || self.shared.is_halted() {
+            self.passed = Some(last);
+            return Ok(true);
         }
         let batch = Arc::new(batch);
         let has_read = self.read_ahead.read::<C>(on_disk, &batch).await;
         let begun = C::now();
         let (shared, on_disk) = (self.shared.clone(), on_disk.clone());
-        let replies = C::spawn_blocking(move || shared.apply_batch(&on_disk, &batch)).await??;
+        let replies = C::spawn_blocking(move || shared.apply_batch(&on_disk, &batch)).await?;
+        if replies.is_err() && self.shared.is_halted() && self.shared.failure().is_none() {
+            self.passed = Some(last);
+            return Ok(true);
+        }
+        let replies = replies?;
         if !has_read {
             self.read_ahead.took(begun.elapsed(), replies.len());
         }
@@ -193,10 +263,16 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for Builder<C, D> {
             Source::Memory(frozen) => frozen,
             Source::Disk(on_disk, position) => {
                 let meta = meta_of(&position);
-                // An error stops the node. After a failed sync, nobody knows which transactions are durable.
+                let damage = on_disk.damage();
                 let synced = C::spawn_blocking(move || on_disk.sync(&position)).await;
                 snapshots.end_build(None);
-                return synced?.map(|()| Snapshot { meta, snapshot: SnapshotFile::Missing });
+                return match synced?.inspect_err(|error| damage.failed(error)) {
+                    Ok(()) if !damage.is_stuck() => Ok(Snapshot { meta, snapshot: SnapshotFile::Missing }),
+                    // An error stops the node. After a failed sync, nobody knows which transactions are durable.
+                    Err(error) if !damage.is_stuck() => Err(error),
+                    // The log stays as it is until the state is replaced.
+                    _ => Ok(no_snapshot()),
+                };
             }
         };
         let built = C::spawn_blocking(move || {

@@ -50,8 +50,12 @@ pub type Notes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 /// transaction. So an error is for engines that fail. To refuse a command, say so in its `Response`: the same command would
 /// otherwise stop every member.
 ///
-/// If the data is damaged, return an [`io::Error`] of the kind [`InvalidData`](io::ErrorKind::InvalidData) when the state is
-/// opened, or from [`notes`](Self::notes). The node then fetches the state from the other members, if there are any.
+/// # Damage
+///
+/// If the data is damaged, return an [`io::Error`] of the kind [`InvalidData`](io::ErrorKind::InvalidData), from any method or when
+/// the state is opened. Report what reads and threads of the engine find with [`damage`](Self::damage). A running node does not
+/// stop then. It raises an [alarm](crate::AlarmKind::DamagedState), hands leadership over, and fetches the state from another member.
+/// It keeps the damaged state until that is complete.
 pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// As [`StateMachine::Command`].
     type Command: Serialize + DeserializeOwned + Send + 'static;
@@ -149,6 +153,13 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
         0
     }
 
+    /// What is [damaged](Self#damage), if a read or a thread of the engine has found something. By default, this is `None`.
+    ///
+    /// The node calls this often, so it must be fast.
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
     /// As [`StateMachine::frees_space`].
     fn frees_space(_command: &Self::Command) -> bool {
         false
@@ -164,7 +175,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
 /// may succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct EngineFailed(String);
+pub(crate) struct EngineFailed(pub(crate) io::Error);
 
 /// Applies a command within the transaction of a batch: its log index, the command, and whether a caller waits for the
 /// response.
@@ -198,8 +209,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         mut apply: impl FnMut(u64, S::Command) -> Result<S::Response, Failed>,
     ) -> Result<Notes, Failed> {
         (self.run)(&mut |index, command, is_awaited| {
-            let apply =
-                |command| apply(index, command).map_err(|error| EngineFailed(error.to_string()).into());
+            let apply = |command| apply(index, command).map_err(|error| EngineFailed(io_error(error)).into());
             answer::<Disk<S>, Failed>(command, is_awaited, apply)
         })
     }

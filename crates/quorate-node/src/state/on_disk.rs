@@ -13,6 +13,7 @@ use quorate::sessions::Sessions;
 
 use crate::state::application::{Application, LogOnly, State};
 use crate::state::command::{Answer, Command, invalid, unpanicked};
+use crate::state::damage::Damage;
 use crate::state::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, Notes, Run, io_error,
 };
@@ -90,6 +91,9 @@ pub(crate) trait Engine: Send + Sync {
 
     /// See [`DiskStateMachine::spare_bytes`].
     fn spare_bytes(&self) -> u64;
+
+    /// See [`DiskStateMachine::damage`].
+    fn damage(&self) -> Option<String>;
 
     /// Shows this state to callers, instead of the one before.
     fn show(&self) -> Arc<dyn Application>;
@@ -188,6 +192,10 @@ impl<S: DiskStateMachine> Engine for Opened<S> {
         unpanicked(|| self.state.spare_bytes()).unwrap_or(0)
     }
 
+    fn damage(&self) -> Option<String> {
+        unpanicked(|| self.state.damage()).ok()?
+    }
+
     fn show(&self) -> Arc<dyn Application> {
         S::shown(&self.state);
         let shown = self.shown.get_or_init(|| State::new(self.state.clone()));
@@ -221,6 +229,7 @@ pub struct Prepared<C: NodeTypes> {
 struct Held {
     engine: Box<dyn Engine>,
     folder: Folder,
+    damage: Arc<Damage>,
 }
 
 struct Folder {
@@ -309,7 +318,7 @@ impl Place {
     fn hold(&self, path: PathBuf, is_kept: bool) -> io::Result<Held> {
         let folder = Folder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
         let engine = call(|| self.engines.open(&folder.path))?;
-        Ok(Held { engine, folder })
+        Ok(Held { engine, folder, damage: Arc::default() })
     }
 }
 
@@ -509,6 +518,17 @@ impl OnDisk {
     /// See [`DiskStateMachine::spare_bytes`].
     pub(crate) fn spare_bytes(&self) -> u64 {
         self.held().engine.spare_bytes()
+    }
+
+    /// What is known about damage of the state in use.
+    pub(crate) fn damage(&self) -> Arc<Damage> {
+        let held = self.held();
+        if held.damage.cause().is_none()
+            && let Some(cause) = held.engine.damage()
+        {
+            held.damage.found(cause);
+        }
+        held.damage.clone()
     }
 
     /// Waits for the end of the present batch. No other one is applied after that. Blocks.

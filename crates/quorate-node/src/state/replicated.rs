@@ -13,6 +13,7 @@ use crate::state::application::Application;
 #[cfg(feature = "testing")]
 use crate::state::application::State;
 use crate::state::command::{Answer, Command, Reply, invalid};
+use crate::state::damage::{Damage, is_damage};
 use crate::state::disk_state_machine::{ApplyCommand, EngineFailed};
 #[cfg(feature = "testing")]
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
@@ -84,6 +85,16 @@ impl<C: NodeTypes> Shared<C> {
     /// the entry's effect.
     pub fn failure(&self) -> Option<&StopReason> {
         self.failure.get()
+    }
+
+    /// The damage of a state on disk, if any was found.
+    pub(crate) fn damage(&self) -> Option<Arc<Damage>> {
+        Some(self.on_disk.as_ref()?.damage()).filter(|damage| damage.cause().is_some())
+    }
+
+    /// Whether no entries are applied now, because the state is damaged.
+    pub(crate) fn is_halted(&self) -> bool {
+        self.damage().is_some_and(|damage| damage.is_halted())
     }
 
     /// The error of a node whose library did not start on this state.
@@ -177,6 +188,10 @@ impl<C: NodeTypes> Shared<C> {
             rows.add(&position, &self.sessions(), changed)
         });
         if let Err(error) = applied {
+            on_disk.damage().failed(&error);
+            if on_disk.damage().is_stuck() {
+                return Err(error);
+            }
             // The error of a command is known already.
             self.failure
                 .get_or_init(|| StopReason::Fatal { cause: format!("cannot store the state: {error}") });
@@ -271,6 +286,14 @@ impl<C: NodeTypes> Shared<C> {
                 Ok(answer) => return Ok(answer),
                 Err(cause) if cause.is::<EngineFailed>() => {
                     let entry = EntryId::of::<C>(entry);
+                    if let (Some(on_disk), Some(EngineFailed(error))) = (&self.on_disk, cause.downcast_ref())
+                        && is_damage(error)
+                    {
+                        on_disk.damage().found_by(entry, error.to_string());
+                        return Err(invalid(format!(
+                            "log entry {entry} needs a damaged part of the state: {error}"
+                        )));
+                    }
                     let advice =
                         "check its disk, and start the node again; other members may have applied the entry";
                     StopReason::Fatal {
@@ -293,7 +316,11 @@ impl<C: NodeTypes> Shared<C> {
     /// same time.
     pub(crate) fn freeze(&self) -> Frozen<C> {
         let sessions = self.sessions().clone();
-        Frozen { position: self.position(), sessions, write: self.application.freeze() }
+        let write = match &self.on_disk {
+            Some(on_disk) => on_disk.damage().watch(self.application.freeze()),
+            None => self.application.freeze(),
+        };
+        Frozen { position: self.position(), sessions, write }
     }
 
     /// Moves the state to the beginning of another log, with other members. Requests from before are not applied to it.

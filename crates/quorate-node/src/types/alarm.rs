@@ -47,6 +47,8 @@ pub enum AlarmKind {
     OtherCluster,
     /// A sync on a disk of this node takes seconds. The node is not ready, and hands leadership over.
     DiskHangs,
+    /// A part of the state on disk of this node cannot be read. The node fetches the state from another member, if one has it.
+    DamagedState,
     /// A kind that this version does not know.
     #[serde(other)]
     Other,
@@ -54,7 +56,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All known kinds.
-    pub(crate) const ALL: [Self; 14] = [
+    pub(crate) const ALL: [Self; 15] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -69,6 +71,7 @@ impl AlarmKind {
         Self::Backup,
         Self::OtherCluster,
         Self::DiskHangs,
+        Self::DamagedState,
     ];
 }
 

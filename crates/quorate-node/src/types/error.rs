@@ -54,6 +54,12 @@ pub enum NotAccepted {
     /// A remote client has used the id of this request for another command before.
     #[error("the id of this request was used for another command; give each request an id of its own")]
     Reused,
+    /// The command needs a part of the leader's state on disk that is damaged.
+    #[error("the command needs a damaged part of the leader's state ({cause}); see the alarm of that node")]
+    DamagedState {
+        /// What is damaged.
+        cause: String,
+    },
 }
 
 impl NotAccepted {
@@ -64,6 +70,7 @@ impl NotAccepted {
             Self::NoLeader { .. }
             | Self::LeaderUnreachable { .. }
             | Self::NoSpace
+            | Self::DamagedState { .. }
             | Self::NotLeader { .. } => 503,
         }
     }

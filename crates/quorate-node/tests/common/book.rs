@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,12 @@ pub struct Book {
     applied: Arc<AtomicU64>,
     /// Number of commands for which it was asked to read ahead.
     pub read_ahead: AtomicU64,
+    /// Whether the word `rotten`, and so a whole view, cannot be read.
+    pub is_rotten: AtomicBool,
+    /// Whether a read has found that.
+    pub has_found_rot: AtomicBool,
+    /// Whether syncs fail because of damage.
+    pub is_sync_rotten: AtomicBool,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -41,6 +47,9 @@ impl Book {
             pages: Mutex::new(pages),
             applied: applied.clone(),
             read_ahead: AtomicU64::new(0),
+            is_rotten: AtomicBool::new(dir.join("rotten").exists()),
+            has_found_rot: AtomicBool::new(false),
+            is_sync_rotten: AtomicBool::new(false),
         })
     }
 
@@ -56,6 +65,13 @@ impl Book {
     }
 }
 
+fn check(is_rotten: &AtomicBool) -> io::Result<()> {
+    match is_rotten.load(Ordering::Relaxed) {
+        true => Err(io::Error::new(io::ErrorKind::InvalidData, "a rotten page")),
+        false => Ok(()),
+    }
+}
+
 /// Leaves in the folder of a state what a power failure would: the transactions up to the last sync.
 pub fn cut_power(folder: &Path) {
     fs::copy(folder.join("synced"), folder.join("pages")).unwrap();
@@ -64,7 +80,7 @@ pub fn cut_power(folder: &Path) {
 impl DiskStateMachine for Book {
     type Command = String;
     type Response = usize;
-    type View = BTreeSet<String>;
+    type View = io::Result<BTreeSet<String>>;
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
         let mut pages = self.pages.lock().unwrap();
@@ -73,6 +89,7 @@ impl DiskStateMachine for Book {
             match &*word {
                 "fail" => return Err("asked to fail".into()),
                 "panic" => panic!("asked to panic"),
+                "rotten" => check(&self.is_rotten)?,
                 "slow" => {
                     let begun = Instant::now();
                     while begun.elapsed() < Duration::from_millis(5) {}
@@ -101,16 +118,22 @@ impl DiskStateMachine for Book {
     }
 
     fn sync(&self) -> Result<(), Failed> {
+        check(&self.is_sync_rotten)?;
         let _pages = self.pages.lock().unwrap();
         fs::copy(self.dir.join("pages"), self.dir.join("synced"))?;
         Ok(())
     }
 
-    fn view(&self) -> Result<BTreeSet<String>, Failed> {
-        Ok(self.words())
+    fn view(&self) -> Result<Self::View, Failed> {
+        Ok(check(&self.is_rotten).map(|()| self.words()))
     }
 
-    fn write_snapshot(words: &BTreeSet<String>, out: &mut dyn Write) -> Result<(), Failed> {
+    fn damage(&self) -> Option<String> {
+        check(&self.has_found_rot).err().map(|error| error.to_string())
+    }
+
+    fn write_snapshot(view: &Self::View, out: &mut dyn Write) -> Result<(), Failed> {
+        let words = view.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
         out.write_all(&[2])?;
         Ok(serde_json::to_writer(out, words)?)
     }

@@ -10,7 +10,7 @@ const CONTACT_MAX = 1500;
 /** Number of entries in the list of events. */
 const EVENTS_MAX = 30;
 /** Alarms about the node that raises them. Others name the node that they are about. */
-const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "repairing", "snapshot_failed", "certificate", "backup"];
+const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "repairing", "damaged_state", "snapshot_failed", "certificate", "backup"];
 
 /** What the charts show: one entry for each event of the server, the newest last. */
 const samples = [];
