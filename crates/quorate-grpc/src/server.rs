@@ -225,7 +225,7 @@ impl AsyncWrite for Admitted {
 }
 
 /// Handlers for the requests of peers. Each request must be admitted first.
-struct Handlers<C, P, F: SnapshotFiles, H> {
+struct Handlers<C: RaftTypeConfig, P, F: SnapshotFiles, H> {
     inner: Arc<Inner>,
     raft: Arc<P>,
     inbox: Arc<Inbox<C, P, F>>,

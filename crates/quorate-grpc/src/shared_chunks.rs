@@ -1,6 +1,6 @@
 //! Finds the parts of a snapshot that its receiver has already, so that only the others are sent.
 //!
-//! The receiver writes its own state as a snapshot too, splits it, and sends the hash of each chunk. The sender splits its snapshot in
+//! The receiver splits [what it has](crate::seed), and sends the hash of each chunk. The sender splits its snapshot in
 //! the same way, and names the chunks that both have. The content decides where to split (FastCDC). So after data
 //! that was added or removed, both split at the same places again.
 //!
@@ -65,37 +65,63 @@ impl Splitter {
     }
 }
 
-/// The state of a receiver, as a snapshot that was split.
+/// What a receiver has, split into chunks. They are numbered through all parts.
 pub(crate) struct Own<S> {
-    source: S,
     key: [u8; 16],
     mean: usize,
+    /// Its state, as a snapshot.
+    state: Option<Split<S>>,
+    /// The data of unfinished transfers.
+    unfinished: Vec<Split<S>>,
+}
+
+struct Split<S> {
+    source: S,
     /// The hash of each chunk, and where it ends.
     chunks: Vec<(u128, u64)>,
 }
 
 impl<S: SnapshotSource> Own<S> {
-    /// Reads all of the snapshot. Blocks.
-    pub(crate) fn of(mut source: S) -> io::Result<Self> {
-        let mean = to_usize(source.length().div_ceil(CHUNKS_USUAL));
-        let (key, mut splitter) = (rand::random(), Splitter::new(mean, 0));
-        let (mut chunks, mut end) = (Vec::new(), 0_u64);
+    /// Nothing yet, to be compared with a snapshot of `length` bytes.
+    pub(crate) fn new(length: u64) -> Self {
+        let mean = to_usize(length.div_ceil(CHUNKS_USUAL)).clamp(MEAN_MIN, MEAN_MAX);
+        Self { key: rand::random(), mean, state: None, unfinished: Vec::new() }
+    }
+
+    /// As [`new`](Self::new), with the state of the receiver. Reads all of it. Blocks.
+    pub(crate) fn of(state: S, length: u64) -> io::Result<Self> {
+        let own = Self::new(length.max(state.length()));
+        Ok(Self { state: Some(own.split(state)?), ..own })
+    }
+
+    /// Adds the data of an unfinished transfer. Reads all of it. Blocks.
+    pub(crate) fn add(&mut self, unfinished: S) -> io::Result<()> {
+        self.unfinished.push(self.split(unfinished)?);
+        keep_longest_and_last(&mut self.unfinished, |split| split.source.length());
+        Ok(())
+    }
+
+    fn split(&self, mut source: S) -> io::Result<Split<S>> {
+        let (mut splitter, mut chunks, mut end) = (Splitter::new(self.mean, 0), Vec::new(), 0_u64);
         while chunks.len() < CHUNKS_MAX
             && let Some(chunk) = splitter.next(&mut source)?
         {
             end = end.saturating_add(chunk.len() as u64);
-            chunks.push((hash(&key, &chunk), end));
+            chunks.push((hash(&self.key, &chunk), end));
         }
-        Ok(Self { source, key, mean: splitter.mean, chunks })
+        Ok(Split { source, chunks })
     }
 
     /// The messages that tell the sender about the chunks.
-    pub(crate) fn messages(&self) -> impl Iterator<Item = wire::OwnChunks> {
-        self.chunks.chunks(HASHES).map(|chunks| wire::OwnChunks {
+    pub(crate) fn messages(&self) -> Vec<wire::OwnChunks> {
+        let chunks = self.state.iter().chain(&self.unfinished).flat_map(|split| &split.chunks);
+        let hashes: Vec<u128> = chunks.take(CHUNKS_MAX).map(|(hash, _)| *hash).collect();
+        let message = |hashes: &[u128]| wire::OwnChunks {
             key: Bytes::copy_from_slice(&self.key),
             mean: self.mean as u64,
-            hashes: chunks.iter().flat_map(|(hash, _)| hash.to_le_bytes()).collect(),
-        })
+            hashes: hashes.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
+        };
+        hashes.chunks(HASHES).map(message).collect()
     }
 
     /// Reads the data that the sender names. Blocks.
@@ -104,23 +130,40 @@ impl<S: SnapshotSource> Own<S> {
     ///
     /// If there are no such chunks, or the data has changed since it was split.
     pub(crate) fn read(&mut self, shared: &wire::SharedChunks) -> io::Result<Bytes> {
-        let end_of = |count: u64| match count.checked_sub(1) {
-            Some(last) => self.chunks.get(to_usize(last)).map(|(_, end)| *end),
-            None => Some(0),
-        };
-        let size = end_of(shared.first).zip(end_of(shared.first.saturating_add(shared.count)));
-        let size = size.map(|(start, end)| (start, to_usize(end.saturating_sub(start))));
+        let unknown = || invalid("the sender names chunks that this node does not have");
         let most = SHARED_BYTES.saturating_add(MEAN_MAX.saturating_mul(SPREAD));
-        let Some((start, size)) = size.filter(|(_, size)| (1..=most).contains(size)) else {
-            return Err(invalid("the sender names chunks that this node does not have"));
-        };
-        let mut data = vec![0; size];
-        self.source.read_at(start, &mut data)?;
+        let (mut first, mut end) =
+            (to_usize(shared.first), to_usize(shared.first.saturating_add(shared.count)));
+        let mut data = Vec::new();
+        for Split { source, chunks } in self.state.iter_mut().chain(&mut self.unfinished) {
+            let offset_of =
+                |number: usize| chunks.get(..number).unwrap_or(chunks).last().map_or(0, |(_, end)| *end);
+            let (start, old) = (offset_of(first), data.len());
+            let size = old.saturating_add(to_usize(offset_of(end).saturating_sub(start)));
+            if size > most {
+                return Err(unknown());
+            }
+            if size > old {
+                data.resize(size, 0);
+                source.read_at(start, data.get_mut(old..).unwrap_or_default())?;
+            }
+            (first, end) = (first.saturating_sub(chunks.len()), end.saturating_sub(chunks.len()));
+        }
+        if end > 0 || data.is_empty() {
+            return Err(unknown());
+        }
         match crc32c::crc32c(&data) == shared.checksum {
             true => Ok(data.into()),
             false => Err(invalid("the state of this node has changed since it was compared")),
         }
     }
+}
+
+/// Limits the data of unfinished transfers to the one that came farthest, and the newest one.
+pub(crate) fn keep_longest_and_last<T>(unfinished: &mut Vec<T>, length: impl Fn(&T) -> u64) {
+    let Some(last) = unfinished.pop() else { return };
+    let longest = unfinished.drain(..).max_by_key(&length).filter(|longest| length(longest) > length(&last));
+    unfinished.extend(longest.into_iter().chain([last]));
 }
 
 /// The chunks that the receiver has, as the sender knows them.
@@ -275,7 +318,7 @@ mod tests {
     /// own data, the rest is sent as a whole.
     fn transfer(own: &mut Own<Source>, sent: &Source, offset: usize) -> usize {
         let mut theirs = Theirs::default();
-        own.messages().for_each(|chunks| theirs.add(&chunks).unwrap());
+        own.messages().into_iter().for_each(|chunks| theirs.add(&chunks).unwrap());
         let mut parts = Parts::new(sent.clone(), offset as u64, theirs);
         let (mut received, mut new) = (sent.0[..offset].to_vec(), 0);
         while let Some((message, size)) = parts.next(1000).unwrap() {
@@ -308,7 +351,7 @@ mod tests {
     fn about_as_much_is_sent_as_has_changed() {
         let mut rng = StdRng::seed_from_u64(1);
         let old = Source(random(&mut rng, 2_000_000));
-        let mut own = Own::of(old.clone()).unwrap();
+        let mut own = Own::of(old.clone(), 0).unwrap();
         assert_eq!(transfer(&mut own, &old, 0), 0);
         assert_eq!(transfer(&mut own, &Source(Vec::new()), 0), 0);
         let mut changed = old.clone();
@@ -323,7 +366,7 @@ mod tests {
         assert!((5_000..60_000).contains(&new), "{new}");
         let other = Source(random(&mut rng, 100_000));
         assert_eq!(transfer(&mut own, &other, 0), 100_000);
-        let mut none = Own::of(Source(Vec::new())).unwrap();
+        let mut none = Own::of(Source(Vec::new()), 0).unwrap();
         assert_eq!(transfer(&mut none, &other, 0), 100_000);
     }
 
@@ -346,28 +389,42 @@ mod tests {
                 }
                 Source(blocks.concat())
             };
-            let (mut own, sent) = (Own::of(state()).unwrap(), state());
+            let (mut own, sent) = (Own::of(state(), 0).unwrap(), state());
+            (0..3).for_each(|_| own.add(state()).unwrap());
+            let damaged = &mut own.state.as_mut().unwrap().source.0;
             // Damage after the comparison.
             for _ in 0..rng.random_range(0..3) {
-                let at = rng.random_range(0..=own.source.0.len());
-                own.source.0.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1);
+                let at = rng.random_range(0..=damaged.len());
+                damaged.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1);
             }
             transfer(&mut own, &sent, rng.random_range(0..=sent.0.len()));
         }
     }
 
     #[test]
+    fn a_short_transfer_does_not_displace_a_longer_one() {
+        let sent = Source(random(&mut StdRng::seed_from_u64(4), 500_000));
+        let mut own = Own::new(sent.length());
+        for (length, kept) in [(100_000, 1), (400_000, 1), (50_000, 2), (60_000, 2)] {
+            own.add(Source(sent.0[..length].to_vec())).unwrap();
+            assert_eq!(own.unfinished.len(), kept);
+        }
+        let new = transfer(&mut own, &sent, 0);
+        assert!((100_000..120_000).contains(&new), "{new}");
+    }
+
+    #[test]
     fn wrong_chunks_are_errors() {
         let old = Source(random(&mut StdRng::seed_from_u64(2), 100_000));
-        let mut own = Own::of(old.clone()).unwrap();
-        let count = own.chunks.len() as u64;
+        let mut own = Own::of(old.clone(), 0).unwrap();
+        let count = own.state.as_ref().unwrap().chunks.len() as u64;
         let checksum = crc32c::crc32c(&old.0);
         let whole = wire::SharedChunks { offset: 0, first: 0, count, checksum };
         assert!(own.read(&whole).unwrap() == old.0);
         for (first, count) in [(0, 0), (0, count + 1), (count, 1), (1, u64::MAX), (u64::MAX, 1)] {
             own.read(&wire::SharedChunks { first, count, ..whole }).unwrap_err();
         }
-        own.source.0[50_000] ^= 1;
+        own.state.as_mut().unwrap().source.0[50_000] ^= 1;
         assert!(own.read(&whole).unwrap_err().to_string().contains("has changed"));
 
         let hashes = |key: usize, size: usize| wire::OwnChunks {

@@ -34,6 +34,15 @@ pub trait SnapshotFiles: Send + Sync + 'static {
     fn own(&self, _length: u64) -> io::Result<Option<Self::Source>> {
         Ok(None)
     }
+
+    /// The data that was written to a sink whose transfer will not continue, for example because the leader has changed. What the
+    /// next snapshot has in common with it is not sent again.
+    ///
+    /// # Errors
+    /// If it cannot be read; it is discarded then.
+    fn salvage(&self, _unfinished: Self::Sink) -> io::Result<Option<Self::Source>> {
+        Ok(None)
+    }
 }
 
 /// A snapshot that is being sent.

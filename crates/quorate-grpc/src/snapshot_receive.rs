@@ -4,15 +4,16 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use quorate::AsyncRuntime as _;
 use quorate::RaftTypeConfig;
 use quorate::impls::TokioRuntime;
 use quorate::storage::{Snapshot, SnapshotMeta};
 use quorate::type_config::alias::{CommittedLeaderIdOf, SnapshotMetaOf, VoteOf};
-use tokio::sync::{MutexGuard, mpsc, watch};
+use quorate::vote::RaftVote as _;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::Streaming;
 
@@ -20,6 +21,7 @@ use crate::codec;
 use crate::error::TransportError;
 use crate::inner::Inner;
 use crate::network::write_message;
+use crate::seed::Seed;
 use crate::service::PeerService;
 use crate::shared_chunks::Own;
 use crate::snapshot::{SnapshotFiles, SnapshotSink};
@@ -31,15 +33,18 @@ const COMPARED_BYTES_MIN: u64 = 1024 * 1024;
 /// Maximum number of senders with a partial file.
 const SENDERS_MAX: usize = 8;
 
+/// Maximum wait for the transfer of an earlier sender to end. After that, its data is not used.
+const TAKE_OVER_MAX: Duration = Duration::from_secs(1);
+
 pub(crate) type Down = mpsc::Sender<Result<wire::SnapshotDown, tonic::Status>>;
 
 /// All incoming snapshots, one per sender.
-pub(crate) struct Inbox<C, P, F: SnapshotFiles> {
+pub(crate) struct Inbox<C: RaftTypeConfig, P, F: SnapshotFiles> {
     inner: Arc<Inner>,
     raft: Arc<P>,
     files: Arc<F>,
-    slots: Mutex<HashMap<String, Arc<Slot<F>>>>,
-    config: std::marker::PhantomData<fn() -> C>,
+    /// With the latest vote of each sender.
+    slots: Mutex<HashMap<String, (VoteOf<C>, Arc<Slot<F>>)>>,
 }
 
 /// The incoming snapshot of one sender. The newest transfer takes over: an older one, which may hang on a dead
@@ -74,16 +79,6 @@ struct Partial<F: SnapshotFiles> {
     seed: Seed<F::Source>,
 }
 
-/// The state of this node, with which a snapshot is compared.
-enum Seed<S> {
-    Unread,
-    /// Goes on while the sender is away: a large state takes long.
-    Reading(BoxFuture<'static, Result<Option<Own<S>>, TransportError>>),
-    Read(Own<S>),
-    /// There is none, or it cannot be relied on. Then all data is sent.
-    Missing,
-}
-
 impl<C, P, F> Inbox<C, P, F>
 where
     C: RaftTypeConfig,
@@ -91,7 +86,7 @@ where
     F: SnapshotFiles,
 {
     pub(crate) fn new(inner: Arc<Inner>, raft: Arc<P>, files: Arc<F>) -> Self {
-        Self { inner, raft, files, slots: Mutex::default(), config: std::marker::PhantomData }
+        Self { inner, raft, files, slots: Mutex::default() }
     }
 
     /// Receives one transfer, and reports on `down` until it is done or fails.
@@ -131,7 +126,7 @@ where
         let is_compared = header.compares && size >= COMPARED_BYTES_MIN;
         let key =
             Key { vote: header.vote, meta: header.meta, length: header.length, checksum: header.checksum };
-        let slot = self.slot(from)?;
+        let slot = self.slot(from, &vote)?;
         let mut turn = slot.turn.subscribe();
         slot.turn.send_modify(|turn| *turn = turn.wrapping_add(1));
         let ours = *turn.borrow_and_update();
@@ -145,7 +140,7 @@ where
         {
             return Ok(outcome.clone());
         }
-        self.open(&mut stage, key, from).await?;
+        self.open(&mut stage, key, from, &vote).await?;
         let is_complete =
             matches!(&*stage, Stage::Receiving(partial) if partial.received == partial.key.length);
         if is_compared && !is_complete {
@@ -159,14 +154,15 @@ where
         self.install(&mut stage, vote, meta).await
     }
 
-    /// Continues the partial file of the same snapshot, or replaces it with a new one.
+    /// Continues the partial file of the same snapshot, or begins a new one. Earlier partial files become its seed.
     async fn open(
         &self,
-        stage: &mut MutexGuard<'_, Stage<F>>,
+        stage: &mut Stage<F>,
         key: Key,
         from: &str,
+        vote: &VoteOf<C>,
     ) -> Result<(), TransportError> {
-        if let Stage::Receiving(partial) = &**stage
+        if let Stage::Receiving(partial) = &*stage
             && partial.key == key
         {
             if partial.received > 0 {
@@ -174,19 +170,41 @@ where
             }
             return Ok(());
         }
-        let (former, seed) = match std::mem::replace(&mut **stage, Stage::Empty) {
-            // What was read of this node's state also serves for a newer snapshot.
-            Stage::Receiving(Partial { sink, seed, .. }) => (Some(sink), seed),
-            Stage::Empty | Stage::Installing(..) => (None, Seed::Unread),
-        };
+        let mut former = self.take_from_predecessors(from, vote).await;
+        former.extend(stage.take_partial());
+        *stage = Stage::Empty;
         let (files, from, length) = (Arc::clone(&self.files), from.to_string(), key.length);
         let created = blocking(move || {
-            drop(former);
-            files.create(&from, length)
+            let seed = seed_of(&*files, former);
+            if let Ok(sink) = files.create(&from, length) {
+                return Ok((sink, seed));
+            }
+            // The seed may take the space that is missing.
+            drop(seed);
+            Ok((files.create(&from, length)?, Seed::default()))
         });
-        let sink = created.await?;
-        **stage = Stage::Receiving(Partial { key, sink, received: 0, checksum: 0, seed });
+        let (sink, seed) = created.await?;
+        *stage = Stage::Receiving(Partial { key, sink, received: 0, checksum: 0, seed });
         Ok(())
+    }
+
+    /// Ends the transfers of other senders whose vote is not greater, and takes their partial files.
+    async fn take_from_predecessors(&self, from: &str, vote: &VoteOf<C>) -> Vec<Partial<F>> {
+        let earlier: Vec<_> = {
+            let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            let earlier = slots.iter().filter(|(sender, (theirs, _))| {
+                *sender != from && theirs.to_owned_vote() <= vote.to_owned_vote()
+            });
+            earlier.map(|(_, (_, slot))| Arc::clone(slot)).collect()
+        };
+        let mut partials = Vec::new();
+        for slot in earlier {
+            slot.turn.send_modify(|turn| *turn = turn.wrapping_add(1));
+            if let Ok(mut stage) = timeout(TAKE_OVER_MAX, slot.stage.lock()).await {
+                partials.extend(stage.take_partial());
+            }
+        }
+        partials
     }
 
     /// Tells the sender which data this node has already.
@@ -197,27 +215,12 @@ where
             let told = down.send(Ok(wire::SnapshotDown { part })).await;
             told.map_err(|_| TransportError::Lost { message: "the sender left".into() })
         };
-        if matches!(partial.seed, Seed::Unread) {
-            let (files, length) = (Arc::clone(&self.files), partial.key.length);
-            let reading = blocking(move || files.own(length)?.map(Own::of).transpose());
-            partial.seed = Seed::Reading(Box::pin(reading));
+        let (interval, length) = (self.inner.options.installing_interval, partial.key.length);
+        while timeout(interval, partial.seed.read(&self.files, length)).await.is_err() {
+            // The sender must not give up in the meantime.
+            tell(wire::OwnChunks::default()).await?;
         }
-        while let Seed::Reading(reading) = &mut partial.seed {
-            match timeout(self.inner.options.installing_interval, reading).await {
-                Ok(Ok(own)) => partial.seed = own.map_or(Seed::Missing, Seed::Read),
-                Ok(Err(error)) => {
-                    tracing::debug!(%error, "cannot compare a snapshot with the own state; receiving all of it");
-                    partial.seed = Seed::Missing;
-                }
-                // The sender must not give up in the meantime.
-                Err(_) => tell(wire::OwnChunks::default()).await?,
-            }
-        }
-        let messages: Vec<_> = match &partial.seed {
-            Seed::Read(own) => own.messages().collect(),
-            _ => Vec::new(),
-        };
-        for chunks in messages {
+        for chunks in partial.seed.own.as_ref().map(Own::messages).unwrap_or_default() {
             tell(chunks).await?;
         }
         Ok(())
@@ -274,11 +277,11 @@ where
         let Stage::Receiving(partial) = stage else {
             return Err(malformed("shared data without a snapshot"));
         };
-        let Seed::Read(mut own) = std::mem::replace(&mut partial.seed, Seed::Missing) else {
+        let Some(mut own) = partial.seed.own.take() else {
             return Err(malformed("shared data of a state that was not compared"));
         };
         let (data, own) = blocking(move || Ok((own.read(&shared)?, own))).await?;
-        partial.seed = Seed::Read(own);
+        partial.seed.own = Some(own);
         Ok(data)
     }
 
@@ -309,7 +312,7 @@ where
         let Stage::Receiving(partial) = std::mem::replace(stage, Stage::Empty) else {
             return Err(malformed("an end without a snapshot"));
         };
-        let Partial { key, sink, checksum: found, .. } = partial;
+        let Partial { key, sink, checksum: found, seed, .. } = partial;
         if found != key.checksum {
             return Err(TransportError::CorruptSnapshot { offset: 0, expected: key.checksum, found });
         }
@@ -319,7 +322,11 @@ where
         TokioRuntime::spawn(async move {
             let install = async {
                 // This takes long if the application moves the data to another place.
-                let snapshot = blocking(move || sink.finish()).await?;
+                let snapshot = blocking(move || {
+                    drop(seed);
+                    sink.finish()
+                });
+                let snapshot = snapshot.await?;
                 match raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await {
                     Ok(response) => write_message("an answer", &response),
                     Err(fatal) => Err(TransportError::Stopped { message: fatal.to_string() }),
@@ -364,13 +371,14 @@ where
         }
     }
 
-    fn slot(&self, from: &str) -> Result<Arc<Slot<F>>, TransportError> {
+    fn slot(&self, from: &str, vote: &VoteOf<C>) -> Result<Arc<Slot<F>>, TransportError> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(slot) = slots.get(from) {
+        if let Some((latest, slot)) = slots.get_mut(from) {
+            *latest = vote.clone();
             return Ok(Arc::clone(slot));
         }
         if slots.len() >= SENDERS_MAX {
-            slots.retain(|_, slot| Arc::strong_count(slot) > 1);
+            slots.retain(|_, (_, slot)| Arc::strong_count(slot) > 1);
         }
         if slots.len() >= SENDERS_MAX {
             return Err(TransportError::NotStored {
@@ -378,7 +386,7 @@ where
             });
         }
         let slot = Arc::new(Slot { turn: watch::channel(0).0, stage: tokio::sync::Mutex::new(Stage::Empty) });
-        slots.insert(from.to_string(), Arc::clone(&slot));
+        slots.insert(from.to_string(), (vote.clone(), Arc::clone(&slot)));
         Ok(slot)
     }
 
@@ -392,6 +400,32 @@ where
             _ => {}
         }
     }
+}
+
+impl<F: SnapshotFiles> Stage<F> {
+    fn take_partial(&mut self) -> Option<Partial<F>> {
+        match std::mem::replace(self, Self::Empty) {
+            Self::Receiving(partial) => Some(partial),
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
+}
+
+/// What the next transfer can use of unfinished ones. Blocks.
+fn seed_of<F: SnapshotFiles>(files: &F, mut former: Vec<Partial<F>>) -> Seed<F::Source> {
+    // What was read for one snapshot also serves for another.
+    let farthest = former.iter_mut().max_by_key(|partial| partial.received);
+    let mut seed = farthest.map(|partial| std::mem::take(&mut partial.seed)).unwrap_or_default();
+    for Partial { sink, .. } in former.into_iter().filter(|partial| partial.received > 0) {
+        match files.salvage(sink) {
+            Ok(unfinished) => unfinished.into_iter().for_each(|unfinished| seed.add(unfinished)),
+            Err(error) => tracing::debug!(%error, "cannot use the data of an unfinished transfer"),
+        }
+    }
+    seed
 }
 
 /// Decodes the sender's vote and the snapshot's metadata.

@@ -10,7 +10,7 @@ use quorate::errors::{ReplicationClosed, StreamingError};
 use quorate::network::RPCOption;
 use quorate::raft::SnapshotResponse;
 use quorate::type_config::alias::SnapshotOf;
-use quorate::{RaftNetworkV2, Snapshot, SnapshotMeta, StoredMembership};
+use quorate::{RaftNetworkV2, Snapshot, SnapshotMeta, StoredMembership, Vote};
 use quorate_grpc::TransportOptions;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -194,7 +194,7 @@ async fn a_receiver_goes_on_reading_its_state_while_the_sender_is_away() {
 }
 
 #[tokio::test]
-async fn another_snapshot_starts_from_the_beginning() {
+async fn another_snapshot_is_written_to_another_file() {
     let meddler = Meddler::new();
     let a = Node::start_meddled(1, pieces(), meddler.clone()).await;
     let b = Node::start(2, pieces()).await;
@@ -207,6 +207,44 @@ async fn another_snapshot_starts_from_the_beginning() {
     assert_eq!(*b.raft.installed.lock().unwrap(), [content().to_vec()]);
     assert_eq!(b.transport.metrics().snapshots_resumed.get(), 0);
     assert_eq!(b.snapshots.created.load(Ordering::SeqCst), 2);
+}
+
+/// No leader lasts for more than a third of the data, and each has a snapshot that differs a little.
+#[tokio::test]
+async fn a_snapshot_arrives_although_the_leader_keeps_changing() {
+    let receiver = Node::start(9, pieces()).await;
+    let [mut data, _] = changed();
+    let (stored, mut progress) = mpsc::unbounded_channel();
+    *receiver.snapshots.stored.lock().unwrap() = Some(stored);
+    let received = || receiver.transport.metrics().snapshot_bytes_received.get();
+    let mut leaders = Vec::new();
+    for term in 1..8 {
+        let meddler = Meddler::new();
+        let leader = Node::start_meddled(term, pieces(), meddler.clone()).await;
+        meddler.set(Meddling::CutAfter(LENGTH / 3));
+        Arc::make_mut(&mut data).splice(..10, vec![term as u8; 11]);
+        let mut sent = snapshot(term, None);
+        sent.snapshot.content = data.clone();
+        let mut network = leader.network_to(&receiver).await;
+        let sending = network.full_snapshot(Vote::new_committed(term, term), sent, pending(), ttl());
+        if term == 1 {
+            // Its connection stays open.
+            let freezing = async {
+                progress.recv().await.unwrap();
+                meddler.set(Meddling::Freeze);
+            };
+            tokio::select! {
+                result = sending => drop(result.unwrap_err()),
+                () = freezing => {}
+            }
+        } else if sending.await.is_ok() {
+            assert!(*receiver.raft.installed.lock().unwrap() == [data.to_vec()]);
+            assert!(received() < LENGTH as u64 * 11 / 10, "{}", received());
+            return;
+        }
+        leaders.push(leader);
+    }
+    panic!("{} bytes were received, and no snapshot", received());
 }
 
 #[tokio::test]

@@ -246,6 +246,10 @@ impl SnapshotFiles for TestSnapshots {
         Ok(TestSink { content: Vec::new(), stored: self.stored.lock().unwrap().clone() })
     }
 
+    fn salvage(&self, unfinished: TestSink) -> io::Result<Option<TestSnapshot>> {
+        unfinished.finish().map(Some)
+    }
+
     fn own(&self, _length: u64) -> io::Result<Option<TestSnapshot>> {
         self.owned.fetch_add(1, Ordering::SeqCst);
         let gate = self.own_gate.lock().unwrap().take();

@@ -389,6 +389,11 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for Snapshots<C, D> {
         })
     }
 
+    fn salvage(&self, unfinished: Receiving<C, D>) -> io::Result<Option<Sending<D>>> {
+        let reader = unfinished.writer.finish_unnamed().map_err(io::Error::other)?;
+        Ok(Some(Sending(Arc::new(reader))))
+    }
+
     fn own(&self, length: u64) -> io::Result<Option<Sending<D>>> {
         let Some(engine) = &self.engine else {
             return Ok(self.newest().map(|stored| Sending(stored.reader)));
@@ -533,6 +538,16 @@ mod tests {
             stored.read().read_to_end(&mut kept).unwrap();
             assert_eq!(kept, whole[..whole.len() - 1000]);
         }
+    }
+
+    #[test]
+    fn the_data_of_an_unfinished_transfer_can_be_read() {
+        let snapshots = Snapshots::<NodeConfig, _>::open(SimDisk::new(1)).unwrap();
+        let mut receiving = snapshots.create("the leader", 99).unwrap();
+        SnapshotSink::write(&mut receiving, &[2, 0, 0, 0, 7]).unwrap();
+        let (mut salvaged, mut data) = (snapshots.salvage(receiving).unwrap().unwrap(), [9; 5]);
+        salvaged.read_at(0, &mut data).unwrap();
+        assert_eq!((salvaged.length(), data), (5, [2, 0, 0, 0, 7]));
     }
 
     #[test]
