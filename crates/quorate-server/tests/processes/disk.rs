@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use quorate_node::AlarmKind;
+
 use crate::cluster::{Cluster, PROGRAM, Server, Writer, quorate, stderr};
 
 /// A short log, so that members that lag receive the whole state.
@@ -163,4 +165,58 @@ async fn a_damaged_state_is_fetched_again() {
         assert!(state.join("1").is_dir());
     }
     writer.check(cluster.server(2)).await;
+}
+
+/// Writes the keys `a` and `b`, and restarts node 1 with a wrong byte in the value of `a`. Returns that value.
+async fn with_damaged_value(cluster: &mut Cluster) -> String {
+    // Large values are in files of their own.
+    let value = format!("precious{}", "0".repeat(5000));
+    cluster.put("a", &value).await;
+    cluster.put("b", "intact").await;
+    let server = cluster.server(1);
+    server.caught_up().await;
+    server.ok(&["snapshot"]).await;
+    assert_eq!(server.terminate().await, Some(0));
+    for file in fs::read_dir(server.data.join("state/1/blobs")).unwrap() {
+        let (file, mut bytes) = file.map(|file| (file.path(), fs::read(file.path()).unwrap())).unwrap();
+        let at = bytes.windows(8).position(|bytes| bytes == b"precious").unwrap();
+        bytes[at] ^= 1;
+        fs::write(file, bytes).unwrap();
+    }
+    server.start();
+    server.caught_up().await;
+    value
+}
+
+async fn is_damaged(server: &Server) -> bool {
+    server.status().await.node.alarms.iter().any(|alarm| alarm.kind == AlarmKind::DamagedState)
+}
+
+#[tokio::test]
+async fn a_damaged_value_is_fetched_again_without_a_restart() {
+    let mut cluster = Cluster::with(3, PROGRAM.into(), &["--state", "disk"]).await;
+    let value = with_damaged_value(&mut cluster).await;
+    let server = cluster.server(1);
+    while server.quorate(&["get", "a", "--stale"]).await.stdout != value.as_bytes() {}
+    assert!(!is_damaged(server).await);
+    assert_eq!(server.ok(&["get", "b"]).await, "intact");
+}
+
+#[tokio::test]
+async fn a_node_that_is_alone_serves_all_but_its_damaged_key() {
+    let mut cluster = Cluster::with(1, PROGRAM.into(), &["--state", "disk"]).await;
+    with_damaged_value(&mut cluster).await;
+    let server = cluster.server(1);
+    for round in ["first", "second"] {
+        for args in [&["get", "a"][..], &["put", "a", "new"]] {
+            let output = server.quorate(&[args, &["--timeout", "2"]].concat()).await;
+            assert!(!output.status.success(), "{args:?}");
+        }
+        assert!(is_damaged(server).await);
+        server.ok(&["put", "c", round]).await;
+        assert_eq!([server.ok(&["get", "b"]).await, server.ok(&["get", "c"]).await], ["intact", round]);
+        server.kill().await;
+        server.start();
+        server.caught_up().await;
+    }
 }
