@@ -39,7 +39,7 @@ impl Damage {
             None => (String::new(), "restore a backup".to_owned()),
         };
         format!(
-            "the state is damaged ({}){effect}; this node fetches it from another member. If none has an intact state, {way_out}",
+            "a part of the state cannot be read ({}){effect}; this node fetches the state from another member. If none has an intact state, {way_out}",
             self.cause().unwrap_or_default()
         )
     }

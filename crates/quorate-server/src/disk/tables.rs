@@ -477,6 +477,7 @@ fn guard<T>(call: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(result)) => Ok(result),
         Ok(Err(Error::Io(error))) if !DAMAGE.contains(&error.kind()) => Err(error),
+        Ok(Err(Error::ChecksumMismatch { .. })) => Err(invalid("the state is damaged: a checksum is wrong")),
         Ok(Err(error)) => Err(invalid(format!("the state is damaged: {error}"))),
         Err(_) => Err(io::Error::other("the files of the state cannot be used")),
     }
