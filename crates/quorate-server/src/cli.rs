@@ -14,6 +14,7 @@ mod kv;
 mod load;
 mod migrate;
 mod output;
+mod parse;
 mod recover;
 mod serve;
 mod status;
@@ -198,7 +199,7 @@ fn authorities(file: &str) -> Result<ClientTls, TlsError> {
 
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = parse::parse(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit());
     descriptors::raise_limit();
     let json = cli.global.json;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

@@ -7,13 +7,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::http::uri::Authority;
+use quorate_node::secret::{HIDDEN, shown, shown_file};
 use quorate_node::tls::TlsFiles;
 use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine};
+use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
 use crate::backups::Schedule;
 use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::node::StatePlace;
+use crate::secret::without_value;
 use crate::text;
 
 /// Default address to listen on for clients.
@@ -332,7 +335,7 @@ impl Options {
     ///
     /// [`ConfigError`] for the first problem found.
     pub fn with_file(self, path: &Path) -> Result<Self, ConfigError> {
-        let read = |error| ConfigError::Read { path: path.to_owned(), error };
+        let read = |error| ConfigError::Read { path: shown_file(path).to_owned(), error };
         let text = text::read(path, FILE_BYTES_MAX).map_err(read)?;
         self.with_text(path, &text)
     }
@@ -343,11 +346,11 @@ impl Options {
     ///
     /// [`ConfigError`] for the first problem found.
     pub fn with_text(self, path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let syntax = |error| ConfigError::Syntax { path: path.to_owned(), error: Box::new(error) };
         let text = text.trim_start_matches(text::MARK);
+        let syntax = |error| ConfigError::Syntax { path: path.to_owned(), error: without_text(error, text) };
         let mut table: toml::Table = toml::from_str(text).map_err(syntax)?;
         if let Some(key) = table.keys().find(|key| !NAMES.contains(&key.as_str())) {
-            let (path, key) = (path.to_owned(), key.clone());
+            let (path, key) = (path.to_owned(), shown(key).to_owned());
             let suggestion = closest(&key);
             return Err(ConfigError::UnknownKey { path, key, suggestion });
         }
@@ -377,7 +380,7 @@ impl Options {
         let default = self.peer_listen.is_none().then(|| default_peer_listen(&data));
         let peer_listen = self.peer_listen.or_else(|| default.clone()).unwrap_or_default();
         if listen == peer_listen && !listen.ends_with(":0") {
-            return Err(ConfigError::SamePort(listen));
+            return Err(ConfigError::SamePort(shown(&listen).to_owned()));
         }
         reachable("listen", &listen, "advertise", self.advertise.as_deref())?;
         reachable("peer-listen", &peer_listen, "peer-advertise", self.peer_advertise.as_deref())?;
@@ -459,6 +462,17 @@ impl Settings {
     }
 }
 
+/// An error of the parser without the line and the value that it would show: they may be secret, or the file may be a key.
+fn without_text(mut error: toml::de::Error, text: &str) -> Box<toml::de::Error> {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let line = before.map(|before| format!(" at line {}", before.split('\n').count())).unwrap_or_default();
+    // Without its input, the error names the option instead.
+    error.set_input(None);
+    let cause = error.to_string().replacen(error.message(), &without_value(error.message()), 1);
+    let cause = cause.trim_end().replace('\n', " ");
+    Box::new(toml::de::Error::custom(format!("TOML parse error{line}: {cause}")))
+}
+
 fn node_id(id: Option<u64>, machine: Option<u64>, data: &Path) -> Result<u64, ConfigError> {
     match (id, machine) {
         (Some(_), Some(_)) => Err(Invalid::Conflict { first: "id", second: "machine" }.into()),
@@ -472,6 +486,10 @@ fn node_id(id: Option<u64>, machine: Option<u64>, data: &Path) -> Result<u64, Co
 
 /// A list of addresses, separated by commas.
 fn addresses(name: &'static str, list: Option<&str>) -> Result<Vec<String>, ConfigError> {
+    // A password may contain commas, and then its pieces do not look secret.
+    if list.is_some_and(|list| list.contains('@')) {
+        return Err(ConfigError::Address { name, value: HIDDEN.to_owned(), error: AddressError });
+    }
     let bare = |text: &str| {
         let text =
             ["http://", "https://"].iter().find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text);
@@ -671,7 +689,7 @@ fn host_and_port(address: &str) -> Option<(String, u16)> {
 fn address(name: &'static str, value: &str) -> Result<(String, u16), ConfigError> {
     host_and_port(value).ok_or_else(|| ConfigError::Address {
         name,
-        value: value.to_owned(),
+        value: shown(value).to_owned(),
         error: AddressError,
     })
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorate_node::secret::shown_file;
 use ring::digest::{SHA256, digest};
 
 use crate::access::Digest;
@@ -71,7 +72,7 @@ impl Secret {
     ///
     /// [`SecretError`].
     pub fn read(path: &Path) -> Result<Self, SecretError> {
-        let failed = |error| SecretError::Read { path: path.to_owned(), error };
+        let failed = |error| SecretError::Read { path: shown_file(path).to_owned(), error };
         let text = text::read(path, FILE_BYTES_MAX).map_err(failed)?;
         // The error names the file.
         Self::parse(&text).map_err(|error| failed(std::io::Error::new(ErrorKind::InvalidData, error)))
@@ -98,6 +99,16 @@ impl Secret {
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Secret({})", self.digest().id())
+    }
+}
+
+/// A message of serde without the value that it repeats, because the file may be that of a token or a key.
+pub(crate) fn without_value(message: &str) -> String {
+    let repeats = ["invalid type", "invalid value", "unknown variant"];
+    let kind = repeats.into_iter().find(|kind| message.starts_with(kind));
+    match kind.zip(message.rsplit_once(", expected ")) {
+        Some((kind, (_, expected))) => format!("{kind}, expected {expected}"),
+        None => message.to_owned(),
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 use crate::inner::Inner;
 use crate::peers::messages::{Call, Change, Failure, Request, Response, UNEXPECTED_RESPONSE};
 use crate::peers::roster::{adopt, stop_reason};
+use crate::secret::HIDDEN;
 use crate::state::command::{decode, encode};
 use crate::types::error::{JoinError, MembershipError};
 use crate::types::member::ClusterId;
@@ -28,7 +29,9 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 impl Inner {
     /// Asks the members at these addresses to add this node to their cluster, and stores the cluster's id.
     pub(crate) async fn join(&self, members: &[String], within: Duration) -> Result<(), JoinError> {
-        let others = self.without_own_address(members);
+        // No node is reached with a password in its address, and each attempt would log it.
+        let hidden = |addr: String| if addr.contains('@') { HIDDEN.to_owned() } else { addr };
+        let others: Vec<String> = self.without_own_address(members).into_iter().map(hidden).collect();
         if others.is_empty() {
             return Err(JoinError::SelfConnection { addr: self.member.peer_addr.clone() });
         }

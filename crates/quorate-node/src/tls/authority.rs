@@ -7,10 +7,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::pki_types::pem::PemObject as _;
 use webpki::EndEntityCert;
 
+use super::files::unreadable;
 use super::peers::ANY_NODE;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -50,7 +51,11 @@ impl Authority {
     ///
     /// If the text is not a private key.
     pub fn from_key(pem: &str) -> Result<Self, String> {
-        let key = KeyPair::from_pem(pem).map_err(|error| error.to_string())?;
+        // The error of the parser may hold lines of the key.
+        let key = KeyPair::from_pem(pem).map_err(|_| match PrivateKeyDer::from_pem_slice(pem.as_bytes()) {
+            Ok(_) => "it is not a private key in PKCS #8 with which certificates can be signed",
+            Err(error) => unreadable(pem.as_bytes(), &error),
+        })?;
         Ok(Self { key })
     }
 
@@ -112,8 +117,9 @@ impl Authority {
     pub fn revoke<T: AsRef<str>>(&self, certificates: &[T]) -> Result<String, String> {
         let now = now();
         let revoked = certificates.iter().map(|pem| {
-            let der =
-                CertificateDer::from_pem_slice(pem.as_ref().as_bytes()).map_err(|error| error.to_string())?;
+            let pem = pem.as_ref().as_bytes();
+            let der = CertificateDer::from_pem_slice(pem)
+                .map_err(|error| format!("a file is not a certificate: {}", unreadable(pem, &error)))?;
             let certificate = EndEntityCert::try_from(&der).map_err(|error| error.to_string())?;
             Ok(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(certificate.serial()),

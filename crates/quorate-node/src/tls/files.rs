@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use webpki::{EndEntityCert, KeyUsage};
 
 use super::RELOAD_INTERVAL;
+use crate::secret::shown_file;
 
 /// The files in PEM format with which a node proves who it is, and checks who others are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -161,13 +162,14 @@ impl<T> Reloaded<T> {
 }
 
 fn read(files: &[PathBuf]) -> Result<Vec<Vec<u8>>, TlsError> {
-    files.iter().map(|file| std::fs::read(file).map_err(|error| TlsError::new(file, error))).collect()
+    let read = |file: &PathBuf| std::fs::read(file).map_err(|error| TlsError::new(shown_file(file), error));
+    files.iter().map(read).collect()
 }
 
 /// Decodes the certificates or revocation lists in a PEM file. There must be at least one.
 pub(super) fn decode<T: PemObject>(file: &Path, content: &[u8], what: &str) -> Result<Vec<T>, TlsError> {
     let items = T::pem_slice_iter(without_mark(content)).collect::<Result<Vec<_>, _>>();
-    let items = items.map_err(|error| unreadable(file, error))?;
+    let items = items.map_err(|error| TlsError::new(file, unreadable(content, &error)))?;
     if items.is_empty() {
         return Err(TlsError::new(file, format!("it holds no {what} in PEM format")));
     }
@@ -182,17 +184,26 @@ pub(super) fn decode_key(file: &Path, content: &[u8]) -> Result<PrivateKeyDer<'s
             "the private key is encrypted; write it without a password, in a file that only the node reads",
         ),
         pem::Error::NoItemsFound => TlsError::new(file, "it holds no private key in PEM format"),
-        error => unreadable(file, error),
+        error => TlsError::new(file, unreadable(content, &error)),
     })
 }
 
-fn unreadable(file: &Path, error: pem::Error) -> TlsError {
+/// Says what is wrong with a text in PEM format. Never show the error of the parser: it holds lines of the text, and any file may
+/// hold a private key.
+pub(super) fn unreadable(content: &[u8], error: &pem::Error) -> &'static str {
     match error {
-        pem::Error::MissingSectionEnd { end_marker } => {
-            let line = String::from_utf8_lossy(&end_marker);
-            TlsError::new(file, format!("it is cut off: the line -----END {}----- is missing", line.trim()))
+        _ if content.windows(2).any(|pair| pair == br"\n") => {
+            r"it has \n as text where PEM has line breaks; write it with `printf %b`"
         }
-        error => TlsError::new(file, error),
+        pem::Error::MissingSectionEnd { .. } => {
+            "it is cut off, or has lost its line breaks: a line that begins with -----END is missing"
+        }
+        pem::Error::IllegalSectionStart { .. } => {
+            "a line that begins with -----BEGIN does not end with five hyphens; PEM needs a line break there"
+        }
+        pem::Error::Base64Decode(_) => "it has other text than base64 between the lines BEGIN and END",
+        pem::Error::NoItemsFound => "it holds nothing of this kind in PEM format",
+        _ => "it is not in PEM format",
     }
 }
 

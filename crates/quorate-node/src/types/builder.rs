@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::secret::shown;
 use crate::types::attributes::AttributesChange;
 use crate::types::error::ConfigError;
 use crate::types::member::{EntryId, NodeId};
@@ -375,7 +376,7 @@ fn in_range(name: &'static str, value: u64, min: u64, max: u64) -> Result<(), Co
 pub(crate) fn is_address(name: &'static str, addr: &str) -> Result<(), ConfigError> {
     let valid =
         addr.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok());
-    if valid { Ok(()) } else { Err(ConfigError::Address { name, addr: addr.to_owned() }) }
+    if valid { Ok(()) } else { Err(ConfigError::Address { name, addr: shown(addr).to_owned() }) }
 }
 
 /// An IPv6 address needs brackets. Without them, its last group would be taken for the port.
@@ -384,7 +385,7 @@ fn is_host(host: &str) -> bool {
     match bracketed {
         Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
         None => {
-            !host.is_empty() && !host.contains([':', '/', '[', ']']) && !host.contains(char::is_whitespace)
+            !host.is_empty() && !host.contains([':', '/', '[', ']', '@']) && !host.contains(char::is_whitespace)
         }
     }
 }

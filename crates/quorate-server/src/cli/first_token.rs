@@ -15,11 +15,12 @@ use std::{fs, io};
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::secret::shown_file;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use crate::access::{AccessError, Token, TokenRole};
-use crate::cli::exit::Failure;
+use crate::cli::exit::{Exit, Failure};
 use crate::cli::files::{OutputFile, PRIVATE, Place, sync_folder};
 use crate::machine::{Command, Response};
 use crate::node::KeyValueNode;
@@ -35,6 +36,16 @@ enum Found {
     Given(Secret),
     /// It is new. The file gets its name once the cluster has the token, so a file with that name holds a token that worked.
     New { secret: Secret, pending: PathBuf, file: PathBuf },
+}
+
+/// Refuses a token that is given in place of its file. It would become the name of a new file, and be logged.
+pub(super) fn check_name(file: &Path) -> Result<(), Failure> {
+    if shown_file(file) == file {
+        return Ok(());
+    }
+    let message = "admin-token looks like a secret: put the token into a file, and give the name of that file. If this is the \
+                   name of a new file, begin it with ./";
+    Err(Failure::new(Exit::Usage, "config", message))
 }
 
 /// Provides a token with the role admin, and returns when this node knows that the cluster has one.

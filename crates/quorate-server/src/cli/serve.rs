@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::secret::shown;
 use quorate_node::tls::ServerTls;
 use quorate_node::{AlarmKind, JoinError, Node};
 use tokio::net::TcpListener;
@@ -57,6 +58,7 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
         None => args.options,
     };
     let settings = options.settings()?;
+    settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
     let traces = settings.tracing.as_ref().map(|tracing| Traces::start(settings.id, tracing));
     start_logging(traces.as_ref())?;
     let end = end(args.exit_with_stdin)?;
@@ -141,7 +143,7 @@ fn start_logging(traces: Option<&Traces>) -> Result<(), Failure> {
     let wanted = std::env::var("QUORATE_LOG").unwrap_or_else(|_| "info".to_owned());
     let filter: Targets = wanted.parse().map_err(|error| {
         let help = "give a level, or targets with levels, such as info,quorate_log=debug";
-        Failure::new(Exit::Usage, "config", format!("QUORATE_LOG is {wanted:?} ({error}): {help}"))
+        Failure::new(Exit::Usage, "config", format!("QUORATE_LOG is {:?} ({error}): {help}", shown(&wanted)))
     })?;
     let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let layer = tracing_subscriber::fmt::layer()

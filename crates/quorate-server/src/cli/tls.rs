@@ -5,6 +5,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use quorate_node::secret::shown_file;
 use quorate_node::tls::Authority;
 use serde_json::json;
 
@@ -116,7 +117,7 @@ fn load(dir: &Path) -> Result<Authority, Failure> {
 }
 
 fn read(file: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(file).map_err(|error| failed("read", file, error))
+    std::fs::read_to_string(file).map_err(|error| failed("read", shown_file(file), error))
 }
 
 fn failed(action: &str, file: &Path, error: impl std::fmt::Display) -> Failure {

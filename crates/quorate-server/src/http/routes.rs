@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, MatchedPath, Request, State};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use quorate_node::Role;
+use quorate_node::{Alarm, Role};
 
 use super::admit::admit;
 use super::app::App;
+use super::authorize::may_see_details;
 use super::error::ApiError;
 use super::query::Params;
 use super::{admin, authorize, backup, kv, metrics, page, watch};
@@ -24,6 +25,9 @@ const JSON_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Time that a readiness check waits for the leader. Probes often give up after a second.
 const READY_WITHIN: Duration = Duration::from_millis(800);
+
+/// What health checks say in place of a reason, to a client without a token.
+const NO_DETAILS: &str = "send an access token for the details";
 
 /// What a request needs from its client and from the server.
 #[derive(Debug, Clone, Copy)]
@@ -120,25 +124,31 @@ async fn refuse_parameters(request: Request, next: Next) -> Response {
 }
 
 /// Health check: the process is alive and its node runs.
-async fn healthz(State(app): State<App>) -> Response {
-    match app.node.stop_reason() {
-        None => "ok\n".into_response(),
-        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
-    }
+async fn healthz(State(app): State<App>, headers: HeaderMap) -> Response {
+    let Some(reason) = app.node.stop_reason() else { return "ok\n".into_response() };
+    let text = match may_see_details(&app, &headers).await {
+        true => format!("{reason}\n"),
+        false => format!("stopped: {NO_DETAILS}\n"),
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
 /// Readiness check: the node has caught up with a leader, and its disks work. Lists the alarms; most do not make it fail.
-async fn readyz(State(app): State<App>) -> Response {
+async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
     let role = app.node.role();
     if matches!(role, Role::Uninitialized | Role::Stopped) {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{role}\n")).into_response();
     }
-    let (status, verdict) = match app.node.ready(READY_WITHIN).await {
+    let (ready, alarms) = (app.node.ready(READY_WITHIN).await, app.node.status().alarms);
+    let is_told = (ready.is_err() || !alarms.is_empty()) && may_see_details(&app, &headers).await;
+    let (status, verdict) = match ready {
         Ok(()) => (StatusCode::OK, "ok".to_owned()),
-        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        Err(error) if is_told => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {NO_DETAILS}")),
     };
-    let alarms = app.node.status().alarms.into_iter().map(|alarm| format!("{}: {alarm}\n", alarm.kind));
-    (status, format!("{verdict}\n{}", alarms.collect::<String>())).into_response()
+    let line =
+        |alarm: &Alarm| format!("{}: {}\n", alarm.kind, if is_told { &alarm.text } else { NO_DETAILS });
+    (status, format!("{verdict}\n{}", alarms.iter().map(line).collect::<String>())).into_response()
 }
 
 async fn no_route(request: Request) -> ApiError {

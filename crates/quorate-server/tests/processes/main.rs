@@ -18,6 +18,7 @@ mod life;
 mod migrate;
 mod page;
 mod quorums;
+mod secrets;
 mod small_third;
 mod tls;
 mod traces;

@@ -1,0 +1,33 @@
+//! Parses the command line. Errors repeat no argument that may be secret.
+
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, Parser as _};
+use quorate_node::secret::{HIDDEN, may_be_secret};
+
+use crate::cli::Cli;
+
+/// The error of the parser repeats arguments, whole or in pieces. So the error that is shown comes from a second attempt, in
+/// which the parser never sees a secret.
+pub(super) fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
+    Cli::try_parse_from(arguments).map_err(|_| {
+        Cli::try_parse_from(arguments.iter().map(without_secret)).err().unwrap_or_else(|| {
+            let message = "an argument is not accepted, and is not shown because it looks like a secret: give the name of the \
+                           file that holds a key or a token, and put -- before a value that begins with a hyphen";
+            Cli::command().error(ErrorKind::InvalidValue, message)
+        })
+    })
+}
+
+fn without_secret(argument: &OsString) -> OsString {
+    let text = argument.to_string_lossy();
+    let is_option = |name: &str| {
+        name.starts_with("--") && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
+    };
+    match text.split_once('=').filter(|(name, _)| is_option(name)) {
+        Some((name, value)) if may_be_secret(value) => format!("{name}={HIDDEN}").into(),
+        None if may_be_secret(&text) => HIDDEN.into(),
+        _ => argument.clone(),
+    }
+}
