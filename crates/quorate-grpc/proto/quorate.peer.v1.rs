@@ -58,6 +58,9 @@ pub struct Refusal {
     /// The reason as a sentence; for all other nodes.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
+    /// For a removed node: the id of the member that has taken its place on the same machine, if there is one.
+    #[prost(string, tag = "4")]
+    pub successor: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Empty {}

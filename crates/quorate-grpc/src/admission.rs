@@ -312,7 +312,14 @@ impl Admission {
         certificate: Option<Certificate>,
     ) -> Result<Arc<Session>, HandshakeError> {
         let Introduction { from: peer, purpose, message_size_max, is_established, .. } = other;
-        self.refuse_bad_standing(&peer, purpose)?;
+        self.refuse_bad_standing(&peer, purpose).map_err(|error| {
+            match (error, self.roster.successor(&peer)) {
+                (HandshakeError::Removed { node_id, index }, Some(successor)) => {
+                    HandshakeError::Replaced { node_id, index, successor }
+                }
+                (error, _) => error,
+            }
+        })?;
         self.refuse_older_start(&peer, is_established)?;
         // The leader connects to a new member before it has applied the membership that adds it.
         if purpose == Purpose::Raft || self.is_member(&peer) {

@@ -71,7 +71,8 @@ impl TransportError {
         };
         let detail = codec::encode("error", self).unwrap_or_default();
         let message = self.to_string();
-        let refusal = wire::Refusal { code: STATUS_DETAIL, detail, message: message.clone() };
+        let refusal =
+            wire::Refusal { code: STATUS_DETAIL, detail, message: message.clone(), ..Default::default() };
         tonic::Status::with_details(code, message, Bytes::from(refusal.encode_to_vec()))
     }
 
@@ -94,14 +95,21 @@ impl TransportError {
 
 impl HandshakeError {
     pub(crate) fn to_wire(&self) -> wire::Refusal {
+        if let Self::Replaced { node_id, index, successor } = self.clone() {
+            // Nodes of earlier versions ignore the successor, and stop as removed.
+            return wire::Refusal { successor, ..Self::Removed { node_id, index }.to_wire() };
+        }
         let detail = codec::encode("refusal", self).unwrap_or_default();
-        wire::Refusal { code: self.code(), detail, message: self.to_string() }
+        wire::Refusal { code: self.code(), detail, message: self.to_string(), successor: String::new() }
     }
 
     /// The error from the refused node's point of view.
     pub(crate) fn from_wire(refusal: &wire::Refusal) -> Self {
         match codec::decode::<Self>("refusal", &refusal.detail) {
             Ok(Self::VersionSkew { ours, theirs }) => Self::VersionSkew { ours: theirs, theirs: ours },
+            Ok(Self::Removed { node_id, index }) if !refusal.successor.is_empty() => {
+                Self::Replaced { node_id, index, successor: refusal.successor.clone() }
+            }
             Ok(error) if error.code() == refusal.code => error,
             _ => Self::Other { code: refusal.code, message: refusal.message.clone() },
         }

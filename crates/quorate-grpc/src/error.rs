@@ -198,6 +198,16 @@ pub enum HandshakeError {
         /// The cause.
         message: String,
     },
+    /// As [`Removed`](Self::Removed), and with the same code, for a node that has a [successor](crate::Roster::successor).
+    #[error("node {node_id} was replaced by node {successor} of the same machine; join again under a new id")]
+    Replaced {
+        /// The node id.
+        node_id: String,
+        /// Log index of the membership that removed it.
+        index: u64,
+        /// The id of the member that has its place.
+        successor: String,
+    },
 }
 
 /// Number of kinds of [`HandshakeError`], each counted separately.
@@ -215,7 +225,7 @@ impl HandshakeError {
             Self::UnknownNode { .. } => 6,
             Self::DuplicateNode { .. } => 7,
             Self::Fenced { .. } => 8,
-            Self::Removed { .. } => 9,
+            Self::Removed { .. } | Self::Replaced { .. } => 9,
             Self::NoCluster { .. } => 10,
             Self::Malformed { .. } => 11,
             Self::TimedOut(_) => 12,

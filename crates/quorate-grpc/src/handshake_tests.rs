@@ -413,6 +413,14 @@ async fn a_removed_node_is_told_so() {
     assert!(dialing.is_ok() && listening.is_ok());
 }
 
+#[test]
+fn an_earlier_version_takes_a_replacement_for_a_removal() {
+    let replaced = HandshakeError::Replaced { node_id: "1".into(), index: 42, successor: "2".into() };
+    assert_eq!(HandshakeError::from_wire(&replaced.to_wire()), replaced);
+    let known = crate::wire::Refusal { successor: String::new(), ..replaced.to_wire() };
+    assert_eq!(known, HandshakeError::Removed { node_id: "1".into(), index: 42 }.to_wire());
+}
+
 #[tokio::test]
 async fn a_request_on_an_open_connection_is_refused_after_the_removal() {
     let a = Node::new(1).admission();
@@ -622,7 +630,12 @@ async fn a_node_that_dials_a_client_port_is_told_what_it_found() {
 
 #[tokio::test]
 async fn a_reason_that_this_version_does_not_know_is_shown_as_told() {
-    let refusal = crate::wire::Refusal { code: 99, detail: vec![1, 2].into(), message: "too late".into() };
+    let refusal = crate::wire::Refusal {
+        code: 99,
+        detail: vec![1, 2].into(),
+        message: "too late".into(),
+        ..Default::default()
+    };
     let expected = HandshakeError::Other { code: 99, message: "too late".into() };
     assert_eq!(HandshakeError::from_wire(&refusal), expected);
 }

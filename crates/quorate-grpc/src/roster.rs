@@ -34,6 +34,13 @@ pub trait Roster: Send + Sync + 'static {
     /// Returns what the newest known membership says about `node_id` (in `Display` form).
     fn standing(&self, node_id: &str) -> Standing;
 
+    /// The id of the member that has taken the place of a removed node on the same machine. The removed node is told this, and can
+    /// so tell that no operator wanted its machine to leave.
+    fn successor(&self, removed: &PeerIdentity) -> Option<String> {
+        let _ = removed;
+        None
+    }
+
     /// Makes this node part of the cluster `cluster_id`. Must be durable when the returned future completes.
     ///
     /// Called when this node belongs to no cluster and a member addresses it by its id and uid.

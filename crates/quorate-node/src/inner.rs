@@ -72,6 +72,8 @@ pub(crate) struct Inner {
     pub(crate) handing_over: tokio::sync::Mutex<()>,
     /// On a leader: why the voters do not have the quorum rule that the settings ask for.
     pub(crate) rule_refusal: Mutex<Option<MembershipError>>,
+    /// On a node that joins: why the leader does not promote it.
+    pub(crate) promotion_refusal: Mutex<Option<MembershipError>>,
     pub(crate) bootstrapping: Mutex<Bootstrapping>,
     /// Notified when this node lets another node bootstrap a cluster, which this node can then join.
     pub(crate) agreed_to_bootstrap: Notify,

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::disk::identity::Identity;
+use crate::disk::joining;
 use crate::disk::log_only;
 use crate::disk::place;
 use crate::disk::probe::Probes;
@@ -122,6 +123,7 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
         changing: tokio::sync::Mutex::new(()),
         handing_over: tokio::sync::Mutex::new(()),
         rule_refusal: Mutex::default(),
+        promotion_refusal: Mutex::default(),
         bootstrapping: Mutex::default(),
         agreed_to_bootstrap: Notify::new(),
         meters: Meters::default(),
@@ -241,6 +243,7 @@ fn run(inner: Arc<Inner>, listener: TcpListener, log: LogReader) -> Running {
                 Err(error) => tracing::warn!(%error, "the server for peers failed while stopping"),
             }
             inner.retire().await;
+            inner.note_replacement().await;
             inner.close_state().await;
             inner.identity.release();
             down.send_replace(true);
@@ -295,9 +298,13 @@ where
 
 async fn open_identity(options: Builder) -> Result<Identity, StartError> {
     let (dir, id) = (options.data_dir.clone(), options.id);
-    let format = options.fresh != Fresh::Refuse;
+    let (format, votes) = (options.fresh != Fresh::Refuse, options.votes);
     let opened = TokioRuntime::spawn_blocking(move || {
         let identity = Identity::open(&dir, id, format)?;
+        // Before the node listens: from then on, it can get a cluster at any moment.
+        if identity.cluster_id().is_none() {
+            joining::set_joining(&dir, votes).map_err(|error| StartError::io("write", &dir, &error))?;
+        }
         place::warn_of(&dir);
         Ok(identity)
     });
@@ -334,7 +341,7 @@ async fn enter(inner: &Arc<Inner>, fresh: bool, founder: bool) -> Result<(), Sta
     TokioRuntime::spawn(async move {
         tokio::join!(telling.announce(), telling.keep_voters(), telling.announce_attributes())
     });
-    if inner.options.votes && inner.cluster_id().is_some() {
+    if inner.options.votes && inner.cluster_id().is_some() && inner.is_joining().await {
         // A node that restarts serves at once. A new node counts only when it votes.
         inner.vote_when_ready(if fresh { inner.options.join_timeout } else { Duration::ZERO }).await;
     }

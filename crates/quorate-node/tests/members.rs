@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_grpc::{Identity, Roster, Standing, Transport, TransportOptions};
 use quorate_node::{
-    AlarmKind, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StopReason, Uid, restore,
+    AlarmKind, AttributesChange, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StopReason,
+    Uid, restore,
 };
 
 use crate::common::{DEADLINE, Place, Words, add, copy, leader_of, numbered, within, words};
@@ -77,6 +78,59 @@ async fn a_join_goes_on_after_the_leader_died_in_the_middle() {
     until(&nodes[0], |first| kind_of(first, 3) == Some(MemberKind::Voter)).await;
     let acknowledged = add(&nodes[0], numbered("w", 3)).await;
     assert_eq!(words(&restarted).await, acknowledged);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_stays_one_when_it_restarts_with_the_list_of_members() {
+    let place = Place::new();
+    let first = place.cluster(1).await.remove(0);
+    // An earlier start that found no cluster does not count.
+    within(place.start(place.builder(2).uninitialized().join(place.addr(1))).await.abort()).await;
+    let added = place.start(place.builder(2).uninitialized()).await;
+    within(first.add_learner(2, added.member().clone())).await.unwrap();
+    let joined = place.start(place.builder(3).join_as_learner(place.addr(1))).await;
+    let mut restarted = Vec::new();
+    for (id, learner) in [(2, added), (3, joined)] {
+        words(&learner).await;
+        within(learner.abort()).await;
+        restarted.push(place.start(place.builder(id).join(place.addr(1))).await);
+    }
+    for learner in &restarted {
+        words(learner).await;
+    }
+    // This takes longer than a promotion that the learners would have asked for.
+    let _voter = place.start(place.builder(4).join(place.addr(1))).await;
+    within(first.promote_within(4, DEADLINE)).await.unwrap();
+    assert_eq!([kind_of(&first, 2), kind_of(&first, 3)], [Some(MemberKind::Learner); 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_not_promoted_says_why_and_completes_its_join_after_a_restart() {
+    let place = Place::new();
+    let mut nodes = vec![place.start(place.builder(1).zone("a").bootstrap()).await];
+    for (id, zone) in [(2, "b"), (3, "c")] {
+        nodes.push(place.start(place.builder(id).zone(zone).join(place.addr(1))).await);
+    }
+    let first = &nodes[0];
+    until(first, |first| first.attributes().len() == 3 && kind_of(first, 3) == Some(MemberKind::Voter)).await;
+    within(first.set_quorum_rule("zones=a,b,c".parse().unwrap())).await.unwrap();
+    let says_why = |node: &Node<Words>| {
+        let mut alarms = node.status().alarms.into_iter();
+        alarms.any(|alarm| {
+            alarm.kind == AlarmKind::MembershipChange && alarm.text.contains("member set 4 --zone")
+        })
+    };
+    let builder = || place.builder(4).join(place.addr(1));
+    // The start returns although the node does not vote.
+    let new = place.start(builder().join_timeout(DEADLINE / 12)).await;
+    until(&new, says_why).await;
+    within(new.abort()).await;
+    let new = place.start(builder()).await;
+    until(&new, says_why).await;
+    let mut change = AttributesChange::default();
+    change.zone = Some("a".to_owned());
+    within(first.set_attributes(4, change)).await.unwrap();
+    until(&new, |new| kind_of(new, 4) == Some(MemberKind::Voter) && !says_why(new)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::files::{
     create_private_dir, parent, replace_file, replace_file_in_place, sync_parent, try_lock,
 };
+use crate::disk::joining;
 use crate::disk::parts::{self, Owner};
 use crate::disk::repair;
 use crate::disk::repair::create_first_log;
@@ -90,13 +92,28 @@ const MACHINE_IDS: NodeId = 1_000_000;
 ///
 /// A cluster never accepts the id of a lost directory again. With this function, a machine that has lost its disk can join with the
 /// same configuration as before, and takes the place of its former node. A certificate for the number is valid for all these ids.
+///
+/// If the disk was only missing, its node stops with [`StopReason::Replaced`](crate::StopReason::Replaced) when it is back. This
+/// function then returns a new id for its directory, which keeps its data and takes the place again.
 pub fn id_on_machine(machine: u64, data_dir: impl AsRef<Path>) -> NodeId {
-    match load_either(data_dir.as_ref()) {
-        Ok(None) => machine.saturating_mul(MACHINE_IDS).saturating_add(rand::random_range(1..MACHINE_IDS)),
-        Ok(Some(found)) if found.node_id / MACHINE_IDS == machine => found.node_id,
+    let (dir, first) = (data_dir.as_ref(), machine.saturating_mul(MACHINE_IDS));
+    let new_id = |old: NodeId| {
+        let mut ids =
+            std::iter::repeat_with(|| first.saturating_add(rand::random_range(1..MACHINE_IDS))).take(8);
+        ids.find(|id| *id != old).unwrap_or(old)
+    };
+    match load_either(dir).map(|found| found.map(|body| body.node_id)) {
+        Ok(None) => new_id(0),
+        Ok(Some(id)) if id / MACHINE_IDS == machine && joining::is_replaced(dir, id) => new_id(id),
+        Ok(Some(id)) if id / MACHINE_IDS == machine => id,
         // If the directory is damaged or that of another machine, it is rejected with this id.
         _ => machine,
     }
+}
+
+/// Whether [`id_on_machine`] gives both ids to the same machine.
+pub(crate) fn is_same_machine(one: NodeId, other: NodeId) -> bool {
+    one >= MACHINE_IDS && one / MACHINE_IDS == other / MACHINE_IDS
 }
 
 impl Identity {
@@ -128,7 +145,9 @@ impl Identity {
             sync_parent(dir).map_err(|error| StartError::io("sync", parent(dir), &error))?;
         }
         let body = found.unwrap_or_else(|| Body::new(node_id));
-        if body.node_id != node_id {
+        let is_renamed = body.node_id != node_id;
+        if is_renamed && !(is_same_machine(body.node_id, node_id) && joining::is_replaced(dir, body.node_id))
+        {
             return Err(StartError::WrongNode {
                 dir: dir.to_owned(),
                 expected: node_id,
@@ -137,7 +156,11 @@ impl Identity {
         }
         let mut file = IdentityFile { dir: dir.to_owned(), body, lock: Some(lock) };
         let incarnation = if is_new { 1 } else { file.check_parts(repair)? };
-        let body = Body { incarnation, ..file.body.clone() };
+        if is_renamed {
+            joining::set_joining(dir, true).map_err(|error| StartError::io("write", dir, &error))?;
+        }
+        let body =
+            Body { node_id, incarnation, founder: file.body.founder && !is_renamed, ..file.body.clone() };
         file.store(body).map_err(|error| StartError::io("write", &dir.join(FILE), &error))?;
         let (uid, cluster_id) = (file.body.uid, file.body.cluster());
         Ok(Self { node_id, uid, incarnation, cluster_id: RwLock::new(cluster_id), file: Mutex::new(file) })
@@ -273,16 +296,20 @@ impl Identity {
         self.file().lock = None;
     }
 
-    /// The data directory, or a part of it, if it was removed or moved while the node runs. The node could still write to its
-    /// open files, and the next start would find nothing of it.
+    /// The data directory, or a part of it, if it was removed or moved while the node runs, or a disk was mounted over it. The node
+    /// could still write to its open files, and the next start would find nothing of it.
     pub(crate) fn missing(&self) -> Option<PathBuf> {
         // A change of the identity is in progress. The next check is soon.
-        let dir = self.file.try_lock().ok()?.dir.clone();
+        let (dir, locked) = self.file.try_lock().ok().map(|file| (file.dir.clone(), file.locked()))?;
         let is_missing = |part: &PathBuf| {
             part.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
         let parts = [dir.join(LOCK_FILE), dir.join(parts::LOG)];
-        if is_missing(&dir) { Some(dir) } else { parts.into_iter().find(is_missing) }
+        if is_missing(&dir) || is_covered(&dir, locked) {
+            Some(dir)
+        } else {
+            parts.into_iter().find(is_missing)
+        }
     }
 
     /// Changes other files of the directory. [`release`](Self::release) waits until that is done. Blocks.
@@ -379,10 +406,17 @@ impl IdentityFile {
     }
 
     fn ensure_locked(&self) -> io::Result<()> {
-        match self.lock {
-            Some(_) => Ok(()),
+        match self.locked() {
             None => Err(io::Error::other("the node has stopped")),
+            locked if is_covered(&self.dir, locked) => {
+                Err(io::Error::other("another directory has its name now"))
+            }
+            Some(_) => Ok(()),
         }
+    }
+
+    fn locked(&self) -> Option<Inode> {
+        self.lock.as_ref().map(|lock| lock.inode)
     }
 
     fn store(&mut self, body: Body) -> io::Result<()> {
@@ -518,6 +552,16 @@ fn fnv1a(domain: &[u8], bytes: &[u8]) -> u128 {
 #[derive(Debug)]
 struct DirLock {
     _file: File,
+    inode: Inode,
+}
+
+/// The device and the number of a file.
+type Inode = (u64, u64);
+
+/// Whether the name of a directory leads to another data directory than the locked one.
+fn is_covered(dir: &Path, locked: Option<Inode>) -> bool {
+    let found = fs::metadata(dir.join(LOCK_FILE)).ok().map(|found| (found.dev(), found.ino()));
+    found.zip(locked).is_some_and(|(found, locked)| found != locked)
 }
 
 impl DirLock {
@@ -540,7 +584,8 @@ impl DirLock {
         // The process id, for the error message of a second process. Ignore errors, such as a full disk.
         let owner = format!("{}\n", std::process::id());
         let _ = file.write_all(owner.as_bytes()).and_then(|()| file.set_len(owner.len() as u64));
-        Ok(Self { _file: file })
+        let metadata = file.metadata().map_err(failed)?;
+        Ok(Self { _file: file, inode: (metadata.dev(), metadata.ino()) })
     }
 }
 
@@ -680,6 +725,23 @@ mod tests {
         let error = Identity::open(dir.path(), 7, true).unwrap_err();
         let pid = Some(std::process::id());
         assert_eq!(error, StartError::DataDirLocked { dir: dir.path().to_owned(), pid });
+    }
+
+    /// A disk is mounted late, over the directory that a node has begun in its place.
+    #[test]
+    fn a_directory_that_appears_under_a_running_node_is_left_alone() {
+        let place = dir();
+        let [data, disk, covered] = ["data", "disk", "covered"].map(|name| place.path().join(name));
+        drop(Identity::open(&disk, 7, true).unwrap());
+        let running = Identity::open(&data, 8, true).unwrap();
+        create_parts(&disk);
+        create_parts(&data);
+        assert_eq!(running.missing(), None);
+        fs::rename(&data, covered).unwrap();
+        fs::rename(disk, &data).unwrap();
+        assert_eq!(running.missing(), Some(data.clone()));
+        assert!(running.adopt(ClusterId(1), false).is_err());
+        assert_eq!(Identity::reopen(&data).unwrap().node_id(), 7);
     }
 
     #[test]

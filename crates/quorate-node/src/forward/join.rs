@@ -1,7 +1,8 @@
 //! Joining a cluster, and becoming a voter of it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
@@ -9,12 +10,13 @@ use quorate::impls::TokioRuntime;
 use quorate_grpc::HandshakeError;
 use tokio::time::{Instant, timeout};
 
+use crate::disk::joining;
 use crate::inner::Inner;
 use crate::peers::messages::{Call, Change, Failure, Request, Response, UNEXPECTED_RESPONSE};
 use crate::peers::roster::{adopt, stop_reason};
 use crate::secret::HIDDEN;
 use crate::state::command::{decode, encode};
-use crate::types::error::{JoinError, MembershipError};
+use crate::types::error::{JoinError, MembershipError, StopReason};
 use crate::types::member::ClusterId;
 
 /// Pause before the first retry. It doubles with each retry.
@@ -176,9 +178,68 @@ impl Inner {
             tokio::time::sleep(PAUSE_MIN).await;
         }
         while let Err(error) = self.change_when_ready(promote(), CATCH_UP_MAX, Duration::MAX).await {
-            tracing::debug!(%error, "this node does not vote yet");
+            match error.is_passing() {
+                true => tracing::debug!(%error, "this node does not vote yet"),
+                false => self.set_promotion_refusal(Some(error)),
+            }
             tokio::time::sleep(PAUSE_MAX).await;
         }
+        self.set_promotion_refusal(None);
+        if let Err(error) = self.set_joining(false).await {
+            tracing::warn!(%error, "cannot store that the join is complete");
+        }
+    }
+
+    /// Keeps the reason for the alarm, and logs each new one.
+    fn set_promotion_refusal(&self, refusal: Option<MembershipError>) {
+        let mut known = self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(error) = refusal.as_ref().filter(|_| *known != refusal) {
+            tracing::warn!(%error, "this node stays a learner; it asks again for its promotion every second");
+        }
+        *known = refusal;
+    }
+
+    /// Whether this node has asked to join as a voter, and has not seen its promotion.
+    pub(crate) async fn is_joining(&self) -> bool {
+        let dir = self.options.data_dir.clone();
+        let found = TokioRuntime::spawn_blocking(move || joining::is_joining(&dir)).await;
+        found.and_then(|found| found).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot tell whether a join was interrupted; if this node is a learner, it stays one");
+            false
+        })
+    }
+
+    /// Stores whether this node [is joining](Self::is_joining).
+    pub(crate) async fn set_joining(&self, wanted: bool) -> io::Result<()> {
+        let (identity, dir) = (self.identity.clone(), self.options.data_dir.clone());
+        TokioRuntime::spawn_blocking(move || identity.while_locked(|| joining::set_joining(&dir, wanted)))
+            .await?
+    }
+
+    /// Lets the data directory join again under a new id, if this node has stopped because its machine replaced it.
+    pub(crate) async fn note_replacement(&self) {
+        let Some(StopReason::Replaced { .. }) = self.stop_reason() else { return };
+        let (identity, dir) = (self.identity.clone(), self.options.data_dir.clone());
+        let note = move || identity.while_locked(|| joining::note_replaced(&dir, identity.node_id()));
+        if let Err(error) = TokioRuntime::spawn_blocking(note).await.and_then(|noted| noted) {
+            tracing::warn!(%error, "cannot store that this node was replaced");
+        }
+    }
+}
+
+impl MembershipError {
+    /// Whether a request of a node about itself will succeed later, without an operator.
+    pub(crate) fn is_passing(&self) -> bool {
+        matches!(
+            self,
+            Self::NotAccepted(_)
+                | Self::OutcomeUnknown(_)
+                | Self::ChangeInProgress { .. }
+                | Self::Uninitialized
+                | Self::Stopped(_)
+                // The node asks the leader to add it again.
+                | Self::UnknownNode { .. }
+        )
     }
 }
 
@@ -216,7 +277,6 @@ impl Hopeless<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::error::StopReason;
 
     #[test]
     fn one_member_that_cannot_be_joined_does_not_decide_for_the_others() {

@@ -67,6 +67,17 @@ impl Inner {
         for text in self.security.alarms(&self.options) {
             raise(AlarmKind::Certificate, text);
         }
+        self.membership_alarms(metrics, &mut raise);
+        alarms.extend(self.checks.alarms());
+        alarms
+    }
+
+    /// The alarms about changes of the members that are not complete.
+    fn membership_alarms(
+        &self,
+        metrics: &RaftMetrics<NodeConfig>,
+        raise: &mut impl FnMut(AlarmKind, String),
+    ) {
         let membership = &metrics.membership_config;
         let versions: BTreeSet<Option<u32>> =
             membership.nodes().map(|(_, member)| member.command_version).collect();
@@ -79,8 +90,12 @@ impl Inner {
                 "a membership change is in progress; it needs quorums of the old and of the new voters";
             raise(AlarmKind::MembershipChange, text.to_owned());
         }
-        alarms.extend(self.checks.alarms());
-        alarms
+        if let Some(error) = &*self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner) {
+            raise(
+                AlarmKind::MembershipChange,
+                format!("this node has joined, but does not vote yet ({error})"),
+            );
+        }
     }
 
     /// What to do about members that do not respond. They are not at fault if they refuse this node.

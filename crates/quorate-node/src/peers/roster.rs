@@ -12,7 +12,7 @@ use quorate_grpc::{HandshakeError, NodeStart, PeerAddress, PeerIdentity, Roster,
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::disk::identity::Identity;
+use crate::disk::identity::{Identity, is_same_machine};
 use crate::disk::starts::Starts;
 use crate::state::replicated::Shared;
 use crate::types::builder::Builder;
@@ -124,6 +124,13 @@ impl Roster for NodeRoster {
         }
     }
 
+    fn successor(&self, removed: &PeerIdentity) -> Option<String> {
+        let (old, members) = (removed.node_id.parse().ok()?, self.shared.members());
+        let mut at_address =
+            members.membership.nodes().filter(|(_, member)| member.peer_addr == removed.address);
+        at_address.find(|(id, _)| is_same_machine(**id, old)).map(|(id, _)| id.to_string())
+    }
+
     fn adopt_cluster(&self, cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let found = adopt(&self.identity, ClusterId(cluster_id), false).await?;
@@ -199,6 +206,10 @@ impl Roster for NodeRoster {
 pub(crate) fn stop_reason(error: &HandshakeError) -> Option<StopReason> {
     match error {
         HandshakeError::Removed { index, .. } => Some(StopReason::Removed { index: *index }),
+        HandshakeError::Replaced { index, successor, .. } => Some(match successor.parse() {
+            Ok(by) => StopReason::Replaced { index: *index, by },
+            Err(_) => StopReason::Removed { index: *index },
+        }),
         HandshakeError::Fenced { .. } => Some(StopReason::Fenced { cause: error.to_string() }),
         HandshakeError::Outdated { .. } => Some(StopReason::Outdated { cause: error.to_string() }),
         HandshakeError::UnknownNode { .. } => Some(StopReason::UnknownNode { cause: error.to_string() }),

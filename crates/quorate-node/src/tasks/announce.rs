@@ -79,8 +79,11 @@ impl Inner {
         members: impl Iterator<Item = &Member>,
     ) -> Result<(), Option<MembershipError>> {
         let request = Request::Join { id: self.options.id, member: self.member.clone() };
-        if self.known_leader().is_some() && self.call_leader::<ClusterId>(request, ATTEMPT_MAX).await.is_ok()
-        {
+        // A data directory with a new id may know its old one as the leader.
+        let is_gone =
+            |(id, leader): &(NodeId, Member)| *id != self.options.id && leader.uid == self.member.uid;
+        let leader = self.known_leader().filter(|leader| !is_gone(leader));
+        if leader.is_some() && self.call_leader::<ClusterId>(request, ATTEMPT_MAX).await.is_ok() {
             return Ok(());
         }
         // The leader cannot reach a node that moved, so that node may not know the leader. Each attempt is a handshake,
@@ -122,7 +125,7 @@ impl Inner {
                     Err(error) => error,
                 },
             };
-            if matches!(refusal, MembershipError::Invalid { .. }) && told.as_ref() != Some(&refusal) {
+            if !refusal.is_passing() && told.as_ref() != Some(&refusal) {
                 tracing::warn!(error = %refusal, ?attributes, "cannot set the attributes of this node yet; trying again");
                 told = Some(refusal);
             }

@@ -60,8 +60,8 @@ impl Inner {
             if let Some(missing) = self.identity.missing() {
                 let missing = missing.display();
                 let cause = format!(
-                    "{missing} was removed or moved while the node was running; put it back, or replace the member (member \
-                     replace) by a new node"
+                    "{missing} was removed or moved while the node was running, or a disk was mounted over it; put it back and restart \
+                     the node, or replace the member (member replace) by a new node"
                 );
                 self.stop(StopReason::Fatal { cause });
                 return;

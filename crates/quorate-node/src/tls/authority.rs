@@ -7,8 +7,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use webpki::EndEntityCert;
 
 use super::files::unreadable;
@@ -52,10 +52,11 @@ impl Authority {
     /// If the text is not a private key.
     pub fn from_key(pem: &str) -> Result<Self, String> {
         // The error of the parser may hold lines of the key.
-        let key = KeyPair::from_pem(pem).map_err(|_| match PrivateKeyDer::from_pem_slice(pem.as_bytes()) {
-            Ok(_) => "it is not a private key in PKCS #8 with which certificates can be signed",
-            Err(error) => unreadable(pem.as_bytes(), &error),
-        })?;
+        let key =
+            KeyPair::from_pem(pem).map_err(|_| match PrivateKeyDer::from_pem_slice(pem.as_bytes()) {
+                Ok(_) => "it is not a private key in PKCS #8 with which certificates can be signed",
+                Err(error) => unreadable(pem.as_bytes(), &error),
+            })?;
         Ok(Self { key })
     }
 

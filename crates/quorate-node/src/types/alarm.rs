@@ -39,7 +39,7 @@ pub enum AlarmKind {
     ClockDrift,
     /// The members run different versions of the application.
     MixedVersions,
-    /// A membership change is in progress, or a new quorum rule is not in force yet.
+    /// A membership change is in progress, a new quorum rule is not in force yet, or the promotion of this node is refused.
     MembershipChange,
     /// A scheduled backup failed, or is overdue.
     Backup,

@@ -113,7 +113,8 @@ impl Builder {
     /// is ignored.
     ///
     /// With a fresh data directory, the node joins the cluster of these members, and becomes a voter once it has caught
-    /// up. A directory that holds a node is resumed; the addresses then help to find members that moved.
+    /// up. A directory that holds a node is resumed; the addresses then help to find members that moved. The node completes a join
+    /// that was interrupted, but stays a learner if it was added as one.
     pub fn join(mut self, addr: impl Into<String>) -> Self {
         self.votes = true;
         self.join_as_learner(addr)
@@ -385,7 +386,9 @@ fn is_host(host: &str) -> bool {
     match bracketed {
         Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
         None => {
-            !host.is_empty() && !host.contains([':', '/', '[', ']', '@']) && !host.contains(char::is_whitespace)
+            !host.is_empty()
+                && !host.contains([':', '/', '[', ']', '@'])
+                && !host.contains(char::is_whitespace)
         }
     }
 }

@@ -346,6 +346,17 @@ pub enum StopReason {
         /// The entries that this node skips.
         entries: Vec<EntryId>,
     },
+    /// Another node of the same machine has taken the place of this one, while its data directory was missing. With the id that
+    /// [`id_on_machine`](crate::id_on_machine) returns now, the directory joins again.
+    #[error(
+        "node {by} of this machine has replaced this node at log index {index}, probably while its disk was not mounted; start it again with --machine (id_on_machine), and it joins with its data under a new id"
+    )]
+    Replaced {
+        /// The log index of its removal.
+        index: u64,
+        /// The member that has its place.
+        by: NodeId,
+    },
 }
 
 /// Why a membership change was not made.

@@ -93,7 +93,8 @@ struct Line {
 
 /// Parses a key and a value as `quorate dump` prints them.
 pub(crate) fn parse_pair(line: &[u8]) -> Result<(String, Bytes), String> {
-    let Line { key, value, .. } = serde_json::from_slice(line).map_err(|error| without_value(&error.to_string()))?;
+    let Line { key, value, .. } =
+        serde_json::from_slice(line).map_err(|error| without_value(&error.to_string()))?;
     check_key(&key).map_err(|error| error.to_string())?;
     let value = value.into_bytes().map_err(|error| error.to_string())?;
     if value.len() > VALUE_BYTES_MAX {

@@ -148,7 +148,9 @@ impl From<StartError> for Failure {
 impl From<StopReason> for Failure {
     fn from(reason: StopReason) -> Self {
         match &reason {
-            StopReason::Removed { .. } => Self::new(Exit::NoMember, "removed", reason),
+            StopReason::Removed { .. } | StopReason::Replaced { .. } => {
+                Self::new(Exit::NoMember, "removed", reason)
+            }
             StopReason::UnknownNode { .. } => Self::new(Exit::NoMember, "unknown_node", reason),
             StopReason::Fenced { .. } => Self::new(Exit::Fenced, "fenced", reason),
             StopReason::Outdated { .. } => Self::new(Exit::Fenced, "outdated", reason),

@@ -4,13 +4,14 @@ use std::future::Future;
 use std::io::{ErrorKind, IsTerminal as _, Read as _, Write as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::secret::shown;
 use quorate_node::tls::ServerTls;
-use quorate_node::{AlarmKind, JoinError, Node};
+use quorate_node::{AlarmKind, JoinError, Node, StartError, StopReason};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
@@ -57,25 +58,55 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
         Some(path) => args.options.with_file(path)?,
         None => args.options,
     };
-    let settings = options.settings()?;
+    let mut settings = options.clone().settings()?;
     settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
     let traces = settings.tracing.as_ref().map(|tracing| Traces::start(settings.id, tracing));
     start_logging(traces.as_ref())?;
     let end = end(args.exit_with_stdin)?;
     tokio::pin!(end);
     // From now on, SIGHUP does not end the process, also while a long log is read.
-    let hangup = signal(SignalKind::hangup())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let outcome = loop {
+        match serve(&settings, end.as_mut(), &mut hangup).await {
+            Ok(Some(StopReason::Replaced { by, index })) => {
+                let (old, renewed) = (settings.id, options.clone().settings()?);
+                // With `--id`, the directory keeps its id.
+                if renewed.id == old {
+                    break Err(StopReason::Replaced { by, index }.into());
+                }
+                warn!(
+                    old,
+                    new = renewed.id,
+                    "the data directory was missing for a while; joining again with a new id"
+                );
+                settings = renewed;
+            }
+            Ok(reason) => break reason.map_or(Ok(()), |reason| Err(reason.into())),
+            Err(failure) => break Err(failure),
+        }
+    };
+    if let Some(traces) = traces {
+        traces.finish().await;
+    }
+    outcome
+}
 
+/// Runs one node until `end`, or until it stops for a reason of its own, which is returned.
+async fn serve(
+    settings: &Settings,
+    mut end: Pin<&mut impl Future<Output = ()>>,
+    hangup: &mut Signal,
+) -> Result<Option<StopReason>, Failure> {
     let listener = tokio::select! {
         listener = bind(&settings.listen) => listener?,
-        () = &mut end => return Ok(()),
+        () = &mut end => return Ok(None),
     };
     let local = listener.local_addr()?;
-    let client_addr = client_addr(&settings, local);
+    let client_addr = client_addr(settings, local);
     // Start the server before the node: reading a long log takes minutes, and health checks must work during that time.
     let https = tokio::select! {
-        https = open_certificate(&settings) => https?,
-        () = &mut end => return Ok(()),
+        https = open_certificate(settings) => https?,
+        () = &mut end => return Ok(None),
     };
     let server = serve_clients(listener, local, https.clone());
     let mut builder = settings.builder(&client_addr);
@@ -85,8 +116,11 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
     // In a task of its own, so that a disk that hangs does not keep the process from ending.
     let starting = TokioRuntime::spawn(KeyValueNode::start(builder, settings.state));
     let node = tokio::select! {
-        node = starting => node.map_err(Failure::other)??,
-        () = &mut end => return Ok(()),
+        node = starting => match node.map_err(Failure::other)? {
+            Err(StartError::Stopped(reason)) => return Ok(Some(reason)),
+            started => started?,
+        },
+        () = &mut end => return Ok(None),
     };
     if settings.admin_token.is_some() && !node.is_log_only() {
         server.lock();
@@ -97,23 +131,20 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
         let backups = backups.clone();
         move || backups.alarm()
     });
-    announce(&settings, &node, &client_addr);
+    announce(settings, &node, &client_addr);
 
     let outcome = tokio::select! {
-        () = reload_on_signal(&node, hangup) => Ok(()),
-        failure = begin(&settings, &node) => Err(failure),
-        () = provide_token(&settings, &node, &server) => Ok(()),
-        reason = node.stopped() => Err(reason.into()),
-        () = back_up(&settings, &node, &backups) => Ok(()),
-        () = &mut end => Ok(()),
+        () = reload_on_signal(&node, hangup) => Ok(None),
+        failure = begin(settings, &node) => Err(failure),
+        () = provide_token(settings, &node, &server) => Ok(None),
+        reason = node.stopped() => Ok(Some(reason)),
+        () = back_up(settings, &node, &backups) => Ok(None),
+        () = &mut end => Ok(None),
     };
     info!("stopping: finishing requests, transferring leadership");
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
     if tokio::time::timeout(STOP_TIMEOUT, node.shutdown()).await.is_err() {
         warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
-    }
-    if let Some(traces) = traces {
-        traces.finish().await;
     }
     outcome
 }
@@ -158,11 +189,14 @@ async fn begin(settings: &Settings, node: &Node<()>) -> Failure {
     if settings.join.is_empty() {
         return std::future::pending().await;
     }
-    while node.cluster_id().is_none() {
+    // An attempt that fails may leave the id of the cluster behind, so that says nothing later.
+    let mut has_joined = node.cluster_id().is_some();
+    while !has_joined {
         let joined = match settings.learner {
             true => node.join_as_learner(&settings.join).await,
             false => node.join(&settings.join).await,
         };
+        has_joined = joined.is_ok();
         match joined {
             Ok(()) => info!("joined the cluster"),
             // The cluster may not be bootstrapped yet.
@@ -187,7 +221,7 @@ async fn provide_token(settings: &Settings, node: &KeyValueNode, server: &Server
 }
 
 /// Reads the certificates again when the process gets SIGHUP. Never returns.
-async fn reload_on_signal(node: &Node<()>, mut hangup: Signal) {
+async fn reload_on_signal(node: &Node<()>, hangup: &mut Signal) {
     while hangup.recv().await.is_some() {
         // Errors are logged.
         drop(node.reload_tls().await);

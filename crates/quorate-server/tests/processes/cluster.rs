@@ -24,6 +24,8 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 /// A node: its addresses and data, and its process if it runs.
 pub(crate) struct Server {
     pub(crate) id: u64,
+    /// Whether `id` is the number of a machine, for `--machine`.
+    pub(crate) is_machine: bool,
     pub(crate) program: PathBuf,
     pub(crate) client_addr: String,
     pub(crate) peer_addr: String,
@@ -157,7 +159,18 @@ impl Server {
     pub(crate) fn new(id: u64, data: PathBuf) -> Self {
         let [client_addr, peer_addr] = [free_address(), free_address()];
         let (program, flags) = (PROGRAM.into(), Vec::new());
-        Self { id, program, client_addr, peer_addr, data, flags, log: "warn", descriptors: None, child: None }
+        Self {
+            id,
+            is_machine: false,
+            program,
+            client_addr,
+            peer_addr,
+            data,
+            flags,
+            log: "warn",
+            descriptors: None,
+            child: None,
+        }
     }
 
     /// Copies the data to a node on other ports, as after a copy of the disk.
@@ -172,7 +185,8 @@ impl Server {
         command
             .args(["-c", &format!("{limit}exec \"$0\" \"$@\"")])
             .arg(&self.program)
-            .args(["serve", "--id", &self.id.to_string(), "--data", self.data.to_str().unwrap()])
+            .args(["serve", if self.is_machine { "--machine" } else { "--id" }, &self.id.to_string()])
+            .args(["--data", self.data.to_str().unwrap()])
             .args(["--listen", &self.client_addr, "--peer-listen", &self.peer_addr])
             .args(&self.flags)
             .env("QUORATE_LOG", self.log)

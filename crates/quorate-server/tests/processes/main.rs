@@ -15,6 +15,7 @@ mod disk;
 mod fitness;
 mod guide;
 mod life;
+mod machines;
 mod migrate;
 mod page;
 mod quorums;

@@ -1,0 +1,42 @@
+//! What a data directory remembers about a join that is not complete.
+//!
+//! A learner looks the same in the log, whether an operator added it or its own join was interrupted. Only the latter may ask
+//! for its promotion after a restart. So the file `joining` exists from before a node asks to join as a voter until it is one.
+//!
+//! The file `replaced` names a node whose place another node of the same machine has taken, while this directory was missing. The
+//! cluster never accepts that id again, so the directory [gets a new one](crate::id_on_machine) and joins again. It keeps its log
+//! and its vote. That is safe: the old id is in no later membership, and the new one counts only once the leader has promoted it.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use crate::disk::files::{remove_file, replace_file, sync};
+use crate::types::member::NodeId;
+
+const JOINING: &str = "joining";
+const REPLACED: &str = "replaced";
+
+/// Whether the node wants to become a voter, and is not known to be one.
+pub(crate) fn is_joining(dir: &Path) -> io::Result<bool> {
+    dir.join(JOINING).try_exists()
+}
+
+/// Stores whether the node [is joining](is_joining).
+pub(crate) fn set_joining(dir: &Path, wanted: bool) -> io::Result<()> {
+    match (is_joining(dir)?, wanted) {
+        (false, true) => replace_file(dir, JOINING, b"This node asks to become a voter.\n"),
+        (true, false) => remove_file(&dir.join(JOINING)).and_then(|()| sync(dir)),
+        _ => Ok(()),
+    }
+}
+
+/// Stores that another node of the same machine has replaced this one.
+pub(crate) fn note_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
+    replace_file(dir, REPLACED, format!("{id}\n").as_bytes())
+}
+
+/// Whether this node was replaced. The note means nothing once the directory has another id.
+pub(crate) fn is_replaced(dir: &Path, id: NodeId) -> bool {
+    fs::read_to_string(dir.join(REPLACED)).is_ok_and(|noted| noted.trim().parse() == Ok(id))
+}
