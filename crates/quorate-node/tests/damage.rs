@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_node::{AlarmKind, ProposeError};
 
-use crate::common::book::{OnDisk, add, start, words};
+use crate::common::book::{OnDisk, add, cut_power, start, words};
 use crate::common::{DEADLINE, Place, numbered, until, within};
 use crate::on_disk::{cluster, state_of, with_short_logs};
 
@@ -131,9 +131,12 @@ async fn the_only_state_is_kept_and_stays_readable() {
         let refused = within(node.propose_within("later".to_owned(), DEADLINE / 200)).await;
         assert!(matches!(refused, Err(ProposeError::NotAccepted(_))), "{refused:?}");
         within(node.abort()).await;
+        // The acknowledged words are applied again, in one batch with the command that fails.
+        cut_power(&state_of(&place, 1));
         let node = start(place.builder(1), &Arc::default()).await;
         until(|| is_stuck(&node)).await;
-        assert_eq!((node.read_stale(|book| book.words()), node.stop_reason()), (all.clone(), None));
+        until(|| node.read_stale(|book| book.words()) == all).await;
+        assert_eq!(node.stop_reason(), None);
 
         let text = alarm(&node).unwrap();
         let entry = text.split("--skip-entry ").nth(1).unwrap().split(',').next().unwrap().parse().unwrap();

@@ -39,7 +39,8 @@ impl Damage {
             None => (String::new(), "restore a backup".to_owned()),
         };
         format!(
-            "a part of the state cannot be read ({}){effect}; this node fetches the state from another member. If none has an intact state, {way_out}",
+            "a part of the state cannot be read ({}){effect}; this node fetches the state from another member. If none has an intact state, {way_out}. \
+             See \"A disk returns wrong data\" in the documentation",
             self.cause().unwrap_or_default()
         )
     }

@@ -438,6 +438,12 @@ impl OnDisk {
         }
     }
 
+    /// The sessions after the last transaction. Blocks.
+    pub(crate) fn stored_sessions<C: NodeTypes>(&self) -> io::Result<Sessions<Answer>> {
+        let notes = call(|| self.held().engine.notes())?;
+        Ok(Rows::read::<C>(notes, self.place.owner)?.sessions)
+    }
+
     /// Lets the state read what commands will need. Blocks.
     pub(crate) fn read_ahead<'a>(&self, commands: impl Iterator<Item = &'a Command>) {
         let held = self.held();

@@ -190,6 +190,13 @@ impl<C: NodeTypes> Shared<C> {
         if let Err(error) = applied {
             on_disk.damage().failed(&error);
             if on_disk.damage().is_stuck() {
+                // The entries before the failed one may have been acknowledged before a restart, so readers must see them.
+                if (1..entries.len()).contains(&replies.len())
+                    && let Ok(sessions) = on_disk.stored_sessions::<C>()
+                {
+                    *self.sessions() = sessions;
+                    drop(self.apply_batch(on_disk, entries.get(..replies.len()).unwrap_or_default()));
+                }
                 return Err(error);
             }
             // The error of a command is known already.
