@@ -60,10 +60,11 @@ fn a_heartbeat_whose_end_is_never_reported_delays_the_next_one_by_an_interval_at
     let mut cluster = founded();
     let mut now = cluster.now_us / 1000;
     let replica = &mut cluster.node_mut(1).replica;
-    let sent = (0..1000).filter(|_| {
+    // Later, the leader falls silent, because it has no quorum.
+    let sent = (0..800).filter(|_| {
         now += 1;
         replica.timeout(Time::from_millis(now), 0);
         replica.next_heartbeat(Time::from_millis(now), &2).is_some()
     });
-    assert_eq!(sent.count(), 20);
+    assert_eq!(sent.count(), 16);
 }

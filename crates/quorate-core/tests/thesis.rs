@@ -95,7 +95,7 @@ mod section_3_3_terms {
     fn a_message_of_an_older_term_is_refused_with_the_newer_one() {
         let mut cluster = cluster(3);
         cluster.partition(&voters(&[1]));
-        cluster.run(1500);
+        cluster.run(750);
         cluster.heal();
         cluster.now_us += 60_000;
         cluster.timeout(1);

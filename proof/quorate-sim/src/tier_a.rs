@@ -13,8 +13,10 @@ pub mod wire;
 
 mod acts;
 mod checks;
+mod duties;
 mod late;
 mod mishaps;
+mod outages;
 mod recovery;
 mod settings;
 mod swarm;

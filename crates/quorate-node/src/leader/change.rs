@@ -9,7 +9,7 @@ use quorate::raft::ChangeMembershipRequest;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::inner::{Inner, UNCONFIRMED};
-use crate::leader::plan::{Step, View};
+use crate::leader::plan::{Step, View, must_catch_up};
 use crate::leader::respond::forward_to;
 use crate::peers::messages::{Call, Change, Elsewhere, Failure, Request, Response, UNEXPECTED_RESPONSE};
 use crate::state::command::{decode, encode};
@@ -139,8 +139,15 @@ impl Inner {
             return Ok(Err(error));
         }
         let voters = ChangeMembers::ReplaceAllVoters(rule.voters());
-        let request = ChangeMembershipRequest::new(voters, false).with_rule(rule);
-        self.raft.change_membership_with_payload(request).await.map(|_| Ok(()))
+        let request = ChangeMembershipRequest::new(voters, false).with_rule(rule.clone());
+        let changed = self.raft.change_membership_with_payload(request).await;
+        if let Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) = &changed
+            && matches!(error, ChangeMembershipError::UnsupportedMembershipTransition(_))
+            && let Some(error) = must_catch_up(&self.raft.voters_behind(rule))
+        {
+            return Ok(Err(error));
+        }
+        changed.map(|_| Ok(()))
     }
 
     /// Checks that new voters understand the settings, if there are any, and that these say which of them are log-only: the

@@ -280,6 +280,17 @@ impl View {
     }
 }
 
+/// The error for a change that has to wait for these voters, because another voter is log-only. `None` if there are none.
+pub(crate) fn must_catch_up(behind: &BTreeSet<NodeId>) -> Option<MembershipError> {
+    let names: Vec<String> = behind.iter().map(|id| format!("node {id}")).collect();
+    let cause = format!(
+        "{} must come back and catch up first: a log-only voter does not keep earlier writes, so too few disks would hold them \
+         after this change. If a node is lost, replace it first",
+        names.join(" or ")
+    );
+    (!behind.is_empty()).then_some(MembershipError::Invalid { cause })
+}
+
 /// The error for a change after which only these voters would be there.
 fn no_quorum(rule: &Rule, live: BTreeSet<NodeId>, advice: &str) -> MembershipError {
     let advice = advice.to_owned();

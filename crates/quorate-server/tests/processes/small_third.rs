@@ -119,6 +119,29 @@ async fn the_last_writes_survive_on_the_small_third() {
     assert_eq!(cluster.get("after").await.as_deref(), Some("all"));
 }
 
+#[tokio::test]
+async fn the_small_third_is_replaced_only_when_both_machines_hold_all_writes() {
+    let mut cluster = start().await;
+    let leader = cluster.leader().await;
+    let other = 3 - leader;
+    cluster.server(other).kill().await;
+    for number in 0..120 {
+        cluster.put(&format!("w/{number}"), "only on the leader and the third").await;
+    }
+    let mut new = Server::new(4, cluster.servers[0].data.with_file_name("fourth"));
+    new.flags = vec!["--log-only".to_owned()];
+    new.start();
+    let replace = ["member", "replace", "3", &new.client_addr];
+    let refused = cluster.server(leader).quorate(&replace).await;
+    assert!(stderr(&refused).contains(&format!("node {other} must come back")), "{}", stderr(&refused));
+
+    cluster.server(other).start();
+    cluster.server(other).caught_up().await;
+    cluster.server(leader).ok(&replace).await;
+    cluster.server(leader).kill().await;
+    assert!(cluster.get("w/119").await.is_some());
+}
+
 /// While one machine is away, the third keeps everything for it, until its disk is full.
 #[tokio::test]
 async fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {

@@ -197,22 +197,23 @@ async fn with_pre_vote_an_isolated_node_does_not_disturb_a_healthy_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_receives_no_responses_keeps_its_followers_and_rejects_writes() {
+async fn a_leader_that_receives_no_responses_rejects_writes_and_lets_its_followers_go() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     let before = term(&leader);
     for other in cluster.others(&leader) {
         cluster.router.cut(other, *leader.node_id());
     }
-    elapse(LONG).await;
+    elapse(Duration::from_millis(800)).await;
     for other in cluster.others(&leader) {
         assert_eq!(term(&cluster.nodes[&other]), before);
     }
     let refused = leader.client_write(Add(1)).await.unwrap_err();
     assert!(refused.forward_to_leader().is_some_and(|forward| forward.leader_id.is_none()), "{refused}");
-    cluster.router.restore(*leader.node_id());
-    acknowledged(&leader).await;
-    soon(leader.client_write(Add(1))).await.unwrap();
+    elapse(LONG).await;
+    let mut others = cluster.others(&leader).into_iter().map(|id| &cluster.nodes[&id]);
+    let next = others.find(|node| node.is_leader()).expect("the others elect a leader");
+    soon(next.client_write(Add(1))).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -97,6 +97,24 @@ async fn after_the_quorum_is_lost_heartbeats_and_silence_alternate() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_connected_majority_elects_a_leader_although_one_of_it_hears_the_old_one() {
+    for enable_pre_vote in [None, Some(true)] {
+        let mut cluster = Cluster::new(Config { enable_pre_vote, ..config() });
+        let leader = cluster.found(1..=5).await;
+        let (old, others) = (*leader.node_id(), cluster.others(&leader));
+        cluster.router.isolate(others[3]);
+        for id in &others[1..3] {
+            cluster.router.cut(old, *id);
+            cluster.router.cut(*id, old);
+        }
+        let _unanswered = begin_write(&leader).await;
+        elapse(Duration::from_secs(5)).await;
+        let next = others.iter().map(|id| &cluster.nodes[id]).find(|node| node.is_leader());
+        soon(next.expect("three of five reach each other").client_write(Add(1))).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_network_that_takes_a_part_of_a_request_gets_the_rest_next() {
     let (cluster, leader, _) = Cluster::of_three(config()).await;
     cluster.router.partial(3);
@@ -177,7 +195,7 @@ async fn a_leader_without_a_quorum_keeps_what_is_pending_and_goes_on_when_it_is_
         cluster.router.cut(id, *leader.node_id());
     }
     let write = begin_write(&leader).await;
-    elapse(Duration::from_secs(1)).await;
+    elapse(Duration::from_millis(700)).await;
     assert_eq!(leader.metrics().borrow_watched().state, ServerState::Leader);
     let end = last_log(&leader);
     let refused = leader.client_write(Add(1)).await.unwrap_err();

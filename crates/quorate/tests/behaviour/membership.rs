@@ -375,7 +375,7 @@ async fn what_is_under_way_comes_before_whether_a_change_makes_sense() {
     let first = spawn(async move { changer.add_learner(4, node(4), false).await });
     let end = last_log(&leader).unwrap();
     leader.wait(PATIENCE).log_index(Some(end + 1), "under way").await.unwrap();
-    elapse(LONG).await;
+    elapse(std::time::Duration::from_millis(700)).await;
     let nobody = leader.change_membership(ids(&[]), false).await.unwrap_err();
     assert!(matches!(change_error(nobody), ChangeMembershipError::InProgress(_)), "also without a quorum");
     for id in cluster.others(&leader) {

@@ -1,14 +1,16 @@
 //! Memberships with rules for quorums other than majorities.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use quorate::membership::Standing;
 use quorate::raft::ChangeMembershipRequest;
 use quorate::rule::Rule;
 use quorate::{BasicNode, ChangeMembers, EntryPayload, Membership};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, write};
+use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn, write};
 use crate::network::Node;
 use crate::stores::{Add, Types};
 
@@ -73,4 +75,37 @@ async fn voters_with_a_rule_change_together_with_it() {
     assert_eq!(rules(&leader), [Rule::Majority([1, 2].into())]);
     soon(leader.change_membership([1, 2, 3], true)).await.unwrap();
     soon(leader.client_write(Add(1))).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_log_only_node_replaces_a_voter_only_when_the_others_hold_all_writes() {
+    let (mut cluster, leader, [away, third]) = Cluster::of_three(config()).await;
+    cluster.start(9).await;
+    for node in cluster.nodes.values() {
+        node.runtime_config().standings([(9, Standing { log_only: true, priority: 0 })]);
+    }
+    soon(leader.add_learner(9, BasicNode::default(), true)).await.unwrap();
+    let voters = BTreeSet::from([*leader.node_id(), away, 9]);
+    cluster.router.isolate(away);
+    write(&leader, 3).await;
+    let refused = soon(leader.change_membership(voters.clone(), false)).await.unwrap_err();
+    let RaftError::APIError(ClientWriteError::ChangeMembershipError(refused)) = refused else {
+        panic!("{refused}")
+    };
+    assert!(matches!(refused, ChangeMembershipError::UnsupportedMembershipTransition(_)), "{refused}");
+    assert_eq!(leader.voters_behind(Rule::Majority(voters.clone())), [away].into());
+
+    // The change waits for a voter that is about to catch up.
+    cluster.router.restore(away);
+    cluster.applied(write(&leader, 1).await).await;
+    let log = &cluster.disks[&away].log;
+    log.fail(|faults| faults.withhold = true);
+    write(&leader, 1).await;
+    let (changer, next) = (leader.clone(), voters.clone());
+    let change = spawn(async move { changer.change_membership(next, false).await });
+    elapse(Duration::from_millis(20)).await;
+    assert!(!change.is_finished());
+    log.release();
+    soon(change).await.unwrap().unwrap();
+    assert_eq!(rules(&leader), [Rule::Majority(voters)], "without {third}");
 }

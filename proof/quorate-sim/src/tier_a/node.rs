@@ -84,6 +84,13 @@ pub struct Node<L: Ids> {
     pub seen_committed: u64,
     /// I12: a membership was added to or removed from the log since the last check.
     pub config_moved: bool,
+    /// When the node was last elected, and when it last handled a timeout.
+    pub elected: Time,
+    pub timed_out: Time,
+    /// The end of its last pause for a membership change.
+    pub commit_paused_until: Option<Time>,
+    /// When it last handed over to a preferred voter, and how often it had done so shortly before.
+    pub handed_over: Option<(Time, u32)>,
 }
 
 impl<L: Ids> Node<L> {
@@ -119,6 +126,10 @@ impl<L: Ids> Node<L> {
             clients: Vec::new(),
             seen_committed: 0,
             config_moved: false,
+            elected: Time::ZERO,
+            timed_out: Time::ZERO,
+            commit_paused_until: None,
+            handed_over: None,
         }
     }
 
@@ -145,6 +156,7 @@ impl<L: Ids> Node<L> {
         self.reads.clear();
         self.takeovers.clear();
         self.clients.clear();
+        self.handed_over = None;
     }
 
     /// Rebuilds the replica from durable data, as the library does. The state machine starts from its own state or the

@@ -68,9 +68,14 @@ impl<L: Ids> Chaos<L> {
         let core: BTreeSet<u64> = self.cluster.awake().into_iter().collect();
         if self.must_recover(&self.memberships(), &core) {
             self.cluster.say(|| format!("all faults end, but {lost} stays down"));
-            self.come_back(&mut Sides { core, flapping: Vec::new(), lost: 0, deserted: 0 });
+            self.recover_among(core);
         }
         self.cluster.restart(lost);
+    }
+
+    /// These nodes must recover, while the others and all links stay as they are.
+    pub(crate) fn recover_among(&mut self, core: BTreeSet<u64>) {
+        self.come_back(&mut Sides { core, flapping: Vec::new(), lost: 0, deserted: 0 });
     }
 
     /// Half of the seeds heal all nodes. The others heal a core that can elect a leader by every membership that
@@ -99,7 +104,7 @@ impl<L: Ids> Chaos<L> {
 
     /// Whether these nodes must recover without the others: they can elect a leader, and one of them has a state and everything
     /// that log-only ones have purged.
-    fn must_recover(&self, memberships: &[Membership<u64>], core: &BTreeSet<u64>) -> bool {
+    pub(crate) fn must_recover(&self, memberships: &[Membership<u64>], core: &BTreeSet<u64>) -> bool {
         let log_only = &self.cluster.ghost.log_only;
         let logs = |is_log_only: bool| {
             let some = core.iter().filter(move |id| log_only.contains(id) == is_log_only);
@@ -111,7 +116,7 @@ impl<L: Ids> Chaos<L> {
     }
 
     /// The last committed membership, and uncommitted ones in any log.
-    fn memberships(&self) -> Vec<Membership<u64>> {
+    pub(crate) fn memberships(&self) -> Vec<Membership<u64>> {
         let canon = &self.cluster.ghost.canon;
         let mut found: Vec<_> = canon.config_at(canon.end()).cloned().into_iter().collect();
         for node in self.cluster.nodes.values().filter(|node| !node.gone) {
@@ -157,14 +162,19 @@ impl<L: Ids> Chaos<L> {
     /// take the others' votes forever. A leader (or a candidate, which may become one with the next response) would
     /// keep them from voting, unless it falls silent for longer than they wait.
     fn may_be_deaf(&self, id: u64) -> bool {
-        let options = &self.cluster.options;
         let state = self.cluster.node(id).replica.server_state();
         let leads = matches!(state, ServerState::Leader | ServerState::Candidate);
-        let exact = options.clock_drift_ppm <= 10_000 && !self.faults.wild_clocks;
-        let silent = options.quorum_loss_probe_interval.is_some_and(|silence| {
-            exact && options.lease + options.election_timeout_max + 2 * options.heartbeat_interval <= silence
-        });
-        options.pre_vote && (!leads || silent)
+        self.cluster.options.pre_vote && (!leads || self.falls_silent())
+    }
+
+    /// Whether a leader without a quorum falls silent for longer than its followers wait.
+    pub(crate) fn falls_silent(&self) -> bool {
+        let options = &self.cluster.options;
+        let wait = options.lease + options.election_timeout_max + 2 * options.heartbeat_interval;
+        let is_long =
+            |silence| options.clock_drift_ppm <= 10_000 && wait <= silence && !self.faults.standings;
+        !self.faults.wild_clocks
+            && options.quorum_loss_probe_interval.map_or(options.clock_drift_ppm <= 50_000, is_long)
     }
 
     /// The longest time that a follower waits before it campaigns, by the slowest clock.

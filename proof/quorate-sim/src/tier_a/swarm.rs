@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{Membership, Rule, Standing};
+use quorate_core::{ChangeRefusal, Membership, Rule, Standing};
 
 use crate::dice::Dice;
 use crate::invariants::quorum::{commits, serves};
@@ -57,6 +57,7 @@ impl<L: Ids> Chaos<L> {
         }
         cluster.lease_reads = !faults.wild_clocks;
         cluster.saves_commit = Dice::of(seed, 0, 0).chance(1, 2);
+        cluster.sends_state = faults.durable_state && dice.chance(1, 2);
         let members: BTreeSet<u64> = (1..=voters).collect();
         let rule = if faults.rules { rules::draw(&mut dice, members) } else { Rule::Majority(members) };
         if faults.standings {
@@ -430,7 +431,15 @@ impl<L: Ids> Chaos<L> {
     pub(crate) fn propose_members(&mut self, leader: u64, next: Membership<u64>, finish: Option<bool>) {
         if serves(&next, &self.cluster.ghost.log_only, |id| !self.cluster.node(id).gone) {
             self.by_hand |= next.is_joint() && finish.is_none();
-            let _ = self.cluster.change(leader, next, finish);
+            let until = self.cluster.node(leader).clock.at(self.cluster.now_us)
+                + self.cluster.options.election_timeout_min;
+            while self.cluster.change(leader, next.clone(), finish) == Err(ChangeRefusal::Unsafe)
+                && self.cluster.pause_commit(leader, &next, until)
+                // The operator may also give up.
+                && self.dice.chance(7, 8)
+            {
+                self.swiftly(1, |_| false);
+            }
         }
     }
 
