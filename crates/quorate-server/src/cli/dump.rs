@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -137,7 +138,15 @@ pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure>
     let pairs = Mutex::new(Pairs::open(file)?);
     let source = move |_| pairs.lock().unwrap_or_else(PoisonError::into_inner).next()?.ok();
     let progress = Arc::new(Progress::default());
-    load::run(&client, CLIENTS, PATIENCE, Arc::new(source), progress.clone()).await?;
+    let mut loading = pin!(load::run(&client, CLIENTS, PATIENCE, Arc::new(source), progress.clone()));
+    tokio::select! {
+        loaded = &mut loading => loaded?,
+        cause = progress.refused() => {
+            let [set, all] = [progress.acknowledged(), count].map(output::thousands);
+            output::about(true, &format!("waiting after {set} of {all} keys: {cause}"))?;
+            loading.await?
+        }
+    };
     if progress.acknowledged() != count {
         return Err(unusable(&args.file, "it has changed while it was loaded"));
     }

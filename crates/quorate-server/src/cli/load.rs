@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -30,6 +31,8 @@ pub(crate) struct Progress {
     not_accepted: AtomicU64,
     outage: OnceLock<Instant>,
     resumed: OnceLock<Instant>,
+    /// Why the last attempt was not accepted.
+    refusal: watch::Sender<String>,
 }
 
 impl Progress {
@@ -46,6 +49,12 @@ impl Progress {
     /// Number of attempts that were not accepted, and were retried.
     pub(crate) fn not_accepted(&self) -> u64 {
         self.not_accepted.load(Ordering::Relaxed)
+    }
+
+    /// Waits until an attempt is not accepted, and returns why.
+    pub(crate) async fn refused(&self) -> String {
+        let mut refusal = self.refusal.subscribe();
+        refusal.wait_for(|cause| !cause.is_empty()).await.map(|cause| cause.clone()).unwrap_or_default()
     }
 
     /// Starts an outage. The first acknowledged write that is sent after this call ends it.
@@ -111,6 +120,7 @@ async fn work(
             match error {
                 ClientError::OutcomeUnknown { .. } => progress.unknown.fetch_add(1, Ordering::Relaxed),
                 ClientError::NotAccepted { .. } | ClientError::Unavailable { .. } => {
+                    progress.refusal.send_replace(error.to_string());
                     progress.not_accepted.fetch_add(1, Ordering::Relaxed)
                 }
                 ClientError::Refused(_) | ClientError::Protocol { .. } => return Err(error.into()),
