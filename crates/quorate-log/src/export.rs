@@ -27,8 +27,7 @@ impl<D: Directory> SnapshotExport<D> {
     /// # Errors
     /// [`LogError::TooLarge`].
     pub fn new(source: Arc<SnapshotReader<D>>, meta: &[u8]) -> Result<Self, LogError> {
-        let mut head = encode_header(meta, source.data_len(), source.data_crc())?;
-        head.extend_from_slice(meta);
+        let head = snapshot_head(meta, source.data_len(), source.data_crc())?;
         Ok(Self { head, source, position: 0 })
     }
 
@@ -36,6 +35,16 @@ impl<D: Directory> SnapshotExport<D> {
     pub fn file_len(&self) -> u64 {
         (self.head.len() as u64).saturating_add(self.source.data_len())
     }
+}
+
+/// The bytes that make a snapshot file of data with this length and this crc32c, if they are put before it.
+///
+/// # Errors
+/// [`LogError::TooLarge`], for the metadata.
+pub fn snapshot_head(meta: &[u8], data_len: u64, data_crc: u32) -> Result<Vec<u8>, LogError> {
+    let mut head = encode_header(meta, data_len, data_crc)?;
+    head.extend_from_slice(meta);
+    Ok(head)
 }
 
 impl<D: Directory> Read for SnapshotExport<D> {

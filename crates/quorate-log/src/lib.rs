@@ -122,7 +122,7 @@ pub use batch::EntryBatch;
 pub use codec::{Codec, Postcard};
 pub use disk::{DirectoryLock, DiskDirectory};
 pub use error::LogError;
-pub use export::SnapshotExport;
+pub use export::{SnapshotExport, snapshot_head};
 pub use files::{Directory, LockFailure, StoredFile};
 pub use format::{FORMAT_FEATURES, FORMAT_VERSION};
 pub use log::{Log, LogBounds, Options};

@@ -19,3 +19,5 @@ pub(crate) mod replicated;
 pub(crate) mod settings;
 pub(crate) mod snapshots;
 pub(crate) mod state_machine;
+pub(crate) mod stream;
+pub(crate) mod transfers;

@@ -8,15 +8,17 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use quorate_log::{DiskDirectory, LogError, SnapshotExport, SnapshotReader};
+use quorate_log::{DiskDirectory, LogError, SnapshotExport, SnapshotReader, snapshot_head};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::disk::files::{sync_parent, try_lock, unfinished_name};
 use crate::state::header::read_header;
-use crate::state::raft_types::Position;
-use crate::state::snapshots::Stored;
+use crate::state::raft_types::{NodeConfig, Position};
+use crate::state::stream::Stream;
+use crate::state::transfers::Written;
 use crate::types::error::{ReadError, StartError};
 use crate::types::member::{ClusterId, NodeId};
 
@@ -70,20 +72,41 @@ pub enum BackupError {
 
 /// A backup as a stream of bytes, from [`Node::backup`](crate::Node::backup). Reads them from the disk as they are needed.
 ///
-/// Write all of them to a [`BackupFile`], on this machine or another one.
+/// Write all of them to a [`BackupFile`], on this machine or another one. If the state is on a disk without space for a copy, reading
+/// fails once the node has stopped, or after a pause of 10 s while that disk is full.
 #[derive(Debug)]
 pub struct Backup {
-    export: SnapshotExport<DiskDirectory>,
+    source: Source,
     info: BackupInfo,
 }
 
+#[derive(Debug)]
+enum Source {
+    File(SnapshotExport<DiskDirectory>),
+    /// The beginning of the file, its data, and how much of that was read.
+    Stream(io::Cursor<Vec<u8>>, Arc<Stream>, u64),
+}
+
 impl Backup {
-    pub(crate) fn of(stored: &Stored, cluster_id: ClusterId) -> Result<Self, BackupError> {
+    pub(crate) fn of(
+        written: &Written<NodeConfig, DiskDirectory>,
+        cluster_id: ClusterId,
+    ) -> Result<Self, BackupError> {
         let unusable = |error: io::Error| StartError::Storage { cause: error.to_string() };
         let meta = serde_json::to_vec(&Meta { cluster_id }).map_err(|error| unusable(error.into()))?;
-        let export = stored.export(&meta).map_err(unusable)?;
-        let info = BackupInfo::of(&stored.position, Some(cluster_id), export.file_len());
-        Ok(Self { export, info })
+        let (bytes, source) = match written {
+            Written::File(stored) => {
+                let export = stored.export(&meta).map_err(unusable)?;
+                (export.file_len(), Source::File(export))
+            }
+            Written::Stream(_, stream) => {
+                let head = snapshot_head(&meta, stream.length(), stream.checksum());
+                let head = head.map_err(|error| unusable(error.into()))?;
+                let bytes = stream.length().saturating_add(head.len() as u64);
+                (bytes, Source::Stream(io::Cursor::new(head), stream.clone(), 0))
+            }
+        };
+        Ok(Self { source, info: BackupInfo::of(written.position(), Some(cluster_id), bytes) })
     }
 
     /// What the backup holds.
@@ -105,7 +128,15 @@ impl Backup {
 
 impl Read for Backup {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.export.read(buffer)
+        match &mut self.source {
+            Source::File(export) => export.read(buffer),
+            Source::Stream(head, stream, offset) => match head.read(buffer)? {
+                0 => stream
+                    .read_at(buffer, *offset)
+                    .inspect(|read| *offset = offset.saturating_add(*read as u64)),
+                read => Ok(read),
+            },
+        }
     }
 }
 

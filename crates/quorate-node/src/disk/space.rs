@@ -1,8 +1,10 @@
 //! Disk space: how much there is, and which writes to accept.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, thread};
 
 use quorate::metrics::Latencies;
 use quorate::raft::AppendEntriesRequest;
@@ -12,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::state::apply::entry_size;
 use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::Snapshots;
+use crate::state::stream::Spawn;
 use crate::types::error::NotAccepted;
 
 /// Interval between checks whether there is room for a waiting write.
@@ -34,11 +37,25 @@ const ENGINE_LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// If space is short, minimum log growth in bytes before another snapshot.
 const GROWTH_MIN: u64 = 1024 * 1024;
 
+/// Maximum log in bytes that a state on disk has applied, but has no space for. Its engine may keep all of that in memory.
+const UNSTORED_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// The folders of a node. Each may be on a disk of its own.
+pub(crate) struct Folders {
+    pub(crate) log: DiskDirectory,
+    pub(crate) snapshots: DiskDirectory,
+    /// `None` if the state is in memory.
+    pub(crate) states: Option<DiskDirectory>,
+}
+
 /// The disk space of a node.
 pub(crate) struct Space {
     log: Log<DiskDirectory>,
     snapshots: Arc<Snapshots>,
+    /// Where the state is stored: in an engine, or as snapshots.
     directory: DiskDirectory,
+    /// The folder of the log, if it is on another disk.
+    log_apart: Option<DiskDirectory>,
     log_bytes_min: u64,
     /// Bytes of entries from the leader that were admitted, but are not in the log yet.
     arriving: AtomicU64,
@@ -53,11 +70,14 @@ pub(crate) struct Space {
 /// Disk usage in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Usage {
+    /// Free space on the disk of the state.
     pub(crate) free: u64,
+    /// Free space on the disk of the log, if that is another one.
+    log_free: Option<u64>,
     /// The size of the newest snapshot, or of a state on disk.
     state: u64,
     /// Whether the state is in an engine on disk. A snapshot of it writes only what has changed.
-    is_of_engine: bool,
+    pub(crate) is_of_engine: bool,
     /// Bytes of the log that were applied since.
     pub(crate) grown: u64,
     /// Free space that the next snapshot needs.
@@ -98,10 +118,10 @@ impl Usage {
         if self.is_of_engine {
             // Such a state can be larger than the free space. Even a short log is worth much: without it, a member that was
             // away for a moment would need the whole state.
-            let room = self.left() / 2;
+            let room = self.log_free.unwrap_or(self.left()) / 2;
             return (usual.min(ENGINE_LOG_BYTES_MAX).min(room), most.min(room));
         }
-        match self.is_tight() {
+        match self.is_tight() || self.log_free.is_some_and(|free| free < most) {
             true => (0, 0),
             false => (usual, most),
         }
@@ -109,25 +129,35 @@ impl Usage {
 }
 
 impl Space {
+    /// Also returns the snapshots, which then know where the state is.
     pub(crate) fn new(
         log: Log<DiskDirectory>,
-        directory: DiskDirectory,
-        snapshots: Arc<Snapshots>,
+        folders: Folders,
+        snapshots: Snapshots,
         log_bytes_min: u64,
-    ) -> Self {
-        // Snapshots of a state on disk refer to the log.
-        let needed = Arc::downgrade(&snapshots);
-        log.leave_free(move || needed.upgrade().map_or(0, |snapshots| snapshots.needs()));
-        Self {
+    ) -> (Self, Arc<Snapshots>) {
+        let spawn: Spawn = |run| thread::Builder::new().name("quorate-view".into()).spawn(run).map(drop);
+        let states_apart = folders.states.clone().filter(|states| are_apart(states, &folders.snapshots));
+        let snapshots = Arc::new(snapshots.with_streams(spawn, states_apart));
+        let directory = folders.states.unwrap_or(folders.snapshots);
+        let log_apart = Some(folders.log).filter(|log| are_apart(log, &directory));
+        if log_apart.is_none() {
+            // Snapshots of a state on disk refer to the log.
+            let needed = Arc::downgrade(&snapshots);
+            log.leave_free(move || needed.upgrade().map_or(0, |snapshots| snapshots.needs()));
+        }
+        let space = Self {
             log,
-            snapshots,
+            snapshots: snapshots.clone(),
             directory,
+            log_apart,
             log_bytes_min,
             arriving: AtomicU64::new(0),
             is_tight: AtomicBool::new(true),
             is_full: AtomicBool::new(false),
             is_quorum_full: AtomicBool::new(false),
-        }
+        };
+        (space, snapshots)
     }
 
     /// Latencies of the log's syncs.
@@ -143,12 +173,24 @@ impl Space {
     pub(crate) fn usage(&self) -> Usage {
         Usage {
             free: self.directory.free().unwrap_or(u64::MAX),
+            log_free: self.log_apart.as_ref().map(|log| log.free().unwrap_or(u64::MAX)),
             state: self.snapshots.state_bytes(),
             is_of_engine: self.snapshots.is_of_engine(),
             grown: self.snapshots.grown(),
             needed: self.snapshots.needs(),
             log_bytes_min: self.log_bytes_min,
         }
+    }
+
+    /// Whether the state is on disk, and found no space for its newest changes.
+    pub(crate) fn is_unstored(&self) -> bool {
+        self.snapshots.is_of_engine() && self.snapshots.failure().is_some()
+    }
+
+    /// Bytes of entries that the log can take at all, also in the space that is reserved.
+    fn room_max(&self) -> u64 {
+        let is_behind = self.is_unstored() && self.snapshots.grown() >= UNSTORED_BYTES_MAX;
+        if is_behind { 0 } else { self.log.room_max() }
     }
 
     /// Whether a snapshot is being taken.
@@ -211,7 +253,7 @@ impl Space {
     fn fits(&self, bytes: u64, reserved: u64) -> bool {
         let needed = bytes.saturating_add(reserved);
         let is_tight = self.is_tight.load(Ordering::Relaxed);
-        self.log.room() >= needed && (!is_tight || self.usage().left() >= needed)
+        self.log.room() >= needed && (!is_tight || self.usage().left() >= needed) && !self.is_unstored()
     }
 
     /// Admits a command on the leader. `in_flight` returns the bytes of all proposals in flight, including this one. If
@@ -223,7 +265,7 @@ impl Space {
         within: Duration,
     ) -> Result<(), NotAccepted> {
         let fits = || !self.is_quorum_full() && self.fits(in_flight(), RESERVED_BYTES);
-        if fits() || (frees_space() && self.log.room_max() >= in_flight().saturating_add(LOG_BYTES)) {
+        if fits() || (frees_space() && self.room_max() >= in_flight().saturating_add(LOG_BYTES)) {
             return Ok(());
         }
         let waited = timeout(within, async {
@@ -246,12 +288,18 @@ impl Space {
     pub(crate) async fn arrive(self: &Arc<Self>, request: &AppendEntriesRequest<NodeConfig>) -> Arriving {
         let bytes = request.entries.iter().map(entry_size::<NodeConfig>).sum();
         let needed = || self.arriving.load(Ordering::Relaxed).saturating_add(bytes).saturating_add(LOG_BYTES);
-        while bytes > 0 && self.log.room_max() < needed() {
+        while bytes > 0 && self.room_max() < needed() {
             sleep(ROOM_INTERVAL).await;
         }
         self.arriving.fetch_add(bytes, Ordering::Relaxed);
         Arriving { space: self.clone(), bytes }
     }
+}
+
+/// Whether two folders are on different disks.
+fn are_apart(one: &DiskDirectory, other: &DiskDirectory) -> bool {
+    let [one, other] = [one, other].map(|folder| fs::metadata(folder.path()).ok().map(|folder| folder.dev()));
+    one.zip(other).is_some_and(|(one, other)| one != other)
 }
 
 /// Entries from the leader that were admitted, but are not in the log yet.
@@ -276,7 +324,15 @@ mod tests {
     fn usage(total: u64, state: u64, grown: u64) -> Usage {
         let free = total.saturating_sub(2 * state + grown) * MIB;
         let (state, grown) = (state * MIB, grown * MIB);
-        Usage { free, state, is_of_engine: false, grown, needed: grown, log_bytes_min: 64 * MIB }
+        Usage {
+            free,
+            log_free: None,
+            state,
+            is_of_engine: false,
+            grown,
+            needed: grown,
+            log_bytes_min: 64 * MIB,
+        }
     }
 
     #[test]
@@ -309,6 +365,8 @@ mod tests {
         assert_eq!(on_disk(90_000, 50_000, 0).kept(), (1024 * MIB, 45_000 * MIB));
         assert_eq!(on_disk(1_000, 50_000, 0).kept(), (500 * MIB, 500 * MIB));
         assert_eq!(on_disk(90_000, 100, 0).kept(), (50 * MIB, 200 * MIB));
+        let apart = Usage { log_free: Some(100 * MIB), ..on_disk(90_000, 50_000, 0) };
+        assert_eq!(apart.kept(), (50 * MIB, 50 * MIB));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::disk::parts::{self, LOG, SNAPSHOTS};
 use crate::disk::repair;
 use crate::disk::repair::REPAIR_FILE;
 use crate::disk::replace::{self, Part};
-use crate::disk::space::Space;
+use crate::disk::space::{Folders, Space};
 use crate::disk::states::{self, STATE, StateFolders};
 use crate::disk::vote;
 use crate::state::old_formats::EntryCodec;
@@ -147,8 +147,10 @@ impl Storage {
         let reaches = move |index| {
             reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
         };
-        let snapshots = Arc::new(snapshots.of(&shared, directory.clone(), reaches));
-        let space = Space::new(log.log().clone(), directory, snapshots.clone(), options.log_bytes_min);
+        let states = shared.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
+        let snapshots = snapshots.of(&shared, directory.clone(), reaches);
+        let folders = Folders { log: open(&log_dir)?, snapshots: directory, states };
+        let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
         let is_only_voter = repair::others(&options.data_dir).is_some_and(|others| others.is_empty());
         Ok(Self { shared, log, snapshots, space: Arc::new(space), is_only_voter })
     }

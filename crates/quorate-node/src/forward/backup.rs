@@ -10,6 +10,7 @@ use quorate::metrics::WaitError;
 use crate::disk::backup::{Backup, BackupError};
 use crate::inner::Inner;
 use crate::state::snapshots::Stored;
+use crate::state::transfers::Written;
 use crate::types::error::{ReadError, StartError, StopReason};
 use crate::types::member::ClusterId;
 
@@ -27,7 +28,7 @@ impl Inner {
             let newest = self.snapshots.newest();
             let covers = |stored: &Stored| stored.position.applied.is_some_and(|last| last.index >= wanted);
             if let Some(stored) = newest.filter(covers) {
-                return Backup::of(&stored, cluster_id);
+                return Backup::of(&Written::File(stored), cluster_id);
             }
             match self.snapshot(within).await {
                 // A large state takes longer.
@@ -37,12 +38,12 @@ impl Inner {
         }
     }
 
-    /// Takes a view of a state on disk, and writes it to a file without a name.
+    /// Takes a view of a state on disk, and writes it.
     async fn backup_from_disk(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
         let view = self.raft.with_state_machine(|machine| Box::pin(async { machine.view() })).await;
         let view = view.map_err(|error| ReadError::Stopped(self.cause_of_stop(&error.to_string())))?;
         let snapshots = self.snapshots.clone();
-        let written = TokioRuntime::spawn_blocking(move || snapshots.write_unnamed(view)).await;
+        let written = TokioRuntime::spawn_blocking(move || snapshots.write_view(view)).await;
         let failed = |error: io::Error| StartError::io("write", &self.options.data_dir, &error);
         Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id)
     }

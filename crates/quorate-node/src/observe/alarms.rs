@@ -64,6 +64,9 @@ impl Inner {
             let text = format!("the last snapshot failed ({cause}); until one succeeds, the log grows");
             raise(AlarmKind::SnapshotFailed, text);
         }
+        if let Some(text) = self.snapshots.transfer_failure() {
+            raise(AlarmKind::SnapshotFailed, text);
+        }
         for text in self.security.alarms(&self.options) {
             raise(AlarmKind::Certificate, text);
         }

@@ -10,8 +10,8 @@ use crate::state::raft_types::NodeTypes;
 use crate::state::state_machine::StateMachine;
 use crate::types::member::EntryId;
 
-/// Writes the snapshot of a frozen state. Blocks.
-pub(crate) type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+/// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
+pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// The operations of a state machine that the rest of this crate needs.
 pub trait Application: Send + Sync + 'static {
@@ -160,8 +160,13 @@ impl<S: StateMachine> Application for State<S> {
     }
 
     fn freeze(&self) -> WriteSnapshot {
-        let frozen = self.read().freeze();
-        Box::new(move |out| S::write_snapshot(frozen, out))
+        let mut frozen = Some(self.read().freeze());
+        Box::new(move |out| {
+            if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
+                return written;
+            }
+            S::write_snapshot(frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?, out)
+        })
     }
 
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {

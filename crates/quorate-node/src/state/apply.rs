@@ -10,6 +10,7 @@ use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
 use quorate_log::{Directory, DiskDirectory, LogStoreReader};
 
 use crate::state::command::invalid;
+use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::Frozen;
 use crate::state::old_formats::EntryCodec;
 use crate::state::on_disk::{OnDisk, Prepared};
@@ -19,6 +20,7 @@ use crate::state::raft_types::{
 use crate::state::read_ahead::ReadAhead;
 use crate::state::replicated::Shared;
 use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
+use crate::state::transfers::Written;
 
 pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::Machine>;
 pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, DiskDirectory>;
@@ -127,8 +129,8 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
             return Ok(self.snapshots.newest().map(snapshot_of));
         }
         let newer = self.snapshots.newest().filter(|stored| stored.position.applied > position.applied);
-        if let Some(stored) = newer.or_else(|| self.snapshots.sent()) {
-            return Ok(Some(snapshot_of(stored)));
+        if let Some(written) = newer.map(Written::File).or_else(|| self.snapshots.sent()) {
+            return Ok(Some(Snapshot { meta: meta_of(written.position()), snapshot: written.into_file() }));
         }
         Ok(Some(self.view_to_send()))
     }
@@ -264,9 +266,14 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for Builder<C, D> {
             Source::Disk(on_disk, position) => {
                 let meta = meta_of(&position);
                 let damage = on_disk.damage();
-                let synced = C::spawn_blocking(move || on_disk.sync(&position)).await;
-                snapshots.end_build(None);
-                return match synced?.inspect_err(|error| damage.failed(error)) {
+                let synced =
+                    C::spawn_blocking(move || on_disk.sync(&position)).await.and_then(|synced| synced);
+                let lack = synced.as_ref().err().filter(|error| NoSpaceYet::is_in(error));
+                snapshots.end_build(lack.map(ToString::to_string));
+                if lack.is_some() {
+                    return Ok(no_snapshot());
+                }
+                return match synced.inspect_err(|error| damage.failed(error)) {
                     Ok(()) if !damage.is_stuck() => Ok(Snapshot { meta, snapshot: SnapshotFile::Missing }),
                     // An error stops the node. After a failed sync, nobody knows which transactions are durable.
                     Err(error) if !damage.is_stuck() => Err(error),

@@ -83,10 +83,9 @@ impl Damage {
     }
 
     /// Notes the damage that writing a view finds. The view of a state that is stuck cannot be written.
-    pub(crate) fn watch(self: Arc<Self>, write: WriteSnapshot) -> WriteSnapshot {
-        if let Some(cause) = self.cause().filter(|_| self.is_stuck()) {
-            let error = io::Error::new(io::ErrorKind::InvalidData, cause);
-            return Box::new(|_| Err(error));
+    pub(crate) fn watch(self: Arc<Self>, mut write: WriteSnapshot) -> WriteSnapshot {
+        if let Some(cause) = self.cause().filter(|_| self.is_stuck()).map(str::to_owned) {
+            return Box::new(move |_| Err(io::Error::new(io::ErrorKind::InvalidData, cause.clone())));
         }
         Box::new(move |out| {
             let mut out = Output { out, has_failed: false };

@@ -16,6 +16,21 @@ use crate::state::state_machine::{Snapshot, StateMachine};
 /// Any error. `?` turns the errors of an engine into it.
 pub type Failed = Box<dyn std::error::Error + Send + Sync>;
 
+/// The error of a [`sync`](DiskStateMachine::sync) that found no space on the disk, and has lost nothing.
+///
+/// Unlike other errors, it does not stop the node. The node keeps its log, accepts only commands that free space, and calls `sync`
+/// again. Do not return it after a failed `fsync`: the system may have dropped the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the disk has no space for the newest changes of the state")]
+pub struct NoSpaceYet;
+
+impl NoSpaceYet {
+    /// Whether this is the cause of an error.
+    pub(crate) fn is_in(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+    }
+}
+
 /// What the node stores beside the data: keys with the value to set, or `None` to delete the key.
 pub type Notes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
@@ -101,7 +116,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// See [above](Self#errors-and-panics).
+    /// [`NoSpaceYet`] if a later call can succeed. For others, see [above](Self#errors-and-panics).
     fn sync(&self) -> Result<(), Failed>;
 
     /// Takes a view of the data as it is now. Commands wait for this, so it must be fast.
@@ -113,7 +128,8 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
 
     /// Writes the data of a view without the notes, for another member or a backup. On a thread where blocking is allowed.
     ///
-    /// Equal data must give equal bytes. So write it in the order of its keys.
+    /// Equal data must give equal bytes. So write it in the order of its keys. On a disk without space for a copy, the node
+    /// writes a view more than once, and as slowly as its receiver reads.
     ///
     /// # Errors
     ///
@@ -307,6 +323,10 @@ impl<S: DiskStateMachine> Snapshot for Disk<S> {
         frozen.and_then(|view| S::write_snapshot(&view, out)).map_err(io_error)
     }
 
+    fn write_and_keep(frozen: &Self::Frozen, out: &mut dyn Write) -> Option<io::Result<()>> {
+        Some(S::write_snapshot(frozen.as_ref().ok()?, out).map_err(io_error))
+    }
+
     /// A state on disk is read into a folder of its own.
     fn read_snapshot(&self, _input: &mut dyn Read) -> io::Result<Self> {
         Err(io::ErrorKind::Unsupported.into())
@@ -317,6 +337,7 @@ impl<S: DiskStateMachine> Snapshot for Disk<S> {
 pub(crate) fn io_error(error: Failed) -> io::Error {
     match error.downcast::<io::Error>() {
         Ok(error) => *error,
+        Err(error) if error.is::<NoSpaceYet>() => io::Error::new(io::ErrorKind::StorageFull, error),
         Err(error) => io::Error::other(error),
     }
 }

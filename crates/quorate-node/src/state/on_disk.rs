@@ -11,11 +11,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use quorate::sessions::Sessions;
 
-use crate::state::application::{Application, LogOnly, State};
+use crate::state::application::{Application, LogOnly, State, WriteSnapshot};
 use crate::state::command::{Answer, Command, invalid, unpanicked};
 use crate::state::damage::Damage;
 use crate::state::disk_state_machine::{
-    ApplyCommand, Batch, Disk, DiskStateMachine, Failed, Notes, Run, io_error,
+    ApplyCommand, Batch, Disk, DiskStateMachine, Failed, NoSpaceYet, Notes, Run, io_error,
 };
 use crate::state::header::{Frozen, read_whole_header};
 use crate::state::notes::{Noted, Rows, encode_row};
@@ -454,7 +454,10 @@ impl OnDisk {
     pub(crate) fn sync<C: NodeTypes>(&self, position: &Position<C>) -> io::Result<()> {
         let held = self.held();
         call(|| held.engine.sync())?;
-        held.mark(self.place.owner, position)?;
+        held.mark(self.place.owner, position).map_err(|error| match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => io_error(NoSpaceYet.into()),
+            _ => error,
+        })?;
         self.bytes.store(self.place.folders.size(&held.folder.path), Ordering::Relaxed);
         drop(held);
         self.remove_replaced();
@@ -489,9 +492,13 @@ impl OnDisk {
         if rows.is_some() { Ok(freeze()) } else { Err(stopped()) }
     }
 
-    /// Writes a view of the state. Blocks.
-    pub(crate) fn write<C: NodeTypes>(&self, view: Frozen<C>, out: &mut dyn Write) -> io::Result<()> {
-        view.write(&mut UntilClosed { inner: out, on_disk: self })
+    /// Writes a view of the state, as often as the result is called. The files of the state stay until that is dropped.
+    pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: Frozen<C>) -> WriteSnapshot {
+        let (on_disk, held) = (self.clone(), self.held());
+        Box::new(move |out| {
+            let _kept = &held;
+            view.write_and_keep(&mut UntilClosed { inner: out, on_disk: &on_disk })
+        })
     }
 
     /// Puts another state in place of the one in use. Returns its position and its sessions. Blocks.

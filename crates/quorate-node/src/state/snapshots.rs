@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource};
 use quorate_log::{
@@ -10,12 +11,14 @@ use quorate_log::{
     SnapshotStore, SnapshotWriter,
 };
 
-use crate::state::application::Application;
+use crate::state::application::{Application, WriteSnapshot};
 use crate::state::command::invalid;
 use crate::state::header::{Frozen, check_format, read_header};
 use crate::state::on_disk::{OnDisk, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, NodeTypes, Position};
 use crate::state::replicated::Shared;
+use crate::state::stream::{Spawn, Stream};
+use crate::state::transfers::{Failure, Views, Written};
 
 /// Number of snapshots to keep: the newest, and the one before, in case the newest is damaged.
 const SNAPSHOTS_KEPT: usize = 2;
@@ -27,6 +30,9 @@ const HEADER_START_BYTES: usize = 2 * size_of::<u32>();
 const LARGE_BYTES: u64 = 64 * 1024 * 1024;
 /// Before another large snapshot is taken, the log must grow by the size of the newest one, divided by this.
 const WORTHWHILE_PART: u64 = 4;
+
+/// Free space in bytes that files for transfers leave to the log, if the state is on another disk.
+const LOG_ROOM_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The snapshots of a node, in a directory of their own.
 pub struct Snapshots<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
@@ -41,6 +47,7 @@ pub struct Snapshots<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
     headers_only: bool,
     /// What differs if the state is in an engine on disk. Then files are written only to send them.
     engine: Option<EngineFiles<C, D>>,
+    transfer_failure: Arc<Failure>,
 }
 
 struct EngineFiles<C: NodeTypes, D: Directory> {
@@ -48,11 +55,11 @@ struct EngineFiles<C: NodeTypes, D: Directory> {
     /// The state that callers see.
     application: Arc<dyn Application>,
     directory: D,
-    /// The last snapshot that was written to be sent. It serves further members, and transfers that were interrupted, for as
-    /// long as the log holds all entries after it.
-    sent: Mutex<Option<Stored<C, D>>>,
-    /// Whether the log holds all entries after this index.
-    reaches: Box<dyn Fn(u64) -> bool + Send + Sync>,
+    /// The folder of the states, if it is on another disk than `directory`.
+    apart: Option<D>,
+    views: Views<C, D>,
+    /// `None` in the simulator, which has no threads.
+    spawn: Option<Spawn>,
 }
 
 /// Bytes of the log that were applied since the newest snapshot.
@@ -81,8 +88,10 @@ pub enum SnapshotFile<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
     Stored(Stored<C, D>),
     /// A completely received file. It has no effect until the library accepts it.
     Received(Box<SnapshotWriter<D>>),
-    /// A view of a state on disk, which is written to a file when it is sent.
+    /// A view of a state on disk, which is written when it is sent.
     View(Mutex<Option<Frozen<C>>>),
+    /// A view that was sent before, without a file.
+    Streamed(Arc<Stream>),
     /// A received state in an engine. It has no effect until the library accepts it.
     Prepared(Box<Prepared<C>>),
     /// No file: the first snapshot could not be written, or the state is on disk.
@@ -106,6 +115,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
             growth: Mutex::default(),
             headers_only: false,
             engine: None,
+            transfer_failure: Arc::default(),
         })
     }
 
@@ -117,9 +127,15 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         reaches: impl Fn(u64) -> bool + Send + Sync + 'static,
     ) -> Self {
         let headers_only = !shared.application.holds_state();
-        let (application, sent, reaches) = (shared.application.clone(), Mutex::default(), Box::new(reaches));
-        let files = |on_disk| EngineFiles { on_disk, application, directory, sent, reaches };
+        let (application, views) = (shared.application.clone(), Views::new(reaches));
+        let files =
+            |on_disk| EngineFiles { on_disk, application, directory, apart: None, views, spawn: None };
         Self { headers_only, engine: shared.on_disk.clone().map(files), ..self }
+    }
+
+    /// Lets a state on disk be sent without a file, on threads. `apart` is the folder of the states, if it is on another disk.
+    pub(crate) fn with_streams(self, spawn: Spawn, apart: Option<D>) -> Self {
+        Self { engine: self.engine.map(|engine| EngineFiles { apart, spawn: Some(spawn), ..engine }), ..self }
     }
 
     /// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
@@ -215,13 +231,24 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     }
 
     /// The last snapshot of a state on disk that was written to be sent, if it is still of use.
-    pub(crate) fn sent(&self) -> Option<Stored<C, D>> {
-        let engine = self.engine.as_ref()?;
-        let mut sent = engine.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        *sent = sent.take().filter(|stored| {
-            stored.position.applied.as_ref().is_some_and(|applied| (engine.reaches)(applied.index))
-        });
-        sent.clone()
+    pub(crate) fn sent(&self) -> Option<Written<C, D>> {
+        self.engine.as_ref()?.views.sent()
+    }
+
+    /// Why this node cannot send or receive a snapshot, if it has just tried.
+    pub(crate) fn transfer_failure(&self) -> Option<String> {
+        self.transfer_failure.text()
+    }
+
+    /// Notes that time has passed. Frees the space of views that are not read, and forgets old failures.
+    pub(crate) fn age(&self, passed: Duration, is_disk_full: bool) {
+        self.transfer_failure.age(passed);
+        self.engine.iter().for_each(|engine| engine.views.age(passed, is_disk_full));
+    }
+
+    /// Closes the views that are still read, when the node stops.
+    pub(crate) fn close_views(&self) {
+        self.engine.iter().for_each(|engine| engine.views.close());
     }
 
     /// Removes all files. Blocks.
@@ -270,35 +297,97 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         match snapshot {
             SnapshotFile::Stored(stored) => Ok(stored),
             SnapshotFile::Received(writer) => finish(*writer, &mut self.lock()),
-            SnapshotFile::View(_) | SnapshotFile::Prepared(_) | SnapshotFile::Missing => {
-                Err(invalid("there is no snapshot"))
-            }
+            SnapshotFile::View(_)
+            | SnapshotFile::Streamed(_)
+            | SnapshotFile::Prepared(_)
+            | SnapshotFile::Missing => Err(invalid("there is no snapshot")),
         }
     }
 
     /// Writes a view to a file without a name, whose space is free again when nobody reads it. Blocks.
     pub(crate) fn write_unnamed(&self, view: Frozen<C>) -> io::Result<Stored<C, D>> {
-        self.check_free(self.state_bytes())?;
-        let mut writer = self.begin()?;
-        match &self.engine {
-            Some(engine) => engine.on_disk.write(view, &mut writer)?,
-            None => view.write(&mut writer)?,
+        self.write_file(&mut self.writer(view))
+    }
+
+    /// As [`write_unnamed`](Self::write_unnamed) if there is space. Otherwise, the view is written while it is read. A file is better:
+    /// the engine need not keep old data for a slow reader. Blocks.
+    pub(crate) fn write_view(&self, view: Frozen<C>) -> io::Result<Written<C, D>> {
+        let (position, mut write) = (view.position.clone(), self.writer(view));
+        match (self.write_file(&mut write), &self.engine) {
+            (Err(error), Some(EngineFiles { spawn: Some(spawn), views, .. })) if is_lack_of_space(&error) => {
+                let stream = Arc::new(Stream::new(write, *spawn)?);
+                views.add(&stream);
+                Ok(Written::Stream(position, stream))
+            }
+            (stored, _) => stored.map(Written::File),
         }
+    }
+
+    fn writer(&self, mut view: Frozen<C>) -> WriteSnapshot {
+        match &self.engine {
+            Some(engine) => engine.on_disk.writer(view),
+            None => Box::new(move |out| view.write_and_keep(out)),
+        }
+    }
+
+    fn write_file(&self, write: &mut WriteSnapshot) -> io::Result<Stored<C, D>> {
+        self.check_free(self.state_bytes(), 0)?;
+        let mut writer = self.begin()?;
+        write(&mut writer)?;
         Stored::of(writer.finish_unnamed().map_err(io::Error::other)?)
     }
 
-    /// Checks that a state on disk leaves enough space for its log when this many bytes are written.
-    fn check_free(&self, bytes: u64) -> io::Result<()> {
+    /// Checks that a state on disk and its log still have enough space when files and another state of these sizes are written.
+    fn check_free(&self, files: u64, state: u64) -> io::Result<()> {
         let Some(engine) = &self.engine else { return Ok(()) };
-        if engine.directory.free()? < bytes.saturating_add(self.needs()) {
-            return Err(io::ErrorKind::StorageFull.into());
+        let check = |directory: &D, needed: u64| {
+            let free = directory.free()?;
+            if free >= needed {
+                return Ok(());
+            }
+            let [free_mib, needed_mib] = [free, needed].map(|bytes| bytes.div_ceil(1024 * 1024));
+            let place = directory.location();
+            let cause = format!(
+                "the disk of {place} has {free_mib} MiB free, and needs {needed_mib} MiB; make space on it"
+            );
+            Err(io::Error::new(io::ErrorKind::StorageFull, cause))
+        };
+        match &engine.apart {
+            None => check(&engine.directory, files.saturating_add(state).saturating_add(self.needs())),
+            Some(_) if state == 0 => check(&engine.directory, files.saturating_add(LOG_ROOM_BYTES)),
+            Some(states) => {
+                self.check_free(files, 0).and_then(|()| check(states, state.saturating_add(self.needs())))
+            }
         }
-        Ok(())
+    }
+
+    fn open_to_send(&self, data: &SnapshotFile<C, D>) -> io::Result<Sending<D>> {
+        match data {
+            SnapshotFile::Stored(stored) => Ok(Sending::File(stored.reader.clone())),
+            SnapshotFile::Streamed(stream) => Ok(Sending::Stream(stream.clone())),
+            SnapshotFile::View(view) => {
+                let view = view.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let written = self.write_view(view.ok_or_else(|| invalid("this view was sent already"))?)?;
+                if let Some(engine) = &self.engine {
+                    engine.views.set_sent(written.clone());
+                }
+                self.open_to_send(&written.into_file())
+            }
+            SnapshotFile::Received(_) | SnapshotFile::Prepared(_) => {
+                Err(invalid("a snapshot that was only received cannot be sent"))
+            }
+            SnapshotFile::Missing => Err(invalid("there is no snapshot")),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Stored<C, D>>> {
         self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn is_lack_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        || matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(LogError::NoSpace { .. }))
 }
 
 fn finish<C: NodeTypes, D: Directory>(
@@ -357,30 +446,17 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for Snapshots<C, D> {
     type Sink = Receiving<C, D>;
 
     fn open(&self, data: &SnapshotFile<C, D>) -> io::Result<Sending<D>> {
-        match data {
-            SnapshotFile::Stored(stored) => Ok(Sending(stored.reader.clone())),
-            SnapshotFile::View(view) => {
-                let view = view.lock().unwrap_or_else(PoisonError::into_inner).take();
-                let stored =
-                    self.write_unnamed(view.ok_or_else(|| invalid("this view was sent already"))?)?;
-                if let Some(engine) = &self.engine {
-                    *engine.sent.lock().unwrap_or_else(PoisonError::into_inner) = Some(stored.clone());
-                }
-                Ok(Sending(stored.reader))
-            }
-            SnapshotFile::Received(_) | SnapshotFile::Prepared(_) => {
-                Err(invalid("a snapshot that was only received cannot be sent"))
-            }
-            SnapshotFile::Missing => Err(invalid("there is no snapshot")),
-        }
+        let failure = &self.transfer_failure;
+        self.open_to_send(data).inspect(|_| failure.forget()).inspect_err(|error| failure.note("send", error))
     }
 
     fn create(&self, _from: &str, length: u64) -> io::Result<Receiving<C, D>> {
         // The file, and the state that is read from it.
-        self.check_free(length.saturating_mul(2))?;
+        let writer = self.check_free(length, length).and_then(|()| self.begin());
         let on_disk = self.engine.as_ref().map(|engine| engine.on_disk.clone());
         Ok(Receiving {
-            writer: self.begin()?,
+            writer: writer.inspect_err(|error| self.transfer_failure.note("receive", error))?,
+            failure: self.transfer_failure.clone(),
             start: Vec::new(),
             written: 0,
             header_only: self.headers_only,
@@ -391,38 +467,55 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for Snapshots<C, D> {
 
     fn salvage(&self, unfinished: Receiving<C, D>) -> io::Result<Option<Sending<D>>> {
         let reader = unfinished.writer.finish_unnamed().map_err(io::Error::other)?;
-        Ok(Some(Sending(Arc::new(reader))))
+        Ok(Some(Sending::File(Arc::new(reader))))
     }
 
     fn own(&self, length: u64) -> io::Result<Option<Sending<D>>> {
         let Some(engine) = &self.engine else {
-            return Ok(self.newest().map(|stored| Sending(stored.reader)));
+            return Ok(self.newest().map(|stored| Sending::File(stored.reader)));
         };
         // Leave room for what is received.
-        self.check_free(length.saturating_mul(2).saturating_add(self.state_bytes()))?;
+        self.check_free(length.saturating_add(self.state_bytes()), length)?;
         // Only the bytes count, and not the position.
         let write = engine.on_disk.between_batches(|| engine.application.freeze())?;
-        self.write_unnamed(Frozen::new(Position::default(), write)).map(|stored| Some(Sending(stored.reader)))
+        self.write_unnamed(Frozen::new(Position::default(), write))
+            .map(|stored| Some(Sending::File(stored.reader)))
     }
 }
 
 /// A snapshot that is sent to a follower.
-pub struct Sending<D: Directory>(Arc<SnapshotReader<D>>);
+pub enum Sending<D: Directory> {
+    /// From a file.
+    File(Arc<SnapshotReader<D>>),
+    /// From a view.
+    Stream(Arc<Stream>),
+}
 
 impl<D: Directory> SnapshotSource for Sending<D> {
     fn length(&self) -> u64 {
-        self.0.data_len()
+        match self {
+            Self::File(reader) => reader.data_len(),
+            Self::Stream(stream) => stream.length(),
+        }
     }
 
     /// The checksum from when the file was opened and verified. With it, the receiver detects later damage.
     fn checksum(&self) -> Option<u32> {
-        self.0.checksum()
+        match self {
+            Self::File(reader) => reader.checksum(),
+            Self::Stream(stream) => Some(stream.checksum()),
+        }
     }
 
     fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let mut filled = 0;
         while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-            match self.0.read_at(rest, offset.saturating_add(filled as u64))? {
+            let offset = offset.saturating_add(filled as u64);
+            let read = match self {
+                Self::File(reader) => reader.read_at(rest, offset)?,
+                Self::Stream(stream) => stream.read_at(rest, offset)?,
+            };
+            match read {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 read => filled = filled.saturating_add(read),
             }
@@ -434,6 +527,7 @@ impl<D: Directory> SnapshotSource for Sending<D> {
 /// A snapshot that is received from the leader.
 pub struct Receiving<C, D: Directory> {
     writer: SnapshotWriter<D>,
+    failure: Arc<Failure>,
     /// The first bytes, which hold the format version and the length of the header.
     start: Vec<u8>,
     /// Bytes written so far.
@@ -463,10 +557,18 @@ impl<C: NodeTypes, D: Directory> SnapshotSink for Receiving<C, D> {
             _ => bytes.len(),
         };
         self.written = self.written.saturating_add(kept as u64);
-        self.writer.write_all(bytes.get(..kept).unwrap_or_default())
+        let written = self.writer.write_all(bytes.get(..kept).unwrap_or_default());
+        written.inspect_err(|error| self.failure.note("receive", error))
     }
 
-    fn finish(mut self) -> io::Result<SnapshotFile<C, D>> {
+    fn finish(self) -> io::Result<SnapshotFile<C, D>> {
+        let failure = self.failure.clone();
+        self.store().inspect(|_| failure.forget()).inspect_err(|error| failure.note("receive", error))
+    }
+}
+
+impl<C: NodeTypes, D: Directory> Receiving<C, D> {
+    fn store(mut self) -> io::Result<SnapshotFile<C, D>> {
         // If the disk is full, the transfer fails here, and the leader repeats it. During the installation, an error
         // would stop the node.
         if let Some(on_disk) = self.on_disk {
@@ -518,6 +620,29 @@ mod tests {
         let received = SnapshotSink::finish(receiving).unwrap();
         disk.set_capacity(Some(0));
         assert_eq!(snapshots.keep(received).unwrap().position.applied, position(7).applied);
+    }
+
+    #[test]
+    fn a_transfer_that_finds_no_space_is_reported_while_it_is_repeated() {
+        let disk = SimDisk::new(1);
+        let snapshots = Snapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
+        let receive = || {
+            let mut receiving = snapshots.create("the leader", 4)?;
+            SnapshotSink::write(&mut receiving, &2u32.to_le_bytes())?;
+            SnapshotSink::finish(receiving).map(drop)
+        };
+        disk.set_capacity(Some(0));
+        for _ in 0..3 {
+            receive().unwrap_err();
+            snapshots.age(Duration::from_secs(40), true);
+            assert!(snapshots.transfer_failure().unwrap().contains("cannot receive a snapshot"));
+        }
+        snapshots.age(Duration::from_secs(40), true);
+        assert_eq!(snapshots.transfer_failure(), None);
+        receive().unwrap_err();
+        disk.set_capacity(None);
+        receive().unwrap();
+        assert_eq!(snapshots.transfer_failure(), None);
     }
 
     #[test]

@@ -194,6 +194,12 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     /// Errors of `out`. The node then keeps the previous snapshot and more of the log, and tries again later.
     fn write_snapshot(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()>;
 
+    /// As [`write_snapshot`](Self::write_snapshot), but keeps the view. `None` if that is not possible. For [`Disk`](crate::Disk).
+    #[doc(hidden)]
+    fn write_and_keep(_frozen: &Self::Frozen, _out: &mut dyn io::Write) -> Option<io::Result<()>> {
+        None
+    }
+
     /// Reads the state that [`write_snapshot`](Self::write_snapshot) wrote, on a thread where blocking is allowed.
     ///
     /// `self` is the state that is about to be replaced. Take over only what is not replicated, such as a path or a

@@ -64,10 +64,12 @@ impl Inner {
                      the node, or replace the member (member replace) by a new node"
                 );
                 self.stop(StopReason::Fatal { cause });
-                return;
+                break;
             }
             self.check_space(&mut attempts).await;
+            self.snapshots.age(CHECK_INTERVAL, self.space.is_full());
         }
+        self.snapshots.close_views();
     }
 
     async fn check_space(&self, attempts: &mut Attempts) {
@@ -78,13 +80,15 @@ impl Inner {
             if !is_building && usage.grown < attempts.grown {
                 (attempts.next, attempts.pause, attempts.grown) = (now, PAUSE_MIN, 0);
             }
-        } else if !is_building {
+        } else if !is_building || space.is_unstored() {
             attempts.failed_checks = attempts.failed_checks.saturating_add(1);
         }
         let is_due = usage.is_snapshot_due() || (!has_room && usage.grown > 0);
-        if is_due && !is_building && now >= attempts.next {
+        if !is_building && ((is_due && now >= attempts.next) || space.is_unstored()) {
             (attempts.next, attempts.grown) = (now + attempts.pause, usage.grown);
-            attempts.pause = attempts.pause.saturating_mul(2).min(PAUSE_MAX);
+            // A state on disk writes only what has changed. Deletions make room only after that.
+            let pause_max = if usage.is_of_engine { PAUSE_MIN } else { PAUSE_MAX };
+            attempts.pause = attempts.pause.saturating_mul(2).min(pause_max);
             space.ask_for_snapshot();
             // An error means that the node is stopping, which the loop of the caller notices.
             let _ = self.raft.trigger().snapshot().await;

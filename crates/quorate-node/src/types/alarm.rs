@@ -31,7 +31,7 @@ pub enum AlarmKind {
     NoSpace,
     /// The data of this node was damaged. It does not vote until it has fetched it from the others.
     Repairing,
-    /// The last snapshot of this node failed, so its log grows.
+    /// The last snapshot of this node failed, so its log grows. Or it cannot send or receive one, so a member cannot catch up.
     SnapshotFailed,
     /// A certificate of this node expires soon or has expired, or new ones cannot be used.
     Certificate,

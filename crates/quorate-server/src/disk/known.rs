@@ -15,14 +15,17 @@ const GROUP_MAX: usize = 128;
 /// Number of keys by which a group grows. More would leave memory unused.
 const GROWTH: usize = 16;
 
-/// Number of bits for the size of a pair. The others are for its revision.
+/// Number of bits for the size of a pair. The other bits of its number are for the place in [`Known::eras`].
 const SIZE_BITS: u32 = 21;
+const ERAS_MAX: usize = 1 << (u32::BITS - SIZE_BITS);
 
 /// What is known of keys.
 pub(super) struct Known {
     seeds: [RandomState; 2],
     /// In each, the key that was changed last is the last one.
     groups: Box<[Vec<Entry>]>,
+    /// The upper halves of the revisions. There are few: one for each restored cluster, and for each 4 billion writes.
+    eras: Vec<u32>,
     /// Whether all keys were added.
     has_all: bool,
     /// Whether some of them had to be removed.
@@ -32,8 +35,10 @@ pub(super) struct Known {
 #[derive(Clone, Copy)]
 struct Entry {
     hash: u64,
-    /// The revision and the size, or 0 if the key does not exist.
-    found: u64,
+    /// The lower half of the revision.
+    revision: u32,
+    /// The place of its upper half, and the size. 0 if the key does not exist: no pair is empty.
+    era_and_size: u32,
 }
 
 impl Default for Known {
@@ -46,16 +51,18 @@ impl Known {
     /// Knows no keys yet. They will be in this number of groups.
     pub(super) fn new(groups: usize) -> Self {
         let groups = vec![Vec::new(); groups].into();
-        Self { seeds: Default::default(), groups, has_all: false, has_lost: false }
+        Self { seeds: Default::default(), groups, eras: Vec::new(), has_all: false, has_lost: false }
     }
 
     /// Returns what there is of a key, if that is known.
     pub(super) fn get(&self, key: &str) -> Option<Option<Found>> {
         let (group, hash) = self.place(key);
         match self.groups.get(group)?.iter().rfind(|entry| entry.hash == hash) {
-            Some(Entry { found: 0, .. }) => Some(None),
-            Some(Entry { found, .. }) => {
-                Some(Some(Found { revision: found >> SIZE_BITS, size: found & ((1 << SIZE_BITS) - 1) }))
+            Some(Entry { era_and_size: 0, .. }) => Some(None),
+            Some(Entry { revision, era_and_size, .. }) => {
+                let era = self.eras.get((era_and_size >> SIZE_BITS) as usize)?;
+                let revision = u64::from(*era) << u32::BITS | u64::from(*revision);
+                Some(Some(Found { revision, size: u64::from(era_and_size & ((1 << SIZE_BITS) - 1)) }))
             }
             None => self.is_complete().then_some(None),
         }
@@ -64,20 +71,17 @@ impl Known {
     /// Sets what there is of a key. In a full group, the key that was changed first is removed.
     pub(super) fn set(&mut self, key: &str, found: Option<Found>) {
         let (is_complete, (group, hash)) = (self.is_complete(), self.place(key));
+        let entry = self.entry(hash, found);
         let Some(group) = self.groups.get_mut(group) else { return };
         if let Some(place) = group.iter().rposition(|entry| entry.hash == hash) {
             group.remove(place);
         }
-        let found = match found {
-            None if is_complete => return,
-            None => 0,
-            Some(Found { revision, size }) => {
-                if size >> SIZE_BITS > 0 || revision.leading_zeros() < SIZE_BITS {
-                    self.has_lost = true;
-                    return;
-                }
-                revision << SIZE_BITS | size
-            }
+        if found.is_none() && is_complete {
+            return;
+        }
+        let Some(entry) = entry else {
+            self.has_lost = true;
+            return;
         };
         if group.len() == GROUP_MAX {
             group.remove(0);
@@ -86,7 +90,23 @@ impl Known {
         if group.len() == group.capacity() {
             group.reserve_exact(GROWTH);
         }
-        group.push(Entry { hash, found });
+        group.push(entry);
+    }
+
+    /// The entry for what there is of a key; `None` if that does not fit into one.
+    fn entry(&mut self, hash: u64, found: Option<Found>) -> Option<Entry> {
+        let Some(Found { revision, size }) = found else {
+            return Some(Entry { hash, revision: 0, era_and_size: 0 });
+        };
+        let size = u32::try_from(size).ok().filter(|size| (1..1 << SIZE_BITS).contains(size))?;
+        let era = (revision >> u32::BITS) as u32;
+        let place = self.eras.iter().rposition(|known| *known == era).or_else(|| {
+            (self.eras.len() < ERAS_MAX).then(|| {
+                self.eras.push(era);
+                self.eras.len() - 1
+            })
+        })?;
+        Some(Entry { hash, revision: revision as u32, era_and_size: (place as u32) << SIZE_BITS | size })
     }
 
     /// Notes that all keys were added, so others do not exist.
@@ -125,7 +145,7 @@ mod tests {
     #[test]
     fn a_key_that_is_not_known_exists_or_not_until_all_are_known() {
         let mut known = Known::default();
-        let newest = ((1 << 43) - 1, (1 << 21) - 1);
+        let newest = (u64::MAX, (1 << 21) - 1);
         set(&mut known, 1, Some((7, 3)));
         set(&mut known, 1, Some(newest));
         set(&mut known, 2, None);
@@ -134,11 +154,21 @@ mod tests {
         assert_eq!(found(&known, 3), Some(None));
         set(&mut known, 1, None);
         assert_eq!(found(&known, 1), Some(None));
-        for too_large in [(1 << 43, 1), (1, 1 << 21)] {
-            set(&mut known, 3, Some((8, 3)));
-            set(&mut known, 3, Some(too_large));
-            assert_eq!(found(&known, 3), None);
-        }
+        set(&mut known, 3, Some((8, 3)));
+        set(&mut known, 3, Some((9, 1 << 21)));
+        assert_eq!(found(&known, 3), None);
+    }
+
+    /// Each restored cluster begins up to 2^44 revisions after the one before.
+    #[test]
+    fn revisions_of_restored_clusters_are_known() {
+        let mut known = Known::default();
+        let (eras, revision) = (ERAS_MAX as u64, |key: u64| (key << 44) + key + 1);
+        (0..eras).for_each(|key| set(&mut known, key, Some((revision(key), 5))));
+        assert!((0..eras).all(|key| found(&known, key) == Some(Some((revision(key), 5)))));
+        assert!(!known.has_lost() && size_of::<Entry>() == 16);
+        set(&mut known, 0, Some((revision(eras), 5)));
+        assert!(known.has_lost() && found(&known, 0).is_none());
     }
 
     #[test]

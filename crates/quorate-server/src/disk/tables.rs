@@ -3,27 +3,27 @@
 //! The first byte of a key tells what its value is. All changes of a transaction become one new file, so a crash leaves all or none
 //! of them. The tree has no log of its own: what it lacks after a crash is in the log of the node.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, iter, str, thread};
 
 use imbl::OrdMap;
-use lsm_tree::compaction::Leveled;
 use lsm_tree::config::PartitioningPolicy;
 use lsm_tree::{
     AbstractTree as _, AnyTree, Cache, Config, Error, Guard as _, KvSeparationOptions, SeqNo,
     SequenceNumberCounter, Slice,
 };
-use rustix::fs::{FlockOperation, flock, fstatvfs};
+use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::disk::stop::Stop;
+use crate::disk::files::{Files, Folder};
+use crate::disk::filter::{Control, Filters};
+use crate::disk::merges::{LARGE_VALUES_FILE_BYTES, LARGE_VALUES_PART, Merges};
 use crate::tokens::{Tokens, invalid};
 use crate::watch::Change;
 
@@ -45,59 +45,26 @@ const CACHE_BYTES: u64 = 64 * 1024 * 1024;
 /// Values from this size on are in files of their own, in bytes. So they are not written again whenever keys are merged.
 const LARGE_VALUE_BYTES: u32 = 1024;
 
-/// Size of the files for large values, in bytes. One is written again when a quarter of it is out of date.
-const LARGE_VALUES_FILE_BYTES: u64 = 16 * 1024 * 1024;
-
 /// What a pair takes in a file beside its key and value, in bytes, at most.
 const PAIR_BYTES: u64 = 32;
 
-/// Size of the files for keys and small values, in bytes. In between, it is a 128th of the state. Syncs of the log wait while a file is
-/// synced, and reads while the last one of a merge is, so they are small.
-const FILE_BYTES: [u64; 2] = [2 * 1024 * 1024, 16 * 1024 * 1024];
+/// Number of overlapping files at which further ones wait for a merge.
+const OVERLAPPING_MANY: usize = 24;
 
-/// Number of files that may overlap until they are merged. A read may look into each. With fewer, merges write more.
-const OVERLAPPING: u8 = 8;
-
-/// Number of such files at which further ones wait for a merge.
-const OVERLAPPING_MAX: usize = 24;
-
-/// Size of outdated data that may stay, in bytes, beside as much as there is current data.
-const OUTDATED_BYTES: u64 = 32 * 1024 * 1024;
-
-/// Merges of all files until they are as small as possible: each deletes the large values that the one before found to be outdated.
-const MERGES_OF_ALL: u32 = 2;
+/// Maximum number of overlapping files, while merges fail. The tree counts them in one byte.
+const OVERLAPPING_MAX: usize = 200;
 
 /// The open files.
 pub(super) struct Tables {
-    tree: AnyTree,
-    /// Counts the changes of the tree.
-    changes: SequenceNumberCounter,
-    /// The moments that somebody may read, the oldest first.
-    moments: Mutex<VecDeque<Weak<Pairs>>>,
-    /// Size of the current pairs, with what they take beside their keys and values.
-    current_bytes: AtomicU64,
-    /// See [`needs`](Self::needs).
-    needs: AtomicU64,
-    /// Locked while files are merged.
-    merging: Mutex<Merging>,
-    stop: Stop,
-    folder: File,
-}
-
-/// The last merge of all files.
-#[derive(Default)]
-struct Merging {
-    /// The oldest moment then.
-    oldest: SeqNo,
-    /// How often it was done since that moment, or since it last made the files smaller.
-    tries: u32,
+    files: Files,
+    merges: Merges,
 }
 
 /// The keys and values after a transaction. They stay in the files until this is dropped.
 pub(super) struct Pairs {
     tree: AnyTree,
     /// The first change that is not visible.
-    end: SeqNo,
+    end: Arc<SeqNo>,
 }
 
 /// A row of the files.
@@ -136,19 +103,21 @@ impl Tables {
         let folder = File::open(path)?;
         lock_folder(&folder)?;
         check_list(path)?;
+        let folder = Folder::new(path, folder)?;
         let changes = SequenceNumberCounter::default();
         // Otherwise, a read may load the whole index of a large file.
         let in_parts = PartitioningPolicy::new([false, true]);
-        let stop = Stop::default();
+        let control = Control::new(folder.clone());
         let large_values = KvSeparationOptions::default()
             .separation_threshold(LARGE_VALUE_BYTES)
-            .file_target_size(LARGE_VALUES_FILE_BYTES);
-        let config = Config::new(path, changes.clone(), SequenceNumberCounter::default())
+            .file_target_size(LARGE_VALUES_FILE_BYTES)
+            .age_cutoff(LARGE_VALUES_PART);
+        let config = Config::new(folder.path(), changes.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)))
             .index_block_partitioning_policy(in_parts.clone())
             .filter_block_partitioning_policy(in_parts)
             .with_kv_separation(Some(large_values))
-            .with_compaction_filter_factory(Some(Arc::new(stop.clone())));
+            .with_compaction_filter_factory(Some(Arc::new(Filters(control.clone()))));
         let opened = guard(|| {
             let tree = config.open()?;
             changes.set(tree.get_highest_seqno().map_or(0, |newest| newest.saturating_add(1)));
@@ -158,39 +127,15 @@ impl Tables {
             io::ErrorKind::Other => invalid(error.to_string()),
             _ => error,
         })?;
-        let tables = Self {
-            needs: AtomicU64::new(tree.disk_space()),
-            tree,
-            changes,
-            moments: Mutex::default(),
-            current_bytes: AtomicU64::new(0),
-            merging: Mutex::default(),
-            stop,
-            folder,
-        };
+        let tables = Self { merges: Merges::new(control, &tree), files: Files::new(tree, folder, changes) };
         let summary = tables.pairs().summary(path)?;
-        tables.current_bytes.store(summary.stored_bytes(), Ordering::Relaxed);
+        *tables.files.adding() = summary.stored_bytes();
         Ok((tables, summary))
     }
 
     /// The pairs after the last transaction.
     pub(super) fn pairs(&self) -> Arc<Pairs> {
-        let mut moments = lock(&self.moments);
-        let pairs = Arc::new(Pairs { tree: self.tree.clone(), end: self.changes.get() });
-        moments.push_back(Arc::downgrade(&pairs));
-        pairs
-    }
-
-    /// The oldest moment that somebody may read. What was outdated before is not needed.
-    fn oldest(&self) -> SeqNo {
-        let mut moments = lock(&self.moments);
-        while let Some(oldest) = moments.front() {
-            if let Some(oldest) = oldest.upgrade() {
-                return oldest.end;
-            }
-            moments.pop_front();
-        }
-        self.changes.get()
+        Arc::new(Pairs { tree: self.files.tree.clone(), end: self.files.moment() })
     }
 
     pub(super) fn notes(&self) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
@@ -200,32 +145,37 @@ impl Tables {
     }
 
     /// Stores changes. They are durable afterwards.
-    pub(super) fn write(
-        &self,
-        Changes { pairs, notes, has_new_tokens, summary }: &Changes,
-    ) -> io::Result<()> {
-        while self.tree.l0_run_count() > OVERLAPPING_MAX && self.merge()? {}
-        let number = self.changes.next();
-        let set = |key: Vec<u8>, value: Option<Vec<u8>>| match value {
-            Some(value) => drop(self.tree.insert(key, value, number)),
-            None => drop(self.tree.remove(key, number)),
-        };
-        for (key, Change { revision, value, .. }) in pairs {
-            set(name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)));
+    ///
+    /// # Errors
+    ///
+    /// After a [lack of space](crate::disk::files::is_lack_of_space), nothing has changed. All other errors are final.
+    pub(super) fn write(&self, changes: &Changes) -> io::Result<()> {
+        let overlapping = || self.files.tree.l0_run_count();
+        while overlapping() > OVERLAPPING_MANY {
+            match self.merges.merger(&self.files, &|| ()).merge_levels() {
+                Ok(true) => {}
+                Err(error) if overlapping() >= OVERLAPPING_MAX || error.kind() == io::ErrorKind::Other => {
+                    return Err(error);
+                }
+                // The thread that merges meets the same error, and handles it.
+                Ok(false) | Err(_) => break,
+            }
         }
-        for (key, value) in notes {
-            set(name(NOTE, key), value.clone());
+        let mut adding = self.files.adding();
+        if overlapping() >= OVERLAPPING_MAX || self.files.folder.free()? < changes.stored_bytes() {
+            return Err(io::ErrorKind::StorageFull.into());
         }
-        set(NUMBERS.into(), Some(summary.numbers()));
-        if *has_new_tokens {
-            set(TOKENS.into(), Some(summary.written_tokens()?));
-        }
-        self.current_bytes.store(summary.stored_bytes(), Ordering::Relaxed);
-        self.change(|| {
-            let flushing = self.tree.get_flush_lock();
-            self.tree.rotate_memtable();
-            self.tree.flush(&flushing, self.oldest()).map(drop)
-        })
+        let Changes { pairs, notes, has_new_tokens, summary } = changes;
+        let pairs = pairs.iter().map(|(key, Change { revision, value, .. })| {
+            (name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)))
+        });
+        let notes = notes.iter().map(|(key, value)| (name(NOTE, key), value.clone()));
+        let numbers = (NUMBERS.into(), Some(summary.numbers()));
+        let tokens = has_new_tokens.then(|| summary.written_tokens()).transpose()?;
+        let tokens = tokens.map(|tokens| (TOKENS.into(), Some(tokens)));
+        self.files.add(&adding, pairs.chain(notes).chain([numbers]).chain(tokens))?;
+        *adding = summary.stored_bytes();
+        Ok(())
     }
 
     /// Stores all pairs of a new state. `read` passes them to its argument, in order, and returns the revision and the tokens.
@@ -233,7 +183,8 @@ impl Tables {
         &self,
         read: impl FnOnce(&mut dyn FnMut(&str, u64, &[u8]) -> io::Result<()>) -> io::Result<(u64, Tokens)>,
     ) -> io::Result<Summary> {
-        let mut filling = guard(|| self.tree.ingestion())?;
+        let mut adding = self.files.adding();
+        let mut filling = guard(|| self.files.tree.ingestion())?;
         let (mut keys, mut bytes) = (0_u64, 0_u64);
         let (revision, tokens) = read(&mut |key, revision, value| {
             keys = keys.saturating_add(1);
@@ -247,86 +198,49 @@ impl Tables {
             filling.write(TOKENS, tokens)?;
             filling.finish()
         })?;
-        self.current_bytes.store(summary.stored_bytes(), Ordering::Relaxed);
+        self.files.folder.sync_large_values()?;
+        *adding = summary.stored_bytes();
         Ok(summary)
     }
 
-    /// Merges some files, if that is due and the disk has room. Returns whether more may be due.
-    pub(super) fn merge(&self) -> io::Result<bool> {
-        match self.merge_some() {
-            Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::StorageFull) => {
-                Ok(false)
-            }
-            result => result,
-        }
+    /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`Pairs`] that are kept.
+    pub(super) fn merge(&self, move_readers: &dyn Fn()) -> io::Result<bool> {
+        self.merges.merger(&self.files, move_readers).merge()
     }
 
     /// Ends merges, before the files are closed.
     pub(super) fn stop_merging(&self) {
-        self.stop.stop();
-    }
-
-    fn merge_some(&self) -> io::Result<bool> {
-        let mut merging = lock(&self.merging);
-        let shape = || {
-            let levels = [0, 1, 2, 3, 4, 5, 6].map(|level| self.tree.level_table_count(level));
-            (self.tree.disk_space(), levels)
-        };
-        let (before, oldest, free) = (shape(), self.oldest(), self.free()?);
-        let (size, _) = before;
-        let needs = size.min((size / 8).saturating_add(OUTDATED_BYTES));
-        self.needs.store(needs, Ordering::Relaxed);
-        if free < needs / 2 {
-            return Ok(false);
-        }
-        let [least, most] = FILE_BYTES;
-        let file_bytes = (size / 128).clamp(least, most);
-        let strategy = Leveled::default().with_table_target_size(file_bytes).with_l0_threshold(OVERLAPPING);
-        self.change(|| self.tree.compact(Arc::new(strategy), oldest))?;
-        if shape() != before {
-            return Ok(true);
-        }
-        // Deleted keys stay in the files below until the notice of it gets there. It is small, so that may take long.
-        let current = self.current_bytes.load(Ordering::Relaxed);
-        let is_short = free < needs.saturating_mul(2);
-        let outdated = if is_short { current / 4 } else { current.saturating_add(OUTDATED_BYTES) };
-        if merging.oldest < oldest {
-            *merging = Merging { oldest, tries: 0 };
-        }
-        if size < current.saturating_add(outdated) || merging.tries == MERGES_OF_ALL {
-            return Ok(false);
-        }
-        self.change(|| self.tree.major_compact(file_bytes, oldest))?;
-        let has_helped = self.tree.disk_space() < size;
-        merging.tries = if has_helped { 1 } else { merging.tries.saturating_add(1) };
-        Ok(true)
+        self.merges.stop();
     }
 
     /// Free space that merges need, in bytes.
     pub(super) fn needs(&self) -> u64 {
-        self.needs.load(Ordering::Relaxed)
+        self.merges.needs()
     }
 
-    fn free(&self) -> io::Result<u64> {
-        let disk = fstatvfs(&self.folder)?;
-        Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
-    }
-
-    /// Lets writes wait until the result is dropped.
     #[cfg(test)]
-    pub(super) fn hold_up(&self) -> MutexGuard<'_, ()> {
-        self.tree.get_flush_lock()
+    pub(super) fn files(&self) -> &Files {
+        &self.files
+    }
+}
+
+impl Changes {
+    /// Their size in a file, in bytes.
+    fn stored_bytes(&self) -> u64 {
+        let pairs = self
+            .pairs
+            .iter()
+            .map(|(key, change)| pair_bytes(key, change.value.as_deref().unwrap_or_default()));
+        let notes = self.notes.values().map(|value| value.as_ref().map_or(0, Vec::len) as u64);
+        pairs.chain(notes).map(|bytes| bytes.saturating_add(PAIR_BYTES)).sum()
     }
 
-    /// Changes the files. Then deletes those that are not needed any more.
-    fn change(&self, change: impl FnOnce() -> Result<(), Error>) -> io::Result<()> {
-        guard(|| {
-            // The tree would delete them while it holds up readers. These iterators keep all that there are.
-            let kept = [0, SeqNo::MAX].map(|moment| self.tree.iter(moment, None));
-            let changed = change();
-            drop(kept);
-            changed
-        })
+    /// Adds changes that came later.
+    pub(super) fn append(&mut self, later: Self) {
+        self.pairs.extend(later.pairs);
+        self.notes.extend(later.notes);
+        self.has_new_tokens |= later.has_new_tokens;
+        self.summary = later.summary;
     }
 }
 
@@ -338,7 +252,7 @@ impl Pairs {
     }
 
     fn get(&self, name: &[u8]) -> io::Result<Option<Slice>> {
-        guard(|| self.tree.get(name, self.end))
+        guard(|| self.tree.get(name, *self.end))
     }
 
     /// All pairs from this key on, in order.
@@ -349,7 +263,7 @@ impl Pairs {
     /// The rows of this kind, from this one on.
     fn rows(&self, kind: u8, first: &[u8]) -> impl Iterator<Item = io::Result<Row>> + use<> {
         let range = name(kind, first)..vec![kind.saturating_add(1)];
-        let mut rows = Some(guard(|| Ok(self.tree.range(range, self.end, None))));
+        let mut rows = Some(guard(|| Ok(self.tree.range(range, *self.end, None))));
         iter::from_fn(move || {
             let mut open = match rows.take()? {
                 Ok(open) => open,
@@ -433,10 +347,6 @@ fn decode(stored: &[u8]) -> io::Result<(u64, &[u8])> {
     Ok((u64::from_le_bytes(*revision), value))
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Locks a folder, which the tree does not. An earlier node of the same process may be closing it.
 fn lock_folder(folder: &File) -> io::Result<()> {
     for _ in 0..1000 {
@@ -473,7 +383,7 @@ const DAMAGE: [io::ErrorKind; 4] = [
 
 /// Calls the tree. Damage has an error of its own kind, after which the node fetches the state from other members. The tree checks
 /// all blocks that it reads, but it may panic if files are missing.
-fn guard<T>(call: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
+pub(super) fn guard<T>(call: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(result)) => Ok(result),
         Ok(Err(Error::Io(error))) if !DAMAGE.contains(&error.kind()) => Err(error),
@@ -485,14 +395,7 @@ fn guard<T>(call: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
-
-    fn put(number: u64, value: &[u8]) -> Change {
-        let key = format!("{number:04}").into();
-        Change { key, value: Some(Bytes::copy_from_slice(value)), revision: number }
-    }
 
     /// If this fails, raise [`FORMAT`], and read both.
     #[test]
@@ -512,30 +415,12 @@ mod tests {
     fn a_state_of_a_newer_version_is_refused_and_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let (tables, _) = Tables::open(dir.path()).unwrap();
-        let mut filling = tables.tree.ingestion().unwrap();
+        let mut filling = tables.files.tree.ingestion().unwrap();
         filling.write(NUMBERS, (FORMAT + 1).to_le_bytes().repeat(4)).unwrap();
         filling.finish().unwrap();
         drop(tables);
         let error = Tables::open(dir.path()).map(|_| ()).unwrap_err();
         assert!(error.to_string().contains("has format 2, this program reads 1"), "{error}");
         assert_ne!(error.kind(), io::ErrorKind::InvalidData, "the node would fetch another state");
-    }
-
-    #[test]
-    fn deleted_data_leaves_the_disk() {
-        let dir = tempfile::tempdir().unwrap();
-        let (tables, _) = Tables::open(dir.path()).unwrap();
-        let write = |pairs: Vec<Change>, keys| {
-            let summary = Summary { keys, bytes: keys * 100_000, ..Summary::default() };
-            let pairs = pairs.into_iter().map(|change| (change.key.clone(), change)).collect();
-            tables.write(&Changes { pairs, summary, ..Changes::default() }).unwrap();
-            while tables.merge().unwrap() {}
-            tables.tree.disk_space() / 1_000_000
-        };
-        assert_eq!(write((0..500).map(|number| put(number, &[1; 100_000])).collect(), 500), 50);
-        let deleted = |number| Change { value: None, ..put(number, b"") };
-        // One file has the rest.
-        assert_eq!(write((10..500).map(deleted).collect(), 10), 16);
-        assert_eq!(tables.pairs().from("").count(), 10);
     }
 }

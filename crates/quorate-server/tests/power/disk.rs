@@ -137,13 +137,6 @@ impl Disk {
             ("fsync" | "fdatasync", [file]) => {
                 let (item, _) = self.open[descriptor(file)];
                 self.items[item].sync(call.begun);
-                // lsm-tree syncs new files in this folder, but not the folder. It relies on file systems that make the name of a
-                // new file durable with its content, as ext4, XFS and btrfs do. POSIX does not promise that.
-                let path = path_of(file.split(['<', '>']).nth(1).unwrap());
-                if let Some(folder) = path.parent().filter(|folder| folder.ends_with("blobs")) {
-                    let folder = self.find(folder).unwrap();
-                    self.items[folder].sync(call.begun);
-                }
             }
             (name, _) => panic!("the model of a disk lacks the system call {name}"),
         }

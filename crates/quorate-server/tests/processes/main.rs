@@ -13,6 +13,7 @@ mod disasters;
 mod disk;
 #[cfg(target_os = "linux")]
 mod fitness;
+mod full_disk;
 mod guide;
 mod life;
 mod machines;

@@ -1,0 +1,237 @@
+//! A view of a state on disk as the bytes of a snapshot, without a file. For a disk that has no space for one.
+//!
+//! Receivers need the length and the checksum first, so the view is written once only to count. Then a thread writes it again, as fast
+//! as it is read. The engine keeps the data of the view until the stream is dropped or closed.
+
+use std::collections::VecDeque;
+use std::io::{self, BufWriter, Write};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fmt, mem};
+
+use crate::state::application::WriteSnapshot;
+use crate::state::command::unpanicked;
+
+/// Maximum size of the pieces that the thread passes on, in bytes.
+const PIECE_BYTES: usize = 256 * 1024;
+
+/// Maximum number of pieces that wait to be read.
+const PIECES_AHEAD_MAX: usize = 4;
+
+/// Maximum number of pieces that stay after they were read. A transfer that was interrupted continues a little before the place where
+/// it stopped. To go back further, the view is written again from its beginning.
+const PIECES_BEHIND_MAX: usize = 64;
+
+/// Starts a thread.
+pub(crate) type Spawn = fn(Box<dyn FnOnce() + Send>) -> io::Result<()>;
+
+type Piece = io::Result<Vec<u8>>;
+
+/// The bytes of a view, for one reader at a time.
+pub struct Stream {
+    length: u64,
+    checksum: u32,
+    /// Asks the thread to write the view again. `None` once the stream is closed.
+    requests: Mutex<Option<Sender<SyncSender<Piece>>>>,
+    pass: Mutex<Option<Pass>>,
+    /// Time since the last read.
+    idle: Mutex<Duration>,
+}
+
+/// One writing of the view. Dropping it ends that.
+struct Pass {
+    ahead: Receiver<Piece>,
+    /// The last pieces, each with its offset.
+    behind: VecDeque<(u64, Vec<u8>)>,
+    /// The offset of the next piece.
+    end: u64,
+}
+
+impl Stream {
+    /// Writes a view once, to count it. `write` must give the same bytes each time. Blocks.
+    pub(crate) fn new(mut write: WriteSnapshot, spawn: Spawn) -> io::Result<Self> {
+        let (mut length, mut checksum) = (0_u64, 0);
+        write_pieces(&mut write, |piece| {
+            length = length.saturating_add(piece.len() as u64);
+            checksum = crc32c::crc32c_append(checksum, piece);
+            Ok(())
+        })?;
+        let (requests, requested) = channel::<SyncSender<Piece>>();
+        spawn(Box::new(move || {
+            for pieces in requested {
+                let send = |piece| pieces.send(piece).map_err(|_| io::Error::other("nobody reads the view"));
+                if let Err(error) = write_pieces(&mut write, |piece| send(Ok(piece.to_vec()))) {
+                    drop(send(Err(error)));
+                }
+            }
+        }))?;
+        let (pass, idle) = Default::default();
+        Ok(Self { length, checksum, requests: Mutex::new(Some(requests)), pass, idle })
+    }
+
+    /// Length in bytes.
+    pub(crate) fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// The crc32c of all bytes.
+    pub(crate) fn checksum(&self) -> u32 {
+        self.checksum
+    }
+
+    /// Reads some bytes at `offset`, and returns their number: 0 at the end. An error closes the stream. Blocks.
+    pub(crate) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        if offset >= self.length {
+            return Ok(0);
+        }
+        let read = self.read_from(&mut lock(&self.pass), buffer, offset);
+        if read.is_err() || self.is_closed() {
+            self.close();
+        }
+        read
+    }
+
+    fn read_from(&self, pass: &mut Option<Pass>, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        drop(pass.take_if(|pass| pass.behind.front().is_some_and(|(first, _)| offset < *first)));
+        let pass = match pass {
+            Some(pass) => pass,
+            None => pass.insert(self.begin_pass()?),
+        };
+        loop {
+            *lock(&self.idle) = Duration::ZERO;
+            if self.is_closed() {
+                return Err(closed());
+            }
+            if offset < pass.end {
+                return io::Read::read(&mut pass.bytes_at(offset).unwrap_or_default(), buffer);
+            }
+            pass.advance()?;
+        }
+    }
+
+    fn begin_pass(&self) -> io::Result<Pass> {
+        let (pieces, ahead) = sync_channel(PIECES_AHEAD_MAX);
+        lock(&self.requests).as_ref().and_then(|requests| requests.send(pieces).ok()).ok_or_else(closed)?;
+        Ok(Pass { ahead, behind: VecDeque::new(), end: 0 })
+    }
+
+    /// Notes that time has passed, and returns the time since the last read.
+    pub(crate) fn age(&self, passed: Duration) -> Duration {
+        let mut idle = lock(&self.idle);
+        *idle = idle.saturating_add(passed);
+        *idle
+    }
+
+    /// Lets the thread drop the view. Later reads fail.
+    pub(crate) fn close(&self) {
+        *lock(&self.requests) = None;
+        // Otherwise a read is running, which does this at its end.
+        if let Ok(mut pass) = self.pass.try_lock() {
+            *pass = None;
+        }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        lock(&self.requests).is_none()
+    }
+}
+
+impl Pass {
+    fn advance(&mut self) -> io::Result<()> {
+        let shorter =
+            "`write_snapshot` wrote fewer bytes than before; it must write a view in the same way each time";
+        let piece = self.ahead.recv().map_err(|_| io::Error::other(shorter))??;
+        if self.behind.len() == PIECES_BEHIND_MAX {
+            self.behind.pop_front();
+        }
+        let end = self.end.saturating_add(piece.len() as u64);
+        self.behind.push_back((mem::replace(&mut self.end, end), piece));
+        Ok(())
+    }
+
+    /// The rest of the piece that has this offset.
+    fn bytes_at(&self, offset: u64) -> Option<&[u8]> {
+        let (start, piece) = self.behind.iter().rfind(|(start, _)| *start <= offset)?;
+        piece.get(usize::try_from(offset.saturating_sub(*start)).ok()?..)
+    }
+}
+
+/// Writes a view, and passes it to `take` in pieces.
+fn write_pieces(write: &mut WriteSnapshot, take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces(take));
+    let panicked = |panic| io::Error::other(format!("the state machine panicked: {panic}"));
+    unpanicked(|| write(&mut out)).map_err(panicked)??;
+    out.flush()
+}
+
+struct Pieces<F>(F);
+
+impl<F: FnMut(&[u8]) -> io::Result<()>> Write for Pieces<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
+        self.0(piece).map(|()| piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn closed() -> io::Error {
+    io::Error::other(
+        "the view of the state is closed: the node has stopped, or its disk was full while the view was not read; try again",
+    )
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl fmt::Debug for Stream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Stream").field("length", &self.length).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LENGTH: usize = (PIECES_BEHIND_MAX + 9) * PIECE_BYTES + 5;
+
+    /// A stream of these bytes, and a channel with a message for each time that they are written. It ends with the view.
+    fn stream(bytes: Vec<u8>) -> (Stream, Receiver<()>) {
+        let (begun, passes) = channel();
+        let write = Box::new(move |out: &mut dyn Write| {
+            begun.send(()).unwrap();
+            out.write_all(&bytes)
+        });
+        (Stream::new(write, |run| std::thread::Builder::new().spawn(run).map(drop)).unwrap(), passes)
+    }
+
+    #[test]
+    fn a_view_is_read_at_any_place_and_written_again_only_to_go_far_back() {
+        let bytes = (0..251).collect::<Vec<u8>>().repeat(LENGTH / 251);
+        let (stream, passes) = stream(bytes.clone());
+        assert_eq!((stream.length(), stream.checksum()), (bytes.len() as u64, crc32c::crc32c(&bytes)));
+        assert_eq!(passes.try_iter().count(), 1);
+        let end = bytes.len();
+        for (offset, again) in [(7, 1), (PIECE_BYTES - 1, 0), (end - 3, 0), (end / 2, 0), (9, 1)] {
+            let mut buffer = [0; 100];
+            let read = stream.read_at(&mut buffer, offset as u64).unwrap();
+            assert!(read > 0 && buffer[..read] == bytes[offset..offset + read], "at {offset}");
+            assert_eq!(passes.try_iter().count(), again, "at {offset}");
+        }
+        assert_eq!(stream.read_at(&mut [0], end as u64).unwrap(), 0);
+    }
+
+    #[test]
+    fn closing_drops_the_view_while_a_reader_has_the_stream() {
+        let (stream, passes) = stream(vec![1; LENGTH]);
+        stream.read_at(&mut [0], 0).unwrap();
+        stream.close();
+        assert_eq!(passes.iter().count(), 2);
+        assert!(stream.read_at(&mut [0], 1).unwrap_err().to_string().contains("closed"));
+    }
+}

@@ -1,0 +1,133 @@
+//! The snapshots of a state on disk that are being sent, and why the last transfer failed.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use quorate_log::Directory;
+
+use crate::state::raft_types::{NodeTypes, Position};
+use crate::state::snapshots::{SnapshotFile, Stored};
+use crate::state::stream::Stream;
+
+/// Time without a read after which a view is not kept for another transfer.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// Time without a read after which a view is closed on a full disk. The engine may not free any space while the view is open.
+const IDLE_ON_FULL_DISK_MAX: Duration = Duration::from_secs(10);
+
+/// Time after which a failure is forgotten. While a member needs a snapshot, the leader tries much more often.
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// The bytes of a view.
+#[derive(Clone)]
+pub(crate) enum Written<C: NodeTypes, D: Directory> {
+    /// In a file without a name.
+    File(Stored<C, D>),
+    /// Written when they are read.
+    Stream(Position<C>, Arc<Stream>),
+}
+
+/// The views that were written.
+pub(crate) struct Views<C: NodeTypes, D: Directory> {
+    /// The last one that was sent. It serves further members, and transfers that were interrupted, for as long as the log holds all
+    /// entries after it.
+    sent: Mutex<Option<Written<C, D>>>,
+    streams: Mutex<Vec<Weak<Stream>>>,
+    /// Whether the log holds all entries after this index.
+    reaches: Box<dyn Fn(u64) -> bool + Send + Sync>,
+}
+
+/// Why the last transfer of a snapshot failed on this node, and how long ago.
+#[derive(Debug, Default)]
+pub(crate) struct Failure(Mutex<Option<(String, Duration)>>);
+
+impl<C: NodeTypes, D: Directory> Written<C, D> {
+    pub(crate) fn position(&self) -> &Position<C> {
+        match self {
+            Self::File(stored) => &stored.position,
+            Self::Stream(position, _) => position,
+        }
+    }
+
+    pub(crate) fn into_file(self) -> SnapshotFile<C, D> {
+        match self {
+            Self::File(stored) => SnapshotFile::Stored(stored),
+            Self::Stream(_, stream) => SnapshotFile::Streamed(stream),
+        }
+    }
+}
+
+impl<C: NodeTypes, D: Directory> Views<C, D> {
+    pub(crate) fn new(reaches: impl Fn(u64) -> bool + Send + Sync + 'static) -> Self {
+        Self { sent: Mutex::default(), streams: Mutex::default(), reaches: Box::new(reaches) }
+    }
+
+    pub(crate) fn add(&self, stream: &Arc<Stream>) {
+        lock(&self.streams).push(Arc::downgrade(stream));
+    }
+
+    pub(crate) fn set_sent(&self, written: Written<C, D>) {
+        *lock(&self.sent) = Some(written);
+    }
+
+    /// The last view that was sent, if another transfer can use it.
+    pub(crate) fn sent(&self) -> Option<Written<C, D>> {
+        let mut sent = lock(&self.sent);
+        sent.take_if(|sent| sent.position().applied.as_ref().is_none_or(|last| !(self.reaches)(last.index)));
+        match sent.as_ref()? {
+            Written::Stream(_, stream) if stream.is_closed() || Arc::strong_count(stream) > 1 => None,
+            sent => Some(sent.clone()),
+        }
+    }
+
+    /// Notes that time has passed, and frees the space of views that are not read.
+    pub(crate) fn age(&self, passed: Duration, is_disk_full: bool) {
+        let mut streams = lock(&self.streams);
+        streams.retain(|stream| stream.strong_count() > 0);
+        for stream in streams.iter().filter_map(Weak::upgrade) {
+            if stream.age(passed) >= IDLE_ON_FULL_DISK_MAX && is_disk_full {
+                stream.close();
+            }
+        }
+        lock(&self.sent).take_if(|sent| match sent {
+            Written::File(_) => is_disk_full,
+            Written::Stream(_, stream) => stream.age(Duration::ZERO) >= IDLE_MAX,
+        });
+    }
+
+    /// Closes all streams, so that the state can be closed.
+    pub(crate) fn close(&self) {
+        lock(&self.streams).iter().filter_map(Weak::upgrade).for_each(|stream| stream.close());
+    }
+}
+
+impl Failure {
+    /// Notes why this node cannot do that with a snapshot.
+    pub(crate) fn note(&self, action: &str, error: &io::Error) {
+        let text = format!("this node cannot {action} a snapshot ({error}), so a member cannot catch up");
+        if lock(&self.0).replace((text.clone(), Duration::ZERO)).is_none() {
+            tracing::error!("{text}");
+        }
+    }
+
+    pub(crate) fn forget(&self) {
+        *lock(&self.0) = None;
+    }
+
+    /// Notes that time has passed.
+    pub(crate) fn age(&self, passed: Duration) {
+        lock(&self.0).take_if(|(_, age)| {
+            *age = age.saturating_add(passed);
+            *age >= FAILURE_AGE_MAX
+        });
+    }
+
+    pub(crate) fn text(&self) -> Option<String> {
+        lock(&self.0).as_ref().map(|(text, _)| text.clone())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

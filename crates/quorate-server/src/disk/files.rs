@@ -1,0 +1,204 @@
+//! Changes of the files of a tree. One that finds no space leaves nothing behind, and can be repeated.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{self, Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+
+use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::{AbstractTree as _, AnyTree, Error, InternalValue, SeqNo, SequenceNumberCounter};
+use rustix::fs::fstatvfs;
+
+use crate::disk::tables::guard;
+
+/// A tree, and its files.
+pub(super) struct Files {
+    pub(super) tree: AnyTree,
+    pub(super) folder: Arc<Folder>,
+    /// Counts the changes of the tree.
+    changes: SequenceNumberCounter,
+    /// The moments that somebody may read, the oldest first.
+    moments: Mutex<Vec<Weak<SeqNo>>>,
+    /// Size of the current pairs, with what they take beside their keys and values. Locked while rows are added.
+    current_bytes: Mutex<u64>,
+    /// Shared while files are written, and exclusive while those of a failed change are removed.
+    changing: RwLock<()>,
+    /// The files that the tree has listed. It deletes them itself, when no moment needs them.
+    listed: Mutex<HashSet<PathBuf>>,
+}
+
+/// The folder of a tree.
+pub(super) struct Folder {
+    path: PathBuf,
+    /// Holds the lock of the folder.
+    file: File,
+    /// Size of a disk that holds only this folder, in bytes.
+    #[cfg(test)]
+    pub(super) capacity: Mutex<Option<u64>>,
+}
+
+/// The right to add rows. It holds the size of the current pairs, in bytes.
+pub(super) type Adding<'a> = MutexGuard<'a, u64>;
+
+impl Files {
+    pub(super) fn new(tree: AnyTree, folder: Arc<Folder>, changes: SequenceNumberCounter) -> Self {
+        let (moments, current_bytes, changing, listed) = Default::default();
+        Self { tree, folder, changes, moments, current_bytes, changing, listed }
+    }
+
+    /// The first change that is not visible now. The files of this moment stay until the result is dropped.
+    pub(super) fn moment(&self) -> Arc<SeqNo> {
+        let mut moments = lock(&self.moments);
+        moments.retain(|moment| moment.strong_count() > 0);
+        let moment = Arc::new(self.changes.get());
+        moments.push(Arc::downgrade(&moment));
+        moment
+    }
+
+    /// The oldest moment that somebody may read. What was outdated before is not needed.
+    pub(super) fn oldest(&self) -> SeqNo {
+        let moments = lock(&self.moments);
+        moments.iter().find_map(Weak::upgrade).map_or_else(|| self.changes.get(), |oldest| *oldest)
+    }
+
+    /// Waits until no rows are being added.
+    pub(super) fn adding(&self) -> Adding<'_> {
+        lock(&self.current_bytes)
+    }
+
+    /// Adds rows as a new file, durably. They are in order, and those without a value delete their keys.
+    pub(super) fn add(
+        &self,
+        _: &Adding<'_>,
+        rows: impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
+    ) -> io::Result<()> {
+        let number = self.changes.next();
+        let rows = rows.map(|(key, value)| match value {
+            Some(value) => InternalValue::from_components(key, value, number, lsm_tree::ValueType::Value),
+            None => InternalValue::new_tombstone(key, number),
+        });
+        self.change(|| {
+            let Some((tables, large_values)) = self.tree.flush_to_tables(rows.map(Ok))? else {
+                return Ok(());
+            };
+            if large_values.as_ref().is_some_and(|files| !files.is_empty()) {
+                self.folder.sync_large_values()?;
+            }
+            self.tree.register_tables(&tables, large_values.as_deref(), None, &[], self.oldest())
+        })
+    }
+
+    /// Deletes the files that were merged, unless a moment needs them. Returns whether none is left.
+    pub(super) fn release(&self) -> io::Result<bool> {
+        if self.tree.version_free_list_len() > 0 {
+            let oldest = self.oldest();
+            self.change(|| self.tree.get_version_history_lock().maintenance(&self.folder.path, oldest))?;
+        }
+        Ok(self.tree.version_free_list_len() == 0)
+    }
+
+    /// Changes the files. Then deletes those that are not needed any more.
+    ///
+    /// # Errors
+    ///
+    /// Those of `change`. After a [lack of space](is_lack_of_space) or damage, the files are as before.
+    pub(super) fn change(&self, change: impl FnOnce() -> Result<(), Error>) -> io::Result<()> {
+        let changing = self.changing.read().unwrap_or_else(PoisonError::into_inner);
+        self.note_listed();
+        let changed = guard(|| {
+            // The tree would delete them while it holds up readers. These iterators keep all that there are.
+            let kept = [0, SeqNo::MAX].map(|moment| self.tree.iter(moment, None));
+            let changed = change();
+            drop(kept);
+            changed
+        });
+        self.note_listed();
+        drop(changing);
+        if changed
+            .as_ref()
+            .is_err_and(|error| is_lack_of_space(error) || error.kind() == io::ErrorKind::InvalidData)
+        {
+            self.remove_unlisted()?;
+        }
+        changed
+    }
+
+    fn note_listed(&self) {
+        let (version, mut listed) = (self.tree.current_version(), lock(&self.listed));
+        if listed.len() > 2 * (version.table_count() + version.blob_file_count()) {
+            listed.retain(|file| !matches!(file.try_exists(), Ok(false)));
+        }
+        listed.extend(version.iter_tables().map(|table| table.path.to_path_buf()));
+        listed.extend(version.blob_files.iter().map(|file| file.path().to_owned()));
+    }
+
+    /// Removes what a failed change has written. The tree would do that only when it is opened.
+    fn remove_unlisted(&self) -> io::Result<()> {
+        let _alone = self.changing.write().unwrap_or_else(PoisonError::into_inner);
+        let current = fs::read(self.folder.path.join(CURRENT_VERSION_FILE))?;
+        if !current.starts_with(&self.tree.current_version().id().to_le_bytes()) {
+            // Only the last sync failed, so the next start may need the new files.
+            return Err(io::Error::other("the list of files cannot be synced"));
+        }
+        let listed = lock(&self.listed);
+        for folder in [TABLES_FOLDER, BLOBS_FOLDER] {
+            for file in fs::read_dir(self.folder.path.join(folder))? {
+                let file = file?.path();
+                if !listed.contains(&file) {
+                    // The tree may still have it open, which would keep its space.
+                    File::options().write(true).open(&file)?.set_len(0)?;
+                    fs::remove_file(&file)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Folder {
+    pub(super) fn new(path: &Path, file: File) -> io::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            path: path::absolute(path)?,
+            file,
+            #[cfg(test)]
+            capacity: Mutex::default(),
+        }))
+    }
+
+    /// The path with which the tree must be opened, so that its files have the names that the folder lists.
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Free space on its disk, in bytes.
+    pub(super) fn free(&self) -> io::Result<u64> {
+        #[cfg(test)]
+        if let Some(capacity) = *lock(&self.capacity) {
+            return Ok(capacity.saturating_sub(self.used()));
+        }
+        let disk = fstatvfs(&self.file)?;
+        Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+    }
+
+    /// Size of its files, in bytes.
+    #[cfg(test)]
+    pub(super) fn used(&self) -> u64 {
+        let folders = [TABLES_FOLDER, BLOBS_FOLDER].map(|folder| fs::read_dir(self.path.join(folder)));
+        let files = folders.into_iter().flatten().flatten().flatten();
+        files.flat_map(|file| file.metadata()).map(|file| file.len()).sum()
+    }
+
+    /// Makes the names of the files with large values durable, which the tree does not.
+    pub(super) fn sync_large_values(&self) -> io::Result<()> {
+        File::open(self.path.join(BLOBS_FOLDER))?.sync_all()
+    }
+}
+
+pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

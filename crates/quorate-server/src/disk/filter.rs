@@ -1,0 +1,121 @@
+//! What runs within a merge, for each row: ends the merge before it fills the disk, or when the state is closed.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::{io, mem};
+
+use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+
+use crate::disk::files::{Folder, lock};
+
+/// Number of rows after which the free space is measured again. They take about 1 MiB at most.
+const ROWS: u32 = 1024;
+
+/// Number of rows that a large value counts as. A merge may write it again.
+const ROWS_OF_LARGE_VALUE: u32 = 256;
+
+/// The keys of some rows.
+pub(super) type Keys = HashSet<Box<[u8]>>;
+
+/// Controls the merges of a tree, which run one after the other.
+pub(super) struct Control {
+    folder: Arc<Folder>,
+    is_stopped: AtomicBool,
+    /// For the next merge.
+    orders: Mutex<Orders>,
+    /// Space that the running merge has taken, in bytes.
+    taken: AtomicU64,
+    /// Why the names of new large values are not durable.
+    failure: Mutex<Option<io::Error>>,
+}
+
+/// What a merge must do.
+#[derive(Default)]
+pub(super) struct Orders {
+    /// Free space at its beginning, in bytes.
+    pub(super) free: u64,
+    /// Free space that it must leave, in bytes.
+    pub(super) free_min: u64,
+    /// Keys to leave out of the last level, because a level above has newer rows for them.
+    pub(super) outdated: Keys,
+}
+
+/// Creates the filter of each merge.
+pub(super) struct Filters(pub(super) Arc<Control>);
+
+struct Filter {
+    control: Arc<Control>,
+    orders: Orders,
+    /// Number of rows since the free space was measured.
+    rows: u32,
+}
+
+impl Control {
+    pub(super) fn new(folder: Arc<Folder>) -> Arc<Self> {
+        let (is_stopped, orders, taken, failure) = Default::default();
+        Arc::new(Self { folder, is_stopped, orders, taken, failure })
+    }
+
+    /// Runs a merge with these orders.
+    ///
+    /// # Errors
+    ///
+    /// `StorageFull` if it does not fit, `Interrupted` after [`stop`](Self::stop), and its own errors.
+    pub(super) fn run(&self, orders: Orders, merge: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        self.check()?;
+        *lock(&self.orders) = orders;
+        let merged = merge();
+        self.taken.store(0, Relaxed);
+        lock(&self.failure).take().map_or(merged, |error| Err(io::Error::other(error)))
+    }
+
+    /// Space that the running merge has taken, in bytes.
+    pub(super) fn taken(&self) -> u64 {
+        self.taken.load(Relaxed)
+    }
+
+    /// Ends the running merge, and all later ones. One of all files can take minutes.
+    pub(super) fn stop(&self) {
+        self.is_stopped.store(true, Relaxed);
+    }
+
+    /// Fails after [`stop`](Self::stop).
+    pub(super) fn check(&self) -> io::Result<()> {
+        if self.is_stopped.load(Relaxed) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
+    }
+}
+
+impl Factory for Filters {
+    fn name(&self) -> &'static str {
+        "quorate"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(Filter { control: self.0.clone(), orders: mem::take(&mut lock(&self.0.orders)), rows: 0 })
+    }
+}
+
+impl CompactionFilter for Filter {
+    fn filter_item(&mut self, row: ItemAccessor<'_>, merge: &Context) -> lsm_tree::Result<Verdict> {
+        self.control.check()?;
+        if merge.is_last_level && self.orders.outdated.contains(&**row.key()) {
+            return Ok(Verdict::Destroy);
+        }
+        self.rows += if row.is_indirection() { ROWS_OF_LARGE_VALUE } else { 1 };
+        if self.rows >= ROWS {
+            self.rows = 0;
+            let free = self.control.folder.free()?;
+            self.control.taken.store(self.orders.free.saturating_sub(free), Relaxed);
+            if free < self.orders.free_min {
+                return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+            }
+        }
+        Ok(Verdict::Keep)
+    }
+
+    /// All new files exist now, and the list of files does not name them yet.
+    fn finish(self: Box<Self>) {
+        *lock(&self.control.failure) = self.control.folder.sync_large_values().err();
+    }
+}

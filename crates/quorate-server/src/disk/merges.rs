@@ -1,0 +1,502 @@
+//! Which files to merge, so that reads stay fast and outdated data leaves the disk.
+//!
+//! A merge writes all of its result before its inputs are deleted. So with little space, outdated data is removed in steps that each
+//! need only a few files: the upper levels [move down](Merger::push_down), and then the files of the last level are
+//! [written again](Merger::sweep), one by one.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
+use lsm_tree::{AbstractTree as _, AnyTree, Error, SeqNo, Table};
+
+use crate::disk::files::{Adding, Files, is_lack_of_space, lock};
+use crate::disk::filter::{Control, Keys, Orders};
+use crate::disk::tables::guard;
+
+const MIB: u64 = 1024 * 1024;
+
+/// Size of the files for keys and small values, in bytes. In between, it is a 128th of the state. Syncs of the log wait while a file is
+/// synced, and reads while the last one of a merge is, so they are small.
+const FILE_BYTES: [u64; 2] = [2 * MIB, 16 * MIB];
+
+/// Size of the files for large values, in bytes. One is written again when a quarter of it is out of date.
+pub(super) const LARGE_VALUES_FILE_BYTES: u64 = 8 * MIB;
+
+/// The part of such files that one merge writes again. What is current in them is then an eighth of all large values at most.
+pub(super) const LARGE_VALUES_PART: f32 = 1.0 / 6.0;
+
+/// Number of new files that are merged together. A read may look into each; with fewer, merges write more. In between, it grows by one
+/// for each [`OVERLAPPING_STEP_BYTES`] of the state, so that their merge fits into the space that is kept free.
+const OVERLAPPING: [u64; 2] = [2, 8];
+const OVERLAPPING_STEP_BYTES: u64 = 256 * MIB;
+
+/// Space that is kept free beside an eighth of the state, and outdated data that may stay beside as much as is current, in bytes.
+const SPARE_BYTES: u64 = 32 * MIB;
+
+/// Free space that each merge leaves to the log and to new files, in bytes.
+const FREE_MIN: u64 = MIB;
+
+/// Minimum size of outdated data that is worth removing on a full disk, in bytes. For a larger state, it is a 64th.
+const OUTDATED_MIN: u64 = MIB / 4;
+
+/// The last level of the tree, and the one that has all rows above it during a [sweep](Merger::sweep).
+const LAST: u8 = 6;
+const GATHERED: u8 = 4;
+
+/// The merges of a tree.
+pub(super) struct Merges {
+    control: Arc<Control>,
+    /// See [`needs`](Self::needs).
+    needs: AtomicU64,
+    /// By how many bytes the files exceed the estimate of the current data when nothing in them is outdated. Locked during merges.
+    excess_min: Mutex<i128>,
+}
+
+/// Merges files. There is one at a time.
+pub(super) struct Merger<'a> {
+    merges: &'a Merges,
+    files: &'a Files,
+    excess_min: MutexGuard<'a, i128>,
+    /// Lets readers go on with the newest files, so that those before can be deleted.
+    move_readers: &'a dyn Fn(),
+}
+
+impl Merges {
+    pub(super) fn new(control: Arc<Control>, tree: &AnyTree) -> Self {
+        // It is unknown how much is outdated. If the disk is full, it is worth finding out.
+        let excess_min = Mutex::new(-i128::from(tree.disk_space() / 32));
+        Self { control, needs: AtomicU64::new(needs(tree)), excess_min }
+    }
+
+    /// Free space that merges need, in bytes, beside what the running one has taken.
+    pub(super) fn needs(&self) -> u64 {
+        self.needs.load(Relaxed).saturating_sub(self.control.taken())
+    }
+
+    /// Ends merges, before the files are closed.
+    pub(super) fn stop(&self) {
+        self.control.stop();
+    }
+
+    /// Waits until no files are being merged.
+    pub(super) fn merger<'a>(&'a self, files: &'a Files, move_readers: &'a dyn Fn()) -> Merger<'a> {
+        Merger { merges: self, files, excess_min: lock(&self.excess_min), move_readers }
+    }
+}
+
+impl Merger<'_> {
+    /// Merges some files, if that is due. Returns whether more may be due.
+    ///
+    /// # Errors
+    ///
+    /// A [lack of space](is_lack_of_space), `Interrupted` after [`Merges::stop`], and errors of the files.
+    pub(super) fn merge(&mut self) -> io::Result<bool> {
+        // While somebody reads old files, removing outdated data would only take more space.
+        let is_released = self.release()?;
+        let usual = self.merge_levels();
+        let has_room = match &usual {
+            Ok(false) => true,
+            Err(error) if is_lack_of_space(error) => false,
+            _ => return usual,
+        };
+        let (current, excess) = self.excess();
+        if !is_released || (has_room && !self.is_removal_due(current, excess)?) {
+            return usual;
+        }
+        self.remove_outdated(current)?;
+        // What was deleted in the meantime may still be there.
+        let (current_now, excess) = self.excess();
+        *self.excess_min = excess - i128::from(current.saturating_sub(current_now));
+        usual.map(|_| true)
+    }
+
+    /// Merges the level that is too large, if there is one. Returns whether there was.
+    pub(super) fn merge_levels(&self) -> io::Result<bool> {
+        let [least, most] = OVERLAPPING;
+        let overlapping = (least + self.files.tree.disk_space() / OVERLAPPING_STEP_BYTES).min(most);
+        self.close_gaps()?;
+        self.step(self.leveled(overlapping as u8), Keys::new())
+    }
+
+    /// Moves levels down while the next one is empty, which costs nothing. In a debug build, the tree would panic instead.
+    fn close_gaps(&self) -> io::Result<()> {
+        let gap = || {
+            let levels = levels_bytes(&self.files.tree);
+            (1..LAST).rfind(|level| matches!(levels.get(usize::from(*level)..), Some([(1..), 0, ..])))
+        };
+        while let Some(level) = gap() {
+            self.step(MoveDown(level, level + 1), Keys::new())?;
+        }
+        Ok(())
+    }
+
+    /// The estimated size of the current data, and by how much the files exceed it, in bytes.
+    fn excess(&mut self) -> (u64, i128) {
+        let current = self.files.adding();
+        let excess = i128::from(self.files.tree.disk_space()) - i128::from(*current);
+        *self.excess_min = excess.min(*self.excess_min);
+        (*current, excess)
+    }
+
+    /// Whether there is more outdated data than current data, or it takes half as much space as is left. Deleted keys stay in the files
+    /// below until the notice of it gets there. It is small, so that may take long.
+    fn is_removal_due(&self, current: u64, excess: i128) -> io::Result<bool> {
+        let left = self.files.folder.free()?.saturating_sub(self.merges.needs());
+        let least = (self.files.tree.disk_space() / 64).max(OUTDATED_MIN);
+        let allowed = (left / 2).max(least).min(current.saturating_add(SPARE_BYTES));
+        Ok(excess - *self.excess_min >= i128::from(allowed))
+    }
+
+    fn remove_outdated(&self, current: u64) -> io::Result<()> {
+        let result = current.min(levels_bytes(&self.files.tree).iter().sum());
+        let free = self.files.folder.free()?;
+        if result.saturating_add(self.free_min(free)) < free && fits(self.merge_all())? {
+            return Ok(());
+        }
+        fits(self.push_down())?;
+        self.sweep()
+    }
+
+    /// Merges all files until they are as small as possible: each merge finds large values outdated that the next ones remove.
+    fn merge_all(&self) -> io::Result<()> {
+        let tree = &self.files.tree;
+        loop {
+            let before = tree.disk_space();
+            self.run(Keys::new(), |oldest| tree.major_compact(self.file_bytes(), oldest))?;
+            self.remove_unused_large_values()?;
+            if tree.disk_space() >= before || tree.stale_blob_bytes() < LARGE_VALUES_FILE_BYTES {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Merges the upper levels into the last one, the smallest step first. A few files stay: those that span too many below them, or
+    /// reach beyond them.
+    fn push_down(&self) -> io::Result<()> {
+        loop {
+            self.close_gaps()?;
+            // Each upper level may hold one file, and the last one everything.
+            let first = first_level(&levels_bytes(&self.files.tree));
+            let mut ratios = vec![1.0; usize::from(LAST - 1).saturating_sub(first)];
+            ratios.push(1e9);
+            if !self.step(self.leveled(1).with_level_ratio_policy(ratios), Keys::new())? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Writes each file of the last level again, without the keys that a level above has too.
+    fn sweep(&self) -> io::Result<()> {
+        let (mut after, mut result) = (None, Ok(()));
+        loop {
+            self.merges.control.check()?;
+            let adding = self.files.adding();
+            self.gather()?;
+            let next = self
+                .level(LAST)
+                .into_iter()
+                .find(|file| Some(file.metadata.key_range.min()) > after.as_ref());
+            let Some(file) = next else { break };
+            after = Some(file.metadata.key_range.max().clone());
+            let outdated = guard(|| self.outdated_in(&file))?;
+            drop(file);
+            if !fits(self.write_again(adding, outdated))? {
+                result = Err(io::ErrorKind::StorageFull.into());
+            }
+        }
+        result
+    }
+
+    /// Merges all upper levels into one, the oldest rows first.
+    fn gather(&self) -> io::Result<()> {
+        for level in (0..LAST).rev().filter(|level| *level != GATHERED) {
+            if !self.level(level).is_empty() {
+                self.step(PullDown(level, GATHERED), Keys::new())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The keys in a file of the last level that have newer rows above.
+    fn outdated_in(&self, file: &Table) -> Result<Keys, Error> {
+        let (range, mut newer) = (&file.metadata.key_range, Keys::new());
+        for above in self.level(GATHERED) {
+            for row in above.range(range.min().clone()..=range.max().clone()) {
+                newer.insert((*row?.key.user_key).into());
+            }
+        }
+        let mut outdated = Keys::new();
+        if !newer.is_empty() {
+            for row in file.scan()? {
+                outdated.extend(newer.take(&*row?.key.user_key));
+            }
+        }
+        Ok(outdated)
+    }
+
+    /// Writes the file of the last level that has these keys again, without them.
+    ///
+    /// The tree has no call for that. But it merges a level that is too large with as few files below as possible. So the level above
+    /// the last one gets a single row, a copy of the newest one for one of the keys, and may hold nothing.
+    fn write_again(&self, adding: Adding<'_>, outdated: Keys) -> io::Result<()> {
+        let Some(key) = outdated.iter().min() else { return Ok(()) };
+        let value = guard(|| self.files.tree.get(key, SeqNo::MAX))?;
+        self.files.add(&adding, [(key.to_vec(), value.map(|value| value.to_vec()))].into_iter())?;
+        self.step(MoveDown(0, LAST - 1), Keys::new())?;
+        self.step(self.leveled(0), outdated)?;
+        self.remove_unused_large_values()
+    }
+
+    /// Deletes the files whose large values are all outdated. Only a later merge than the one that finds that out does it, so this
+    /// merges a level that is empty with itself.
+    fn remove_unused_large_values(&self) -> io::Result<()> {
+        if self.files.tree.stale_blob_bytes() > 0 && self.level(1).is_empty() {
+            self.step(PullDown(1, 1), Keys::new())?;
+        }
+        Ok(())
+    }
+
+    /// Runs the merge that a strategy chooses. Returns whether the files have changed.
+    fn step(&self, strategy: impl CompactionStrategy + 'static, outdated: Keys) -> io::Result<bool> {
+        let tree = &self.files.tree;
+        let before = tree.current_version().id();
+        self.run(outdated, |oldest| tree.compact(Arc::new(strategy), oldest))?;
+        Ok(tree.current_version().id() != before)
+    }
+
+    /// Runs a merge, which gets the oldest moment that somebody may read. Then deletes its inputs.
+    fn run(&self, outdated: Keys, merge: impl FnOnce(SeqNo) -> Result<(), Error>) -> io::Result<()> {
+        let free = self.files.folder.free()?;
+        let orders = Orders { free, free_min: self.free_min(free), outdated };
+        self.merges.control.run(orders, || {
+            self.files.change(|| merge(self.files.oldest()))?;
+            self.release().map(drop)
+        })
+    }
+
+    /// Deletes the files that were merged, unless somebody reads them. Returns whether none is left.
+    fn release(&self) -> io::Result<bool> {
+        (self.move_readers)();
+        self.merges.needs.store(needs(&self.files.tree), Relaxed);
+        self.files.release()
+    }
+
+    /// A merge may take the space that is kept for it, and half of the rest.
+    fn free_min(&self, free: u64) -> u64 {
+        (free.saturating_sub(self.merges.needs()) / 2).max(FREE_MIN)
+    }
+
+    /// The strategy that merges this many new files, and allows as many in the level below.
+    fn leveled(&self, files: u8) -> Leveled {
+        Leveled::default().with_table_target_size(self.file_bytes()).with_l0_threshold(files)
+    }
+
+    fn file_bytes(&self) -> u64 {
+        let [least, most] = FILE_BYTES;
+        (self.files.tree.disk_space() / 128).clamp(least, most)
+    }
+
+    /// The files of a level. Except in the first one, they are in the order of their keys.
+    fn level(&self, level: u8) -> Vec<Table> {
+        let version = self.files.tree.current_version();
+        let runs = version.level(level.into()).into_iter().flat_map(|level| level.iter());
+        runs.flat_map(|run| run.iter().cloned()).collect()
+    }
+}
+
+/// Free space that the merges of a tree need, in bytes.
+fn needs(tree: &AnyTree) -> u64 {
+    let (size, levels) = (tree.disk_space(), levels_bytes(tree));
+    let small: u64 = levels.iter().sum();
+    // Large values are written again only by a merge of all files that refer to them.
+    let usual = size / 8 + SPARE_BYTES + small.min(size.saturating_sub(small));
+    let below = levels.get(..usize::from(LAST)).and_then(|upper| upper.get(first_level(&levels)));
+    let of_new_files = levels.first().into_iter().chain(below).sum();
+    let largest = tree.current_version().iter_tables().map(|file| file.metadata.file_size).max();
+    usual.max(of_new_files).max(largest.unwrap_or(0)).min(size)
+}
+
+/// Size of the files for keys and small values in each level, in bytes.
+fn levels_bytes(tree: &AnyTree) -> Vec<u64> {
+    tree.current_version().iter_levels().map(|level| level.size()).collect()
+}
+
+/// The first level below the new files that is not empty, or else the last one.
+fn first_level(levels_bytes: &[u64]) -> usize {
+    let mut below = levels_bytes.iter().enumerate().skip(1);
+    below.find(|(_, bytes)| **bytes > 0).map_or(LAST.into(), |(level, _)| level)
+}
+
+/// Whether there was enough space for something.
+pub(super) fn fits(result: io::Result<()>) -> io::Result<bool> {
+    match result {
+        Err(error) if is_lack_of_space(&error) => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use bytes::Bytes;
+    use rand::rngs::StdRng;
+    use rand::seq::SliceRandom as _;
+    use rand::{RngExt as _, SeedableRng as _};
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::disk::tables::{Changes, Summary, Tables};
+    use crate::watch::Change;
+
+    /// Files, and the revision and the size of the value that each key must have in them.
+    struct State {
+        tables: Tables,
+        model: BTreeMap<u64, (u64, usize)>,
+        revision: u64,
+        dir: TempDir,
+    }
+
+    impl State {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            Self { tables: Tables::open(dir.path()).unwrap().0, model: BTreeMap::new(), revision: 0, dir }
+        }
+
+        /// Sets keys to values of this size, or deletes them.
+        fn write(&mut self, keys: impl IntoIterator<Item = u64>, size: Option<usize>) {
+            self.revision += 1;
+            let (mut changes, revision) = (Changes::default(), self.revision);
+            let value = size.map(|size| Bytes::from(vec![1; size]));
+            for key in keys {
+                match size {
+                    Some(size) => self.model.insert(key, (revision, size)),
+                    None => self.model.remove(&key),
+                };
+                let key: Arc<str> = format!("{key:07}").into();
+                changes.pairs.insert(key.clone(), Change { key, value: value.clone(), revision });
+            }
+            let bytes = self.model.values().map(|(_, size)| 7 + *size as u64).sum();
+            changes.summary = Summary { keys: self.model.len() as u64, bytes, ..Summary::default() };
+            self.tables.write(&changes).unwrap();
+        }
+
+        fn merge(&self) -> io::Result<()> {
+            while self.tables.merge(&|| ())? {}
+            Ok(())
+        }
+
+        fn used(&self) -> u64 {
+            self.tables.files().folder.used()
+        }
+
+        /// Fills the disk, except for this many bytes.
+        fn leave(&self, free: u64) {
+            *lock(&self.tables.files().folder.capacity) = Some(self.used() + free);
+        }
+
+        /// Compares ranges and single reads with the model: they find the newest row in different ways.
+        fn check(&self, keys: u64) {
+            let pairs = self.tables.pairs();
+            let rows = pairs.from("").map(|row| {
+                let row = row.unwrap();
+                let (key, revision, value) = row.pair().unwrap();
+                (key.parse().unwrap(), (revision, value.len()))
+            });
+            assert!(rows.eq(self.model.clone()));
+            for key in (0..keys).step_by(7) {
+                let found =
+                    pairs.look(&format!("{key:07}"), |found| found.map(|(at, value)| (at, value.len())));
+                assert_eq!(found.unwrap(), self.model.get(&key).copied(), "{key}");
+            }
+        }
+
+        fn reopen(self) -> Self {
+            let Self { tables, model, revision, dir } = self;
+            drop(tables);
+            Self { tables: Tables::open(dir.path()).unwrap().0, model, revision, dir }
+        }
+    }
+
+    /// A state of about this size in bytes, whose keys were written in order or not. Returns their number too.
+    fn filled(bytes: u64, size: usize, is_shuffled: bool) -> (State, u64) {
+        let (mut state, count) = (State::new(), bytes / size as u64);
+        let mut keys: Vec<_> = (0..count).collect();
+        if is_shuffled {
+            keys.shuffle(&mut StdRng::seed_from_u64(1));
+        }
+        for keys in keys.chunks(8 * MIB as usize / size) {
+            state.write(keys.iter().copied(), Some(size));
+            state.merge().unwrap();
+        }
+        (state, count)
+    }
+
+    #[test]
+    fn deleted_data_leaves_the_disk() {
+        let (mut state, keys) = filled(50 * MIB, 100_000, false);
+        state.write(10..keys, None);
+        state.merge().unwrap();
+        // One file has the rest.
+        assert!(state.used() < 9 * MIB, "{}", state.used());
+        state.check(keys);
+    }
+
+    #[test]
+    fn deletions_make_room_on_a_disk_that_has_only_what_is_kept_free() {
+        // The sizes of the state and of its values, whether they were written in any order, and each how many keys one is deleted.
+        for (bytes, size, is_shuffled, each) in [(64 * MIB, 1000, false, 10), (64 * MIB, 50_000, true, 2)] {
+            let (mut state, keys) = filled(bytes, size, is_shuffled);
+            let (before, needs) = (state.used(), state.tables.needs());
+            assert!(needs <= before / 8 + SPARE_BYTES + MIB, "{needs} for {before}");
+            state.leave(needs);
+            state.write((0..keys).step_by(each), None);
+            state.merge().unwrap();
+            let (freed, deleted) = (before.saturating_sub(state.used()), bytes / each as u64);
+            assert!(freed > deleted / 3, "{freed} of {deleted} with values of {size}");
+            state.reopen().check(keys);
+        }
+    }
+
+    #[test]
+    fn a_merge_that_does_not_fit_leaves_nothing_behind_and_old_files_stay_for_their_readers() {
+        let (mut state, keys) = filled(16 * MIB, 1000, true);
+        let (old, count) = (state.tables.pairs(), state.model.len());
+        state.write(0..keys / 2, Some(999));
+        state.write(keys / 4..keys, Some(998));
+        state.merge().unwrap();
+        state.write(0..keys / 2, Some(997));
+        state.write(keys / 4..keys, Some(996));
+        let before = state.used();
+        state.leave(5 * MIB);
+        assert_eq!(state.merge().unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(state.used(), before);
+        assert_eq!(old.from("").map(Result::unwrap).count(), count);
+        drop(old);
+        state.leave(100 * MIB);
+        state.merge().unwrap();
+        assert!(state.used() < before / 2);
+        state.reopen().check(keys);
+    }
+
+    /// Some steps find no space, so that what they leave meets later changes.
+    #[test]
+    fn steps_with_little_space_change_no_pair() {
+        let ((mut state, keys), mut rng) = (filled(12 * MIB, 900, true), StdRng::seed_from_u64(2));
+        for round in 0..12 {
+            state.leave(100 * MIB);
+            for size in [None, Some(rng.random_range(0..1500))] {
+                let first = rng.random_range(0..keys);
+                state.write((first..keys).step_by(rng.random_range(3..40)), size);
+            }
+            state.leave(rng.random_range(MIB..7 * MIB));
+            fits(state.merge()).unwrap();
+            state.check(keys);
+            if round % 4 == 3 {
+                state = state.reopen();
+            }
+        }
+    }
+}
