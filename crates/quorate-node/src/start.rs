@@ -9,7 +9,7 @@ use quorate::AsyncRuntime as _;
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::impls::TokioRuntime;
 use quorate::storage::RaftLogStorage as _;
-use quorate::{Config, SnapshotPolicy, sessions};
+use quorate::{Config, SnapshotPolicy, StepDownPolicy, sessions};
 use quorate_grpc::{CallHandler, CallRefusal, Caller, Transport, TransportOptions};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot, watch};
@@ -367,6 +367,8 @@ fn library_config(options: &Builder, machines: &Machines) -> Config {
         // `Inner::proposed` limits the proposals. If one waited in the library's channel, its outcome would be unknown
         // after a timeout.
         api_channel_size: Some(u64::MAX),
+        // For a leader that only new voters can succeed. They refuse it as soon as they have applied its removal.
+        removed_leader_step_down: StepDownPolicy::After(0),
         ..Config::default()
     }
 }

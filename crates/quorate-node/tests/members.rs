@@ -274,3 +274,14 @@ async fn the_successor_of_a_leader_removes_it() {
         assert_eq!(members.tombstones.iter().map(|removed| removed.id).collect::<Vec<_>>(), [1]);
     }
 }
+
+/// No election timeout of the new node passes during this test.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_node_that_replaces_the_only_voter_leads_at_once() {
+    let place = Place::new();
+    let old = place.cluster(1).await.remove(0);
+    let patient = place.builder(2).election_timeout(10 * DEADLINE, 11 * DEADLINE);
+    let new = place.start(patient.join_as_learner(place.addr(1))).await;
+    within(old.replace(1, 2)).await.unwrap();
+    leader_of(&new, |leader| leader.id == 2).await;
+}

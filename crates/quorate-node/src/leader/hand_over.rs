@@ -273,6 +273,19 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_priority_does_not_count_while_the_disk_is_full() {
+        let place = tempfile::tempdir().unwrap();
+        let nodes = cluster(place.path(), 3).await;
+        let last = &nodes[2].inner;
+        nodes[0].inner.fitness.mark(Flaw::DiskFull, true);
+        next_leader(last).await;
+        last.change(Request::TransferLeader { to: 3 }, LONG).await.unwrap();
+        timeout(LONG, last.wait_until_led_by(|leader| leader == 3)).await.unwrap();
+        timeout(LONG, last.wait_until_led_by(|leader| leader != 3)).await.unwrap();
+        assert_eq!(last.known_leader().unwrap().0, 2);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn an_unfit_leader_stays_until_another_voter_is_fitter_and_can_be_elected() {
         let place = tempfile::tempdir().unwrap();
         let nodes = cluster(place.path(), 2).await;
