@@ -29,7 +29,7 @@ use crate::observe::survey::REPORT_KIND;
 use crate::peers::batches::Batches;
 use crate::peers::clocks::Clocks;
 use crate::peers::contact::Contact;
-use crate::peers::fitness::{FITNESS_KIND, Fitness};
+use crate::peers::fitness::{FITNESS_KIND, Fitness, REACH_KIND};
 use crate::peers::listen::listen;
 use crate::peers::messages::{CALL_KIND, Call, Request};
 use crate::peers::roster::NodeRoster;
@@ -386,6 +386,11 @@ fn admission(node: Weak<Inner>) -> impl Fn(Vote, SnapshotMetaOf) -> BoxFuture<'s
     }
 }
 
+fn json(answer: &impl serde::Serialize) -> Result<Bytes, CallRefusal> {
+    let encoded = serde_json::to_vec(answer).map(Bytes::from);
+    encoded.map_err(|error| CallRefusal::NotPermitted { message: error.to_string() })
+}
+
 /// Answers the calls of peers.
 struct Calls {
     // Weak, so that connections do not keep a node alive whose handles are gone.
@@ -401,8 +406,10 @@ impl CallHandler for Calls {
                 return inner()?.encoded_report().map_err(|message| CallRefusal::NotPermitted { message });
             }
             if kind == FITNESS_KIND && caller.is_member {
-                let flaws = serde_json::to_vec(&inner()?.fitness.told()).map(Bytes::from);
-                return flaws.map_err(|error| CallRefusal::NotPermitted { message: error.to_string() });
+                return json(&inner()?.fitness.told());
+            }
+            if kind == REACH_KIND && caller.is_member {
+                return json(&inner()?.voters_in_reach().await);
             }
             if kind == QUESTION_KIND && caller.is_member {
                 return inner()?.answer_question(&body).ok_or(CallRefusal::UnknownKind { kind });

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::inner::Inner;
 use crate::leader::members::Progress;
-use crate::peers::fitness::{FITNESS_KIND, Flaw, Flaws, Grade};
+use crate::peers::fitness::{FITNESS_KIND, Flaw, Flaws, Grade, REACH_KIND};
 use crate::peers::messages::{CALL_KIND, Call, Elsewhere, Failure, Request, Response};
 use crate::state::command::{decode, encode};
 use crate::state::quorums::Quorums;
@@ -89,7 +89,11 @@ impl Inner {
         let gone = self.ask_members(self.options.heartbeat).await;
         let mut successors = self.successors(&self.metrics(), &gone);
         successors.retain(|id| is_suited(*id, self.flaws_of(*id).grade()));
-        successors.first()?;
+        let best = *successors.first()?;
+        // A leader that stops has nothing to lose. Any other one must not leave the cluster without a leader.
+        if !self.fitness.own().has(Flaw::Stopping) && !self.could_win(best, &gone).await {
+            return None;
+        }
         Some(self.try_in_turn(&successors, reason).await)
     }
 
@@ -120,24 +124,51 @@ impl Inner {
         is_taken
     }
 
+    /// Whether enough voters would vote for a successor.
+    async fn could_win(&self, successor: NodeId, gone: &BTreeSet<NodeId>) -> bool {
+        let metrics = self.metrics();
+        let quorums = Quorums::of(metrics.membership_config.membership());
+        let responding = self.responding(&metrics, gone);
+        if quorums.can_elect(|id| responding.contains(id) && self.flaws_of(*id).votes()) {
+            return true;
+        }
+        // Voters that were restarted refuse an expired certificate, and may still accept that of the successor.
+        let member = metrics.membership_config.get_node(&successor);
+        let Some(member) = member.filter(|_| self.security.has_expired()) else { return false };
+        let within = self.options.election_max;
+        let answer =
+            self.transport.call::<NodeConfig>(&successor, member, REACH_KIND, Bytes::new(), within).await;
+        let reached = answer.ok().and_then(|answer| serde_json::from_slice::<BTreeSet<NodeId>>(&answer).ok());
+        reached.is_some_and(|reached| quorums.can_elect(|id| *id == successor || reached.contains(id)))
+    }
+
+    /// The other voters that answer this node, and would vote.
+    pub(crate) async fn voters_in_reach(&self) -> BTreeSet<NodeId> {
+        let membership = self.metrics().membership_config;
+        let others = membership.voter_ids().filter(|id| *id != self.options.id);
+        let answers = join_all(others.map(async |id| {
+            let flaws = self.ask_fitness(id, membership.get_node(&id)?, self.options.election_min).await;
+            flaws.is_ok_and(|flaws| flaws.votes()).then_some(id)
+        }));
+        answers.await.into_iter().flatten().collect()
+    }
+
+    /// The voters that respond to this leader, itself included.
+    fn responding(&self, metrics: &RaftMetrics<NodeConfig>, gone: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let contact = Progress::of(metrics, self.options.id).contact;
+        // A new leader may not have heard from a voter yet.
+        let silence = |id: &NodeId| contact.get(id).copied().unwrap_or_else(|| self.awaited(*id));
+        let voters = metrics.membership_config.voter_ids();
+        voters.filter(|id| !gone.contains(id) && silence(id) < self.options.election_max).collect()
+    }
+
     /// The voters that could take over now, the best first.
     fn successors(&self, metrics: &RaftMetrics<NodeConfig>, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let (own_id, own) = (self.options.id, self.fitness.own());
-        let progress = Progress::of(metrics, own_id);
-        let responds = |id: &NodeId| {
-            // A new leader may not have heard from the voter yet.
-            let silence = progress.contact.get(id).copied().unwrap_or_else(|| self.awaited(*id));
-            !gone.contains(id) && silence < self.options.election_max
-        };
+        let progress = Progress::of(metrics, self.options.id);
         let has_caught_up =
             |id: &NodeId| progress.lag.get(id).is_some_and(|lag| *lag <= self.options.learner_lag_max);
-        // A leader that stops has nothing to lose. Any other one must not leave the cluster without a leader.
-        let must_go = own.has(Flaw::Stopping);
-        let quorums = Quorums::of(metrics.membership_config.membership());
-        if !must_go && !quorums.can_elect(|id| responds(id) && self.flaws_of(*id).votes()) {
-            return Vec::new();
-        }
-        let others = metrics.membership_config.voter_ids().filter(|id| *id != own_id && responds(id));
+        let must_go = self.fitness.own().has(Flaw::Stopping);
+        let others = self.responding(metrics, gone).into_iter().filter(|id| *id != self.options.id);
         let mut successors: Vec<NodeId> = others.filter(|id| must_go || has_caught_up(id)).collect();
         let settings = &self.shared.members().settings;
         successors.sort_by_cached_key(|id| {

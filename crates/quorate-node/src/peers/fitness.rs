@@ -19,6 +19,8 @@ use crate::types::member::NodeId;
 
 /// The transport's kind of call for the [`Flaws`] of a member. The response is JSON, which later versions can extend.
 pub(crate) const FITNESS_KIND: u32 = 101;
+/// The transport's kind of call for the ids of the voters that a member reaches and that would vote, as JSON.
+pub(crate) const REACH_KIND: u32 = 103;
 
 /// The fitness of this node, and on a leader that of the other members.
 pub(crate) struct Fitness {

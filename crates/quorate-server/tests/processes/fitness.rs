@@ -121,27 +121,51 @@ async fn an_idle_leader_hands_over_whichever_of_its_disks_hangs() {
     }
 }
 
-#[tokio::test]
-async fn a_leader_whose_certificate_has_expired_hands_over() {
-    let dir = tempfile::tempdir().unwrap();
-    let tls = dir.path().to_str().unwrap();
+/// Three voters. The first leads, and its certificate is the one that will [`expire`].
+async fn with_certificates(dir: &Path) -> Cluster {
+    let tls = dir.to_str().unwrap();
     for command in [&["init"][..], &["issue", "1", "--days", "10"], &["issue", "2", "3", "--days", "100"]] {
         let done = quorate(&[&["tls"], command, &["--dir", tls]].concat()).await;
         assert!(done.status.success(), "{}", stderr(&done));
     }
     let files = format!("--peer-cert {tls}/node-$3.pem --peer-key {tls}/node-$3.key --peer-ca {tls}/ca.pem");
-    let mut cluster = Cluster::with(3, with_mishaps(dir.path(), &files).await, &[]).await;
+    let mut cluster = Cluster::with(3, with_mishaps(dir, &files).await, &[]).await;
     cluster.server(1).ok(&["transfer-leader", "1"]).await;
+    cluster
+}
+
+fn expire(cluster: &Cluster) {
     for server in &cluster.servers {
         fs::write(server.data.with_extension("later"), "").unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_leader_whose_certificate_has_expired_hands_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = with_certificates(dir.path()).await;
+    expire(&cluster);
     let third = &cluster.servers[2];
     until("another leader", async || third.status().await.node.leader.is_some_and(|id| id != 1)).await;
     assert!(fetch(&cluster.servers[0], "/readyz").await.1.contains("certificate has expired"));
+}
+
+#[tokio::test]
+async fn an_expired_leader_stays_until_a_voter_is_back_that_only_its_successor_reaches() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = with_certificates(dir.path()).await;
+    cluster.server(2).kill().await;
+    cluster.silent(2).await;
+    expire(&cluster);
+    says(
+        cluster.server(1),
+        "node 2 does not respond to the leader; the certificate of this node has expired",
+    )
+    .await;
+    cluster.server(1).ok(&["put", "key", "before"]).await;
 
     let second = cluster.server(2);
-    second.terminate().await;
     second.start();
     second.status().await;
-    second.ok(&["put", "key", "value"]).await;
+    second.ok(&["put", "key", "after"]).await;
 }
