@@ -1,4 +1,4 @@
-//! Access to the metrics of a log-only node. It holds no tokens, so a member with a state vouches for its clients.
+//! Access to the status and metrics of a log-only node. It holds no tokens, so a voter with a state vouches for its clients.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -21,7 +21,7 @@ const ASK_MAX: Duration = Duration::from_secs(3);
 const QUESTIONS_MAX: usize = 4;
 /// Maximum number of clients that are remembered.
 const ADMITTED_MAX: usize = 64;
-/// The answer for a client that may read the metrics. The question is the digest of its token, or empty.
+/// The answer for a client that has access. The question is the digest of its token, or empty.
 const ADMIT: [u8; 1] = [1];
 /// The answer for any other client.
 const REJECT: [u8; 1] = [0];
@@ -43,7 +43,7 @@ impl Vouchers {
         Self { questions: Semaphore::new(QUESTIONS_MAX), admitted: Mutex::default() }
     }
 
-    /// Checks that a client with this token may read the metrics.
+    /// Checks that a client with this token may read the status and the metrics.
     pub(super) async fn admit(&self, node: &Node<()>, digest: Option<Digest>) -> Result<(), ApiError> {
         let question = digest.map_or_else(Vec::new, |digest| digest.0.to_vec());
         let asked = timeout(ASK_MAX, async {
@@ -66,14 +66,15 @@ impl Vouchers {
             }
             None if admitted.contains(&question) => Ok(()),
             None => {
-                let note = "no voter with data has confirmed that this client may read the metrics: start or upgrade one";
+                let note =
+                    "no voter with data has confirmed that this client has access: start or upgrade one";
                 Err(ApiError::from(ReadError::LogOnly).with_note(Some(note.to_owned())))
             }
         }
     }
 }
 
-/// Every token may read the metrics.
+/// Every token has access.
 fn may_read(tokens: &Tokens, question: &[u8]) -> bool {
     tokens.is_empty() || question.try_into().is_ok_and(|digest| find(tokens, &Digest(digest)).is_some())
 }

@@ -85,6 +85,7 @@ async fn the_small_third_is_ready_names_the_leader_and_guards_its_metrics() {
         reqwest::Client::new().get(&url).bearer_auth(token.trim()).send().await.unwrap().status()
     };
     until("no metrics without a token", async || fetch(third, "/metrics").await.0 == 401).await;
+    until("no status either", async || fetch(third, "/v1/status").await.0 == 401).await;
     until("none with a wrong one", async || with("wrong").await == 401).await;
     until("metrics with a token", async || with(&token).await == 200).await;
 
