@@ -28,7 +28,7 @@ pub(super) const LARGE_VALUES_FILE_BYTES: u64 = 8 * MIB;
 pub(super) const LARGE_VALUES_PART: f32 = 1.0 / 6.0;
 
 /// Number of new files that are merged together. A read may look into each; with fewer, merges write more. In between, it grows by one
-/// for each [`OVERLAPPING_STEP_BYTES`] of the state, so that their merge fits into the space that is kept free.
+/// for each [`OVERLAPPING_STEP_BYTES`] of the state or of the free space, so that their merge fits.
 const OVERLAPPING: [u64; 2] = [2, 8];
 const OVERLAPPING_STEP_BYTES: u64 = 256 * MIB;
 
@@ -115,7 +115,8 @@ impl Merger<'_> {
     /// Merges the level that is too large, if there is one. Returns whether there was.
     pub(super) fn merge_levels(&self) -> io::Result<bool> {
         let [least, most] = OVERLAPPING;
-        let overlapping = (least + self.files.tree.disk_space() / OVERLAPPING_STEP_BYTES).min(most);
+        let room = self.files.tree.disk_space().max(self.files.folder.free()?);
+        let overlapping = (least + room / OVERLAPPING_STEP_BYTES).min(most);
         self.close_gaps()?;
         self.step(self.leveled(overlapping as u8), Keys::new())
     }
@@ -423,6 +424,7 @@ mod tests {
     /// A state of about this size in bytes, whose keys were written in order or not. Returns their number too.
     fn filled(bytes: u64, size: usize, is_shuffled: bool) -> (State, u64) {
         let (mut state, count) = (State::new(), bytes / size as u64);
+        state.leave(200 * MIB);
         let mut keys: Vec<_> = (0..count).collect();
         if is_shuffled {
             keys.shuffle(&mut StdRng::seed_from_u64(1));
