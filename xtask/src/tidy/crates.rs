@@ -6,7 +6,7 @@ use crate::repo::Repo;
 /// Keys that every crate inherits from `[workspace.package]`.
 const INHERITED: &[&str] = &["version", "edition", "rust-version", "license"];
 /// Keys that describe a published crate.
-const DESCRIBING: &[&str] = &["repository.workspace", "description", "keywords", "categories"];
+const DESCRIBING: &[&str] = &["description", "keywords", "categories"];
 /// Files that a package contains.
 const PACKAGED: &[&str] = &["README.md", "LICENSE-MIT", "LICENSE-APACHE"];
 /// Tables with dependencies. Those of a target begin with `target.` and have the same endings.
@@ -126,8 +126,7 @@ mod tests {
 
     #[test]
     fn a_published_crate_is_described() {
-        let whole =
-            "[package]\nrepository.workspace = true\ndescription = \"A\"\nkeywords = []\ncategories = []\n";
+        let whole = "[package]\ndescription = \"A\"\nkeywords = []\ncategories = []\n";
         let beside =
             [("crates/a/README.md", ""), ("crates/a/LICENSE-MIT", ""), ("crates/a/LICENSE-APACHE", "")];
         let with = |manifest| [&[(PATH, manifest)], beside.as_slice()].concat();
