@@ -346,6 +346,18 @@ impl Range {
         self.start.as_deref().unwrap_or("").max(&self.prefix)
     }
 
+    /// The least bytes that are greater than all keys in the range; `None` if it has no end.
+    #[cfg(feature = "disk")]
+    pub(crate) fn bound(&self) -> Option<Vec<u8>> {
+        // UTF-8 has no byte 255.
+        let after = self
+            .prefix
+            .as_bytes()
+            .split_last()
+            .map(|(last, rest)| [rest, &[last.saturating_add(1)]].concat());
+        after.into_iter().chain(self.end.as_ref().map(|end| end.as_bytes().to_vec())).min()
+    }
+
     /// Takes a page from pairs in key order that begin with [`first`](Self::first).
     pub(crate) fn page(&self, revision: u64, pairs: impl Iterator<Item = (Arc<str>, Value)>) -> Page {
         let mut page = Page { entries: Vec::new(), next: None, revision };

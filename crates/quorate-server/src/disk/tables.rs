@@ -140,7 +140,8 @@ impl Tables {
 
     pub(super) fn notes(&self) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let pairs = self.pairs();
-        let notes = pairs.rows(NOTE, &[]).map(|row| row.map(|row| (row.key().to_vec(), row.value.to_vec())));
+        let notes =
+            pairs.rows(NOTE, &[], None).map(|row| row.map(|row| (row.key().to_vec(), row.value.to_vec())));
         notes.collect()
     }
 
@@ -257,12 +258,27 @@ impl Pairs {
 
     /// All pairs from this key on, in order.
     pub(super) fn from(&self, first: &str) -> impl Iterator<Item = io::Result<Row>> {
-        self.rows(PAIR, first.as_bytes())
+        self.between(first, None)
     }
 
-    /// The rows of this kind, from this one on.
-    fn rows(&self, kind: u8, first: &[u8]) -> impl Iterator<Item = io::Result<Row>> + use<> {
-        let range = name(kind, first)..vec![kind.saturating_add(1)];
+    /// The pairs from `first` on and before `end`, in order. Reads no value beyond them.
+    pub(super) fn between(
+        &self,
+        first: &str,
+        end: Option<&[u8]>,
+    ) -> impl Iterator<Item = io::Result<Row>> + use<> {
+        self.rows(PAIR, first.as_bytes(), end)
+    }
+
+    /// The rows of this kind, from `first` on and before `end`.
+    fn rows(
+        &self,
+        kind: u8,
+        first: &[u8],
+        end: Option<&[u8]>,
+    ) -> impl Iterator<Item = io::Result<Row>> + use<> {
+        let end = end.map_or_else(|| vec![kind.saturating_add(1)], |end| name(kind, end.max(first)));
+        let range = name(kind, first)..end;
         let mut rows = Some(guard(|| Ok(self.tree.range(range, *self.end, None))));
         iter::from_fn(move || {
             let mut open = match rows.take()? {

@@ -197,8 +197,11 @@ async fn a_damaged_value_is_fetched_again_without_a_restart() {
     let mut cluster = Cluster::with(3, PROGRAM.into(), &["--state", "disk"]).await;
     let value = with_damaged_value(&mut cluster).await;
     let server = cluster.server(1);
-    while server.quorate(&["get", "a", "--stale"]).await.stdout != value.as_bytes() {}
-    assert!(!is_damaged(server).await);
+    // Until its state is replaced, another member may answer.
+    while !server.data.join("state/2.whole").exists() || is_damaged(server).await {
+        server.quorate(&["get", "a", "--stale"]).await;
+    }
+    assert_eq!(server.ok(&["get", "a", "--stale"]).await, value);
     assert_eq!(server.ok(&["get", "b"]).await, "intact");
 }
 
@@ -215,6 +218,9 @@ async fn a_node_that_is_alone_serves_all_but_its_damaged_key() {
         assert!(is_damaged(server).await);
         server.ok(&["put", "c", round]).await;
         assert_eq!([server.ok(&["get", "b"]).await, server.ok(&["get", "c"]).await], ["intact", round]);
+        // The damaged key is the first one after this range.
+        server.ok(&["put", "A", round]).await;
+        assert!(server.ok(&["range", "A"]).await.contains(round));
         server.kill().await;
         server.start();
         server.caught_up().await;
