@@ -9,7 +9,7 @@ pub(crate) const MACHINES: u8 = 6;
 /// What happens. The numbers that follow the name are machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verb {
-    /// Forms a cluster of the first machines, this many. Always the first act.
+    /// Forms a cluster of the first machines, this many. Once in each sequence; only the setup comes before it.
     Form,
     Start,
     StartAll,
@@ -77,6 +77,69 @@ pub(crate) enum Verb {
     AtOnce,
     /// Starts with the other build of the program.
     Upgrade,
+    /// The nodes of this machine keep their state on disk from now on.
+    OnDisk,
+    /// New nodes of this machine are log-only.
+    LogOnly,
+    /// This machine gets the highest priority.
+    Prefer,
+    /// All nodes start with `--machine` instead of `--id`. Only before `form`, like the next three.
+    ByMachine,
+    /// All nodes have a zone.
+    Zones,
+    /// Members connect with certificates.
+    Tls,
+    /// Nodes take a snapshot after every other entry.
+    SnapshotOften,
+    /// Sets the quorum rule with this number; `setup.rs` lists them.
+    Rule,
+    /// A new node, which an operator adds as a learner.
+    Learn,
+    Promote,
+    /// Both are asked to stop at the same moment.
+    StopTwo,
+    /// Kills this machine, starts all others, and checks.
+    Without,
+    /// Each sync waits, until the process ends or `unhang`.
+    Hang,
+    Unhang,
+    /// Another program takes all free space of the disk.
+    Fill,
+    /// The same, except for what the guide asks to keep free.
+    Cramp,
+    Free,
+    /// A state on disk moves to a disk of its own, which is the one that is filled from now on.
+    StateApart,
+    /// Writes large values. The second number is their size in megabytes.
+    Load,
+    /// Deletes half of those.
+    Unload,
+    /// A value in a state on disk gets a wrong byte, while its node runs.
+    Rot,
+    /// Removes everything in the folder of a state on disk.
+    EmptyState,
+    /// Removes that folder.
+    LoseState,
+    /// A client reads the damaged value of this machine, and writes it again.
+    Touch,
+    /// The machine ends, and loses what it has not synced.
+    PowerFail,
+    PowerFailAll,
+    /// These two machines do not reach each other.
+    Cut,
+    /// The first machine reaches only the second one.
+    Bridge,
+    /// All machines reach each other again.
+    Mend,
+    /// The certificate of this machine expires.
+    Expire,
+    Renew,
+    /// The client that watches moves to this machine.
+    Watch,
+    /// Conditional writes.
+    WriteIf,
+    /// A client writes all the time during the next act.
+    Busy,
     /// Checks what must hold now.
     Check,
 }
@@ -124,7 +187,63 @@ pub(crate) const VERBS: &[(Verb, &str, usize)] = &[
     (Verb::Interrupt, "interrupt", 1),
     (Verb::AtOnce, "at-once", 0),
     (Verb::Upgrade, "upgrade", 1),
+    (Verb::OnDisk, "on-disk", 1),
+    (Verb::LogOnly, "log-only", 1),
+    (Verb::Prefer, "prefer", 1),
+    (Verb::ByMachine, "by-machine", 0),
+    (Verb::Zones, "zones", 0),
+    (Verb::Tls, "tls", 0),
+    (Verb::SnapshotOften, "snapshot-often", 0),
+    (Verb::Rule, "rule", 1),
+    (Verb::Learn, "learn", 1),
+    (Verb::Promote, "promote", 1),
+    (Verb::StopTwo, "stop-two", 2),
+    (Verb::Without, "without", 1),
+    (Verb::Hang, "hang", 1),
+    (Verb::Unhang, "unhang", 1),
+    (Verb::Fill, "fill", 1),
+    (Verb::Cramp, "cramp", 1),
+    (Verb::Free, "free", 1),
+    (Verb::StateApart, "state-apart", 1),
+    (Verb::Load, "load", 2),
+    (Verb::Unload, "unload", 1),
+    (Verb::Rot, "rot", 1),
+    (Verb::EmptyState, "empty-state", 1),
+    (Verb::LoseState, "lose-state", 1),
+    (Verb::Touch, "touch", 1),
+    (Verb::PowerFail, "power-fail", 1),
+    (Verb::PowerFailAll, "power-fail-all", 0),
+    (Verb::Cut, "cut", 2),
+    (Verb::Bridge, "bridge", 2),
+    (Verb::Mend, "mend", 0),
+    (Verb::Expire, "expire", 1),
+    (Verb::Renew, "renew", 1),
+    (Verb::Watch, "watch", 1),
+    (Verb::WriteIf, "write-if", 1),
+    (Verb::Busy, "busy", 0),
     (Verb::Check, "check", 0),
+];
+
+/// The features that should meet each other, with the acts that use them.
+pub(crate) const FEATURES: &[(&str, &[Verb])] = &[
+    ("states on disk", &[Verb::OnDisk]),
+    ("log-only members", &[Verb::LogOnly]),
+    ("--machine", &[Verb::ByMachine]),
+    ("zones", &[Verb::Zones]),
+    ("quorum rules", &[Verb::Rule]),
+    ("priorities", &[Verb::Prefer]),
+    ("certificates", &[Verb::Tls]),
+    ("learners", &[Verb::Learn]),
+    ("full disks", &[Verb::Fill, Verb::Cramp]),
+    ("hanging disks", &[Verb::Hang]),
+    ("damaged states", &[Verb::Rot, Verb::EmptyState, Verb::LoseState]),
+    ("power failures", &[Verb::PowerFail, Verb::PowerFailAll]),
+    ("cut links", &[Verb::Cut, Verb::Bridge]),
+    ("watches", &[Verb::Watch]),
+    ("conditional writes", &[Verb::WriteIf]),
+    ("lost folders", &[Verb::LoseLog, Verb::EmptyLog, Verb::LoseSnapshots, Verb::LoseDisk, Verb::Older]),
+    ("new members", &[Verb::Join, Verb::JoinCut, Verb::Add, Verb::Replace]),
+    ("new clusters", &[Verb::Restore, Verb::Recover, Verb::RecoverCut]),
 ];
 
 /// One act.
@@ -146,7 +265,45 @@ impl Act {
     }
 }
 
+impl Acts {
+    /// Whether this sequence has the acts of another one in their order, among others. Machines but the first may have other numbers.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        // Each sequence writes and checks at its end.
+        let wanted = other.0.iter().filter(|act| !matches!(act.verb, Verb::Write | Verb::Check));
+        contains(&self.0, &wanted.copied().collect::<Vec<Act>>(), [0, 1, 0, 0, 0, 0, 0])
+    }
+
+    /// Whether one of these acts is in the sequence.
+    pub(crate) fn has(&self, verbs: &[Verb]) -> bool {
+        self.0.iter().any(|act| verbs.contains(&act.verb))
+    }
+}
+
+/// Whether `acts` have all of `wanted` in this order, maybe on other machines. `machines` has the one that each wanted one stands for.
+fn contains(acts: &[Act], wanted: &[Act], machines: [u8; MACHINES as usize + 1]) -> bool {
+    let Some((first, rest)) = wanted.split_first() else { return true };
+    (1..).zip(acts).filter(|(_, act)| act.verb == first.verb).any(|(end, act)| {
+        let mut machines = machines;
+        let fits = (0..).zip(first.on.into_iter().zip(act.on)).all(|(place, (wanted, found))| {
+            let is_number = matches!((act.verb, place), (Verb::Form | Verb::Rule, _) | (Verb::Load, 1));
+            let is_free = !machines.contains(&found);
+            match machines.get_mut(usize::from(wanted)).filter(|_| !is_number && wanted > 0) {
+                Some(machine) if *machine == 0 && is_free => std::mem::replace(machine, found) == 0,
+                Some(machine) => *machine == found,
+                None => wanted == found,
+            }
+        });
+        fits && contains(acts.get(end..).unwrap_or_default(), rest, machines)
+    })
+}
+
 impl Verb {
+    /// Whether the act may come before `form`.
+    pub(crate) fn is_setup(self) -> bool {
+        use Verb::{ByMachine, LogOnly, OnDisk, Prefer, SnapshotOften, Tls, Zones};
+        matches!(self, OnDisk | LogOnly | Prefer | ByMachine | Zones | Tls | SnapshotOften)
+    }
+
     fn row(self) -> (&'static str, usize) {
         let row = VERBS.iter().find(|(verb, ..)| *verb == self);
         row.map_or(("?", 0), |(_, name, machines)| (name, *machines))
@@ -161,31 +318,40 @@ impl fmt::Display for Act {
     }
 }
 
+impl FromStr for Verb {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        let found = VERBS.iter().find(|(_, known, _)| *known == name);
+        found.map(|(verb, ..)| *verb).ok_or_else(|| {
+            let names: Vec<&str> = VERBS.iter().map(|(_, name, _)| *name).collect();
+            format!("no act `{name}`; there are {}", names.join(", "))
+        })
+    }
+}
+
 impl FromStr for Act {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut words = text.split_whitespace();
         let name = words.next().ok_or("an act is missing between two commas")?;
-        let found = VERBS.iter().find(|(_, known, _)| *known == name);
-        let (verb, _, machines) = found.ok_or_else(|| {
-            let names: Vec<&str> = VERBS.iter().map(|(_, name, _)| *name).collect();
-            format!("no act `{name}`; there are {}", names.join(", "))
-        })?;
+        let verb: Verb = name.parse()?;
+        let (_, machines) = verb.row();
         let on: Vec<u8> = words.filter_map(|word| word.parse().ok()).collect();
         // Not all numbers are machines.
         let limits = match verb {
-            Verb::RecoverCut => [MACHINES, u8::MAX],
+            Verb::RecoverCut | Verb::Load => [MACHINES, u8::MAX],
             Verb::Interrupt => [u8::MAX, 0],
             _ => [MACHINES, MACHINES],
         };
         let in_range = on.iter().zip(limits).all(|(machine, limit)| (1..=limit).contains(machine));
-        if on.len() != *machines || !in_range {
+        if on.len() != machines || !in_range {
             return Err(format!(
                 "`{text}`: `{name}` takes {machines} numbers, machines from 1 to {MACHINES}"
             ));
         }
-        Ok(Self::new(*verb, &on))
+        Ok(Self::new(verb, &on))
     }
 }
 
@@ -204,9 +370,9 @@ impl FromStr for Acts {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let acts = lines.flat_map(|line| line.trim_end_matches(',').split(',')).map(str::parse);
         let acts = acts.collect::<Result<Vec<Act>, String>>()?;
-        match acts.first() {
+        match acts.iter().find(|act| !act.verb.is_setup()) {
             Some(Act { verb: Verb::Form, .. }) => Ok(Self(acts)),
-            _ => Err("a sequence begins with `form N`, which forms a cluster of N nodes".to_owned()),
+            _ => Err("a sequence begins with `form N`, which forms a cluster of N nodes; only the setup comes before it".to_owned()),
         }
     }
 }
@@ -227,6 +393,16 @@ mod tests {
     fn a_sequence_may_have_lines_and_comments() {
         let acts: Acts = "# why\nform 3, stop 2,\n  write 1\n".parse().unwrap();
         assert_eq!(acts.to_string(), "form 3, stop 2, write 1");
+    }
+
+    #[test]
+    fn a_sequence_is_like_a_shorter_one_on_other_machines() {
+        let acts: Acts = "zones, form 3, stop 2, learn 5, write 1, stop 5".parse().unwrap();
+        let is_like = |text: &str| acts.is_like(&text.parse().unwrap());
+        assert!(is_like("form 3, learn 4, stop 4, check") && is_like("form 3, stop 3, stop 2"));
+        for other in ["form 5", "form 3, stop 1", "form 3, stop 4, learn 4", "form 3, learn 4, stop 2"] {
+            assert!(!is_like(other), "{other}");
+        }
     }
 
     #[test]

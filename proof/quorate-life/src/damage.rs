@@ -1,9 +1,17 @@
 //! What happens to directories: parts are lost and come back, copies are taken and put back.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 
-use crate::machine::{copy, remove};
-use crate::world::{Disk, Kept, Trouble, World};
+use crate::clients::value_of;
+use crate::http::Response;
+use crate::machine::{copy, files, remove};
+use crate::model::Promise;
+use crate::world::{ANSWER_MAX, Disk, Kept, Trouble, World, broken};
+
+/// Maximum size of a file in which a value is looked for.
+const SEARCHED_BYTES_MAX: u64 = 20 << 20;
 
 /// A part of a data directory that can be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,6 +20,9 @@ pub(crate) enum Part {
     /// The files of the log; its folder stays.
     LogFiles,
     Snapshots,
+    State,
+    /// The files of a state on disk; its folder stays.
+    StateFiles,
     All,
 }
 
@@ -21,6 +32,7 @@ impl Part {
         match self {
             Self::Log | Self::LogFiles => "log",
             Self::Snapshots => "snapshots",
+            Self::State | Self::StateFiles => "state",
             Self::All => "",
         }
     }
@@ -40,9 +52,10 @@ impl World {
             return Ok(false);
         }
         self.kill(number);
+        self.open_up(number)?;
         let place = self.aside(number, "lost");
         fs::rename(&from, &place)?;
-        if part == Part::LogFiles {
+        if matches!(part, Part::LogFiles | Part::StateFiles) {
             fs::create_dir(&from)?;
         }
         let state = self.disk(number).clone();
@@ -53,10 +66,14 @@ impl World {
         if part == Part::All {
             // The machine starts the same service again, with an empty disk. It may join another cluster.
             self.model.replaced(&uid);
-            let excuse = Some("its id belongs to another directory".to_owned());
-            *self.disk(number) = Disk { excuse, ..Disk::default() };
+            let joins = self.setup.is_by_machine;
+            let excuse = (!joins).then(|| "its id belongs to another directory".to_owned());
+            *self.disk(number) = Disk { excuse, joins, ..Disk::default() };
         } else {
-            let can_heal = part != Part::LogFiles && self.can_heal(number);
+            let can_heal = part != Part::LogFiles && self.can_heal(number, part);
+            let holders =
+                self.other_voters(number).iter().filter(|voter| !voter.contains("log-only")).count();
+            self.disk(number).has_only_state = holders == 0 && part.path() == "state";
             self.model.damaged(&uid, &format!("{} is missing on machine {number}", part.path()));
             if can_heal {
                 self.model.heals(&uid);
@@ -65,12 +82,63 @@ impl World {
         Ok(true)
     }
 
+    /// Writes a value that no other act reads, and changes a byte of it in the state on disk of a running node.
+    pub(crate) fn rot(&mut self, number: u8) -> Result<bool, Trouble> {
+        let (disk, key) = (self.disk(number).clone(), format!("r{}", self.next()));
+        let Some(uid) =
+            disk.uid.filter(|uid| self.serving().contains(uid) && disk.is_on_disk && !disk.is_log_only)
+        else {
+            return Ok(false);
+        };
+        let (value, path) = (value_of(&key), format!("/v1/kv/{key}"));
+        let is_stored =
+            self.ask(number, "PUT", &path, &value, ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
+                && self.ask(number, "GET", &path, "", ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
+                && self.post(number, "/v1/admin/snapshot", "{}");
+        // Large states take too long to search.
+        let small = |file: &PathBuf| file.metadata().is_ok_and(|found| found.len() < SEARCHED_BYTES_MAX);
+        for file in files(&self.machine(number).data().join("state"))
+            .into_iter()
+            .filter(|file| is_stored && small(file))
+        {
+            // The node may delete the file at any moment.
+            let bytes = fs::read(&file).unwrap_or_default();
+            let found = bytes.windows(value.len()).position(|part| part == value.as_bytes());
+            if let Some((at, file)) = found.zip(File::options().write(true).open(file).ok()) {
+                file.write_all_at(b"!", (at + value.len() / 2) as u64)?;
+                self.model.rots(&uid, &key);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// A client reads the damaged value of a machine, which must not be wrong, and writes it again.
+    pub(crate) fn touch(&mut self, number: u8) -> Result<bool, Trouble> {
+        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let Some(key) = self.model.directory(&uid).rotten else { return Ok(false) };
+        self.read_rotten(number, &key)?;
+        Ok(self.ask(number, "PUT", &format!("/v1/kv/{key}"), &value_of(&key), ANSWER_MAX).is_ok())
+    }
+
+    /// Returns whether a machine has the right value of a key that was damaged.
+    pub(crate) fn read_rotten(&mut self, number: u8, key: &str) -> Result<bool, Trouble> {
+        match self.ask(number, "GET", &format!("/v1/kv/{key}?stale=true"), "", ANSWER_MAX) {
+            Ok(Response { status: 200, text, .. }) if text != value_of(key) => {
+                broken(Promise::Kept, format!("machine {number} returns a damaged value of {key}"))
+            }
+            answer => Ok(answer.is_ok_and(|answer| answer.status == 200)),
+        }
+    }
+
     /// Whether a node repairs itself if a folder is removed: it knows other voters and its last vote.
-    fn can_heal(&mut self, number: u8) -> bool {
+    fn can_heal(&mut self, number: u8, part: Part) -> bool {
         let data = self.machine(number).data();
         let uid = self.disk(number).uid.clone().unwrap_or_default();
         let before = self.model.directory(&uid);
-        let has_others = fs::read_to_string(data.join("voters")).is_ok_and(|voters| !voters.is_empty());
+        // A log-only voter has no state to give.
+        let has_others =
+            self.other_voters(number).iter().any(|voter| part == Part::Log || !voter.contains("log-only"));
         // Older builds do not keep the vote.
         !self.is_mixed
             && has_others
@@ -78,10 +146,17 @@ impl World {
             && (before.damage.is_none() || before.heals)
     }
 
+    /// The other voters that a directory lists.
+    fn other_voters(&mut self, number: u8) -> Vec<String> {
+        let voters = fs::read_to_string(self.machine(number).data().join("voters")).unwrap_or_default();
+        voters.lines().map(str::to_owned).collect()
+    }
+
     /// Puts back what was lost last.
     pub(crate) fn put_back(&mut self, number: u8) -> Result<bool, Trouble> {
         let Some(lost) = self.lost.remove(&number) else { return Ok(false) };
         self.kill(number);
+        self.open_up(number)?;
         let to = self.machine(number).data().join(lost.part);
         remove(&to)?;
         if let Some(parent) = to.parent() {
@@ -98,6 +173,7 @@ impl World {
         if self.machine(number).runs() || !data.exists() {
             return Ok(false);
         }
+        self.open_up(number)?;
         let place = self.aside(number, "copy");
         copy(&data, &place)?;
         let state = self.disk(number).clone();
@@ -111,6 +187,7 @@ impl World {
     pub(crate) fn put_back_copy(&mut self, number: u8) -> Result<bool, Trouble> {
         let Some(kept) = self.copies.get(&number).cloned() else { return Ok(false) };
         self.kill(number);
+        self.open_up(number)?;
         let data = self.machine(number).data();
         copy(&kept.place, &data)?;
         self.came_back(number, kept);
@@ -121,6 +198,7 @@ impl World {
     fn came_back(&mut self, number: u8, kept: Kept) {
         let Kept { part, id, state, directory, .. } = kept;
         let version = state.version;
+        self.disk(number).has_only_state = false;
         let uid = state.uid.clone().unwrap_or_default();
         let is_same = if part.is_empty() {
             self.latest.get(&uid) == Some(&state.version)
@@ -130,6 +208,11 @@ impl World {
         if part.is_empty() {
             self.machine(number).id = id;
             *self.disk(number) = state;
+            if self.setup.is_by_machine {
+                // It takes its place back from the node that its machine has started in between.
+                self.disk(number).is_added = self.model.clusters() == 1;
+                self.model.may_vote(&uid);
+            }
         }
         if is_same {
             let now = self.model.directory(&uid);
@@ -149,13 +232,14 @@ impl World {
     /// Moves the whole directory of a machine aside, for a new node in its place. The old one may come back.
     pub(crate) fn clear(&mut self, number: u8) -> Result<(), Trouble> {
         self.kill(number);
+        self.open_up(number)?;
         self.lose(number, Part::All)?;
         *self.disk(number) = Disk::default();
         Ok(())
     }
 
     /// A new place in the folder of a machine.
-    fn aside(&mut self, number: u8, name: &str) -> std::path::PathBuf {
+    fn aside(&mut self, number: u8, name: &str) -> PathBuf {
         let name = format!("{name}-{}", self.next());
         self.machine(number).aside(&name)
     }

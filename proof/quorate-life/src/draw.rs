@@ -3,9 +3,13 @@
 use quorate_sim::dice::Dice;
 
 use crate::acts::{Act, Acts, MACHINES, Verb};
+use crate::play::{HANDOVERS, SUDDEN};
 
-/// Acts that every sequence may have, and how often.
-const ALWAYS: &[(Verb, u64)] = &[
+/// Acts, and how often each is drawn.
+type Weights = &'static [(Verb, u64)];
+
+/// The common acts of a sequence in which nodes are often down.
+const STORMY: Weights = &[
     (Verb::Start, 8),
     (Verb::StartAll, 1),
     (Verb::Stop, 4),
@@ -16,8 +20,12 @@ const ALWAYS: &[(Verb, u64)] = &[
     (Verb::Write, 6),
 ];
 
+/// The same if a majority runs most of the time, so that more is promised.
+const CALM: Weights =
+    &[(Verb::Start, 4), (Verb::Stop, 3), (Verb::Write, 3), (Verb::Transfer, 1), (Verb::Without, 1)];
+
 /// Acts of which each sequence has a few kinds. So it does more with them than if all were mixed.
-const SOMETIMES: &[&[(Verb, u64)]] = &[
+const SOMETIMES: &[Weights] = &[
     &[(Verb::LoseLog, 5), (Verb::Return, 1)],
     &[(Verb::EmptyLog, 4), (Verb::LoseSnapshots, 2), (Verb::Snapshot, 2), (Verb::Return, 1)],
     &[(Verb::LoseDisk, 4), (Verb::Return, 2), (Verb::Init, 2)],
@@ -40,6 +48,122 @@ const SOMETIMES: &[&[(Verb, u64)]] = &[
     &[(Verb::Check, 2), (Verb::Read, 4)],
 ];
 
+/// More kinds, for sequences with a setup.
+const FAULTS: &[Weights] = &[
+    &[(Verb::Hang, 8), (Verb::Unhang, 3)],
+    &[(Verb::Fill, 8), (Verb::Free, 3)],
+    &[(Verb::Load, 6), (Verb::Cramp, 2), (Verb::Free, 1)],
+    &[(Verb::PowerFail, 4), (Verb::PowerFailAll, 4), (Verb::Snapshot, 2)],
+    &[(Verb::Cut, 3), (Verb::Bridge, 8), (Verb::Mend, 2)],
+    &[(Verb::Learn, 8), (Verb::Promote, 2)],
+    &[(Verb::Rule, 8), (Verb::Halt, 2), (Verb::Hang, 2)],
+    &[(Verb::Remove, 4), (Verb::StopTwo, 4), (Verb::Transfer, 2)],
+    &[(Verb::Rot, 6), (Verb::EmptyState, 2), (Verb::LoseState, 2), (Verb::OnDisk, 2)],
+    &[(Verb::Join, 4), (Verb::Replace, 4)],
+];
+
+/// The setup: each part with its chance in twelve, and the kinds of which it brings one more often than others.
+const SETUP: &[(Verb, u64, &[Weights])] = &[
+    (
+        Verb::OnDisk,
+        7,
+        &[
+            &[(Verb::Rot, 8)],
+            &[(Verb::EmptyState, 4), (Verb::LoseState, 4), (Verb::Return, 1)],
+            &[(Verb::Load, 8)],
+            &[(Verb::Fill, 6), (Verb::StateApart, 3)],
+            &[(Verb::PowerFail, 8)],
+        ],
+    ),
+    (Verb::LogOnly, 4, &[&[(Verb::Replace, 10)]]),
+    (Verb::ByMachine, 3, &[&[(Verb::LoseDisk, 10)]]),
+    (Verb::Zones, 3, &[&[(Verb::Rule, 8), (Verb::Join, 4)]]),
+    (Verb::Prefer, 4, &[&[(Verb::Fill, 8), (Verb::Prefer, 2)], &[(Verb::Hang, 4), (Verb::Add, 4)]]),
+    (Verb::Tls, 2, &[&[(Verb::Expire, 8), (Verb::Renew, 2)]]),
+    (Verb::SnapshotOften, 6, &[]),
+];
+
+/// The machine of an act that follows another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum On {
+    Same,
+    Any,
+    Leader,
+    /// One that runs, and does not lead.
+    Follower,
+    /// The machine of the act before this one.
+    Last,
+}
+
+/// What often follows an act, because a fault shows only when something needs the part that it hit. Each has a chance in ten.
+const SEQUELS: &[(Verb, u64, &[(Verb, On)])] = &[
+    (Verb::Rot, 6, &[(Verb::Join, On::Any), (Verb::Check, On::Any)]),
+    (Verb::Rot, 3, &[(Verb::Touch, On::Same)]),
+    (Verb::EmptyState, 8, &[(Verb::Start, On::Same)]),
+    (Verb::LoseState, 8, &[(Verb::Start, On::Same)]),
+    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Unload, On::Same), (Verb::Check, On::Any)]),
+    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Join, On::Any), (Verb::Check, On::Any)]),
+    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Backup, On::Same)]),
+    (
+        Verb::Cramp,
+        8,
+        &[(Verb::Stop, On::Same), (Verb::Load, On::Any), (Verb::Start, On::Same), (Verb::Check, On::Any)],
+    ),
+    (Verb::StateApart, 9, &[(Verb::Fill, On::Same), (Verb::Check, On::Any)]),
+    (Verb::Fill, 3, &[(Verb::Load, On::Any)]),
+    (Verb::Fill, 2, &[(Verb::Snapshot, On::Same)]),
+    (Verb::Fill, 4, &[(Verb::Check, On::Any)]),
+    (Verb::Hang, 3, &[(Verb::Hang, On::Any), (Verb::Check, On::Any)]),
+    (Verb::Hang, 5, &[(Verb::Check, On::Any), (Verb::Unhang, On::Same)]),
+    (Verb::PowerFail, 7, &[(Verb::Start, On::Same)]),
+    (Verb::PowerFailAll, 8, &[(Verb::StartAll, On::Any)]),
+    (Verb::Bridge, 8, &[(Verb::Check, On::Any)]),
+    (Verb::Cut, 5, &[(Verb::Write, On::Same)]),
+    (Verb::Expire, 7, &[(Verb::Stop, On::Any), (Verb::Start, On::Last), (Verb::Check, On::Any)]),
+    (Verb::Learn, 6, &[(Verb::Stop, On::Same), (Verb::Start, On::Same)]),
+    (
+        Verb::Rule,
+        2,
+        &[
+            (Verb::Kill, On::Follower),
+            (Verb::Kill, On::Follower),
+            (Verb::Check, On::Any),
+            (Verb::Transfer, On::Follower),
+        ],
+    ),
+    (
+        Verb::Rule,
+        2,
+        &[
+            (Verb::Kill, On::Follower),
+            (Verb::Kill, On::Follower),
+            (Verb::Check, On::Any),
+            (Verb::Hang, On::Leader),
+        ],
+    ),
+    (
+        Verb::Rule,
+        2,
+        &[
+            (Verb::Kill, On::Follower),
+            (Verb::Kill, On::Follower),
+            (Verb::Check, On::Any),
+            (Verb::Remove, On::Leader),
+        ],
+    ),
+    (Verb::Rule, 2, &[(Verb::Join, On::Any)]),
+    (Verb::Replace, 5, &[(Verb::Without, On::Leader)]),
+    (Verb::Stop, 2, &[(Verb::Write, On::Leader), (Verb::Write, On::Leader)]),
+    (
+        Verb::LoseDisk,
+        4,
+        &[(Verb::Start, On::Same), (Verb::Check, On::Any), (Verb::Return, On::Same), (Verb::Start, On::Same)],
+    ),
+];
+
+/// Megabytes that a sequence loads at most. A state of this size is larger than the free space that the guide asks for.
+const MEGABYTES_MAX: u8 = 64;
+
 /// Most kinds of a sequence.
 const KINDS_MAX: u64 = 3;
 
@@ -60,46 +184,157 @@ struct Sketch {
     is_halted: bool,
     has_lost: bool,
     has_copy: bool,
+    is_on_disk: bool,
+    is_log_only: bool,
+    /// A guess: the founder leads until it ends, or another node is chosen.
+    leads: bool,
+    is_preferred: bool,
+    has_fault: bool,
+}
+
+/// A sequence while it is drawn.
+struct Draft {
+    dice: Dice,
+    acts: Vec<Act>,
+    machines: [Sketch; MACHINES as usize],
+    weights: Vec<(Verb, u64)>,
+    /// Whether it has a setup, and the acts that need one. Only others can have nodes of an older build.
+    is_rich: bool,
+    is_busy: bool,
+    megabytes: u8,
 }
 
 /// The sequence of a seed.
 pub(crate) fn draw(seed: u64) -> Acts {
     let mut dice = Dice(seed);
-    let nodes = [3, 3, 3, 3, 3, 3, 1, 5].get(dice.below(8) as usize).copied().unwrap_or(3);
-    let mut weights = ALWAYS.to_vec();
-    for _ in 0..=dice.below(KINDS_MAX) {
-        weights.extend(dice.pick(SOMETIMES).copied().unwrap_or_default());
+    let is_rich = dice.chance(3, 4);
+    let nodes = dice.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 1, 2]).copied().unwrap_or(3);
+    let (is_busy, is_calm) = (is_rich && dice.chance(1, 2), is_rich && dice.chance(2, 3));
+    let weights = if is_calm { CALM } else { STORMY }.to_vec();
+    let mut draft = Draft {
+        dice,
+        acts: Vec::new(),
+        machines: Default::default(),
+        weights,
+        is_rich,
+        is_busy,
+        megabytes: 0,
+    };
+    for _ in 0..=draft.dice.below(KINDS_MAX) {
+        let kinds = if is_rich && draft.dice.chance(3, 5) { FAULTS } else { SOMETIMES };
+        draft.weights.extend(draft.dice.pick(kinds).copied().unwrap_or_default());
     }
-    let mut machines = [Sketch::default(); MACHINES as usize];
-    for machine in machines.iter_mut().take(usize::from(nodes)) {
-        (machine.has_node, machine.runs) = (true, true);
+    draft.form(nodes);
+    let length = draft.acts.len() as u64 + ACTS.start + draft.dice.below(ACTS.end - ACTS.start);
+    while (draft.acts.len() as u64) < length {
+        draft.extend();
     }
-    let mut has_backup = false;
-    let mut acts = vec![Act::new(Verb::Form, &[nodes])];
-    let length = ACTS.start + dice.below(ACTS.end - ACTS.start);
-    while (acts.len() as u64) < length {
-        if let Some(next) = acts.last().and_then(|last| follow(*last, &machines, &mut dice)) {
-            change(next.verb, next.on, &mut machines);
-            acts.push(next);
-            continue;
+    Acts(draft.acts)
+}
+
+impl Draft {
+    /// Draws the setup, and forms the cluster.
+    fn form(&mut self, nodes: u8) {
+        let mut later = Vec::new();
+        for (verb, chance, kinds) in SETUP {
+            if !self.is_rich || !self.dice.chance(*chance, 12) {
+                continue;
+            }
+            if self.dice.chance(2, 3) {
+                self.weights.extend(self.dice.pick(kinds).copied().unwrap_or_default());
+            }
+            let on: Vec<u8> = match verb {
+                Verb::OnDisk => {
+                    (1..=MACHINES).filter(|number| *number == 1 || self.dice.chance(1, 2)).collect()
+                }
+                Verb::LogOnly => (nodes > 1).then_some(nodes).into_iter().collect(),
+                Verb::Prefer => vec![if nodes > 1 && self.dice.chance(1, 2) { 2 } else { 1 }],
+                _ => vec![0],
+            };
+            for number in on {
+                let act = Act::new(*verb, &[number]);
+                // A node that moves its state to disk has a purged log, and so it sends snapshots.
+                if *verb == Verb::OnDisk && number == 1 && self.dice.chance(1, 2) {
+                    later.extend([act, Act::new(Verb::Transfer, &[1])]);
+                } else {
+                    self.push(act);
+                }
+            }
         }
-        let all: u64 = weights.iter().map(|(_, weight)| weight).sum();
-        let mut place = dice.below(all);
-        let drawn = weights.iter().find(|(_, weight)| {
-            let is_here = place < *weight;
-            place = place.saturating_sub(*weight);
-            is_here
-        });
-        let Some((verb, _)) = drawn else { break };
-        if *verb == Verb::Restore && !has_backup {
-            continue;
+        self.push(Act::new(Verb::Form, &[nodes]));
+        for verb in [Verb::Watch, Verb::WriteIf] {
+            if self.is_rich && self.dice.chance(1, 3) {
+                self.weights.push((verb, 3));
+                later.push(Act::new(if verb == Verb::Watch { verb } else { Verb::Write }, &[1]));
+            }
         }
-        let Some(on) = choose(*verb, &machines, &mut dice) else { continue };
-        has_backup |= *verb == Verb::Backup;
-        change(*verb, on, &mut machines);
-        acts.push(Act::new(*verb, &on));
+        later.into_iter().for_each(|act| self.push(act));
     }
-    Acts(acts)
+
+    /// Draws the next act, with those that follow it.
+    fn extend(&mut self) {
+        if let Some(next) = self.acts.last().and_then(|last| follow(*last, &self.machines, &mut self.dice)) {
+            return self.push(next);
+        }
+        let Some(verb) = weighted(&mut self.dice, self.weights.iter().copied(), 0) else { return };
+        let Some(on) = choose(verb, &self.machines, &mut self.dice) else { return };
+        let has_backup = self.acts.iter().any(|act| act.verb == Verb::Backup);
+        if verb == Verb::Restore && !has_backup {
+            return;
+        }
+        self.push(Act::new(verb, &on));
+        let sequels = SEQUELS.iter().filter(|(after, ..)| *after == verb && self.is_rich);
+        let sequel = weighted(&mut self.dice, sequels.map(|(_, chance, sequel)| (*sequel, *chance)), 10);
+        let mut last = on;
+        for (verb, whom) in sequel.unwrap_or_default() {
+            let Some(any) =
+                choose(*verb, &self.machines, &mut self.dice).or((*whom != On::Any).then_some([0, 0]))
+            else {
+                return;
+            };
+            last = match whom {
+                On::Same => [on[0], any[1]],
+                On::Any => any,
+                On::Last => last,
+                On::Leader | On::Follower => {
+                    let fits = |machine: &Sketch| machine.runs && machine.leads == (*whom == On::Leader);
+                    let Some(number) = one_of(&self.machines, &mut self.dice, fits) else { return };
+                    [number, any[1]]
+                }
+            };
+            self.push(Act::new(*verb, &last));
+        }
+    }
+
+    fn push(&mut self, mut act: Act) {
+        let Act { verb, on: [number, other] } = act;
+        if verb == Verb::Load {
+            act.on[1] = other.min(MEGABYTES_MAX - self.megabytes).max(1);
+            self.megabytes = (self.megabytes + other).min(MEGABYTES_MAX);
+        }
+        let is_log_only =
+            self.machines.get(usize::from(number).wrapping_sub(1)).is_some_and(|old| old.is_log_only);
+        if verb == Verb::Replace && is_log_only && self.dice.chance(3, 4) {
+            self.push(Act::new(Verb::LogOnly, &[other]));
+        }
+        if self.is_busy && (HANDOVERS.contains(&verb) || SUDDEN.contains(&verb)) && self.dice.chance(2, 3) {
+            self.acts.push(Act::new(Verb::Busy, &[]));
+        }
+        change(verb, act.on, &mut self.machines);
+        self.acts.push(act);
+    }
+}
+
+/// One of these choices, by their weights. If they add up to less than `whole`, the rest is the chance of none.
+fn weighted<T>(dice: &mut Dice, choices: impl Iterator<Item = (T, u64)> + Clone, whole: u64) -> Option<T> {
+    let mut place = dice.below(whole.max(choices.clone().map(|(_, weight)| weight).sum()));
+    for (choice, weight) in choices {
+        if place < weight {
+            return Some(choice);
+        }
+        place -= weight;
+    }
+    None
 }
 
 /// What comes next, most of the time: what was repaired is started, clients go on with what is left, and after an outage of
@@ -141,17 +376,48 @@ fn follow(last: Act, machines: &[Sketch], dice: &mut Dice) -> Option<Act> {
     Some(Act::new(verb, &on))
 }
 
+fn one_of(machines: &[Sketch], dice: &mut Dice, fits: impl Fn(&Sketch) -> bool) -> Option<u8> {
+    let fitting = (1..).zip(machines).filter(|(_, machine)| fits(machine)).map(|(number, _)| number);
+    dice.pick(&fitting.collect::<Vec<u8>>()).copied()
+}
+
 /// Machines for an act, or `None` if it would do nothing.
 fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
-    let one = |dice: &mut Dice, fits: fn(&Sketch) -> bool| {
-        let fitting = (1..).zip(machines).filter(|(_, machine)| fits(machine)).map(|(number, _)| number);
-        dice.pick(&fitting.collect::<Vec<u8>>()).copied()
-    };
+    let one = |dice: &mut Dice, fits: fn(&Sketch) -> bool| one_of(machines, dice, fits);
     let is_down = |machine: &Sketch| machine.has_node && !machine.runs;
+    let is_awake = |machine: &Sketch| machine.runs && !machine.is_halted;
+    let hits_leader = matches!(
+        verb,
+        Verb::Remove
+            | Verb::StopTwo
+            | Verb::Bridge
+            | Verb::Expire
+            | Verb::Without
+            | Verb::Load
+            | Verb::Fill
+            | Verb::Halt
+    );
+    let leader = one(dice, |machine| machine.is_preferred && machine.runs)
+        .or_else(|| one(dice, |machine| machine.leads));
+    let leader = leader.filter(|_| hits_leader && dice.chance(2, 3));
     let first = match verb {
+        _ if leader.is_some() => leader?,
+        Verb::Rule => return Some([dice.pick(&[1, 2, 3, 3, 4, 4]).copied()?, 0]),
+        Verb::Rot => one(dice, |machine| machine.is_on_disk && machine.leads)
+            .or_else(|| one(dice, |machine| machine.is_on_disk && machine.runs))?,
+        Verb::EmptyState | Verb::LoseState | Verb::StateApart => {
+            one(dice, |machine| machine.is_on_disk && machine.has_node)?
+        }
+        Verb::Unhang | Verb::Free | Verb::Renew => one(dice, |machine| machine.has_fault)?,
+        Verb::Replace if dice.chance(1, 2) => one(dice, |machine| machine.is_log_only && machine.has_node)?,
+        Verb::Write | Verb::Read | Verb::WriteIf | Verb::Watch | Verb::Load | Verb::Backup => {
+            one(dice, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?
+        }
         Verb::StartAll => return one(dice, is_down).map(|_| [0, 0]),
-        Verb::StopAll | Verb::KillAll => return one(dice, |machine| machine.runs).map(|_| [0, 0]),
-        Verb::Check | Verb::AtOnce => return Some([0, 0]),
+        Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => {
+            return one(dice, |machine| machine.runs).map(|_| [0, 0]);
+        }
+        Verb::Check | Verb::AtOnce | Verb::Mend => return Some([0, 0]),
         Verb::Interrupt => return Some([u8::try_from(1 + dice.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
         Verb::Start | Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk | Verb::Copy => {
             one(dice, is_down)?
@@ -163,12 +429,16 @@ fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
         Verb::Restore | Verb::Clone | Verb::Recover | Verb::RecoverCut | Verb::Replace => {
             one(dice, |machine| machine.has_node)?
         }
-        Verb::Join | Verb::JoinCut | Verb::Add | Verb::ReplaceUnknown => one(dice, |machine| !machine.runs)?,
-        _ => one(dice, |machine| machine.runs && !machine.is_halted)?,
+        Verb::Join | Verb::JoinCut | Verb::Add | Verb::Learn | Verb::ReplaceUnknown => {
+            one(dice, |machine| !machine.runs)?
+        }
+        _ => one(dice, is_awake)?,
     };
     let second = match verb {
         Verb::RecoverCut => u8::try_from(1 + dice.below(CHANGES_MAX)).unwrap_or(1),
         Verb::Clone | Verb::Replace => one(dice, |machine| !machine.runs).filter(|other| *other != first)?,
+        Verb::Load => dice.pick(&[4, 16, MEGABYTES_MAX, MEGABYTES_MAX]).copied()?,
+        Verb::StopTwo | Verb::Cut | Verb::Bridge => one(dice, is_awake).filter(|other| *other != first)?,
         Verb::Only => one(dice, |machine| machine.has_node).filter(|other| *other != first)?,
         _ => 0,
     };
@@ -176,49 +446,61 @@ fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
 }
 
 /// What an act probably does.
-fn change(verb: Verb, on: [u8; 2], machines: &mut [Sketch]) {
-    let started = |machine: &mut Sketch| {
-        (machine.has_lost, machine.has_node, machine.runs) =
-            (machine.has_lost || machine.has_node, true, true);
-    };
-    match verb {
-        Verb::StartAll => machines.iter_mut().for_each(|machine| machine.runs = machine.has_node),
-        Verb::StopAll | Verb::KillAll => machines.iter_mut().for_each(|machine| machine.runs = false),
-        // All survivors are stopped first.
-        Verb::Recover | Verb::RecoverCut => machines.iter_mut().for_each(|machine| machine.runs = false),
-        _ => {}
-    }
-    if verb == Verb::Interrupt {
-        return;
-    }
-    if verb == Verb::Only {
-        for (number, machine) in (1..).zip(machines.iter_mut()) {
-            machine.runs = machine.has_node && on.contains(&number);
+fn change(verb: Verb, [first, second]: [u8; 2], machines: &mut [Sketch]) {
+    for (number, machine) in (1..).zip(machines) {
+        let is_first = number == first;
+        match verb {
+            Verb::Form => {
+                (machine.has_node, machine.runs, machine.leads) =
+                    (number <= first, number <= first, number == 1)
+            }
+            Verb::StartAll => machine.runs = machine.has_node,
+            Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => machine.runs = false,
+            // All survivors are stopped first.
+            Verb::Recover | Verb::RecoverCut => (machine.runs, machine.leads) = (is_first, is_first),
+            Verb::Only => machine.runs = machine.has_node && (is_first || number == second),
+            Verb::Without => machine.runs = machine.has_node && !is_first,
+            Verb::StopTwo if is_first || number == second => machine.runs = false,
+            Verb::Transfer => machine.leads = is_first,
+            Verb::Prefer => machine.is_preferred = is_first,
+            Verb::Clone | Verb::Replace if number == second => begin(machine),
+            _ if !is_first => {}
+            Verb::Start => machine.runs = true,
+            Verb::Stop | Verb::Kill | Verb::PowerFail => (machine.runs, machine.is_halted) = (false, false),
+            Verb::Halt => machine.is_halted = true,
+            Verb::Resume => machine.is_halted = false,
+            Verb::LoseLog
+            | Verb::EmptyLog
+            | Verb::LoseSnapshots
+            | Verb::LoseDisk
+            | Verb::EmptyState
+            | Verb::LoseState => {
+                (machine.runs, machine.has_lost) = (false, true);
+            }
+            Verb::Return => (machine.runs, machine.has_lost) = (false, false),
+            Verb::Copy => machine.has_copy = true,
+            Verb::Restore | Verb::Join | Verb::JoinCut | Verb::Add | Verb::Learn | Verb::ReplaceUnknown => {
+                begin(machine)
+            }
+            Verb::OnDisk => machine.is_on_disk = true,
+            Verb::LogOnly => machine.is_log_only = true,
+            Verb::Hang | Verb::Fill | Verb::Cramp | Verb::Expire => machine.has_fault = true,
+            Verb::Remove => machine.leads = false,
+            _ => {}
         }
+        machine.leads &= machine.runs;
     }
-    let at = |number: u8| usize::from(number).wrapping_sub(1);
-    if let Verb::Clone | Verb::Replace = verb
-        && let Some(machine) = machines.get_mut(at(on[1]))
-    {
-        started(machine);
-    }
-    let Some(machine) = machines.get_mut(at(on[0])) else { return };
-    match verb {
-        Verb::Start | Verb::Recover | Verb::RecoverCut => machine.runs = true,
-        Verb::Stop | Verb::Kill => (machine.runs, machine.is_halted) = (false, false),
-        Verb::Halt => machine.is_halted = true,
-        Verb::Resume => machine.is_halted = false,
-        Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk => machine.has_lost = true,
-        Verb::Return => (machine.runs, machine.has_lost) = (false, false),
-        Verb::Copy => machine.has_copy = true,
-        Verb::Restore | Verb::Join | Verb::JoinCut | Verb::Add | Verb::ReplaceUnknown => started(machine),
-        _ => {}
-    }
+}
+
+/// A new node starts on a machine.
+fn begin(machine: &mut Sketch) {
+    (machine.has_lost, machine.has_node, machine.runs) = (machine.has_lost || machine.has_node, true, true);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reach::pairs;
     use std::collections::BTreeSet;
 
     #[test]
@@ -237,5 +519,12 @@ mod tests {
         }
         let missing = crate::acts::VERBS.iter().find(|(verb, ..)| !drawn.contains(verb));
         assert_eq!(missing, None);
+    }
+
+    #[test]
+    fn each_feature_is_drawn_with_each_other_one() {
+        let sequences = (0..3000).map(draw);
+        let met: BTreeSet<_> = sequences.flat_map(|acts| pairs(|verb| acts.has(&[verb]))).collect();
+        assert_eq!(pairs(|_| true).difference(&met).next(), None);
     }
 }

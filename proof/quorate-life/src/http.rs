@@ -16,7 +16,11 @@ const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Response {
     pub(crate) status: u16,
+    /// The body as JSON, or null.
     pub(crate) body: Value,
+    pub(crate) text: String,
+    /// Whether a header has the address of the leader.
+    pub(crate) names_leader: bool,
 }
 
 /// Why there is no response.
@@ -52,6 +56,27 @@ pub(crate) fn ask(
         .ok_or(Silence::Unanswered)
 }
 
+/// Requests a stream, and returns when it has begun. Version 1.0 of HTTP has no chunks.
+pub(crate) fn open(port: u16, path: &str, headers: &str, within: Duration) -> io::Result<TcpStream> {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let mut stream = TcpStream::connect_timeout(&address, within)?;
+    stream.set_read_timeout(Some(within))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n{headers}\r\n").as_bytes())?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status)?;
+    if status.ends_with(b" 200") { Ok(stream) } else { Err(io::ErrorKind::ConnectionRefused.into()) }
+}
+
+/// What a stream has received so far.
+pub(crate) fn drain(stream: TcpStream) -> String {
+    let mut received = Vec::new();
+    // The error says that no more has arrived, or that the node has ended.
+    let _ = stream
+        .set_nonblocking(true)
+        .and_then(|()| stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut received));
+    String::from_utf8_lossy(&received).into_owned()
+}
+
 fn exchange(mut stream: TcpStream, request: &str, deadline: Instant) -> io::Result<Vec<u8>> {
     let left = || Some(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));
     stream.set_write_timeout(left())?;
@@ -75,7 +100,12 @@ fn parse(answer: &[u8]) -> Option<Response> {
     let text = std::str::from_utf8(answer).ok()?;
     let (head, body) = text.split_once("\r\n\r\n")?;
     let status = head.split(' ').nth(1)?.parse().ok()?;
-    Some(Response { status, body: serde_json::from_str(body).unwrap_or(Value::Null) })
+    Some(Response {
+        status,
+        body: serde_json::from_str(body).unwrap_or(Value::Null),
+        text: body.to_owned(),
+        names_leader: head.contains("quorate-leader:"),
+    })
 }
 
 #[cfg(test)]

@@ -2,14 +2,24 @@
 //! checks what must hold.
 
 mod acts;
+mod check;
+mod clients;
 mod damage;
 mod draw;
+mod faults;
 mod http;
+mod journal;
 mod machine;
+mod members;
 mod model;
+mod observe;
 mod operate;
 mod play;
+mod quorum;
+mod reach;
+mod rig;
 mod run;
+mod setup;
 mod shrink;
 mod tokens;
 mod world;
@@ -22,6 +32,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::acts::Acts;
+use crate::model::Promise;
+use crate::rig::Rig;
 use crate::run::{Search, search, search_mutants};
 use crate::world::Programs;
 
@@ -35,15 +47,20 @@ Plays random sequences of what operators and machines do to whole nodes: real pr
   --seeds N       stop after N seeds
   --acts TEXT     play only this sequence, such as \"form 3, stop 2, write 1\"
   --cases         first play the sequences of `cases.txt`, which broke a promise once
+  --with ACTS     play only seeds that have all of these acts, such as on-disk,fill
   --list          print the sequences of the seeds, and play none
   --jobs N        sequences at a time (default 4)
   --binary PATH   the program (default: `quorate` next to this one)
   --older PATH    another build of it, which the act `upgrade` switches to and from
   --dir DIR       keep data and logs under DIR (default: the system's directory for temporary files)
   --go-on         search on after a violation
+  --keep          keep data and logs of sequences that hold too
   --whole         do not shorten sequences that fail
+  --patience S    seconds within which healthy nodes must serve (default: 20, and more on a busy machine)
+  --waive NAME    do not check the promise Truth, HandsOver or Heals, for a build that is known to break it
   --mutant N      switch on seeded bug N in the program
-  --mutants       instead, check that each seeded bug of `cases.txt` is found by its sequences
+  --mutants       instead, check that each seeded bug of `cases.txt` is found by its sequences; with --mutant, from that one on
+  --draw          with --mutants: by drawn sequences, within the time for each; prints them shortened, for `cases.txt`
 
 Exit code: 0 success, 1 a promise was broken, 2 the run was not possible.
 ";
@@ -55,10 +72,11 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let interrupted = Arc::new(AtomicBool::new(false));
-    let outcome = parse(&arguments).and_then(|wanted| {
-        watch_signals(&interrupted)?;
+    let outcome = parse(&arguments).and_then(|mut wanted| {
         std::fs::create_dir_all(&wanted.dir)
             .map_err(|error| format!("cannot create {}: {error}", wanted.dir.display()))?;
+        wanted.programs.rig = Arc::new(Rig::prepare(&wanted.dir));
+        watch_signals(&interrupted)?;
         if wanted.mutants.is_empty() {
             search(&wanted, &interrupted)
         } else {
@@ -75,30 +93,60 @@ fn main() -> ExitCode {
     }
 }
 
-fn parse(arguments: &[String]) -> Result<Search, String> {
-    let now = std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
+fn defaults() -> Result<Search, String> {
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
-    let programs = Programs { newer: own.with_file_name("quorate"), older: None, mutant: None };
-    let mut wanted = Search {
+    let programs = Programs {
+        newer: own.with_file_name("quorate"),
+        older: None,
+        mutant: None,
+        rig: Arc::new(Rig::none()),
+        slowness: 1,
+        patience: None,
+        waived: Vec::new(),
+    };
+    Ok(Search {
         programs,
         dir: std::env::temp_dir(),
         time: Duration::from_secs(60),
-        first: now,
+        first: wall_clock().as_secs(),
         seeds: None,
+        with: Vec::new(),
+        like: None,
+        draws: false,
         cases: Vec::new(),
         mutants: Vec::new(),
         jobs: 4,
         lists: false,
         goes_on: false,
+        keeps_all: false,
         shrinks: true,
         reports: true,
-    };
+    })
+}
+
+fn parse(arguments: &[String]) -> Result<Search, String> {
+    let mut wanted = defaults()?;
     let mut rest = arguments.iter();
     while let Some(name) = rest.next() {
         let mut value = || rest.next().ok_or_else(|| format!("`{name}` wants a value"));
         match name.as_str() {
+            "--draw" => wanted.draws = true,
+            "--with" => wanted.with = value()?.split(',').map(str::parse).collect::<Result<_, _>>()?,
+            "--patience" => {
+                wanted.programs.patience = Some(Duration::from_secs(number::<u16>(name, value()?)?.into()))
+            }
+            "--waive" => {
+                let wanted_name = value()?;
+                let promise =
+                    Promise::WAIVABLE.into_iter().find(|promise| format!("{promise:?}") == *wanted_name);
+                wanted
+                    .programs
+                    .waived
+                    .push(promise.ok_or_else(|| format!("`{name}` wants one of {:?}", Promise::WAIVABLE))?);
+            }
             "--list" => wanted.lists = true,
             "--go-on" => wanted.goes_on = true,
+            "--keep" => wanted.keeps_all = true,
             "--whole" => wanted.shrinks = false,
             "--minutes" => {
                 let minutes: f64 = number(name, value()?)?;
@@ -112,7 +160,11 @@ fn parse(arguments: &[String]) -> Result<Search, String> {
                 wanted.cases.push(value()?.parse()?);
                 wanted.seeds = Some(0);
             }
-            "--cases" => wanted.cases.extend(known_cases()?.into_iter().map(|(_, acts)| acts)),
+            "--cases" => {
+                wanted.cases.extend(known_cases()?.into_iter().map(|(_, acts)| acts));
+                // Several seeded bugs may have the same one.
+                wanted.cases.dedup();
+            }
             "--mutants" => wanted.mutants = known_cases()?,
             "--binary" => wanted.programs.newer = PathBuf::from(value()?),
             "--older" => wanted.programs.older = Some(PathBuf::from(value()?)),
@@ -170,6 +222,11 @@ fn watch_signals(interrupted: &Arc<AtomicBool>) -> Result<(), String> {
     is_ready.recv().map_err(|error| error.to_string())?
 }
 
+/// The time since 1970: for the first seed, and to compare acts with logs.
+pub(crate) fn wall_clock() -> Duration {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
 /// Prints to stdout. Unlike `print!`, does not panic when the reader is gone.
 pub(crate) fn print(text: &str) {
     let mut out = std::io::stdout().lock();
@@ -203,6 +260,8 @@ mod tests {
             (&["--binary", "/no/such/program"][..], "no program at"),
             (&["--seed", "x"], "wants a number"),
             (&["--acts"], "wants a value"),
+            (&["--with", "fill,jump"], "no act `jump`"),
+            (&["--waive", "Kept"], "wants one of"),
             (&["--jump"], "no option"),
         ] {
             let error = parsed(arguments).err().unwrap();

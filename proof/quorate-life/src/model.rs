@@ -9,12 +9,17 @@
 //! fewer are left, nothing is promised for this cluster any more. Its data may live on in a new one, by `restore` or
 //! `recover`, and that one is checked again from its first moment.
 //!
+//! With another quorum rule, voters that can elect a leader take the place of a majority.
+//!
 //! **What nobody can know.** An older copy looks like the directory did at that time. Only a member that has met a later
 //! start of it can tell. If a majority runs that needs the copy, and none of it has met a later start, then it goes on from
 //! the old state. No program can prevent that, so nothing is promised for this cluster either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::RangeInclusive;
+
+use crate::quorum::Quorum;
 
 /// The unique id of a data directory.
 pub(crate) type Uid = String;
@@ -22,6 +27,9 @@ pub(crate) type Uid = String;
 pub(crate) type ClusterId = String;
 /// Keys with their revisions.
 pub(crate) type Writes = BTreeMap<String, u64>;
+
+/// The damage of a directory with a wrong byte in a value.
+const ROTTEN: &str = "a value is damaged";
 
 /// The promises that can be broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +52,21 @@ pub(crate) enum Promise {
     Joins,
     /// The way out that an error or the guide names works.
     WayOut,
+    /// Readiness, alarms and the status say how things are.
+    Truth,
+    /// A learner stays a learner until an operator promotes it.
+    Learns,
+    /// A handover does not stop writes for an election, and goes to a node that is fit.
+    HandsOver,
+    /// A conditional write has an effect exactly if its condition is met.
+    Conditions,
+    /// A watch reports each write once, in order.
+    Watches,
+}
+
+impl Promise {
+    /// The promises that a search may leave out, because no other check builds on them.
+    pub(crate) const WAIVABLE: [Self; 3] = [Self::Truth, Self::HandsOver, Self::Heals];
 }
 
 /// A broken promise.
@@ -65,8 +88,10 @@ struct Cluster {
     writes: Writes,
     /// Keys of writes that were rejected.
     rejected: BTreeSet<String>,
-    /// All sets of voters that may be in force. Each needs a majority.
-    voters: BTreeSet<BTreeSet<Uid>>,
+    /// All sets of voters that may be in force. Each needs a quorum.
+    voters: BTreeSet<Quorum>,
+    /// A leader that the running voters could not replace. It goes on as long as it can commit.
+    last_leader: Option<Uid>,
     /// Why nothing is promised any more.
     given_up: Option<String>,
 }
@@ -76,8 +101,10 @@ struct Cluster {
 pub(crate) struct Directory {
     /// Its cluster, once it has one.
     pub(crate) cluster: Option<ClusterId>,
-    /// The keys that it certainly holds.
-    pub(crate) holds: BTreeSet<String>,
+    /// The writes that it certainly holds.
+    pub(crate) holds: Writes,
+    /// A key whose value is damaged. Its node may not know yet.
+    pub(crate) rotten: Option<String>,
     /// What happened to it, until its node has caught up.
     pub(crate) damage: Option<String>,
     /// Whether its node repairs the damage by itself.
@@ -101,11 +128,10 @@ pub(crate) struct Model {
     met: BTreeMap<Uid, BTreeMap<Uid, u64>>,
     /// The leader of each term of a family.
     leaders: BTreeMap<(ClusterId, u64), (ClusterId, Uid)>,
-}
-
-/// Whether all of `some` is a majority of `all`.
-fn is_majority(some: usize, all: usize) -> bool {
-    some > all / 2
+    /// All directories that have ever been seen as voters.
+    voted: BTreeSet<Uid>,
+    /// The learners that an operator has added, and not promoted.
+    learners: BTreeSet<Uid>,
 }
 
 fn broken(promise: Promise, what: impl fmt::Display) -> Verdict {
@@ -118,12 +144,13 @@ impl Model {
         let family = continues.as_ref().and_then(|(from, _)| self.clusters.get(*from));
         let family = family.map_or_else(|| id.to_owned(), |from| from.family.clone());
         let writes = continues.map(|(_, writes)| writes).unwrap_or_default();
-        let holds = writes.keys().cloned().collect();
-        let voters = BTreeSet::from([BTreeSet::from([founder.to_owned()])]);
+        let holds = writes.clone();
+        let voters = BTreeSet::from([Quorum::majority([founder.to_owned()])]);
         let cluster = Cluster { family, writes, voters, ..Cluster::default() };
         self.clusters.insert(id.to_owned(), cluster);
         let directory = Directory { cluster: Some(id.to_owned()), holds, ..Directory::default() };
         self.directories.insert(founder.to_owned(), directory);
+        self.learners.remove(founder);
     }
 
     pub(crate) fn knows(&self, cluster: &str) -> bool {
@@ -152,7 +179,8 @@ impl Model {
     }
 
     /// The voters of a cluster, by everyone who can tell. While a change is in progress, the voters before it count too.
-    pub(crate) fn votes(&mut self, cluster: &str, mut voters: BTreeSet<BTreeSet<Uid>>, is_changing: bool) {
+    pub(crate) fn votes(&mut self, cluster: &str, mut voters: BTreeSet<Quorum>, is_changing: bool) {
+        self.voted.extend(voters.iter().flat_map(Quorum::voters).cloned());
         if let Some(cluster) = self.clusters.get_mut(cluster)
             && !voters.is_empty()
         {
@@ -167,7 +195,54 @@ impl Model {
     pub(crate) fn has_voters(&self, cluster: &str, count: usize) -> bool {
         self.clusters
             .get(cluster)
-            .is_some_and(|known| known.voters.iter().all(|voters| voters.len() == count))
+            .is_some_and(|known| known.voters.iter().all(|voters| voters.voters().len() == count))
+    }
+
+    /// All quorums that may be in force.
+    pub(crate) fn quorums(&self, cluster: &str) -> BTreeSet<Quorum> {
+        self.clusters.get(cluster).map(|cluster| cluster.voters.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn has_voted(&self, uid: &str) -> bool {
+        self.voted.contains(uid)
+    }
+
+    /// All directories that have ever belonged to a cluster.
+    pub(crate) fn nodes(&self) -> BTreeSet<Uid> {
+        let members = self.directories.iter().filter(|(_, directory)| directory.cluster.is_some());
+        members.map(|(uid, _)| uid.clone()).chain(self.voted.iter().cloned()).collect()
+    }
+
+    /// An operator has added a node as a learner.
+    pub(crate) fn learns(&mut self, uid: &str) {
+        self.learners.insert(uid.to_owned());
+    }
+
+    /// An operator may have promoted a node.
+    pub(crate) fn may_vote(&mut self, uid: &str) {
+        self.learners.remove(uid);
+    }
+
+    /// A node shows these voters.
+    pub(crate) fn shows_voters(&self, voters: &BTreeSet<Uid>) -> Verdict {
+        match self.learners.intersection(voters).next() {
+            Some(uid) => broken(Promise::Learns, format!("learner {uid} votes, and no operator promoted it")),
+            None => Ok(()),
+        }
+    }
+
+    /// All running nodes of a cluster follow this leader. If they could not elect another one, it must stay.
+    pub(crate) fn follow(&mut self, cluster: &str, leader: &Uid, running: &BTreeSet<Uid>) {
+        if let Some(cluster) = self.clusters.get_mut(cluster)
+            && !cluster.voters.iter().any(|voters| voters.can_elect(&|uid| running.contains(uid)))
+        {
+            cluster.last_leader = Some(leader.clone());
+        }
+    }
+
+    /// A node starts, or an operator changes the members: any leader may lose its office.
+    pub(crate) fn may_elect(&mut self) {
+        self.clusters.values_mut().for_each(|cluster| cluster.last_leader = None);
     }
 
     /// Everything that a cluster has acknowledged.
@@ -195,6 +270,43 @@ impl Model {
                     "{key} was written at revision {revision} in cluster {cluster}, and {other} has that revision already"
                 ),
             ),
+            None => Ok(()),
+        }
+    }
+
+    /// A key may have been written again, so its revision is unknown.
+    pub(crate) fn forget(&mut self, cluster: &str, key: &str) {
+        if let Some(cluster) = self.clusters.get_mut(cluster) {
+            cluster.writes.remove(key);
+        }
+    }
+
+    /// A watch has reported these keys and revisions as all changes after the first revision, up to the last one.
+    pub(crate) fn watched(
+        &self,
+        cluster: &str,
+        span: RangeInclusive<u64>,
+        changes: &[(String, u64)],
+    ) -> Verdict {
+        let Some(known) = self.clusters.get(cluster).filter(|known| known.given_up.is_none()) else {
+            return Ok(());
+        };
+        let revisions = [*span.start()].into_iter().chain(changes.iter().map(|(_, revision)| *revision));
+        if !revisions.is_sorted_by(|one, next| one < next) {
+            return broken(Promise::Watches, format!("a watch after {} reports {changes:?}", span.start()));
+        }
+        if let Some((key, _)) = changes.iter().find(|(key, _)| known.rejected.contains(key)) {
+            return broken(
+                Promise::Rejected,
+                format!("the write of {key} was rejected, and a watch reports it"),
+            );
+        }
+        let mut due =
+            known.writes.iter().filter(|(_, revision)| span.contains(revision) && *revision != span.start());
+        match due.find(|(key, revision)| !changes.contains(&((*key).clone(), **revision))) {
+            Some((key, revision)) => {
+                broken(Promise::Watches, format!("a watch of {span:?} lacks {key} at {revision}"))
+            }
             None => Ok(()),
         }
     }
@@ -250,16 +362,32 @@ impl Model {
         Ok(())
     }
 
-    /// A node has read everything, and repairs nothing any more.
-    pub(crate) fn caught_up(&mut self, uid: &str) {
-        if let Some(directory) = self.directories.get_mut(uid) {
-            (directory.damage, directory.heals, directory.older) = (None, false, None);
-        }
+    /// A node has read everything, and repairs nothing any more. Returns whether it has repaired damage.
+    pub(crate) fn caught_up(&mut self, uid: &str) -> bool {
+        let Some(directory) = self.directories.get_mut(uid).filter(|directory| directory.rotten.is_none())
+        else {
+            return false;
+        };
+        (directory.damage, directory.older) = (None, None);
+        std::mem::take(&mut directory.heals)
+    }
+
+    /// The value of a key is damaged. The directory counts as damaged from now on, because its node may find that at any time.
+    pub(crate) fn rots(&mut self, uid: &str, key: &str) {
+        self.directories.entry(uid.to_owned()).or_default().rotten = Some(key.to_owned());
+        self.damaged(uid, ROTTEN);
+        self.heals(uid);
+    }
+
+    /// Whether a node has a damaged value and no other damage, and has always been the only voter.
+    pub(crate) fn is_alone_with_rot(&self, uid: &str) -> bool {
+        let directory = self.directory(uid);
+        directory.damage.as_deref() == Some(ROTTEN) && directory.out.is_none() && self.voted.iter().eq([uid])
     }
 
     /// A node showed what it has, maybe not everything.
     pub(crate) fn holds(&mut self, uid: &str, found: &Writes) {
-        self.directories.entry(uid.to_owned()).or_default().holds = found.keys().cloned().collect();
+        self.directories.entry(uid.to_owned()).or_default().holds = found.clone();
     }
 
     /// A directory lost something that its node had acknowledged.
@@ -267,11 +395,12 @@ impl Model {
         let directory = self.directories.entry(uid.to_owned()).or_default();
         (directory.damage, directory.heals) = (Some(why.to_owned()), false);
         let directories = &self.directories;
-        let is_whole = |uid: &&Uid| directories.get(*uid).is_none_or(|known| known.damage.is_none());
+        let is_whole = |uid: &Uid| directories.get(uid).is_none_or(|known| known.damage.is_none());
         for cluster in self.clusters.values_mut() {
-            let lost = cluster.voters.iter().any(|voters| {
-                voters.contains(uid) && !is_majority(voters.iter().filter(is_whole).count(), voters.len())
-            });
+            let lost = cluster
+                .voters
+                .iter()
+                .any(|voters| voters.has(&uid.to_owned()) && !voters.can_elect(&is_whole));
             if lost && cluster.given_up.is_none() {
                 cluster.given_up = Some(format!("no majority is undamaged: {why}"));
             }
@@ -307,8 +436,8 @@ impl Model {
             };
             let Some(cluster) = self.clusters.get_mut(cluster) else { continue };
             let is_needed = cluster.voters.iter().any(|voters| {
-                let up = voters.intersection(running).count();
-                voters.contains(uid) && is_majority(up, voters.len()) && !is_majority(up - 1, voters.len())
+                let is_other = |other: &Uid| other != uid && running.contains(other);
+                voters.can_elect(&|other| running.contains(other)) && !voters.can_elect(&is_other)
             });
             // The copy does not remember its own later starts.
             if is_needed && !running.iter().any(|other| other != uid && has_met(other)) {
@@ -339,14 +468,15 @@ impl Model {
             if let Some(why) = &cluster.given_up {
                 return Some(why.clone());
             }
-            let is_gone = |uid: &&Uid| {
-                let known = self.directories.get(*uid);
+            let is_gone = |uid: &Uid| {
+                let known = self.directories.get(uid);
                 known.is_some_and(|known| known.is_replaced || known.cluster != directory.cluster)
             };
             let left = cluster
                 .voters
                 .iter()
-                .any(|voters| is_majority(voters.iter().filter(is_gone).count(), voters.len()));
+                .map(Quorum::voters)
+                .any(|voters| voters.iter().filter(|uid| is_gone(uid)).count() > voters.len() / 2);
             left.then(|| "a majority of its cluster continued as another one".to_owned())
         })
     }
@@ -368,21 +498,23 @@ impl Model {
     }
 
     /// The running voters of each cluster with a healthy majority.
-    fn supported(&self, running: &BTreeSet<Uid>) -> BTreeSet<Uid> {
+    pub(crate) fn supported(&self, running: &BTreeSet<Uid>) -> BTreeSet<Uid> {
         let mut supported = BTreeSet::new();
         for (id, cluster) in self.clusters.iter().filter(|(_, cluster)| cluster.given_up.is_none()) {
             let runs = |uid: &&Uid| {
                 let known = self.directories.get(*uid);
                 running.contains(*uid) && known.is_some_and(|known| known.cluster.as_ref() == Some(id))
             };
-            let has_majority = |voters: &BTreeSet<Uid>| {
-                let healthy = voters.iter().filter(runs).filter(|uid| self.is_healthy(uid));
-                is_majority(healthy.count(), voters.len())
-            };
-            if cluster.voters.iter().all(has_majority) {
+            let is_fit = |uid: &Uid| runs(&uid) && self.is_healthy(uid);
+            let has_leader = cluster.last_leader.as_ref().is_some_and(is_fit);
+            let has_quorum =
+                |voters: &Quorum| voters.can_elect(&is_fit) || has_leader && voters.can_commit(&is_fit);
+            if cluster.voters.iter().all(has_quorum) {
                 // A node that is not in all sets may have been removed.
-                let is_certain = |uid: &&Uid| cluster.voters.iter().all(|set| set.contains(*uid));
-                supported.extend(cluster.voters.iter().flatten().filter(runs).filter(is_certain).cloned());
+                let is_certain = |uid: &&Uid| cluster.voters.iter().all(|set| set.has(uid));
+                supported.extend(
+                    cluster.voters.iter().flat_map(Quorum::voters).filter(runs).filter(is_certain).cloned(),
+                );
             }
         }
         supported
@@ -402,6 +534,10 @@ mod tests {
         uids.iter().map(|uid| (*uid).to_owned()).collect()
     }
 
+    fn quorums(sets: &[&[&str]]) -> BTreeSet<Quorum> {
+        sets.iter().map(|voters| Quorum::majority(set(voters))).collect()
+    }
+
     fn writes(keys: &[(&str, u64)]) -> Writes {
         keys.iter().map(|(key, revision)| ((*key).to_owned(), *revision)).collect()
     }
@@ -410,7 +546,7 @@ mod tests {
     fn model(voters: &[&str]) -> Model {
         let mut model = Model::default();
         model.begins("c", voters[0], None);
-        model.votes("c", BTreeSet::from([set(voters)]), false);
+        model.votes("c", quorums(&[voters]), false);
         for uid in voters {
             model.belongs(uid, "c").unwrap();
         }
@@ -473,7 +609,7 @@ mod tests {
     #[test]
     fn a_change_of_the_voters_needs_both_majorities() {
         let mut model = model(&["a", "b", "c"]);
-        model.votes("c", BTreeSet::from([set(&["a", "b", "c"]), set(&["a", "b", "c", "d"])]), false);
+        model.votes("c", quorums(&[&["a", "b", "c"], &["a", "b", "c", "d"]]), false);
         model.belongs("d", "c").unwrap();
         assert_eq!(model.must_serve(&set(&["a", "b"])), set(&[]));
         assert_eq!(model.must_serve(&set(&["a", "b", "d"])), set(&["a", "b"]), "d may not vote yet");
@@ -483,7 +619,7 @@ mod tests {
     fn a_leader_that_dies_while_it_adds_the_third_voter_may_be_needed() {
         let mut model = model(&["a", "b"]);
         model.belongs("c", "c").unwrap();
-        let three = BTreeSet::from([set(&["a", "b", "c"])]);
+        let three = quorums(&[&["a", "b", "c"]]);
         model.votes("c", three.clone(), true);
         assert_eq!(model.must_serve(&set(&["b", "c"])), set(&[]));
         model.votes("c", three, false);
@@ -513,6 +649,42 @@ mod tests {
         assert_eq!(promise(model.read("y", "y", &writes(&[("bob", 100)]))), Some(Promise::Kept));
         model.begins("other", "o", None);
         assert_eq!(model.acknowledged("other", "first", 5), Ok(()), "its clients are others");
+    }
+
+    #[test]
+    fn a_leader_that_cannot_be_replaced_goes_on() {
+        let mut model = model(&["a", "b", "c", "d"]);
+        let uids = (1..).zip(set(&["a", "b", "c", "d"])).collect();
+        model.votes("c", Quorum::parse("2 of (1, 2, 3, 4)", &uids).into_iter().collect(), false);
+        let (leader, half) = ("a".to_owned(), set(&["a", "b"]));
+        model.follow("c", &leader, &set(&["a", "b", "c"]));
+        assert_eq!(model.must_serve(&half), set(&[]), "c may have begun an election");
+        model.follow("c", &leader, &half);
+        assert_eq!(model.must_serve(&half), half);
+        assert_eq!(model.must_serve(&set(&["b", "c"])), set(&[]));
+    }
+
+    #[test]
+    fn a_learner_votes_only_after_a_promotion() {
+        let mut model = model(&["a"]);
+        model.learns("b");
+        assert_eq!(promise(model.shows_voters(&set(&["a", "b"]))), Some(Promise::Learns));
+        model.may_vote("b");
+        assert_eq!(model.shows_voters(&set(&["a", "b"])), Ok(()));
+    }
+
+    #[test]
+    fn a_watch_reports_each_write_once() {
+        let model = model(&["a"]);
+        let watched = |span, revisions: &[u64]| {
+            let changes: Vec<_> = revisions.iter().map(|revision| ("k".to_owned(), *revision)).collect();
+            promise(model.watched("c", span, &changes))
+        };
+        assert_eq!([watched(3..=9, &[5]), watched(5..=9, &[]), watched(3..=4, &[])], [None; 3]);
+        assert_eq!(
+            [watched(3..=5, &[]), watched(3..=9, &[5, 5]), watched(5..=9, &[5])],
+            [Some(Promise::Watches); 3]
+        );
     }
 
     #[test]

@@ -1,91 +1,126 @@
 //! Plays a sequence, and checks what must hold.
 
-use std::time::{Duration, Instant};
+use std::fs::File;
+use std::io::Write as _;
+use std::time::Duration;
 
 use crate::acts::{Act, Acts, Verb};
 use crate::damage::Part;
-use crate::machine::deadline;
+use crate::machine::Room;
 use crate::model::Promise;
-use crate::world::{Haste, Trouble, World, broken};
+use crate::world::{ANSWER_MAX, Haste, Trouble, World, broken};
 
-/// How long strangers may look for each other before a cluster counts as undisturbed: longer than the longest pause between
-/// two attempts to connect.
-const SETTLE: Duration = Duration::from_millis(1500);
+/// Acts in which a leader hands over.
+pub(crate) const HANDOVERS: [Verb; 4] = [Verb::Stop, Verb::StopTwo, Verb::Transfer, Verb::Remove];
 
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+/// Other acts during which a busy client writes. They restart no node, so its node stays in its cluster.
+pub(crate) const SUDDEN: [Verb; 8] = [
+    Verb::Kill,
+    Verb::KillAll,
+    Verb::PowerFail,
+    Verb::PowerFailAll,
+    Verb::Fill,
+    Verb::Hang,
+    Verb::Bridge,
+    Verb::Snapshot,
+];
 
 impl World {
-    /// Plays all acts, starts what is down, and checks everything at the end.
+    /// Plays all acts, ends all faults, starts what is down, and checks everything at the end.
     pub(crate) fn play(&mut self, acts: &Acts) -> Result<(), Trouble> {
-        for act in &acts.0 {
-            self.ensure_not_interrupted()?;
-            self.observe()?;
-            self.perform(*act)?;
+        self.equip(acts)?;
+        // Another build may lack the features of the acts that follow `upgrade` in the list, or have known faults in them.
+        if acts.0.iter().any(|act| act.verb > Verb::Upgrade && act.verb != Verb::Check) {
+            self.programs.older = None;
         }
-        self.observe()?;
+        let mut record = File::create(self.dir.join("acts"))?;
+        for act in &acts.0 {
+            // The time of day, as in the logs of the nodes.
+            let now = crate::wall_clock();
+            let [hours, minutes] = [now.as_secs() / 3600 % 24, now.as_secs() / 60 % 60];
+            writeln!(record, "{hours:02}:{minutes:02}:{:06.3} {act}", now.as_secs_f64() % 60.0)?;
+            self.observe()?;
+            let is_busy = std::mem::take(&mut self.is_busy);
+            if if is_busy { self.perform_busily(*act)? } else { self.perform(*act)? } {
+                self.reach.act(act.verb);
+            }
+            self.count_snapshots();
+        }
         self.check()?;
+        self.end_faults()?;
         for number in self.numbers() {
-            self.machine(number).resume();
             if self.machine(number).data().exists() {
                 self.start_as_usual(number)?;
             }
         }
         self.settle()?;
-        self.check()
+        self.check()?;
+        self.check_damaged_values()?;
+        self.count_snapshots();
+        self.end_watch().map(drop)
     }
 
-    /// Performs one act. An act that does not fit, such as stopping a machine that is down, does nothing.
-    pub(crate) fn perform(&mut self, act: Act) -> Result<bool, Trouble> {
+    /// Performs an act while a client writes. If all is well and a leader hands over, the client must not wait for an election.
+    fn perform_busily(&mut self, act: Act) -> Result<bool, Trouble> {
+        let hands_over = HANDOVERS.contains(&act.verb);
+        let mut others = self.awake().into_iter().filter(|number| !act.on.contains(number));
+        let through = others.find(|number| !self.disk(*number).is_log_only);
+        let Some(through) = through.filter(|_| hands_over || SUDDEN.contains(&act.verb)) else {
+            return self.perform(act);
+        };
+        if hands_over {
+            self.check()?;
+        }
+        let uid = self.disk(through).uid.clone().unwrap_or_default();
+        let is_calm = hands_over && self.is_calm(&uid) && self.haste.is_none() && !self.is_at_once();
+        let leader = self.leader(0)?;
+        let (is_done, wait) = self.while_writing(through, |world| world.perform(act))?;
+        self.observe()?;
+        if is_calm && is_done && self.serving().contains(&uid) {
+            if wait.as_millis() >= self.election_ms().into() {
+                self.suspect(format!("`{act}` stopped writes for {} ms", wait.as_millis()))?;
+            }
+            let has_changed = leader != self.leader(0)?;
+            self.reach.add("handovers while a client wrote", has_changed.into());
+        }
+        Ok(is_done)
+    }
+
+    /// Performs one act, and returns whether it had an effect. One that does not fit, such as stopping a machine that is down, has none.
+    fn perform(&mut self, act: Act) -> Result<bool, Trouble> {
         let Act { verb, on: [number, other] } = act;
         match verb {
             Verb::Form => self.form(number).map(|()| true),
             Verb::Start => self.start_again(number),
-            Verb::StartAll => {
-                self.numbers().into_iter().try_fold(false, |any, number| Ok(self.start_again(number)? || any))
-            }
+            Verb::StartAll => self.each_but(0, Self::start_again),
             Verb::Stop => self.stop(number),
-            Verb::StopAll => {
-                self.numbers().into_iter().try_fold(false, |any, number| Ok(self.stop(number)? || any))
-            }
-            Verb::Kill => {
-                self.kill(number);
-                Ok(true)
-            }
-            Verb::KillAll => {
-                self.kill_all();
-                Ok(true)
-            }
-            Verb::Halt => {
-                self.machine(number).halt();
-                Ok(true)
-            }
-            Verb::Resume => {
-                self.machine(number).resume();
-                Ok(true)
-            }
+            Verb::StopAll => self.each_but(0, Self::stop),
+            Verb::StopTwo => self.stop_two(number, other),
+            Verb::Kill => Ok(self.strike(&[number])),
+            Verb::KillAll => Ok(self.strike(&self.numbers())),
             Verb::Only => self.run_only([number, other]),
+            Verb::Without => self.run_without(number),
             Verb::Write => self.write(number),
             Verb::Read => self.read(number),
-            Verb::LoseLog => self.lose(number, Part::Log),
-            Verb::EmptyLog => self.lose(number, Part::LogFiles),
-            Verb::LoseSnapshots => self.lose(number, Part::Snapshots),
-            Verb::LoseDisk => self.lose(number, Part::All),
-            Verb::Return => self.put_back(number),
-            Verb::Copy => self.copy(number),
-            Verb::Older => self.put_back_copy(number),
-            Verb::Clone => self.clone_to(number, other),
+            Verb::WriteIf => self.write_if(number),
+            Verb::Watch => self.watch(number),
+            Verb::Load => Ok(self.load(number, other)),
+            Verb::Unload => Ok(self.unload(number)),
+            Verb::Busy => Ok(!std::mem::replace(&mut self.is_busy, true)),
             Verb::Backup => self.take_backup(number),
             Verb::Restore => self.restore(number),
             Verb::Recover => self.recover(number, None),
             Verb::RecoverCut => self.recover(number, Some(other)),
             Verb::Join => self.join(number),
             Verb::JoinCut => self.join_cut(number),
-            Verb::Add => self.add(number),
+            Verb::Add => self.add(number, true),
+            Verb::Learn => self.add(number, false),
+            Verb::Promote => self.promote(number),
             Verb::Replace => {
                 let (id, uid) = (self.machine(number).id, self.disk(number).uid.clone());
                 if number == other { Ok(false) } else { self.replace(id, uid, other) }
             }
-            Verb::ReplaceUnknown => self.replace(UNKNOWN_ID, None, number),
+            Verb::ReplaceUnknown => self.replace(UNKNOWN_ID, None, number).map(|_| true),
             Verb::Remove => self.remove(number),
             Verb::Transfer => {
                 let (id, servers) = (self.machine(number).id.to_string(), self.awake());
@@ -95,20 +130,88 @@ impl World {
             Verb::SkipWrong => self.skip_wrong(number),
             Verb::Move => self.change_ports(number),
             Verb::Init => self.init(number),
-            Verb::TokenWrong => self.create_token(number, "no/such/folder/token"),
+            Verb::TokenWrong => self.create_token(number, "no/such/folder/token").map(|_| true),
             Verb::Token => self.create_token(number, "token"),
             Verb::TokenLost => self.replace_token(number),
             Verb::Interrupt => self.hurry(Haste::Interrupt(Duration::from_millis(10 * u64::from(number)))),
             Verb::AtOnce => self.hurry(Haste::AtOnce),
             Verb::Upgrade => self.upgrade(number),
+            Verb::OnDisk => self.move_to_disk(number),
+            Verb::LogOnly => Ok(!std::mem::replace(&mut self.machine(number).wants_log_only, true)),
+            Verb::Prefer => self.prefer(number),
+            Verb::ByMachine => Ok(self.set_up(|setup| &mut setup.is_by_machine)),
+            Verb::Zones => Ok(self.set_up(|setup| &mut setup.has_zones)),
+            Verb::Tls => Ok(self.set_up(|setup| &mut setup.has_tls)),
+            Verb::SnapshotOften => Ok(self.set_up(|setup| &mut setup.snapshots_often)),
+            Verb::Rule => self.set_rule(number),
             Verb::Check => self.settle().and_then(|()| self.check()).map(|()| true),
+            _ => self.befall(act),
         }
     }
 
-    /// Kills all at once, as if the power failed.
-    fn kill_all(&mut self) {
-        self.machines.iter().for_each(|machine| machine.strike());
-        self.numbers().into_iter().for_each(|number| self.kill(number));
+    /// Performs what happens to a machine or its disk.
+    fn befall(&mut self, Act { verb, on: [number, other] }: Act) -> Result<bool, Trouble> {
+        match verb {
+            Verb::Halt => Ok(self.machine(number).halt()),
+            Verb::Resume => Ok(self.machine(number).resume()),
+            Verb::LoseLog => self.lose(number, Part::Log),
+            Verb::EmptyLog => self.lose(number, Part::LogFiles),
+            Verb::LoseSnapshots => self.lose(number, Part::Snapshots),
+            Verb::EmptyState => self.lose(number, Part::StateFiles),
+            Verb::LoseState => self.lose(number, Part::State),
+            Verb::LoseDisk => self.lose(number, Part::All),
+            Verb::Return => self.put_back(number),
+            Verb::Copy => self.copy(number),
+            Verb::Older => self.put_back_copy(number),
+            Verb::Clone => self.clone_to(number, other),
+            Verb::Rot => self.rot(number),
+            Verb::Touch => self.touch(number),
+            Verb::Hang => self.hang(number, true),
+            Verb::Unhang => self.hang(number, false),
+            Verb::Fill => self.leave_room(number, Room::None),
+            Verb::Cramp => self.leave_room(number, Room::Little),
+            Verb::Free => self.leave_room(number, Room::Plenty),
+            Verb::StateApart => self.move_state_apart(number),
+            Verb::PowerFail => self.fail_power(&[number]),
+            Verb::PowerFailAll => self.fail_power(&self.numbers()),
+            Verb::Cut => self.cut(number, |each| each == other),
+            Verb::Bridge => self.cut(number, |each| each != other),
+            Verb::Mend => self.mend_links(),
+            Verb::Expire => self.expire(number),
+            Verb::Renew => self.renew_certificate(number),
+            _ => Err(Trouble::Cannot(format!("the act {verb:?} is not played"))),
+        }
+    }
+
+    /// Does something to all machines but one. Returns whether it had an effect on any.
+    fn each_but(
+        &mut self,
+        except: u8,
+        act: fn(&mut Self, u8) -> Result<bool, Trouble>,
+    ) -> Result<bool, Trouble> {
+        let mut others = self.numbers().into_iter().filter(|number| *number != except);
+        others.try_fold(false, |any, number| Ok(act(self, number)? || any))
+    }
+
+    /// Kills these machines at the same moment. Returns whether one of them ran.
+    fn strike(&mut self, numbers: &[u8]) -> bool {
+        let any = numbers.iter().any(|number| self.machine(*number).runs());
+        numbers.iter().for_each(|number| self.machine(*number).strike());
+        numbers.iter().for_each(|number| self.kill(*number));
+        any
+    }
+
+    fn run_without(&mut self, number: u8) -> Result<bool, Trouble> {
+        self.kill(number);
+        self.each_but(number, Self::start_again)?;
+        self.check().map(|()| true)
+    }
+
+    fn stop_two(&mut self, number: u8, other: u8) -> Result<bool, Trouble> {
+        let both_run = self.machine(number).runs() && self.machine(other).runs();
+        [other, number].into_iter().for_each(|number| self.machine(number).ask_to_stop());
+        self.await_end(number)?;
+        self.await_end(other).map(|()| both_run)
     }
 
     fn run_only(&mut self, these: [u8; 2]) -> Result<bool, Trouble> {
@@ -122,6 +225,7 @@ impl World {
         let old = self.machine(number).ports;
         let ports = self.ports.pair(&old)?;
         self.machine(number).ports = ports;
+        self.switch()?;
         if did_run { self.start_again(number) } else { Ok(true) }
     }
 
@@ -135,17 +239,16 @@ impl World {
         Ok(true)
     }
 
-    fn stop(&mut self, number: u8) -> Result<bool, Trouble> {
-        if !self.machine(number).runs() {
-            return Ok(false);
-        }
-        let has_ended = self.machine(number).stop();
+    pub(crate) fn stop(&mut self, number: u8) -> Result<bool, Trouble> {
+        let runs = self.machine(number).runs();
+        self.machine(number).ask_to_stop();
+        self.await_end(number).map(|()| runs)
+    }
+
+    fn await_end(&mut self, number: u8) -> Result<(), Trouble> {
+        let has_ended = self.machine(number).await_end();
         self.disk(number).unproven = None;
-        if has_ended {
-            Ok(true)
-        } else {
-            broken(Promise::Runs, format!("machine {number} cannot be stopped"))
-        }
+        if has_ended { Ok(()) } else { broken(Promise::Runs, format!("machine {number} cannot be stopped")) }
     }
 
     /// Starts a node with a typing error in `--skip-entry`, and then without it.
@@ -196,7 +299,7 @@ impl World {
         // Its id is known once the command is done, and the node must not be asked before.
         let port = self.machine(number).ports[0];
         let done = self.command(&["init"], &[number])?;
-        let status = crate::http::ask(port, "GET", "/v1/status", "", "", SETTLE).ok();
+        let status = crate::http::ask(port, "GET", "/v1/status", "", "", ANSWER_MAX).ok();
         let text = |name: &str| Some(status.as_ref()?.body.pointer(name)?.as_str()?.to_owned());
         if let (Some(uid), Some(cluster)) = (text("/node/uid"), text("/node/cluster_id"))
             && done.is_ok()
@@ -221,62 +324,6 @@ impl World {
         self.is_mixed = true;
         self.start_as_usual(number)?;
         Ok(true)
-    }
-
-    /// Waits long enough for nodes to find each other.
-    fn settle(&mut self) -> Result<(), Trouble> {
-        let end = Instant::now() + SETTLE;
-        while Instant::now() < end {
-            self.observe()?;
-            std::thread::sleep(LOOK_PAUSE);
-        }
-        Ok(())
-    }
-
-    /// Checks that everyone who must serve does, that new nodes are members, and that all reads are complete.
-    pub(crate) fn check(&mut self) -> Result<(), Trouble> {
-        let deadline = deadline();
-        loop {
-            self.observe()?;
-            // A repair must not need the writes of the check.
-            let mut late = self.repairing()?.map(|number| (Promise::Heals, number));
-            let others = if late.is_none() { self.awake() } else { Vec::new() };
-            for number in others {
-                let served = self.read(number)? && self.write(number)?;
-                if !served && late.is_none() {
-                    late = self.must_answer(number).map(|promise| (promise, number));
-                }
-            }
-            let Some((promise, number)) = late else { return Ok(()) };
-            if Instant::now() > deadline {
-                let words = self.machine(number).last_words();
-                return broken(promise, format!("machine {number} does not serve in time:\n{words}"));
-            }
-            std::thread::sleep(LOOK_PAUSE);
-        }
-    }
-
-    /// A machine whose node repairs a loss, and can.
-    fn repairing(&mut self) -> Result<Option<u8>, Trouble> {
-        let healing = self.model.must_heal(&self.awake_uids());
-        for number in self.awake() {
-            let is_healing = self.disk(number).uid.as_ref().is_some_and(|uid| healing.contains(uid));
-            if is_healing && self.report(number)?.is_none_or(|report| report.is_repairing()) {
-                return Ok(Some(number));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The promise that is broken if this machine never serves.
-    fn must_answer(&mut self, number: u8) -> Option<Promise> {
-        let serving = self.model.must_serve(&self.awake_uids());
-        let is_member = self.disk(number).uid.as_ref().is_some_and(|uid| serving.contains(uid));
-        if is_member {
-            return Some(Promise::Serves);
-        }
-        let joins = self.disk(number).joins && self.excuse(number).is_none() && !serving.is_empty();
-        joins.then_some(Promise::Joins)
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use crate::machine::{LOOK_PAUSE, deadline};
+use crate::machine::LOOK_PAUSE;
 use crate::model::Promise;
 use crate::world::{Trouble, World, broken, read_token};
 
@@ -31,7 +31,8 @@ impl World {
 
     /// The token is lost, and a node creates another one when it starts.
     pub(crate) fn replace_token(&mut self, number: u8) -> Result<bool, Trouble> {
-        let Some((uid, cluster)) = self.identity(number)? else { return Ok(false) };
+        let has_state = !self.disk(number).is_log_only;
+        let Some((uid, cluster)) = self.identity(number)?.filter(|_| has_state) else { return Ok(false) };
         let file = self.token_folder()?.join("token");
         self.machine(number).stop();
         self.disk(number).unproven = None;
@@ -39,13 +40,13 @@ impl World {
         flags.push(format!("--admin-token={}", file.display()));
         self.start(number, &flags)?;
         self.tokens.entry(cluster).or_default().push(file.clone());
-        let deadline = deadline();
+        let deadline = self.deadline();
         loop {
             self.observe()?;
             if read_token(&file).is_some() {
                 return Ok(true);
             }
-            if !self.model.must_serve(&self.awake_uids()).contains(&uid) {
+            if !self.serving().contains(&uid) {
                 return Ok(false);
             }
             if Instant::now() > deadline {

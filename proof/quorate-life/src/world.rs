@@ -1,4 +1,4 @@
-//! The machines of one sequence, and what their nodes say.
+//! The machines of one sequence, their processes, and the commands of the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,15 +10,17 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::acts::MACHINES;
+use crate::clients::Watch;
 use crate::http::{Response, Silence, ask};
-use crate::machine::{LOOK_PAUSE, Machine, Ports};
+use crate::machine::{LOOK_PAUSE, Machine, Ports, Room, patience};
 use crate::model::{Broken, ClusterId, Directory, Model, Promise, Uid, Writes};
+use crate::quorum::Quorum;
+use crate::reach::Reach;
+use crate::rig::Rig;
+use crate::setup::Setup;
 
 /// Time for a node to answer a request.
 pub(crate) const ANSWER_MAX: Duration = Duration::from_millis(1500);
-
-/// Time for a node to say how it is.
-const STATUS_MAX: Duration = Duration::from_millis(500);
 
 /// Maximum time for a command of the operator.
 const COMMAND_MAX: Duration = Duration::from_secs(20);
@@ -26,17 +28,11 @@ const COMMAND_MAX: Duration = Duration::from_secs(20);
 /// How long a start waits for the node to answer. A node that cannot answer yet goes on starting.
 const START_MAX: Duration = Duration::from_secs(4);
 
+/// Number of large values for which nodes get as much time again.
+const BULK_PER_PATIENCE: u32 = 64;
+
 /// After this time, two nodes that run know each other.
 const MEET_MAX: Duration = Duration::from_secs(1);
-
-/// Flags of all nodes. The time limits are short, so that a sequence is too.
-const FLAGS: &[&str] = &[
-    "--heartbeat-ms=50",
-    "--election-min-ms=300",
-    "--election-max-ms=600",
-    "--request-timeout-ms=3000",
-    "--snapshot-keep=0",
-];
 
 /// Why a sequence ends early.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +59,7 @@ pub(crate) fn broken<T>(promise: Promise, what: impl ToString) -> Result<T, Trou
     Err(Trouble::Broken(Broken { promise, what: what.to_string() }))
 }
 
-/// The programs to play with.
+/// The programs to play with, and how they are judged.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
     pub(crate) newer: PathBuf,
@@ -71,6 +67,13 @@ pub(crate) struct Programs {
     pub(crate) older: Option<PathBuf>,
     /// The seeded bug to switch on, if the programs were built with them.
     pub(crate) mutant: Option<u32>,
+    pub(crate) rig: Arc<Rig>,
+    /// Factor for the election timeouts.
+    pub(crate) slowness: u32,
+    /// The time within which healthy nodes serve, if it should not follow the load of this machine.
+    pub(crate) patience: Option<Duration>,
+    /// Promises that are not checked.
+    pub(crate) waived: Vec<Promise>,
 }
 
 /// A part of a directory that was put aside, or a copy of it.
@@ -95,6 +98,15 @@ pub(crate) struct Disk {
     pub(crate) excuse: Option<String>,
     /// Whether the node should become a member by itself.
     pub(crate) joins: bool,
+    /// Whether it becomes a member without joining as a new node: an operator has added it, or its disk is back.
+    pub(crate) is_added: bool,
+    pub(crate) is_log_only: bool,
+    /// Whether a node has answered with its state on disk.
+    pub(crate) is_on_disk: bool,
+    /// Whether this start asks for that.
+    pub(crate) moves_to_disk: bool,
+    /// Whether its state is missing, and no other voter has one. Only that disk can bring it back.
+    pub(crate) has_only_state: bool,
     /// The version with which this start began, until the node answers.
     pub(crate) unproven: Option<u64>,
 }
@@ -140,23 +152,22 @@ pub(crate) struct World {
     pub(crate) haste: Option<Haste>,
     /// Commands that run together with others.
     at_once: Vec<Child>,
+    pub(crate) setup: Setup,
+    /// Pairs of machines that do not reach each other, in both orders.
+    pub(crate) cuts: BTreeSet<(u8, u8)>,
+    /// How far the calendar of all machines is ahead.
+    pub(crate) days_ahead: u16,
+    /// Number of large values that were written.
+    pub(crate) bulk: u32,
+    pub(crate) watch: Option<Watch>,
+    /// Whether a client writes during the next act.
+    pub(crate) is_busy: bool,
+    /// The quorums of the memberships that were seen, by their index.
+    pub(crate) quorums: BTreeMap<(ClusterId, u64), BTreeSet<Quorum>>,
+    /// The index of the newest membership of each cluster that is known to be committed.
+    pub(crate) committed: BTreeMap<ClusterId, u64>,
+    pub(crate) reach: Reach,
     interrupted: Arc<AtomicBool>,
-}
-
-/// What a node says about itself.
-pub(crate) struct Report {
-    pub(crate) uid: Uid,
-    pub(crate) cluster: Option<ClusterId>,
-    pub(crate) body: Value,
-}
-
-impl Report {
-    /// Whether the node has not repaired all of its data yet.
-    pub(crate) fn is_repairing(&self) -> bool {
-        let alarms = self.body.pointer("/node/alarms").and_then(Value::as_array);
-        let kinds = alarms.into_iter().flatten().filter_map(|alarm| alarm.get("kind")?.as_str());
-        kinds.into_iter().any(|kind| kind == "repairing")
-    }
 }
 
 /// The result of a command.
@@ -209,6 +220,15 @@ impl World {
             newest: ClusterId::new(),
             haste: None,
             at_once: Vec::new(),
+            setup: Setup::default(),
+            cuts: BTreeSet::new(),
+            days_ahead: 0,
+            bulk: 0,
+            watch: None,
+            is_busy: false,
+            quorums: BTreeMap::new(),
+            committed: BTreeMap::new(),
+            reach: Reach::default(),
             interrupted: interrupted.clone(),
         })
     }
@@ -258,6 +278,22 @@ impl World {
         awake.filter_map(|(_, disk)| disk.uid.clone()).collect()
     }
 
+    /// The directories of the machines that are fit, with at least this much room. None while links between them are cut.
+    pub(crate) fn fit_uids(&self, room: Room) -> BTreeSet<Uid> {
+        let awake = self.awake();
+        let is_cut = self.cuts.iter().any(|(one, other)| awake.contains(one) && awake.contains(other));
+        let fit =
+            self.machines.iter().zip(&self.disks).filter(|(machine, _)| machine.is_fit(room) && !is_cut);
+        fit.filter_map(|(_, disk)| disk.uid.clone()).collect()
+    }
+
+    /// The time by which healthy nodes serve.
+    pub(crate) fn deadline(&self) -> Instant {
+        // A large state takes time to reach a member.
+        let factor = self.programs.slowness + self.bulk / BULK_PER_PATIENCE;
+        Instant::now() + self.programs.patience.unwrap_or_else(patience) * factor
+    }
+
     pub(crate) fn ensure_not_interrupted(&self) -> Result<(), Trouble> {
         if self.interrupted.load(Ordering::Relaxed) {
             return Err(Trouble::Cannot("interrupted".to_owned()));
@@ -283,9 +319,13 @@ impl World {
         let is_older = self.machine(number).is_older;
         let program = self.programs.older.clone().filter(|_| is_older);
         let program = program.unwrap_or_else(|| self.programs.newer.clone());
-        let mut all: Vec<String> = FLAGS.iter().map(|flag| (*flag).to_owned()).collect();
+        let mut all = self.flags(number)?;
         all.extend_from_slice(flags);
         let mutant = self.programs.mutant.filter(|_| !is_older);
+        // A machine whose disk hung was restarted as a whole.
+        self.machine(number).hangs = false;
+        self.switch()?;
+        self.model.may_elect();
         self.machine(number).start(&program, &all, mutant)?;
         let version = self.next();
         let disk = self.disk(number);
@@ -299,7 +339,8 @@ impl World {
         while Instant::now() < deadline {
             self.ensure_not_interrupted()?;
             self.judge_end(number)?;
-            if !self.machine(number).runs() || self.report(number)?.is_some() {
+            self.report(number)?;
+            if !self.machine(number).runs() || self.disk(number).unproven.is_none() {
                 break;
             }
             std::thread::sleep(LOOK_PAUSE);
@@ -309,10 +350,11 @@ impl World {
     }
 
     /// Tells the model who runs, and who has met whom.
-    fn note_running(&mut self) {
+    pub(crate) fn note_running(&mut self) {
         let awake = self.awake_uids();
-        self.together.retain(|(one, other), _| awake.contains(one) && awake.contains(other));
-        for (one, other) in awake.iter().flat_map(|one| awake.iter().map(move |other| (one, other))) {
+        let fit = self.fit_uids(Room::Little);
+        self.together.retain(|(one, other), _| fit.contains(one) && fit.contains(other));
+        for (one, other) in fit.iter().flat_map(|one| fit.iter().map(move |other| (one, other))) {
             let since = self.together.entry((one.clone(), other.clone())).or_insert_with(Instant::now);
             if since.elapsed() > MEET_MAX
                 && let Some(version) = self.latest.get(other)
@@ -330,12 +372,13 @@ impl World {
     }
 
     /// Checks whether a process has ended by itself, and whether it had a reason.
-    fn judge_end(&mut self, number: u8) -> Result<(), Trouble> {
+    pub(crate) fn judge_end(&mut self, number: u8) -> Result<(), Trouble> {
         let Some(status) = self.machine(number).ended() else { return Ok(()) };
         let words = self.machine(number).last_words();
         if words.contains("cannot listen on") {
             return Err(Trouble::Cannot(words));
         }
+        let excuse = self.excuse(number);
         let disk = self.disk(number);
         if let Some(version) = disk.unproven.take() {
             // It refused to start, and has promised nothing to anyone.
@@ -345,7 +388,7 @@ impl World {
             }
         }
         let is_too_old = self.machine(number).is_older && words.contains("start the node with their program");
-        let excuse = self.excuse(number).or_else(|| is_too_old.then(|| "it runs an older build".to_owned()));
+        let excuse = excuse.or_else(|| is_too_old.then(|| "it runs an older build".to_owned()));
         let machine = self.machine(number);
         if let Some(panic) = machine.panicked() {
             return broken(Promise::Runs, format!("machine {number} panicked: {panic}"));
@@ -368,62 +411,9 @@ impl World {
         let known = disk.uid.as_ref().and_then(|uid| self.model.may_stop(uid));
         // Some older builds believe the members of other clusters.
         let is_stranger = (disk.joins || self.machine(number).is_older) && self.model.clusters() > 1;
+        let has_expired = self.machine(number).has_expired && disk.unproven.is_some();
+        let known = known.or_else(|| has_expired.then(|| "its certificate has expired".to_owned()));
         disk.excuse.or(known).or_else(|| is_stranger.then(|| "it may meet two clusters".to_owned()))
-    }
-
-    /// What a node says about itself, if it answers.
-    pub(crate) fn report(&mut self, number: u8) -> Result<Option<Report>, Trouble> {
-        let answer = self.ask(number, "GET", "/v1/status", "", STATUS_MAX);
-        let Ok(Response { status: 200, body }) = answer else { return Ok(None) };
-        let node = body.get("node").cloned().unwrap_or_default();
-        let text = |name: &str| node.get(name).and_then(Value::as_str).map(str::to_owned);
-        let Some(uid) = text("uid") else { return Ok(None) };
-        let is_excused = self.disk(number).excuse.is_some();
-        // A node that skips an entry belongs to another cluster until it is started without that option.
-        let cluster = text("cluster_id").filter(|id| !is_excused || self.model.knows(id));
-        let disk = self.disk(number);
-        (disk.uid, disk.unproven) = (Some(uid.clone()), None);
-        let version = disk.version;
-        self.latest.insert(uid.clone(), version);
-        if let Some(cluster) = &cluster
-            && self.model.clusters() > 0
-        {
-            self.model.belongs(&uid, cluster)?;
-            if let Some(applied) = node.get("applied").and_then(Value::as_u64).filter(|index| *index > 0) {
-                self.first_indexes.entry(cluster.clone()).or_insert(applied);
-            }
-            if text("role").as_deref() == Some("leader")
-                && let Some(term) = node.get("term").and_then(Value::as_u64)
-            {
-                self.model.leads(cluster, term, &uid)?;
-            }
-        }
-        Ok(Some(Report { uid, cluster, body }))
-    }
-
-    /// Looks at all nodes: whether they run, and who votes.
-    pub(crate) fn observe(&mut self) -> Result<(), Trouble> {
-        self.ensure_not_interrupted()?;
-        let mut voters: BTreeMap<ClusterId, (BTreeSet<BTreeSet<Uid>>, bool)> = BTreeMap::new();
-        for number in self.numbers() {
-            self.judge_end(number)?;
-            if self.machine(number).is_halted || !self.machine(number).runs() {
-                continue;
-            }
-            if let Some(Report { cluster: Some(cluster), body, .. }) = self.report(number)? {
-                let set = voters_of(&body);
-                if !set.is_empty() {
-                    let (sets, is_changing) = voters.entry(cluster).or_default();
-                    sets.insert(set);
-                    *is_changing |= body.pointer("/members/joint").and_then(Value::as_bool) == Some(true);
-                }
-            }
-        }
-        for (cluster, (sets, is_changing)) in voters {
-            self.model.votes(&cluster, sets, is_changing);
-        }
-        self.note_running();
-        Ok(())
     }
 
     pub(crate) fn ask(
@@ -446,8 +436,11 @@ impl World {
         within: Duration,
     ) -> Result<Response, Silence> {
         let port = self.machine(number).ports[0];
-        let token = self.token_of(number).map(|(_, token)| format!("authorization: Bearer {token}\r\n"));
-        ask(port, method, path, body, &(token.unwrap_or_default() + headers), within)
+        ask(port, method, path, body, &(self.token_header(number) + headers), within)
+    }
+
+    pub(crate) fn token_header(&mut self, number: u8) -> String {
+        self.token_of(number).map_or(String::new(), |(_, token)| format!("authorization: Bearer {token}\r\n"))
     }
 
     /// The file and the token for the cluster of a machine. A node that has not answered yet belongs to the newest one.
@@ -467,7 +460,7 @@ impl World {
     /// Runs a command of the operator. `servers` are the client addresses of these machines.
     pub(crate) fn command(&mut self, arguments: &[&str], servers: &[u8]) -> Result<Outcome, Trouble> {
         let mut child = self.spawn(arguments, servers)?;
-        let mut within = COMMAND_MAX;
+        let mut within = COMMAND_MAX * self.programs.slowness;
         match self.haste.take().filter(|_| !servers.is_empty()) {
             Some(Haste::Interrupt(after)) => within = after,
             Some(Haste::AtOnce) => {
@@ -493,10 +486,14 @@ impl World {
     pub(crate) fn spawn(&mut self, arguments: &[&str], servers: &[u8]) -> Result<Child, Trouble> {
         let token = servers.first().and_then(|number| self.token_of(*number));
         let servers: Vec<String> = servers.iter().map(|number| self.machine(*number).client()).collect();
+        // Most commands fail while no quorum is fit, and waiting for that makes a search slow.
+        let is_hopeless =
+            self.model.clusters() > 0 && self.model.must_serve(&self.fit_uids(Room::Little)).is_empty();
+        let seconds = self.programs.slowness * if is_hopeless { 3 } else { 10 };
         let mut command = Command::new(&self.programs.newer);
         command.args(arguments).arg("--json").env("NO_COLOR", "1").env_remove("QUORATE_TOKEN");
         if !servers.is_empty() {
-            command.args(["--server", &servers.join(","), "--timeout", "10"]);
+            command.args(["--server", &servers.join(","), "--timeout", &seconds.to_string()]);
         }
         if let Some((file, _)) = token {
             command.arg("--token-file").arg(file);
@@ -512,16 +509,6 @@ impl World {
 pub(crate) fn read_token(file: &Path) -> Option<String> {
     let text = std::fs::read_to_string(file).ok()?;
     Some(text.trim().to_owned()).filter(|token| !token.is_empty())
-}
-
-/// The uids of the voters in a status.
-fn voters_of(status: &Value) -> BTreeSet<Uid> {
-    let members = status.pointer("/members/members").and_then(Value::as_array);
-    let voters = members
-        .into_iter()
-        .flatten()
-        .filter(|member| member.get("kind").and_then(Value::as_str) == Some("voter"));
-    voters.filter_map(|member| member.pointer("/member/uid")?.as_str().map(str::to_owned)).collect()
 }
 
 impl Drop for World {

@@ -1,0 +1,287 @@
+//! The acts of clients: writes, reads, conditional writes and watches.
+
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::http::{Response, Silence, ask, drain, open};
+use crate::machine::LOOK_PAUSE;
+use crate::model::{ClusterId, Promise, Writes};
+use crate::world::{ANSWER_MAX, Trouble, World, broken};
+
+/// Size of every third value. A state on disk keeps such values in files of their own.
+const LARGE_BYTES: usize = 1500;
+
+/// Size of the values that `load` writes.
+const BULK_BYTES: usize = 512 * 1024;
+
+/// Time for a node to write one of these.
+const BULK_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum number of writes of a busy client.
+const BUSY_WRITES_MAX: usize = 300;
+
+/// How long a busy client goes on after the act: a leader may step down later than it answers.
+const BUSY_AFTER: Duration = Duration::from_millis(400);
+
+/// An open watch of all keys.
+pub(crate) struct Watch {
+    stream: TcpStream,
+    cluster: ClusterId,
+    after: u64,
+}
+
+/// The value of a key, which tells it from all others.
+pub(crate) fn value_of(key: &str) -> String {
+    let is_large = key.bytes().last().is_some_and(|digit| digit % 3 == 0) || !key.starts_with('k');
+    format!("{key} ").repeat(if is_large { LARGE_BYTES / key.len() } else { 1 })
+}
+
+impl World {
+    /// Writes a new key through this machine. Returns whether the write was acknowledged.
+    pub(crate) fn write(&mut self, number: u8) -> Result<bool, Trouble> {
+        let key = format!("k{}", self.next());
+        let Some((cluster, answer)) = self.put(number, &key, "")? else { return Ok(false) };
+        if !self.judge_write(&cluster, &key, &answer)? {
+            return Ok(false);
+        }
+        for other in self.awake() {
+            self.peek(other)?;
+        }
+        Ok(true)
+    }
+
+    /// Sends a write. Returns the cluster that answered, if that is known.
+    fn put(
+        &mut self,
+        number: u8,
+        key: &str,
+        headers: &str,
+    ) -> Result<Option<(ClusterId, Result<Response, Silence>)>, Trouble> {
+        let Some((uid, cluster)) = self.identity(number)? else { return Ok(None) };
+        let headers = self.request_id(&cluster) + headers;
+        let answer =
+            self.send(number, ("PUT", &format!("/v1/kv/{key}"), &value_of(key)), &headers, ANSWER_MAX);
+        let is_same = self.identity(number)? == Some((uid, cluster.clone()));
+        Ok(is_same.then_some((cluster, answer)))
+    }
+
+    /// Tells the model the outcome of the write of a new key. Returns whether it was acknowledged.
+    fn judge_write(
+        &mut self,
+        cluster: &str,
+        key: &str,
+        answer: &Result<Response, Silence>,
+    ) -> Result<bool, Trouble> {
+        match answer {
+            Ok(Response { status: 200, body, .. }) => {
+                let revision = body.get("revision").and_then(Value::as_u64).unwrap_or(0);
+                self.model.acknowledged(cluster, key, revision)?;
+                self.reach.add("acknowledged writes", 1);
+                return Ok(true);
+            }
+            Ok(Response { body, .. })
+                if body.get("outcome").and_then(Value::as_str) != Some("not_accepted") => {}
+            Ok(_) | Err(Silence::Refused) => self.model.rejected(cluster, key),
+            Err(Silence::Unanswered) => {}
+        }
+        Ok(false)
+    }
+
+    /// The header with the id of a new request. Its client knows only the first index of the cluster, so a member that
+    /// forgets requests rejects it.
+    fn request_id(&mut self, cluster: &str) -> String {
+        let client = self.next();
+        let first = self.first_indexes.get(cluster);
+        first.map_or(String::new(), |first| format!("quorate-request: {client:016x}-0-1-{first}\r\n"))
+    }
+
+    /// Writes the oldest key again: on two conditions that are not met, and then on one that is.
+    pub(crate) fn write_if(&mut self, number: u8) -> Result<bool, Trouble> {
+        let Some((_, cluster)) = self.identity(number)? else { return Ok(false) };
+        let oldest = self.model.writes(&cluster).into_iter().min_by_key(|(_, revision)| *revision);
+        let Some((key, revision)) = oldest else { return Ok(false) };
+        for (condition, is_met) in [
+            ("if-none-match: *".to_owned(), false),
+            (format!("if-match: \"{}\"", revision + 1), false),
+            (format!("if-match: \"{revision}\", \"1\""), true),
+        ] {
+            let answer = self.put(number, &key, &format!("{condition}\r\n"))?;
+            let answer = answer.and_then(|(by, answer)| answer.ok().filter(|_| by == cluster));
+            match answer.map(|answer| (answer.status, answer.body)) {
+                Some((412, _)) if !is_met => {}
+                Some((200, body)) if is_met => {
+                    let revision = body.get("revision").and_then(Value::as_u64).unwrap_or(0);
+                    self.model.acknowledged(&cluster, &key, revision)?;
+                }
+                Some((status @ (200 | 412), _)) if !self.model.is_given_up(&cluster) => {
+                    let what =
+                        format!("{key} has revision {revision}, and `{condition}` has the status {status}");
+                    return broken(Promise::Conditions, what);
+                }
+                _ => {
+                    if is_met {
+                        self.model.forget(&cluster, &key);
+                    }
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Writes this many megabytes in values that the model does not follow. They make the state large.
+    pub(crate) fn load(&mut self, number: u8, megabytes: u8) -> bool {
+        let mut dice = quorate_sim::dice::Dice(self.next());
+        // Random, so that no two parts of a snapshot are alike.
+        let mut letters =
+            || (0..BULK_BYTES / 8).flat_map(|_| dice.roll().to_ne_bytes()).map(|byte| byte & 127).collect();
+        let count = (usize::from(megabytes) << 20) / BULK_BYTES;
+        (0..count).all(|_| {
+            self.bulk += 1;
+            let (path, value) =
+                (format!("/v1/kv/b{}", self.bulk), String::from_utf8(letters()).unwrap_or_default());
+            self.ask(number, "PUT", &path, &value, BULK_MAX).is_ok_and(|answer| answer.status == 200)
+        })
+    }
+
+    /// Deletes every other value that `load` has written. So the files of a state on disk must be written again to free space.
+    pub(crate) fn unload(&mut self, number: u8) -> bool {
+        let delete = |key| format!(r#"{{"delete": {{"key": "b{key}"}}}}"#);
+        let writes: Vec<String> = (1..=self.bulk).step_by(2).map(delete).collect();
+        let body = format!(r#"{{"writes": [{}]}}"#, writes.join(","));
+        !writes.is_empty() && self.post(number, "/v1/batch", &body)
+    }
+
+    /// Sends JSON. Returns whether the node answered with success.
+    pub(crate) fn post(&mut self, number: u8, path: &str, body: &str) -> bool {
+        let answer = self.send(number, ("POST", path, body), "content-type: application/json\r\n", BULK_MAX);
+        answer.is_ok_and(|answer| answer.status == 200)
+    }
+
+    /// Does something while a client writes through this machine. Also returns the longest time without an acknowledgement.
+    pub(crate) fn while_writing<T>(
+        &mut self,
+        number: u8,
+        act: impl FnOnce(&mut Self) -> Result<T, Trouble>,
+    ) -> Result<(T, Duration), Trouble> {
+        let Some((_, cluster)) = self.identity(number)? else { return Ok((act(self)?, Duration::ZERO)) };
+        let keys: Vec<String> = (0..BUSY_WRITES_MAX).map(|_| format!("k{}", self.next())).collect();
+        let (port, token, is_over) =
+            (self.machine(number).ports[0], self.token_header(number), AtomicBool::new(false));
+        let (within, pause) = (ANSWER_MAX * self.programs.slowness, LOOK_PAUSE * 2);
+        let write = || {
+            let (mut answers, mut last, mut longest) = (Vec::new(), Instant::now(), Duration::ZERO);
+            for key in keys.iter().take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                let answer = ask(port, "PUT", &format!("/v1/kv/{key}"), &value_of(key), &token, within);
+                longest = longest.max(last.elapsed());
+                if answer.as_ref().is_ok_and(|answer| answer.status == 200) {
+                    last = Instant::now();
+                }
+                answers.push((key, answer));
+                std::thread::sleep(pause);
+            }
+            (answers, longest)
+        };
+        let (done, written) = std::thread::scope(|scope| {
+            let client = scope.spawn(write);
+            std::thread::sleep(pause * 3);
+            let done = act(self);
+            std::thread::sleep(BUSY_AFTER);
+            is_over.store(true, Ordering::Relaxed);
+            (done, client.join())
+        });
+        let (answers, longest) = written.map_err(|_| Trouble::Cannot("the busy client failed".to_owned()))?;
+        for (key, answer) in answers {
+            self.judge_write(&cluster, key, &answer)?;
+        }
+        Ok((done?, longest))
+    }
+
+    /// Reads everything through this machine, linearizably. Returns whether it answered.
+    pub(crate) fn read(&mut self, number: u8) -> Result<bool, Trouble> {
+        let Some((uid, cluster)) = self.identity(number)? else { return Ok(false) };
+        let Some(found) = self.range(number, "")? else { return Ok(false) };
+        let Some(report) = self.report(number)? else { return Ok(false) };
+        if report.uid != uid || report.cluster.as_ref() != Some(&cluster) {
+            return Ok(false);
+        }
+        self.model.read(&cluster, &uid, &found)?;
+        self.note_caught_up(&report);
+        Ok(true)
+    }
+
+    /// Notes what a node has, committed or not known to be.
+    fn peek(&mut self, number: u8) -> Result<(), Trouble> {
+        if !self.disk(number).is_log_only
+            && let Some((uid, _)) = self.identity(number)?
+            && let Some(found) = self.range(number, "&stale=true")?
+        {
+            self.model.holds(&uid, &found);
+        }
+        Ok(())
+    }
+
+    /// Reads all keys, page by page, and checks their values.
+    fn range(&mut self, number: u8, option: &str) -> Result<Option<Writes>, Trouble> {
+        let (mut found, mut start) = (Writes::new(), String::new());
+        loop {
+            let path = format!("/v1/range?prefix=k&limit=1000&start={start}{option}");
+            let Ok(Response { status: 200, body, .. }) = self.ask(number, "GET", &path, "", ANSWER_MAX)
+            else {
+                return Ok(None);
+            };
+            for entry in body.get("entries").and_then(Value::as_array).into_iter().flatten() {
+                let (key, revision) = pair_of(entry)?;
+                found.insert(key, revision);
+            }
+            let Some(next) = body.get("next").and_then(Value::as_str) else { return Ok(Some(found)) };
+            start = next.to_owned();
+        }
+    }
+
+    /// A client watches on this machine from now on. It continues where its last watch of that cluster ended.
+    pub(crate) fn watch(&mut self, number: u8) -> Result<bool, Trouble> {
+        let last = self.end_watch()?;
+        let Some((_, cluster)) = self.identity(number)? else { return Ok(false) };
+        let last = last.filter(|(of, _)| *of == cluster).map(|(_, revision)| revision);
+        let Some(after) = last.or_else(|| self.first_indexes.get(&cluster).copied()) else {
+            return Ok(false);
+        };
+        let (port, token) = (self.machine(number).ports[0], self.token_header(number));
+        let stream = open(port, &format!("/v1/watch?prefix=k&after={after}"), &token, ANSWER_MAX);
+        self.watch = stream.ok().map(|stream| Watch { stream, cluster, after });
+        Ok(self.watch.is_some())
+    }
+
+    /// Ends the watch, and checks what it has got. Returns its cluster, and the revision up to which it claims to be complete.
+    pub(crate) fn end_watch(&mut self) -> Result<Option<(ClusterId, u64)>, Trouble> {
+        let Some(Watch { stream, cluster, after }) = self.watch.take() else { return Ok(None) };
+        let (text, mut changes, mut until) = (drain(stream), Vec::new(), after);
+        let complete = text.rsplit_once("\n\n").map_or("", |(complete, _)| complete);
+        for event in complete.split("\n\n") {
+            let field = |name| event.lines().find_map(|line| line.strip_prefix(name));
+            if field("event: ") == Some("change") {
+                changes
+                    .push(pair_of(&field("data: ").and_then(|data| data.parse().ok()).unwrap_or_default())?);
+            }
+            until = field("id: ").and_then(|id| id.parse().ok()).unwrap_or(until);
+        }
+        self.reach.add("changes that watches reported", changes.len() as u64);
+        self.model.watched(&cluster, after..=until, &changes)?;
+        Ok(Some((cluster, until)))
+    }
+}
+
+/// The key and the revision in an entry of a range or in a change, whose value must be that of the key.
+fn pair_of(entry: &Value) -> Result<(String, u64), Trouble> {
+    let text = |path| entry.pointer(path).and_then(Value::as_str);
+    match (text("/key"), entry.get("revision").and_then(Value::as_u64)) {
+        (Some(key), Some(revision)) if text("/value/text") == Some(&value_of(key)) => {
+            Ok((key.to_owned(), revision))
+        }
+        _ => broken(Promise::Kept, format!("no client has written this: {:.200}", entry.to_string())),
+    }
+}
