@@ -436,7 +436,10 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`JoinError`].
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
-        self.engine.set_joining(true).await.map_err(|error| JoinError::Io { cause: error.to_string() })?;
+        self.engine.set_joining(true).await.map_err(|error| match self.engine.stop_reason() {
+            Some(reason) => JoinError::Stopped(reason),
+            None => JoinError::Io { cause: error.to_string() },
+        })?;
         self.join_as_learner(members).await?;
         self.engine.vote_when_ready(self.timeout.min(self.engine.options.join_timeout)).await;
         Ok(())
