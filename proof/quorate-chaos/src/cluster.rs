@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex as BlockingMutex, PoisonError};
 use std::time::Duration;
 
 use quorate_node::{MemberKind, Members};
-use quorate_server::api::{Done, JoinRequest, MemberId};
+use quorate_server::api::{Done, JoinRequest, MemberId, SnapshotReply};
 
 use quorate_server::api::NewMember;
 use quorate_server::client::{Client, ClientError};
@@ -49,6 +49,9 @@ const EXIT_REMOVED: i32 = 8;
 
 /// How long a node may still fail after its disk was full.
 const FULL_DISK_AFTERMATH: Duration = Duration::from_secs(10);
+
+/// The name of a count.
+pub(crate) const SENT_FROM_DISK: &str = "snapshots sent by a leader with its state on disk";
 
 /// A node with its process and environment.
 pub(crate) struct Node {
@@ -103,8 +106,45 @@ impl Cluster {
             .admin("init", &serde_json::json!({}))
             .await
             .map_err(|error| Trouble::Cannot(format!("cannot bootstrap the cluster: {error}")))?;
+        cluster.purge_first_entries(&founder).await?;
         cluster.repair().await?;
         Ok(cluster)
+    }
+
+    /// Lets the founder purge its log, and then move its state to disk.
+    ///
+    /// A node with its state on disk keeps tens of megabytes of the log, whatever `--snapshot-keep` says. So it would hardly ever send
+    /// a snapshot. After this, no log has the first entries, and each new member needs a snapshot from any leader.
+    async fn purge_first_entries(&self, founder: &Node) -> Result<(), Trouble> {
+        let (client, deadline) = (self.client_of(founder), tokio::time::Instant::now() + START_MAX);
+        while !client.status(false).await.is_ok_and(|status| status.node.purged.is_some()) {
+            let taken = client.admin::<SnapshotReply>("snapshot", &serde_json::json!({})).await;
+            if tokio::time::Instant::now() > deadline {
+                return Err(Trouble::Violation(format!("the first node does not purge its log: {taken:?}")));
+            }
+            tokio::time::sleep(LOOK_PAUSE).await;
+        }
+        let mut process = founder.process.lock().await;
+        process.terminate().await.map_err(Trouble::Violation)?;
+        process.purges = false;
+        process.start().map_err(Trouble::Cannot)?;
+        drop(process);
+        self.answers(founder).await
+    }
+
+    pub(crate) fn is_on_disk(&self, id: Place) -> bool {
+        self.launch.is_on_disk(id)
+    }
+
+    /// Counts the snapshots that a node has installed, when it has ended for the last time.
+    fn count_snapshots(&self, process: &Process) {
+        for leader in process.snapshot_senders() {
+            self.tally.add(match leader {
+                0 => "snapshots sent by an unknown leader",
+                _ if self.is_on_disk(leader) => SENT_FROM_DISK,
+                _ => "snapshots sent by a leader with its state in memory",
+            });
+        }
     }
 
     pub(crate) fn nodes(&self) -> Vec<Arc<Node>> {
@@ -351,6 +391,7 @@ impl Cluster {
         if let Some(panic) = process.panicked() {
             return Err(Trouble::Violation(panic));
         }
+        self.count_snapshots(&process);
         // A mounted disk stays until the node is dropped; its data is no longer needed.
         let _ = std::fs::remove_dir_all(process.data());
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner).remove(&node.id);
@@ -360,7 +401,9 @@ impl Cluster {
     /// Kills all processes.
     pub(crate) async fn end(&self) {
         for node in self.nodes() {
-            node.process.lock().await.kill().await;
+            let mut process = node.process.lock().await;
+            process.kill().await;
+            self.count_snapshots(&process);
         }
     }
 }

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::clients::{Ledger, Worker};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, SENT_FROM_DISK};
 use crate::plan::Plan;
 use crate::process::Launch;
 use crate::report::{Tally, Trouble};
@@ -53,7 +53,7 @@ const ROUND_MAX: Duration = Duration::from_secs(20);
 const ROUND_MIN: Duration = Duration::from_secs(3);
 
 /// Minimum counts of a CI run, which takes half a minute.
-const FLOOR: &[(&str, u64)] = &[("fault: ", 8), ("acknowledged: ", 200), ("rounds", 1)];
+const FLOOR: &[(&str, u64)] = &[("fault: ", 8), ("acknowledged: ", 200), ("rounds", 1), (SENT_FROM_DISK, 2)];
 
 struct Arguments {
     minutes: f64,

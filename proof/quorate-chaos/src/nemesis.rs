@@ -138,13 +138,15 @@ async fn operate(cluster: &Arc<Cluster>, what: &What) -> Result<Option<&'static 
     let members = cluster.members(&client).await?;
     let ids: Vec<NodeId> = members.members.iter().map(|member| member.id).collect();
     let leader = members.members.iter().find(|member| member.leader).map(|member| member.id);
-    let other = ids.iter().copied().find(|id| Some(*id) != leader);
+    let others = || ids.iter().copied().filter(|id| Some(*id) != leader);
+    let other = others().next();
     // Choose the leader half of the time; the parity of the index is random enough.
     let victim = if members.index.is_some_and(|index| index % 2 == 0) { leader.or(other) } else { other };
     let room = cluster.nodes().len() < NODES_MAX;
     match what {
         What::Transfer => {
-            let Some(id) = other else { return Ok(None) };
+            // Leaders with their state on disk are fewer, and have more ways to fail.
+            let Some(id) = others().find(|id| cluster.is_on_disk(*id)).or(other) else { return Ok(None) };
             let Done { .. } = client.admin("transfer-leader", &MemberId { id }).await?;
             Ok(Some("operator: leadership transferred"))
         }

@@ -26,11 +26,14 @@ const CA: &str = "ca.pem";
 /// Log lines shown in a report.
 const LOG_LINES: usize = 15;
 
+/// The node that bootstraps the cluster.
+const FOUNDER: Place = 1;
+
 /// The program and flags of a process.
 pub(crate) struct Launch {
     pub(crate) server: PathBuf,
     pub(crate) flags: Vec<String>,
-    /// A node keeps its state on disk if its id and this number add up to a multiple of three.
+    /// The first node keeps its state on disk, and so does each whose id and this number add up to a multiple of three.
     pub(crate) on_disk: u64,
     /// The seeded bug to switch on, if the server was built with them.
     pub(crate) mutant: Option<u32>,
@@ -39,8 +42,8 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    fn state(&self, id: Place) -> &'static [&'static str] {
-        if id.wrapping_add(self.on_disk).is_multiple_of(3) { &["--state", "disk"] } else { &[] }
+    pub(crate) fn is_on_disk(&self, id: Place) -> bool {
+        id == FOUNDER || id.wrapping_add(self.on_disk).is_multiple_of(3)
     }
 
     /// Writes the certificate of a node to its directory.
@@ -63,6 +66,8 @@ pub(crate) struct Process {
     child: Option<Child>,
     /// Whether the process should be running. If it is not, it exited on its own.
     pub(crate) wanted: bool,
+    /// Whether the process keeps its state in memory, and purges its whole log at a snapshot.
+    pub(crate) purges: bool,
 }
 
 impl Process {
@@ -76,7 +81,8 @@ impl Process {
         network: &Arc<Network>,
     ) -> Self {
         let (launch, network) = (launch.clone(), network.clone());
-        Self { id, dir: dir.to_owned(), listen, advertised, launch, network, child: None, wanted: false }
+        let (dir, purges) = (dir.to_owned(), id == FOUNDER);
+        Self { id, dir, listen, advertised, launch, network, child: None, wanted: false, purges }
     }
 
     /// Starts the process if it is not running.
@@ -103,8 +109,7 @@ impl Process {
             .arg(self.dir.join(KEY))
             .arg("--peer-ca")
             .arg(self.dir.join(CA))
-            .args(&self.launch.flags)
-            .args(self.launch.state(self.id))
+            .args(self.flags())
             // If this program is killed, the end of its input stops the server.
             .stdin(Stdio::piped())
             .stdout(log.try_clone().map_err(cannot)?)
@@ -118,6 +123,14 @@ impl Process {
         self.network.knows(self.id, child.id());
         self.child = Some(child);
         Ok(())
+    }
+
+    fn flags(&self) -> Vec<&str> {
+        if self.purges {
+            return vec!["--snapshot-keep", "0"];
+        }
+        let state = self.launch.is_on_disk(self.id).then_some("--state=disk");
+        self.launch.flags.iter().map(String::as_str).chain(state).collect()
     }
 
     pub(crate) fn runs(&self) -> bool {
@@ -193,6 +206,12 @@ impl Process {
         Some(format!("node {} panicked: {line}", self.id))
     }
 
+    /// The leader from which each snapshot came that the node has installed; 0 if the log does not tell.
+    pub(crate) fn snapshot_senders(&self) -> Vec<Place> {
+        let log = std::fs::read(self.log()).unwrap_or_default();
+        senders(&String::from_utf8_lossy(&log))
+    }
+
     /// The end of the log, indented.
     pub(crate) fn log_tail(&self) -> String {
         let log = std::fs::read(self.log()).unwrap_or_default();
@@ -201,4 +220,16 @@ impl Process {
         let tail = lines.get(lines.len().saturating_sub(LOG_LINES)..).unwrap_or_default();
         tail.iter().map(|line| format!("    {line}\n")).collect()
     }
+}
+
+fn senders(log: &str) -> Vec<Place> {
+    let (mut leader, mut senders) = (0, Vec::new());
+    for line in log.lines() {
+        if let Some((_, rest)) = line.split_once("a leader is known leader=") {
+            leader = rest.split(' ').next().and_then(|id| id.parse().ok()).unwrap_or(0);
+        } else if line.contains("installed a snapshot") {
+            senders.push(leader);
+        }
+    }
+    senders
 }
