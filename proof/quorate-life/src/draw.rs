@@ -98,7 +98,7 @@ enum On {
 /// What often follows an act, because a fault shows only when something needs the part that it hit. Each has a chance in ten.
 const SEQUELS: &[(Verb, u64, &[(Verb, On)])] = &[
     (Verb::Rot, 6, &[(Verb::Join, On::Any), (Verb::Check, On::Any)]),
-    (Verb::Rot, 3, &[(Verb::Touch, On::Same)]),
+    (Verb::Rot, 3, &[(Verb::Stop, On::Same), (Verb::Start, On::Same), (Verb::Touch, On::Same)]),
     (Verb::EmptyState, 8, &[(Verb::Start, On::Same)]),
     (Verb::LoseState, 8, &[(Verb::Start, On::Same)]),
     (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Unload, On::Same), (Verb::Check, On::Any)]),
@@ -139,6 +139,8 @@ const SEQUELS: &[(Verb, u64, &[(Verb, On)])] = &[
             (Verb::Kill, On::Follower),
             (Verb::Check, On::Any),
             (Verb::Hang, On::Leader),
+            (Verb::Check, On::Any),
+            (Verb::Unhang, On::Leader),
         ],
     ),
     (

@@ -59,7 +59,7 @@ Plays random sequences of what operators and machines do to whole nodes: real pr
   --patience S    seconds within which healthy nodes must serve (default: 20, and more on a busy machine)
   --waive NAME    do not check the promise Truth, HandsOver or Heals, for a build that is known to break it
   --mutant N      switch on seeded bug N in the program
-  --mutants       instead, check that each seeded bug of `cases.txt` is found by its sequences; with --mutant, from that one on
+  --mutants       instead, check that each seeded bug of `cases.txt` is found by its sequences; with --mutant, only that one
   --draw          with --mutants: by drawn sequences, within the time for each; prints them shortened, for `cases.txt`
 
 Exit code: 0 success, 1 a promise was broken, 2 the run was not possible.

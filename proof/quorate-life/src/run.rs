@@ -79,7 +79,7 @@ const MUTANT_ROUNDS_MAX: usize = 5;
 pub(crate) fn search_mutants(search: &Search, interrupted: &Arc<AtomicBool>) -> Result<bool, String> {
     let numbers = search.mutants.iter().filter_map(|(mutant, _)| *mutant);
     let numbers: BTreeSet<u32> =
-        numbers.filter(|number| search.programs.mutant.is_none_or(|first| *number >= first)).collect();
+        numbers.filter(|number| search.programs.mutant.is_none_or(|only| only == *number)).collect();
     print(&search.programs.rig.missing());
     let (left, outcomes) = (Mutex::new(numbers), Mutex::new(Vec::new()));
     let next = || left.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
