@@ -84,7 +84,7 @@ fn a_log_only_node_receives_a_newer_snapshot_than_announced() {
         }
         for (_, context) in cluster.node_mut(1).contexts.values_mut() {
             if let Context::Snapshot { last, .. } = context {
-                *last = state.last.clone();
+                *last = state.last;
             }
         }
         for _ in 0..cluster.net.len() {
@@ -169,9 +169,8 @@ fn a_change_does_not_wait_for_a_voter_that_is_away() {
 #[test]
 fn a_silent_leader_sends_again_when_a_voter_is_back() {
     let mut cluster = founded(Options { pre_vote: true, ..Options::default() }, 2, 0);
-    let (vote, is_quiet) = (cluster.node(1).replica.vote().clone(), |cluster: &Cluster<Std>| {
-        cluster.node(1).replica.leading().unwrap().is_quiet()
-    });
+    let vote = *cluster.node(1).replica.vote();
+    let is_quiet = |cluster: &Cluster<Std>| cluster.node(1).replica.leading().unwrap().is_quiet();
     cluster.crash(2, 0, true);
     let last = cluster.propose(1, 1).unwrap();
     cluster.run(800);
