@@ -164,8 +164,9 @@ async fn run(arguments: &Arguments, dir: &Path, time: Duration, tally: &Arc<Tall
     let authority = Authority::create().map_err(Trouble::Cannot)?;
     let (server, on_disk) = (arguments.server.clone(), arguments.seed);
     let launch = Launch { server, flags, on_disk, mutant: arguments.mutant, authority };
-    let begin = Instant::now();
     let cluster = Cluster::start(dir.to_owned(), launch, arguments.seed, tally.clone()).await?;
+    // A slow start must not shorten the time for faults.
+    let begin = Instant::now();
     let ledger = Arc::new(Ledger::new(tally.clone()));
     if let Some(why) = cluster.no_disk.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
         tally.add(&format!("disks cannot be filled here: {why}"));
