@@ -31,7 +31,8 @@ impl<L: Ids> Cluster<L> {
     /// I18: after a pause, a leader commits the entries of its own that a quorum has acknowledged.
     pub(crate) fn check_commits(&self, id: u64) {
         let replica = &self.node(id).replica;
-        let Some(leader) = replica.leading() else { return };
+        // A new membership counts from the next response on.
+        let Some(leader) = replica.leading().filter(|_| !replica.is_changing()) else { return };
         let next = next_index(replica.committed()).max(leader.first().index);
         let has = |voter| leader.peers().any(|(peer, it)| *peer == voter && next_index(it.matched()) > next);
         assert!(
