@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_node::{AlarmKind, QuorumStatus};
+use quorate_node::{AlarmKind, QuorumStatus, StateMachine as _};
 use quorate_server::api::{Pair, StatusReply};
 use quorate_server::client::{Consistency, RangeQuery};
+use quorate_server::machine::KeyValue;
 use quorate_server::secret::Secret;
 
 use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, copy_dir, quorate, stderr};
@@ -34,13 +35,17 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let older = older.unwrap_or_else(|| PROGRAM.into());
     let mut cluster = Cluster::with(3, older.clone(), &FLAGS).await;
     assert_eq!(cluster.server(1).status().await.version != env!("CARGO_PKG_VERSION"), is_other);
+    // The alarm is about the versions of commands, which two builds may share.
+    let members = cluster.server(1).status().await.members.members;
+    let reads_less =
+        members.iter().any(|listed| listed.member.command_version != Some(KeyValue::COMMAND_VERSION));
     let writer = Writer::start(&cluster);
     for id in 1..=3 {
         assert!(
             replace(&mut cluster, id, Path::new(PROGRAM)).await,
             "the data of the older build is refused"
         );
-        shows_mixed_versions(cluster.server(id), is_other && id < 3).await;
+        shows_mixed_versions(cluster.server(id), reads_less && id < 3).await;
     }
     for id in 1..=3 {
         assert_eq!(cluster.server(id).status().await.version, env!("CARGO_PKG_VERSION"));
