@@ -168,7 +168,9 @@ impl World {
             done = self.command(&arguments, &[])?;
         }
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {
-            if done.error.contains("not_newest") {
+            // A node that has just joined may have no log yet.
+            let is_empty = before.holds.is_empty() && done.error.contains("does not belong to the cluster");
+            if is_empty || done.error.contains("not_newest") {
                 return Ok(false);
             }
             let when = if cut.is_some() { "when it is repeated" } else { "at first" };
