@@ -39,7 +39,7 @@ Runs five server processes, kills, halts and partitions them while clients write
   --seed N           seed that determines the faults (default: from the clock)
   --dir DIR          keep data and logs under DIR (default: the system's directory for temporary files)
   --server PATH      server program (default: `quorate` next to this program)
-  --floor            fail if the run did less than the minimum for CI
+  --floor            go on for up to ten rounds to reach the minimum for CI, and fail below it
   --keep             keep data and logs after a successful run too
   --mutant N         run with seeded bug N in the servers; `cargo xtask chaos` builds them with it
 
@@ -54,6 +54,10 @@ const ROUND_MIN: Duration = Duration::from_secs(3);
 
 /// Minimum counts of a CI run, which takes half a minute.
 const FLOOR: &[(&str, u64)] = &[("fault: ", 8), ("acknowledged: ", 200), ("rounds", 1), (SENT_FROM_DISK, 2)];
+/// Maximum rounds of a run that goes on after its time, to reach the floor.
+const FLOOR_ROUNDS_MAX: u64 = 10;
+/// Maximum time for which clients go on after the faults. On a busy machine, their load alone makes each write miss its timeout.
+const LOAD_AFTER_FAULTS: Duration = Duration::from_secs(10);
 
 struct Arguments {
     minutes: f64,
@@ -174,7 +178,7 @@ async fn run(arguments: &Arguments, dir: &Path, time: Duration, tally: &Arc<Tall
     let outcome = tokio::select! {
         trouble = cluster.supervise() => Err(trouble),
         _ = tokio::signal::ctrl_c() => Err(Trouble::Cannot("interrupted".to_owned())),
-        outcome = rounds(&cluster, &ledger, arguments.seed, begin + time) => outcome,
+        outcome = rounds(&cluster, &ledger, arguments, begin + time) => outcome,
     };
     let outcome = match outcome {
         Ok(()) => panics(&cluster).await,
@@ -190,11 +194,16 @@ async fn run(arguments: &Arguments, dir: &Path, time: Duration, tally: &Arc<Tall
 async fn rounds(
     cluster: &Arc<Cluster>,
     ledger: &Arc<Ledger>,
-    seed: u64,
+    arguments: &Arguments,
     end: Instant,
 ) -> Result<(), Trouble> {
-    let mut number = 0;
-    while number == 0 || Instant::now() + ROUND_MIN < end {
+    let (seed, mut number) = (arguments.seed, 0);
+    // A busy machine does less in the same time. Snapshots are counted only at the end.
+    let is_short = |(what, least): &(&str, u64)| *what != SENT_FROM_DISK && cluster.tally.sum(what) < *least;
+    while number == 0
+        || Instant::now() + ROUND_MIN < end
+        || arguments.floor && number < FLOOR_ROUNDS_MAX && FLOOR.iter().any(is_short)
+    {
         number += 1;
         let mut plan = Plan::draw(seed, number, ROUND_MAX);
         let left = end.saturating_duration_since(Instant::now()).max(ROUND_MIN);
@@ -229,7 +238,15 @@ async fn round(
     let done = nemesis::run(cluster, &plan).await;
     cluster.resume_all().await?;
     done?;
-    settle::recover(cluster, ledger, clients::key(number, plan.keys)).await?;
+    let relieve = async {
+        tokio::time::sleep(LOAD_AFTER_FAULTS).await;
+        stop.send_replace(true);
+        std::future::pending().await
+    };
+    tokio::select! {
+        recovered = settle::recover(cluster, ledger, clients::key(number, plan.keys)) => recovered?,
+        () = relieve => {}
+    }
     stop.send_replace(true);
     while let Some(worker) = workers.join_next().await {
         worker.map_err(|error| Trouble::Cannot(format!("a client failed: {error}")))??;
