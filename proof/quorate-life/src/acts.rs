@@ -279,7 +279,7 @@ impl Acts {
     }
 }
 
-/// Whether `acts` have all of `wanted` in this order, maybe on other machines. `machines` has the one that each wanted one stands for.
+/// Whether `acts` have all of `wanted` in this order, maybe on other machines. `machines` maps wanted machines to actual ones.
 fn contains(acts: &[Act], wanted: &[Act], machines: [u8; MACHINES as usize + 1]) -> bool {
     let Some((first, rest)) = wanted.split_first() else { return true };
     (1..).zip(acts).filter(|(_, act)| act.verb == first.verb).any(|(end, act)| {

@@ -62,7 +62,7 @@ const FAULTS: &[Weights] = &[
     &[(Verb::Join, 4), (Verb::Replace, 4)],
 ];
 
-/// The setup: each part with its chance in twelve, and the kinds of which it brings one more often than others.
+/// The setup: each part with its chance in twelve, and the kinds of acts that it makes more likely.
 const SETUP: &[(Verb, u64, &[Weights])] = &[
     (
         Verb::OnDisk,

@@ -258,7 +258,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(60);
 
-    /// Voters of which the first leads. Each is preferred to those after it.
+    /// Voters, the leader first. Each is preferred to those after it.
     async fn cluster(place: &std::path::Path, size: u8) -> Vec<Running> {
         let mut nodes: Vec<Running> = Vec::new();
         for id in 1..=size {

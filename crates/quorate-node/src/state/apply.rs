@@ -275,7 +275,7 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for Builder<C, D> {
                 }
                 return match synced.inspect_err(|error| damage.failed(error)) {
                     Ok(()) if !damage.is_stuck() => Ok(Snapshot { meta, snapshot: SnapshotFile::Missing }),
-                    // An error stops the node. After a failed sync, nobody knows which transactions are durable.
+                    // An error stops the node. After a failed sync, it is unknown which transactions are durable.
                     Err(error) if !damage.is_stuck() => Err(error),
                     // The log stays as it is until the state is replaced.
                     _ => Ok(no_snapshot()),
