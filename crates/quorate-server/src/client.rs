@@ -36,7 +36,7 @@ use crate::api::{
     CLUSTER_HEADER, CasRequest, Deleted, ErrorBody, LEADER_HEADER, Outcome, Pair, REQUEST_HEADER,
     REVISION_HEADER, RangePage, StatusReply, TIMEOUT_HEADER, Written,
 };
-use crate::machine::{Command, Expect, Value};
+use crate::machine::{Command, Expect, KEY_BYTES_MAX, KeyError, Value};
 
 /// Upper limit for the timeout of a request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
@@ -52,6 +52,9 @@ const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(500);
 /// Minimum and maximum pause between two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// Maximum size of the parameters in a URL, in bytes. It leaves room for headers in the head of a request.
+const QUERY_BYTES_MAX: usize = 62 * 1024;
 
 /// Client for one cluster. Clones share their connections and the known leader.
 ///
@@ -357,15 +360,13 @@ impl Client {
         query.extend(range.end.as_deref().map(|end| ("end", end)));
         query.extend(limit.as_deref().map(|limit| ("limit", limit)));
         query.extend(consistency.param());
-        self.json(&Call {
-            method: Method::GET,
-            path: "/v1/range",
-            query,
-            body: None,
-            kind: Kind::Read,
-            operation: None,
-        })
-        .await
+        let form = form_urlencoded::Serializer::new(String::new()).extend_pairs(&query).finish();
+        // Earlier versions know only GET.
+        let (method, query, body) = match form.len() <= QUERY_BYTES_MAX {
+            true => (Method::GET, query, None),
+            false => (Method::POST, Vec::new(), Some((form.into(), "application/x-www-form-urlencoded"))),
+        };
+        self.json(&Call { method, path: "/v1/range", query, body, kind: Kind::Read, operation: None }).await
     }
 
     /// Watches changes to keys with a prefix: those after the given revision, or from now on if `None`.
@@ -454,6 +455,7 @@ impl Client {
 
     /// Sends the request until a server answers it, or the time is up.
     async fn send(&self, call: &Call<'_>) -> Result<(String, Response), ClientError> {
+        call.check_url()?;
         let started = Instant::now();
         let deadline = started + self.timeout.min(TIMEOUT_MAX);
         let mut attempts = Attempts::default();
@@ -615,6 +617,20 @@ impl Stage {
 }
 
 impl Call<'_> {
+    /// Refuses a key that does not fit into a URL, as the server would.
+    fn check_url(&self) -> Result<(), ClientError> {
+        let is_too_long = |text: &str| {
+            text.len() > KEY_BYTES_MAX
+                && form_urlencoded::byte_serialize(text.as_bytes()).map(str::len).sum::<usize>()
+                    > QUERY_BYTES_MAX
+        };
+        let Some((_, key)) = self.query.iter().find(|(_, text)| is_too_long(text)) else { return Ok(()) };
+        let (code, error) = ("invalid_key".to_owned(), KeyError::TooLong { bytes: key.len() }.to_string());
+        let body =
+            ErrorBody { code, outcome: Outcome::NotAccepted, error, retry_after_ms: None, index: None };
+        Err(ClientError::Refused(body.into()))
+    }
+
     /// The request for one server, which is to respond within the given time.
     fn request(
         &self,

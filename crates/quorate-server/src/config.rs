@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::http::uri::Authority;
+use quorate_node::address::{ADDRESS_BYTES_MAX, check_address};
 use quorate_node::secret::{HIDDEN, shown, shown_file};
 use quorate_node::tls::TlsFiles;
 use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine};
@@ -46,7 +47,9 @@ const COMMAND_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX + KEY_BYTES_MAX + 1024;
 
 /// Invalid address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("give it as host:port, for example {LISTEN}, with an IPv6 address in brackets: [::1]:7400")]
+#[error(
+    "give it as host:port, for example {LISTEN}, with an IPv6 address in brackets: [::1]:7400, in at most {ADDRESS_BYTES_MAX} bytes"
+)]
 pub struct AddressError;
 
 /// Options as given by the user; each may be missing.
@@ -681,9 +684,9 @@ pub fn server_address(value: &str) -> Result<String, AddressError> {
 
 /// Splits `host:port`. Rejects an IPv6 address without brackets, because its last group would be read as the port.
 fn host_and_port(address: &str) -> Option<(String, u16)> {
+    check_address("address", address).ok()?;
     let authority: Authority = address.parse().ok()?;
-    let host = Some(authority.host()).filter(|host| !host.is_empty() && !address.contains('@'));
-    Some((host?.to_owned(), authority.port_u16()?))
+    Some((authority.host().to_owned(), authority.port_u16()?))
 }
 
 fn address(name: &'static str, value: &str) -> Result<(String, u16), ConfigError> {

@@ -9,6 +9,7 @@ mod backup;
 mod body;
 mod conditions;
 mod error;
+mod head;
 mod json;
 mod kv;
 mod listener;

@@ -1,6 +1,7 @@
 //! HTTP API of a single node, as used with `curl`.
 
 mod conditions;
+mod limits;
 mod openapi;
 mod page;
 mod requests;

@@ -23,6 +23,10 @@ const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
 impl Inner {
     /// Sends a change to the leader for a local caller.
     pub(crate) async fn change(&self, request: Request, within: Duration) -> Result<(), MembershipError> {
+        // The leader may be of an earlier version, which does not check.
+        if let Request::Change(change) = &request {
+            change.check()?;
+        }
         self.call_leader::<Result<(), MembershipError>>(request, within).await?
     }
 

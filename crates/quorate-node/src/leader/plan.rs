@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use quorate_core::quorum::majority;
 
+use crate::address::{check_address, check_client_address};
 use crate::peers::messages::Change;
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::settings::Settings;
 use crate::types::attributes::AttributesChange;
-use crate::types::builder::is_address;
 use crate::types::error::MembershipError;
 use crate::types::member::{Member, NodeId, Uid};
 use crate::types::status::{MemberKind, Members, Tombstone};
+
+/// Maximum number of members, learners included. Each change of the members writes all of them to the log.
+const MEMBERS_MAX: usize = 1000;
 
 /// What to write to the log for a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,6 +81,9 @@ impl View {
 
     /// Returns the step for a change, or the reason why the change is not allowed.
     pub(crate) fn plan(&self, change: &Change) -> Result<Option<Step>, MembershipError> {
+        if !self.has_addresses_of(change) {
+            change.check()?;
+        }
         match change {
             Change::AddLearner { id, member } => self.add_learner(*id, member),
             Change::Promote { id } => {
@@ -101,13 +107,20 @@ impl View {
         self.set(self.settings.clone())
     }
 
+    /// Whether a member reports the addresses that it has. An earlier version may have accepted them without a check.
+    fn has_addresses_of(&self, change: &Change) -> bool {
+        let Change::AddLearner { id, member } = change else { return false };
+        let is_same =
+            |known: &Member| known.peer_addr == member.peer_addr && known.client_addr == member.client_addr;
+        self.nodes.get(id).is_some_and(is_same)
+    }
+
     fn voters(&self) -> BTreeSet<NodeId> {
         self.rule.voters()
     }
 
     fn set_attributes(&self, id: NodeId, change: &AttributesChange) -> Result<Option<Step>, MembershipError> {
         self.known(id)?;
-        change.check().map_err(|error| MembershipError::Invalid { cause: error.to_string() })?;
         self.set(self.settings.with(id, change.applied_to(self.settings.of(id))))
     }
 
@@ -139,13 +152,15 @@ impl View {
         if member.uid == Uid(0) {
             return invalid(format!("the uid of node {id} is missing"));
         }
-        if let Err(error) = is_address("peer_addr", &member.peer_addr) {
-            return invalid(error.to_string());
-        }
         if let Some(tombstone) = self.tombstones.get(&id) {
             return Err(MembershipError::IdReused { id, removed_at: tombstone.index });
         }
         let present = self.nodes.get(&id);
+        if present.is_none() && self.nodes.len() >= MEMBERS_MAX {
+            return invalid(format!(
+                "the cluster has {MEMBERS_MAX} members, which is the limit; remove one first"
+            ));
+        }
         if let Some(present) = present
             && present.uid != member.uid
         {
@@ -280,6 +295,20 @@ impl View {
     }
 }
 
+impl Change {
+    /// Checks all text that this change would write to the log.
+    pub(crate) fn check(&self) -> Result<(), MembershipError> {
+        let checked = match self {
+            Self::AddLearner { member, .. } => check_address("peer_addr", &member.peer_addr)
+                .and_then(|()| check_client_address(&member.client_addr)),
+            Self::SetAttributes(_, attributes) => attributes.check(),
+            Self::SetRule(rule) => rule.check(),
+            Self::Promote { .. } | Self::Remove { .. } | Self::Swap { .. } | Self::SetVoters { .. } => Ok(()),
+        };
+        checked.map_err(|error| MembershipError::Invalid { cause: error.to_string() })
+    }
+}
+
 /// The error for a change that has to wait for these voters, because another voter is log-only. `None` if there are none.
 pub(crate) fn must_catch_up(behind: &BTreeSet<NodeId>) -> Option<MembershipError> {
     let names: Vec<String> = behind.iter().map(|id| format!("node {id}")).collect();
@@ -332,6 +361,32 @@ mod tests {
 
     fn add(id: NodeId, member: Member) -> Change {
         Change::AddLearner { id, member }
+    }
+
+    #[test]
+    fn all_that_enters_the_log_has_a_limit() {
+        let mut view = view([1, 2, 3]);
+        let long = "a".repeat(1_000_000);
+        let zones =
+            |zones: Vec<String>| Change::SetRule(crate::QuorumRule::Zones(zones.into_iter().collect()));
+        let zone = AttributesChange { zone: Some(long.clone()), ..AttributesChange::default() };
+        for (change, limit) in [
+            (add(6, Member { peer_addr: format!("{long}:1"), ..member(6) }), "260 bytes"),
+            (add(6, Member { client_addr: long.clone(), ..member(6) }), "1024 bytes"),
+            (add(5, Member { client_addr: "\u{1b}".to_owned(), ..member(5) }), "control characters"),
+            (Change::SetAttributes(1, zone), "1 to 64"),
+            (zones(vec![long.clone()]), "1 to 64"),
+            (zones((0..257).map(|zone| zone.to_string()).collect()), "between 1 and 256"),
+        ] {
+            let error = view.plan(&change).unwrap_err().to_string();
+            assert!(error.contains(limit) && error.len() < 500, "{error}");
+        }
+        let old = Member { client_addr: long, ..member(5) };
+        view.nodes.insert(5, old.clone());
+        assert_eq!(view.plan(&add(5, old)), Ok(None), "what is stored stays valid");
+        view.nodes.extend((10..).map(|id| (id, member(id))).take(MEMBERS_MAX - 5));
+        assert!(view.plan(&add(6, member(6))).unwrap_err().to_string().contains("1000 members"));
+        assert!(view.plan(&add(5, member(5))).unwrap().is_some());
     }
 
     #[test]

@@ -6,10 +6,14 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::show::message;
 use crate::types::error::ConfigError;
 
 /// Maximum length of the name of a zone, in bytes.
 const ZONE_LEN_MAX: usize = 64;
+
+/// Maximum number of zones in a quorum rule.
+const ZONES_MAX: usize = 256;
 
 /// What an operator says about a member. The cluster stores it beside the [`Member`](crate::Member), which each node reports
 /// about itself.
@@ -68,7 +72,7 @@ fn check_zone(zone: &str) -> Result<(), ConfigError> {
     if !zone.is_empty() && zone.len() <= ZONE_LEN_MAX && zone.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(ConfigError::Zone { zone: zone.to_owned() })
+    Err(ConfigError::Zone { zone: message(zone) })
 }
 
 /// Which voters must agree, as an operator says it. Written as `majority`, `copies=2`, `even` or `zones=a,b,c`.
@@ -91,6 +95,18 @@ pub enum QuorumRule {
     Zones(BTreeSet<String>),
 }
 
+impl QuorumRule {
+    /// Checks a new rule. Parsing does not count the zones, because it also reads stored rules.
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+        let Self::Zones(zones) = self else { return Ok(()) };
+        if !(1..=ZONES_MAX).contains(&zones.len()) {
+            let (value, max) = (zones.len() as u64, ZONES_MAX as u64);
+            return Err(ConfigError::OutOfRange { name: "the number of zones", value, min: 1, max });
+        }
+        zones.iter().try_for_each(|zone| check_zone(zone))
+    }
+}
+
 impl fmt::Display for QuorumRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -108,7 +124,7 @@ impl FromStr for QuorumRule {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let unknown = || ConfigError::QuorumRule { text: text.to_owned() };
+        let unknown = || ConfigError::QuorumRule { text: message(text) };
         match text.split_once('=') {
             None if text == "majority" => Ok(Self::Majority),
             None if text == "even" => Ok(Self::Even),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::secret::shown;
+use crate::address::{check_address, check_client_address};
 use crate::types::attributes::AttributesChange;
 use crate::types::error::ConfigError;
 use crate::types::member::{EntryId, NodeId};
@@ -156,7 +156,7 @@ impl Builder {
     }
 
     /// Address at which clients of the application reach this node. The members tell it to each other, but do not use
-    /// it themselves. Empty by default.
+    /// it themselves. Up to 1,024 bytes without control characters, empty by default.
     pub fn client_addr(mut self, addr: impl Into<String>) -> Self {
         self.client_addr = addr.into();
         self
@@ -348,16 +348,16 @@ impl Builder {
     }
 
     fn check_addresses(&self) -> Result<(), ConfigError> {
-        is_address("listen_addr", &self.listen_addr)?;
+        check_address("listen_addr", &self.listen_addr)?;
         if let Some(addr) = &self.advertise_addr {
-            is_address("advertise_addr", addr)?;
+            check_address("advertise_addr", addr)?;
         } else if is_unspecified(&self.listen_addr) {
             return Err(ConfigError::Unspecified { addr: self.listen_addr.clone() });
         }
         for addr in &self.members {
-            is_address("join", addr)?;
+            check_address("join", addr)?;
         }
-        Ok(())
+        check_client_address(&self.client_addr)
     }
 }
 
@@ -372,25 +372,6 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 fn in_range(name: &'static str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
     if (min..=max).contains(&value) { Ok(()) } else { Err(ConfigError::OutOfRange { name, value, min, max }) }
-}
-
-pub(crate) fn is_address(name: &'static str, addr: &str) -> Result<(), ConfigError> {
-    let valid =
-        addr.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok());
-    if valid { Ok(()) } else { Err(ConfigError::Address { name, addr: shown(addr).to_owned() }) }
-}
-
-/// An IPv6 address needs brackets. Without them, its last group would be taken for the port.
-fn is_host(host: &str) -> bool {
-    let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    match bracketed {
-        Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => {
-            !host.is_empty()
-                && !host.contains([':', '/', '[', ']', '@'])
-                && !host.contains(char::is_whitespace)
-        }
-    }
 }
 
 #[cfg(test)]

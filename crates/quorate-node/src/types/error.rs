@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
 use crate::types::member::{ClusterId, EntryId, NodeId};
 
 /// Why a command was not applied and never will be. Proposing it again is safe.
@@ -847,7 +848,9 @@ pub enum ConfigError {
         second: &'static str,
     },
     /// An address is not of the form `host:port`.
-    #[error("{name} is {addr:?}; it must be host:port, with an IPv6 address in brackets: [::1]:7401")]
+    #[error(
+        "{name} is {addr:?}; it must be host:port, with an IPv6 address in brackets: [::1]:7401, and have at most {ADDRESS_BYTES_MAX} bytes"
+    )]
     Address {
         /// The name of the option.
         name: &'static str,
@@ -879,6 +882,14 @@ pub enum ConfigError {
     QuorumRule {
         /// The given text.
         text: String,
+    },
+    /// The address for clients is too long, or has control characters.
+    #[error(
+        "client_addr is {addr:?}; it must have at most {CLIENT_ADDRESS_BYTES_MAX} bytes, and no control characters"
+    )]
+    ClientAddress {
+        /// The beginning of the given text.
+        addr: String,
     },
 }
 

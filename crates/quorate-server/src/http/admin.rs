@@ -3,6 +3,7 @@
 use axum::http::Uri;
 use axum::routing::post;
 use axum::{Json, Router};
+use quorate_node::address::check_address;
 use quorate_node::{Member, MemberKind, Node, NodeId, QuorumStatus};
 use tokio::task::spawn_blocking;
 
@@ -79,12 +80,13 @@ async fn init(Caller(node): Caller) -> Answer<Done> {
 }
 
 async fn join(Caller(node): Caller, Sent(JoinRequest { member }): Sent<JoinRequest>) -> Answer<Done> {
+    check_address("member", &member).map_err(ApiError::invalid)?;
     node.join_as_learner(&[member]).await?;
     Ok(DONE)
 }
 
 async fn add_learner(Admin(node): Admin, Sent(body): Sent<NewMember>) -> Answer<Done> {
-    let (id, member) = described(body);
+    let (id, member) = described(body)?;
     node.add_learner(id, member).await?;
     Ok(DONE)
 }
@@ -103,7 +105,7 @@ async fn replace(
     Admin(node): Admin,
     Sent(ReplaceRequest { old, new }): Sent<ReplaceRequest>,
 ) -> Answer<Done> {
-    let (id, member) = described(new);
+    let (id, member) = described(new)?;
     match node.replace_with(old, id, member).await {
         Ok(()) => Ok(DONE),
         Err(error) => Err(ApiError::from(error).with_note(what_remains(&node, id).await)),
@@ -183,7 +185,11 @@ fn changed(applied: Applied) -> Answer<Done> {
     if applied == Applied::Done { Ok(DONE) } else { Err(unexpected(applied)) }
 }
 
-fn described(new: NewMember) -> (NodeId, Member) {
+fn described(new: NewMember) -> Result<(NodeId, Member), ApiError> {
     let NewMember { id, uid, peer_addr, client_addr } = new;
-    (id, Member { client_addr, ..Member::new(uid, peer_addr) })
+    // The node checks the other address. It does not know what clients connect to.
+    if !client_addr.is_empty() {
+        check_address("client_addr", &client_addr).map_err(ApiError::invalid)?;
+    }
+    Ok((id, Member { client_addr, ..Member::new(uid, peer_addr) }))
 }

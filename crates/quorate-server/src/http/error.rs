@@ -5,11 +5,12 @@ use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quorate_node::{
-    BootstrapError, ClusterId, JoinError, MembershipError, NodeId, NotAccepted, ProposeError, ReadError,
+    BootstrapError, ClusterId, JoinError, MembershipError, NodeId, NotAccepted, ProposeError, ReadError, show,
 };
 
 use crate::access::AccessError;
 use crate::api::{BlobError, ErrorBody, Outcome, RANGE_BYTES_MAX};
+use crate::descriptors::Connections;
 use crate::machine::KeyError;
 use crate::node::QueryError;
 use crate::watch::WatchError;
@@ -35,7 +36,7 @@ impl ApiError {
             body: Box::new(ErrorBody {
                 code: code.to_owned(),
                 outcome: Outcome::NotAccepted,
-                error: error.to_string(),
+                error: show::message(&error.to_string()),
                 retry_after_ms: None,
                 index: None,
             }),
@@ -90,8 +91,11 @@ impl ApiError {
 
     /// Returns the error for a connection beyond the limit.
     pub(super) fn full() -> Self {
-        let error = "this node has reached its limit of client connections: close idle ones, use another node, or \
-                     raise the limit of open files (ulimit -n)";
+        let error = format!(
+            "this node has reached its limit of client connections, {}: close idle ones, use another node, or raise the \
+             limit of open files (ulimit -n)",
+            Connections::allowed().served
+        );
         Self::overloaded(FULL_RETRY_AFTER_MS, error)
     }
 

@@ -2,13 +2,14 @@
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::rejection::JsonRejection;
 use axum::extract::{DefaultBodyLimit, FromRequest, Request};
+use axum::http::StatusCode;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
+use super::routes::Terms;
 
 /// The byte-order mark in UTF-8. Editors and shells on Windows put it in front of a text.
 const MARK: &[u8] = "\u{feff}".as_bytes();
@@ -21,8 +22,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Sent<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let kind = request.headers().get(CONTENT_TYPE).cloned();
-        let arrived = Bytes::from_request(request, state).await.map_err(JsonRejection::from)?;
-        let text = without_mark(arrived);
+        let text = without_mark(whole_body(request, state).await?);
         if kind.as_ref().is_some_and(|kind| kind == "application/json")
             && let Ok(value) = serde_json::from_slice(&text)
         {
@@ -35,6 +35,15 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Sent<T> {
         let Json(value) = Json::from_request(request, state).await?;
         Ok(Self(value))
     }
+}
+
+/// Reads a body. If it is too large and has not announced its length, the error names the limit of its route.
+pub(super) async fn whole_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, ApiError> {
+    let max = Terms::of(&request).body_max;
+    Bytes::from_request(request, state).await.map_err(|rejection| match rejection.status() {
+        StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large("too many", max),
+        _ => rejection.into(),
+    })
 }
 
 pub(super) fn without_mark(text: Bytes) -> Bytes {

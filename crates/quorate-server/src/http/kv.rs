@@ -237,8 +237,12 @@ pub(super) async fn read_many(
     Ok(Json(BatchReply { results: keys.iter().zip(values).map(result).collect() }))
 }
 
-pub(super) async fn range(Caller(node): Caller, grant: Grant, uri: Uri) -> Result<Json<RangePage>, ApiError> {
-    let (range, stale) = range_of(&uri)?;
+pub(super) async fn range(
+    Caller(node): Caller,
+    grant: Grant,
+    params: Params,
+) -> Result<Json<RangePage>, ApiError> {
+    let (range, stale) = range_of(params)?;
     let page = node.query(stale, move |state| grant.view(state)?.range(&range)).await??;
     let entries = page.entries.iter().map(|(key, value)| pair(key, value));
     let next = page.next.map(|key| key.to_string());
@@ -246,8 +250,7 @@ pub(super) async fn range(Caller(node): Caller, grant: Grant, uri: Uri) -> Resul
 }
 
 /// Parses the range to read, and whether the result may be stale.
-pub(super) fn range_of(uri: &Uri) -> Result<(Range, bool), ApiError> {
-    let mut params = Params::of(uri)?;
+pub(super) fn range_of(mut params: Params) -> Result<(Range, bool), ApiError> {
     let stale = params.flag("stale")?;
     let limit =
         params.number("limit")?.map_or(RANGE_LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));

@@ -27,6 +27,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::body::{Arriving, Patience};
 use super::error::ApiError;
+use super::head::HeadSize;
 use super::{Routes, closed};
 use crate::api::CONNECTION_IDLE_MAX;
 use crate::descriptors::Connections;
@@ -41,8 +42,8 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 const HEAD_MAX: Duration = Duration::from_secs(30);
 
 /// How long a client may take to send a body. The largest one arrives in time at 256 kbit/s.
-const PATIENCE: Patience =
-    Patience { silence_max: Duration::from_secs(30), upload_max: Duration::from_secs(300) };
+const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(30);
+const UPLOAD_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum time of a TLS handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -83,7 +84,7 @@ impl Default for Limits {
             connections: Connections::allowed(),
             idle_max: CONNECTION_IDLE_MAX,
             head_max: HEAD_MAX,
-            patience: PATIENCE,
+            patience: Patience { silence_max: UPLOAD_PAUSE_MAX, upload_max: UPLOAD_MAX },
             stall_max: STALL_MAX,
             handshake_max: HANDSHAKE_MAX,
         }
@@ -189,7 +190,7 @@ async fn converse(
     let has_rest = Arc::new(AtomicBool::new(false));
     let ended = answer(&mut stream, routes, limits, is_served, &has_rest, closing.clone()).await;
     // A request that cannot be parsed has no known end.
-    let is_unparsed = ended.as_ref().is_err_and(hyper::Error::is_parse);
+    let is_unparsed = ended.as_ref().is_err_and(hyper::Error::is_parse) || stream.head_size.is_too_large();
     if let Err(error) = ended {
         tracing::debug!(%error, "a client connection failed");
     }
@@ -218,8 +219,10 @@ async fn answer(
         async move {
             let request = request.map(|body| Arriving::body(Body::new(body), patience, &has_rest));
             let mut response = TowerToHyperService::new(routes).call(request).await?;
-            complete_head(&mut response, has_rest.load(Ordering::Relaxed));
-            turn.fetch_add(1, Ordering::Relaxed);
+            let has_rest = has_rest.load(Ordering::Relaxed);
+            complete_head(&mut response, has_rest);
+            // The rest of a body is not the head of another request.
+            turn.fetch_add(u64::from(!has_rest), Ordering::Relaxed);
             Ok::<_, Infallible>(response)
         }
     });
@@ -280,6 +283,7 @@ struct Connection {
     head_max: Duration,
     /// Runs while a head arrives in this turn.
     head: Option<(u64, Pin<Box<Sleep>>)>,
+    head_size: HeadSize,
     stall_max: Duration,
     /// Runs while a write waits for the client.
     stalled: Option<Pin<Box<Sleep>>>,
@@ -288,8 +292,8 @@ struct Connection {
 impl Connection {
     fn new(stream: Box<dyn Stream>, client: IpAddr, limits: &Limits) -> Self {
         let Limits { head_max, stall_max, .. } = *limits;
-        let turn = Arc::default();
-        Self { stream, client, first: true, turn, head_max, head: None, stall_max, stalled: None }
+        let (turn, head_size) = Default::default();
+        Self { stream, client, first: true, turn, head_max, head: None, head_size, stall_max, stalled: None }
     }
 
     /// Returns the result of a read, or an error if the client takes too long for the head of a request.
@@ -342,6 +346,16 @@ impl AsyncRead for Connection {
                     "HTTP/2 on the client port",
                 )));
             }
+        }
+        let (turn, read) =
+            (self.turn.load(Ordering::Relaxed), buf.filled().get(before..).unwrap_or_default());
+        if let Some(refusal) = self.head_size.add(turn, if turn % 2 == 0 { read } else { &[] }) {
+            // While an earlier response waits for the client, this one would land in the middle of it.
+            if self.stalled.is_none() {
+                let _ = Pin::new(&mut self.stream).poll_write(context, &refusal);
+            }
+            buf.set_filled(before);
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the head is too large")));
         }
         self.arrived(context, result)
     }
@@ -459,6 +473,31 @@ mod tests {
             if ask(&mut next, "/v1/status").await.contains("\"starting\"") {
                 break;
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_head_that_is_too_large_is_told_the_limit() {
+        let (address, _closing) = start(PATIENT).await;
+        let long = "a".repeat(1_000_000);
+        for (request, status, limit) in [
+            (format!("GET /{long} HTTP/1.1\r\n\r\n"), 414, "16384 bytes for a key"),
+            (format!("GET / HTTP/1.1\r\na: {long}\r\n\r\n"), 431, "65534 bytes"),
+            (format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101)), 431, "100 headers"),
+            // A body that is not read is no head.
+            (
+                format!("PUT /a HTTP/1.1\r\ncontent-length: 2000000\r\n\r\n{}", "a\n".repeat(1_000_000)),
+                503,
+                "starting",
+            ),
+        ] {
+            let mut tcp = TcpStream::connect(address).await.unwrap();
+            assert!(ask(&mut tcp, "/healthz").await.starts_with("HTTP/1.1 200"));
+            tcp.write_all(request.as_bytes()).await.unwrap();
+            let mut answer = String::new();
+            tcp.read_to_string(&mut answer).await.unwrap();
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && answer.contains(limit), "{answer}");
+            assert_eq!(answer.matches("HTTP/1.1").count(), 1, "{answer}");
         }
     }
 

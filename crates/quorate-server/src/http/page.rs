@@ -101,7 +101,8 @@ pub(super) async fn live(State(app): State<App>, grant: Grant, headers: HeaderMa
             (UNBUFFERED, headers, Body::from_stream(body)).into_response()
         }
         Err(_) => {
-            ApiError::overloaded(RETRY_AFTER_MS, "too many pages show this node: use another").into_response()
+            let error = format!("{STREAMS_MAX} pages show this node, which is the limit: use another node");
+            ApiError::overloaded(RETRY_AFTER_MS, error).into_response()
         }
     };
     share(&mut response, &headers, &members);

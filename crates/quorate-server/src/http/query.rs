@@ -1,18 +1,46 @@
 //! Strict parsing of keys and parameters in a request line: invalid UTF-8 is rejected, not replaced.
 
-use axum::http::Uri;
+use axum::extract::{FromRequest, Request};
+use axum::http::{Method, Uri};
 
 use super::error::ApiError;
+use super::json::whole_body;
 use crate::machine::check_key;
+
+/// Maximum number of parameters of a request. No route knows as many.
+const PARAMETERS_MAX: usize = 16;
 
 /// Query parameters. Each is taken once; a parameter left at the end is unknown.
 #[derive(Debug)]
 pub(super) struct Params(Vec<(String, String)>);
 
+/// The parameters in the URL, and in the body of a POST, as a form sends them. Only one of the longest keys fits into a URL.
+impl<S: Send + Sync> FromRequest<S> for Params {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let params = Self::of(request.uri())?;
+        if request.method() != Method::POST {
+            return Ok(params);
+        }
+        let body = whole_body(request, state).await?;
+        params.with(std::str::from_utf8(&body).map_err(|_| not_utf8())?)
+    }
+}
+
 impl Params {
     pub(super) fn of(uri: &Uri) -> Result<Self, ApiError> {
-        let mut params: Vec<(String, String)> = Vec::new();
-        for part in uri.query().unwrap_or("").split('&').filter(|part| !part.is_empty()) {
+        Self(Vec::new()).with(uri.query().unwrap_or(""))
+    }
+
+    fn with(self, query: &str) -> Result<Self, ApiError> {
+        let Self(mut params) = self;
+        for part in query.split('&').filter(|part| !part.is_empty()) {
+            if params.len() >= PARAMETERS_MAX {
+                let error =
+                    format!("there are more than {PARAMETERS_MAX} parameters: write a & in a key as %26");
+                return Err(ApiError::invalid(error));
+            }
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let name = decode(name, true)?;
             if params.iter().any(|(other, _)| *other == name) {
@@ -88,9 +116,11 @@ fn decode(text: &str, query: bool) -> Result<String, ApiError> {
             other => other,
         });
     }
-    String::from_utf8(bytes).map_err(|_| {
-        ApiError::invalid("a key or parameter is not UTF-8: encode it as text, for example in base64")
-    })
+    String::from_utf8(bytes).map_err(|_| not_utf8())
+}
+
+fn not_utf8() -> ApiError {
+    ApiError::invalid("a key or parameter is not UTF-8: encode it as text, for example in base64")
 }
 
 fn digit(byte: u8) -> Option<u8> {
@@ -130,6 +160,7 @@ mod tests {
             ("/v1/kv/?key=", "empty"),
             ("/v1/kv/a?key=b", "give it once"),
             ("/v1/kv/a?stale&stale", "given twice"),
+            ("/v1/kv/a?a&b&c&d&e&f&g&h&i&j&k&l&m&n&o&p&q", "more than 16 parameters"),
             ("/v1/kv/a?stael=true", "no parameter \"stael\""),
             ("/v1/kv/a?stale=perhaps", "give true or false"),
         ] {

@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
+use quorate_node::show::escaped;
 use quorate_node::{Alarm, Role};
 
 use super::admit::admit;
@@ -89,7 +90,7 @@ pub(super) fn router(app: App) -> Router {
         .route("/v1/kv", keys.clone())
         .route("/v1/kv/", keys.clone())
         .route("/v1/kv/{*key}", keys)
-        .route("/v1/range", get(kv::range))
+        .route("/v1/range", get(kv::range).post(kv::range).layer(DefaultBodyLimit::max(JSON_BYTES_MAX)))
         .route("/v1/watch", get(watch::watch))
         .route("/v1/status", get(admin::status))
         .route("/v1/quorum", get(admin::quorum))
@@ -127,7 +128,7 @@ async fn refuse_parameters(request: Request, next: Next) -> Response {
 async fn healthz(State(app): State<App>, headers: HeaderMap) -> Response {
     let Some(reason) = app.node.stop_reason() else { return "ok\n".into_response() };
     let text = match may_see_details(&app, &headers).await {
-        true => format!("{reason}\n"),
+        true => format!("{}\n", escaped(&reason.to_string())),
         false => format!("stopped: {NO_DETAILS}\n"),
     };
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
@@ -143,11 +144,12 @@ async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
     let is_told = (ready.is_err() || !alarms.is_empty()) && may_see_details(&app, &headers).await;
     let (status, verdict) = match ready {
         Ok(()) => (StatusCode::OK, "ok".to_owned()),
-        Err(error) if is_told => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        Err(error) if is_told => (StatusCode::SERVICE_UNAVAILABLE, escaped(&error.to_string()).into_owned()),
         Err(_) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {NO_DETAILS}")),
     };
-    let line =
-        |alarm: &Alarm| format!("{}: {}\n", alarm.kind, if is_told { &alarm.text } else { NO_DETAILS });
+    let line = |alarm: &Alarm| {
+        format!("{}: {}\n", alarm.kind, escaped(if is_told { &alarm.text } else { NO_DETAILS }))
+    };
     (status, format!("{verdict}\n{}", alarms.iter().map(line).collect::<String>())).into_response()
 }
 

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use super::error::ApiError;
 use super::json::without_mark;
 use super::kv::{cas_command, range_of, wanted};
+use super::query::Params;
 use super::watch::watched;
 use crate::api::{CasRequest, ErrorBody};
 use crate::machine::{Command, Range};
@@ -18,7 +19,7 @@ pub fn key(uri: &str) -> Option<Result<(String, bool), ErrorBody>> {
 
 /// Parses the range to read, and whether the result may be stale.
 pub fn range(uri: &str) -> Option<Result<(Range, bool), ErrorBody>> {
-    parsed(uri, range_of)
+    parsed(uri, |uri| range_of(Params::of(uri)?))
 }
 
 /// Parses the prefix to watch, and the revision to start after.

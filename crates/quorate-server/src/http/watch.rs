@@ -107,7 +107,8 @@ pub(super) async fn watch(
     // A browser repeats the parameter of its first request.
     let after = last_event(&headers)?.or(after);
     let Ok(place) = app.watches.places.clone().try_acquire_owned() else {
-        return Err(ApiError::overloaded(RETRY_AFTER_MS, "too many watches on this node: use another node"));
+        let error = format!("this node has {WATCHES_MAX} watches, which is the limit: use another node");
+        return Err(ApiError::overloaded(RETRY_AFTER_MS, error));
     };
     // Linearizable: the watch starts after every write acknowledged before, and not on a node that lost its cluster.
     let client = grant.clone();

@@ -36,7 +36,8 @@ impl SiteGuard {
         match (&self.local_name, host) {
             (Some(own), Some(name)) if name != own && !is_local_name(name) => Err(refused(format!(
                 "this node serves its own machine only, and not {name:?}: use 127.0.0.1, or start the node with \
-                 --advertise {name}:PORT"
+                 --advertise {}:PORT",
+                quorate_node::show::quoted(name)
             ))),
             _ => Ok(()),
         }
