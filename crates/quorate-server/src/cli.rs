@@ -12,6 +12,7 @@ mod files;
 mod first_token;
 mod kv;
 mod load;
+mod logger;
 mod migrate;
 mod output;
 mod parse;
@@ -227,9 +228,9 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         if let Ok(result) = tokio::time::timeout(SILENCE_MAX, &mut work).await {
             return result;
         }
-        eprintln!(
+        output::note(&format!(
             "no response yet from {servers}; use --timeout to limit the wait, --server to try other nodes"
-        );
+        ));
     }
     work.await
 }

@@ -144,11 +144,7 @@ pub(crate) async fn member(global: &Global, command: MemberCommand) -> Result<()
         }
         MemberCommand::Rule { rule: None } => {
             let quorum = client.quorum(false).await?;
-            if global.json {
-                output::json(&quorum)
-            } else {
-                output::line(&status::quorum_lines(&quorum).join("\n"))
-            }
+            if global.json { output::json(&quorum) } else { output::lines(status::quorum_lines(&quorum)) }
         }
         MemberCommand::Rule { rule: Some(rule) } => {
             let Done { .. } = client.admin("set-rule", &RuleRequest { rule: rule.clone() }).await?;
@@ -156,7 +152,7 @@ pub(crate) async fn member(global: &Global, command: MemberCommand) -> Result<()
         }
         MemberCommand::Explain => {
             let quorum = client.quorum(true).await?;
-            if global.json { output::json(&quorum) } else { output::line(&quorum.explanation.join("\n")) }
+            if global.json { output::json(&quorum) } else { output::lines(&quorum.explanation) }
         }
         MemberCommand::Replace { old, node } => {
             let new = describe(&client, &node).await?;

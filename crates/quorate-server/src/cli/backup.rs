@@ -1,13 +1,14 @@
 //! `quorate backup` and `quorate restore`.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::show::quoted;
 use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
 use serde_json::json;
 
@@ -46,6 +47,11 @@ pub(crate) async fn backup(global: &Global, args: BackupArgs) -> Result<(), Fail
     let failed = |error: io::Error| unwritable(&args.to, &error);
     let (info, is_stdout) = match Place::of(&args.to).map_err(failed)? {
         Place::Regular(path) => (download(global, &path).await?, false),
+        Place::Stream { file, .. } if file.is_terminal() => {
+            let message =
+                "a backup is not text, and would garble this terminal: give a file with --to, or use a pipe";
+            return Err(Failure::new(Exit::Usage, "backup", message));
+        }
         Place::Stream { mut file, is_stdout } => {
             // The reader of a pipe gets a complete and verified backup, or nothing.
             let dir = temporary()?;
@@ -94,12 +100,12 @@ pub(crate) async fn restore(global: &Global, args: RestoreArgs) -> Result<(), Fa
     if global.json {
         return output::json(&json!({ "cluster_id": cluster, "backup": info }));
     }
-    let data = data.display();
     output::line(&format!(
         "cluster {cluster} begins with the backup, up to index {} of the old cluster. Start its first node, and let \
-         others join it with empty directories:\n  quorate serve --id {id} --data {data}",
+         others join it with empty directories:",
         info.index
-    ))
+    ))?;
+    output::line(&format!("  quorate serve --id {id} --data {}", quoted(data)))
 }
 
 impl From<BackupError> for Failure {

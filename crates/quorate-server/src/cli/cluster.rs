@@ -159,8 +159,8 @@ impl Process {
         let log = std::fs::read(self.log()).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let lines: Vec<&str> = log.lines().collect();
-        let tail = lines.get(lines.len().saturating_sub(LOG_LINES)..).unwrap_or_default().join("\n  ");
-        Failure::other(format!("node {} {what}; the end of its log:\n  {tail}", self.id))
+        let tail = lines.get(lines.len().saturating_sub(LOG_LINES)..).unwrap_or_default();
+        Failure::other(format!("node {} {what}; the end of its log:", self.id)).with_details(tail)
     }
 }
 

@@ -139,7 +139,7 @@ pub(crate) async fn run(global: &Global, args: DemoArgs) -> Result<(), Failure> 
     }
     cluster.end().await?;
     if args.dir.is_some() {
-        eprintln!("the data of the nodes is in {}", directory.path().display());
+        output::note(&format!("the data of the nodes is in {}", directory.path().display()));
     }
     let wrong: u64 = summary.read_back.values().map(|node| node.different + node.unexpected).sum();
     if summary.lost + wrong == 0 {
@@ -397,7 +397,7 @@ fn print(summary: &Summary) -> Result<(), Failure> {
 impl Stage {
     fn say(&self, text: &str) {
         if self.talks {
-            self.bar.suspend(|| eprintln!("{text}"));
+            self.bar.suspend(|| output::note(text));
         }
     }
 

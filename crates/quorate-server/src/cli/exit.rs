@@ -1,11 +1,11 @@
 //! Failures of commands: text for people, exit codes for scripts.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use quorate_node::tls::TlsError;
-use quorate_node::{StartError, StopReason};
+use quorate_node::{StartError, StopReason, show};
 
+use crate::cli::output;
 use crate::client::ClientError;
 use crate::config::ConfigError;
 use crate::secret::SecretError;
@@ -29,6 +29,8 @@ pub(crate) struct Failure {
     exit: Exit,
     code: String,
     message: String,
+    /// Further lines.
+    details: Vec<String>,
 }
 
 /// The exit codes.
@@ -46,7 +48,7 @@ pub(crate) enum Exit {
 
 impl Failure {
     pub(crate) fn new(exit: Exit, code: &str, message: impl ToString) -> Self {
-        Self { exit, code: code.to_owned(), message: message.to_string() }
+        Self { exit, code: code.to_owned(), message: message.to_string(), details: Vec::new() }
     }
 
     /// Creates a failure without a specific code.
@@ -72,16 +74,23 @@ impl Failure {
         Self { message: format!("{}; {note}", self.message), ..self }
     }
 
+    /// Adds lines below the message. A line break in a text would be escaped.
+    pub(crate) fn with_details(self, details: impl IntoIterator<Item = impl ToString>) -> Self {
+        Self { details: details.into_iter().map(|line| line.to_string()).collect(), ..self }
+    }
+
     /// Prints the failure, and returns the exit code.
     pub(crate) fn report(&self, json: bool) -> ExitCode {
-        let text = if json {
-            serde_json::json!({ "code": self.code, "error": self.message, "exit": self.exit as u8 })
-                .to_string()
+        let message = show::message(&self.message);
+        let details = self.details.iter().map(|line| format!("  {}", show::message(line)));
+        if json {
+            let error = std::iter::once(message).chain(details).collect::<Vec<_>>().join("\n");
+            let body = serde_json::json!({ "code": self.code, "error": error, "exit": self.exit as u8 });
+            output::note(&body.to_string());
         } else {
-            format!("error: {}", self.message)
-        };
-        // Unlike `eprintln!`, this does not panic when the reader is gone. The exit code says enough.
-        let _ = writeln!(std::io::stderr(), "{text}");
+            output::note(&format!("error: {message}"));
+            details.for_each(|line| output::note(&line));
+        }
         ExitCode::from(self.exit as u8)
     }
 }

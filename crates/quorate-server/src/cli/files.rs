@@ -3,15 +3,16 @@
 //! A regular file gets its new content at once or not at all, and links are followed. A pipe, a terminal or a device is
 //! written to as it is, because a new file in its place would destroy it.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::output;
 
 /// Mode of files that everyone may read.
 pub(crate) const PUBLIC: u32 = 0o644;
@@ -113,9 +114,13 @@ impl OutputFile {
         let content = Place::of(name).and_then(|place| match place {
             Place::Stream { file, is_stdout } => Ok(Content::Stream { file, is_stdout }),
             Place::Regular(path) => {
-                let mut new = tempfile::Builder::new();
-                new.prefix(".quorate-").suffix(".new").permissions(Permissions::from_mode(mode));
-                Ok(Content::New { file: new.tempfile_in(folder(&path))?, path })
+                // The error of `tempfile_in` has the random name in it, so that no two attempts would fail alike.
+                let open = |new: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(new);
+                let file = tempfile::Builder::new()
+                    .prefix(".quorate-")
+                    .suffix(".new")
+                    .make_in(folder(&path), open)?;
+                Ok(Content::New { file, path })
             }
         });
         let content = content.map_err(|error| unwritable(name, &error))?;
@@ -135,7 +140,7 @@ impl OutputFile {
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let written = match &mut self.content {
             Content::New { file, .. } => file.write_all(bytes),
-            Content::Stream { file, .. } => file.write_all(bytes),
+            Content::Stream { file, .. } => file.write_all(&output::suited(file, bytes)),
         };
         written.map_err(|error| unwritable(&self.name, &error))?;
         self.unsynced = self.unsynced.saturating_add(bytes.len());

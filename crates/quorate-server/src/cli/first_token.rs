@@ -26,8 +26,9 @@ use crate::machine::{Command, Response};
 use crate::node::KeyValueNode;
 use crate::secret::{Secret, SecretError};
 
-/// Pause between two attempts.
+/// Pause between two attempts. It doubles with each failure.
 const PAUSE: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// The secret of the operator.
 #[derive(Debug, Clone)]
@@ -77,19 +78,16 @@ pub(super) async fn provide(file: &Path, node: &KeyValueNode) {
     let _ = node.watch_tokens().wait_for(|tokens| !tokens.is_empty()).await;
 }
 
-/// Repeats an attempt until it succeeds. Logs each new cause of a failure once.
+/// Repeats an attempt until it succeeds.
 async fn persist<T, F: Future<Output = Result<T, String>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
-    let mut logged = String::new();
+    let mut pause = PAUSE;
     loop {
         match attempt().await {
             Ok(value) => return value,
-            Err(cause) if cause != logged => {
-                error!(%cause, "{what}");
-                logged = cause;
-            }
-            Err(_) => {}
+            Err(cause) => error!(%cause, "{what}"),
         }
-        sleep(PAUSE).await;
+        sleep(pause).await;
+        pause = pause.saturating_mul(2).min(PAUSE_MAX);
     }
 }
 

@@ -128,7 +128,7 @@ pub(crate) async fn range(global: &Global, args: RangeArgs) -> Result<(), Failur
         let page = client.range(&query, consistency(args.stale)).await?;
         left = left.saturating_sub(page.entries.len());
         for pair in page.entries {
-            print_pair(global, "", pair)?;
+            print_pair(global, &[], pair)?;
         }
         let Some(next) = page.next else { break };
         query.start = Some(next);
@@ -157,19 +157,18 @@ pub(crate) async fn watch(global: &Global, args: WatchArgs) -> Result<(), Failur
         let resume = || watch.revision().map(|after| format!("to resume from here, use --after {after}"));
         match next.map_err(|error| Failure::from(error).with_hint(resume()))? {
             event if global.json => output::json(&event)?,
-            WatchEvent::Put(pair) => print_pair(global, "put\t", pair)?,
-            WatchEvent::Delete { key, .. } => output::line(&format!("delete\t{key}"))?,
+            WatchEvent::Put(pair) => print_pair(global, &[b"put"], pair)?,
+            WatchEvent::Delete { key, .. } => output::row(&[b"delete", key.as_bytes()])?,
         }
     }
 }
 
-fn print_pair(global: &Global, what: &str, pair: Pair) -> Result<(), Failure> {
+fn print_pair(global: &Global, before: &[&[u8]], pair: Pair) -> Result<(), Failure> {
     if global.json {
         return output::json(&pair);
     }
-    output::bytes(format!("{what}{}\t", pair.key).as_bytes())?;
-    output::bytes(&pair.value.into_bytes().map_err(Failure::other)?)?;
-    output::line("")
+    let value = pair.value.into_bytes().map_err(Failure::other)?;
+    output::row(&[before, &[pair.key.as_bytes(), &value]].concat())
 }
 
 fn value(given: String) -> Result<Bytes, Failure> {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::show::quoted;
 use quorate_node::{NodeId, create_cluster};
 use serde_json::json;
 
@@ -75,8 +76,8 @@ fn migrate(args: &MigrateArgs, as_json: bool) -> Result<(), Failure> {
         "cluster {cluster} begins with them; the old directories are unchanged. Start its members, each with a --listen of its own:"
     ))?;
     for (id, addr) in &members {
-        let data = args.to.join(format!("node-{id}"));
-        output::line(&format!("  quorate serve --id {id} --peer-listen {addr} --data {}", data.display()))?;
+        let (addr, data) = (quoted(addr), quoted(args.to.join(format!("node-{id}"))));
+        output::line(&format!("  quorate serve --id {id} --peer-listen {addr} --data {data}"))?;
     }
     Ok(())
 }

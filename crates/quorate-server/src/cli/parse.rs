@@ -5,11 +5,12 @@ use std::ffi::OsString;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
 use quorate_node::secret::{HIDDEN, may_be_secret};
+use quorate_node::show;
 
 use crate::cli::Cli;
 
 /// The error of the parser repeats arguments, whole or in pieces. So the error that is shown comes from a second attempt, in
-/// which the parser never sees a secret.
+/// which the parser never sees a secret, a control character or a long text.
 pub(super) fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(arguments).map_err(|_| {
         Cli::try_parse_from(arguments.iter().map(without_secret)).err().unwrap_or_else(|| {
@@ -28,6 +29,7 @@ fn without_secret(argument: &OsString) -> OsString {
     match text.split_once('=').filter(|(name, _)| is_option(name)) {
         Some((name, value)) if may_be_secret(value) => format!("{name}={HIDDEN}").into(),
         None if may_be_secret(&text) => HIDDEN.into(),
+        _ if show::message(&text) != text => show::message(&text).into(),
         _ => argument.clone(),
     }
 }

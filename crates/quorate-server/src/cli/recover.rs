@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::show::quoted;
 use quorate_node::{RecoverError, Survivor, inspect as inspect_dir};
 use serde_json::json;
 
@@ -63,7 +64,8 @@ pub(crate) async fn inspect(global: &Global, args: InspectArgs) -> Result<(), Fa
             output::line(&format!("the newest log is in {}", dir.display()))?;
         }
     }
-    if failed.is_empty() { Ok(()) } else { Err(Failure::new(Exit::Failed, "start", failed.join("\n"))) }
+    let Some((first, others)) = failed.split_first() else { return Ok(()) };
+    Err(Failure::new(Exit::Failed, "start", first).with_details(others))
 }
 
 fn row(dir: String, survivor: &Survivor) -> Vec<String> {
@@ -108,10 +110,10 @@ pub(crate) async fn recover(global: &Global, args: RecoverArgs) -> Result<(), Fa
     }
     output::line(&format!(
         "it is the only member of the new cluster {}, which rejects the old members. Start it, and let new nodes join \
-         it with empty directories:\n  quorate serve --id {id} --data {}",
-        recovered.cluster_id,
-        data.display()
-    ))
+         it with empty directories:",
+        recovered.cluster_id
+    ))?;
+    output::line(&format!("  quorate serve --id {id} --data {}", quoted(data)))
 }
 
 impl From<RecoverError> for Failure {

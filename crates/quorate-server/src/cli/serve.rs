@@ -1,7 +1,7 @@
 //! `quorate serve`: runs a node until it is told to stop.
 
 use std::future::Future;
-use std::io::{ErrorKind, IsTerminal as _, Read as _, Write as _};
+use std::io::{ErrorKind, Read as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_node::secret::shown;
+use quorate_node::show::quoted;
 use quorate_node::tls::ServerTls;
 use quorate_node::{AlarmKind, JoinError, Node, StartError, StopReason};
 use tokio::net::TcpListener;
@@ -17,15 +17,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
-use tracing_subscriber::Layer as _;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::backups::Backups;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::first_token;
+use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
+use crate::cli::{first_token, output};
 use crate::config::{Options, Settings};
 use crate::http::Server;
 use crate::node::KeyValueNode;
@@ -33,6 +30,9 @@ use crate::node::KeyValueNode;
 /// Number of attempts to listen on a port that is in use or a name that does not resolve, and the pause between them.
 const BIND_ATTEMPTS: u32 = 20;
 const BIND_PAUSE: Duration = Duration::from_millis(250);
+
+/// Minimum time between the beginnings of two attempts to join. An attempt at a wrong port fails at once.
+const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time to finish requests at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
     let mut settings = options.clone().settings()?;
     settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
     let traces = settings.tracing.as_ref().map(|tracing| Traces::start(settings.id, tracing));
-    start_logging(traces.as_ref())?;
+    let _logger = Logger::start(traces.as_ref())?;
     let end = end(args.exit_with_stdin)?;
     tokio::pin!(end);
     // From now on, SIGHUP does not end the process, also while a long log is read.
@@ -168,22 +168,6 @@ async fn open_certificate(settings: &Settings) -> Result<Option<ServerTls>, Fail
     Ok(Some(opened.map_err(Failure::other)??))
 }
 
-/// Logs to standard error: by default from level `info` on, or as `QUORATE_LOG` says. Colours are for terminals only, and not
-/// where `NO_COLOR` is set. `traces` records the spans of requests.
-fn start_logging(traces: Option<&Traces>) -> Result<(), Failure> {
-    let wanted = std::env::var("QUORATE_LOG").unwrap_or_else(|_| "info".to_owned());
-    let filter: Targets = wanted.parse().map_err(|error| {
-        let help = "give a level, or targets with levels, such as info,quorate_log=debug";
-        Failure::new(Exit::Usage, "config", format!("QUORATE_LOG is {:?} ({error}): {help}", shown(&wanted)))
-    })?;
-    let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let layer = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(!is_plain && std::io::stderr().is_terminal());
-    tracing_subscriber::registry().with(layer.with_filter(filter)).with(traces.map(Traces::layer)).init();
-    Ok(())
-}
-
 /// Joins the cluster of the given members as soon as it exists. Returns only on errors.
 async fn begin(settings: &Settings, node: &Node<()>) -> Failure {
     if settings.join.is_empty() {
@@ -192,6 +176,7 @@ async fn begin(settings: &Settings, node: &Node<()>) -> Failure {
     // An attempt that fails may leave the id of the cluster behind, so that says nothing later.
     let mut has_joined = node.cluster_id().is_some();
     while !has_joined {
+        let pause = tokio::time::sleep(JOIN_INTERVAL);
         let joined = match settings.learner {
             true => node.join_as_learner(&settings.join).await,
             false => node.join(&settings.join).await,
@@ -200,8 +185,9 @@ async fn begin(settings: &Settings, node: &Node<()>) -> Failure {
         match joined {
             Ok(()) => info!("joined the cluster"),
             // The cluster may not be bootstrapped yet.
-            Err(error @ JoinError::Unreachable { .. }) => {
-                warn!(%error, "cannot join a cluster yet; trying again");
+            Err(JoinError::Unreachable { addr, cause, .. }) => {
+                warn!(%addr, %cause, "cannot join a cluster yet; trying again");
+                pause.await;
             }
             Err(error @ JoinError::SelfConnection { .. }) => return Failure::new(Exit::Usage, "join", error),
             Err(error) => return Failure::new(Exit::Failed, "join", error),
@@ -244,25 +230,22 @@ fn announce(settings: &Settings, node: &Node<()>, client_addr: &str) {
         }
     });
     let status = node.status();
-    say(&format!(
+    output::announce([format!(
         "node {} serves clients on {client_addr} and members on {}, data in {}",
         settings.id,
         status.peer_addr,
         settings.data.display()
-    ));
+    )]);
+    let server = quoted(client_addr);
     match status.cluster_id {
-        Some(cluster) => say(&format!("it belongs to cluster {cluster}")),
-        None => say(&format!(
-            "it belongs to no cluster yet; bootstrap one, once and on a single node:\n    \
-             quorate init --server {client_addr}\nor join one, with the peer address of a member:\n    \
-             quorate join HOST:PORT --server {client_addr}"
-        )),
+        Some(cluster) => output::announce([format!("it belongs to cluster {cluster}")]),
+        None => output::announce([
+            "it belongs to no cluster yet; bootstrap one, once and on a single node:",
+            &format!("    quorate init --server {server}"),
+            "or join one, with the peer address of a member:",
+            &format!("    quorate join HOST:PORT --server {server}"),
+        ]),
     }
-}
-
-/// Prints a line. Unlike `println!`, it does not panic when the reader is gone.
-fn say(text: &str) {
-    let _ = writeln!(std::io::stdout(), "{text}");
 }
 
 /// Returns the address for clients: the advertised one, or the host of `listen` with the actual port.

@@ -110,7 +110,7 @@ fn print(cluster: &Cluster) -> Result<(), Failure> {
         |quorum: &QuorumStatus| quorum.rule == QuorumRule::Majority && quorum.attributes.is_empty();
     match &cluster.quorum {
         Some(quorum) if is_plain(quorum) => outlook(quorum).map_or(Ok(()), output::line)?,
-        Some(quorum) => output::line(&quorum_lines(quorum).join("\n"))?,
+        Some(quorum) => output::lines(quorum_lines(quorum))?,
         None => {}
     }
     if cluster.members.joint {

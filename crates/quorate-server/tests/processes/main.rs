@@ -22,6 +22,8 @@ mod page;
 mod quorums;
 mod secrets;
 mod small_third;
+#[cfg(target_os = "linux")]
+mod terminal;
 mod tls;
 mod traces;
 mod upgrade;
