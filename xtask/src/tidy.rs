@@ -7,6 +7,7 @@ mod core;
 mod crates;
 mod determinism;
 mod files;
+mod limits;
 mod names;
 mod walls;
 mod words;
@@ -22,8 +23,16 @@ pub(crate) struct Rule {
     check: fn(&Repo, &mut Findings),
 }
 
-const TABLES: &[&[Rule]] =
-    &[files::RULES, names::RULES, words::RULES, crates::RULES, core::RULES, walls::RULES, determinism::RULES];
+const TABLES: &[&[Rule]] = &[
+    files::RULES,
+    names::RULES,
+    words::RULES,
+    crates::RULES,
+    core::RULES,
+    walls::RULES,
+    determinism::RULES,
+    limits::RULES,
+];
 
 /// The violations of one rule.
 #[derive(Default)]

@@ -3,6 +3,8 @@
 //! The command `quorate` is in this crate too. Each server node is a [`machine::KeyValue`], or the same
 //! state on disk, behind a [`quorate_node::Node`], served over [`http`]. The [`client`] sends requests to a cluster of such nodes, and
 //! [a page](docs::http) describes them for programs in other languages.
+// `cli::output` escapes what is printed.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod access;
 #[cfg(feature = "http")]
@@ -26,6 +28,10 @@ pub mod docs {
     /// The HTTP interface, for programs in any language.
     #[doc = include_str!("../docs/http.md")]
     pub mod http {}
+
+    /// All limits: of keys, requests, clients, members and files.
+    #[doc = include_str!("../docs/limits.md")]
+    pub mod limits {}
 }
 #[cfg(feature = "http")]
 pub mod http;
