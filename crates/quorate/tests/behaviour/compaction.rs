@@ -73,6 +73,28 @@ async fn a_second_snapshot_at_the_same_place_does_no_harm() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_snapshot_that_is_shown_covers_the_purged_entries_while_another_purge_waits() {
+    let mut cluster = Cluster::new(by_hand());
+    let leader = cluster.found([1, 2, 3]).await;
+    let away = cluster.others(&leader)[0];
+    let (node, gate) = (cluster.nodes[&away].clone(), cluster.disks[&away].log.purge_gate.clone());
+    gate.close();
+    for _ in 0..2 {
+        cluster.router.isolate(away);
+        write(&leader, 5).await;
+        elapse(LONG).await;
+        let last = build(&leader).await.index;
+        elapse(LONG).await;
+        cluster.router.restore(away);
+        node.wait(PATIENCE).applied_index_at_least(Some(last), "installed").await.unwrap();
+    }
+    gate.open_once();
+    elapse(LONG).await;
+    let (snapshot, purged) = shown(&node);
+    assert!(purged.is_some() && purged < snapshot, "{purged:?}, {snapshot:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn entries_are_kept_behind_a_snapshot_and_purged_in_batches() {
     let keep = Config { max_in_snapshot_log_to_keep: 5, purge_batch_size: 10, ..by_hand() };
     let mut cluster = Cluster::new(keep);

@@ -37,11 +37,12 @@ pub type Id = LogIdOf<Types>;
 #[derive(Clone)]
 pub struct Gate {
     open: Arc<watch::Sender<bool>>,
+    closes_again: Arc<watch::Sender<bool>>,
 }
 
 impl Default for Gate {
     fn default() -> Self {
-        Self { open: Arc::new(watch::Sender::new(true)) }
+        Self { open: Arc::new(watch::Sender::new(true)), closes_again: Arc::default() }
     }
 }
 
@@ -54,8 +55,17 @@ impl Gate {
         self.open.send_replace(true);
     }
 
+    /// Lets one call through.
+    pub fn open_once(&self) {
+        self.closes_again.send_replace(true);
+        self.open();
+    }
+
     pub async fn pass(&self) {
         self.open.subscribe().wait_for(|open| *open).await.unwrap();
+        if self.closes_again.send_replace(false) {
+            self.close();
+        }
     }
 }
 
