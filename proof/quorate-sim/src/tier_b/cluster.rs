@@ -28,6 +28,9 @@ const NAMES: [&str; 5] = [".seg", "vote.", ".snap", "the simulated disk", UNTOLD
 /// the disk has no room for a new snapshot.
 const NO_ROOM: &str = "the newest snapshot ends with";
 
+/// The start error of a node that has no room to create its log.
+const NO_SPACE: &str = "no space left";
+
 /// Maximum polls without time passing; more indicate an endless loop (I18).
 const POLLS_MAX: u64 = 2_000_000;
 
@@ -55,6 +58,8 @@ pub struct Machine<C: Types> {
     pub cut: PowerCut,
     /// The node may stop or refuse to start, because its disk sometimes fails or is full.
     pub failing: bool,
+    /// Whether no start has succeeded yet. Only then may a start fail for lack of space.
+    is_new: bool,
     pub paused: bool,
     pub damage: Damage,
     /// The machine is permanently switched off.
@@ -160,6 +165,7 @@ impl<C: Types> Cluster<C> {
             running: None,
             cut: PowerCut::LoseAll,
             failing: false,
+            is_new: true,
             paused: false,
             damage: Damage::None,
             retired: false,
@@ -333,10 +339,11 @@ impl<C: Types> Cluster<C> {
             let ended = match &*running.lock().unwrap_or_else(PoisonError::into_inner) {
                 Booted::Starting => None,
                 Booted::Refused(why) => Some((true, why.clone())),
-                Booted::Up(raft) => match &raft.metrics().borrow_watched().running_state {
-                    Ok(()) => None,
-                    Err(fatal) => Some((false, fatal.to_string())),
-                },
+                Booted::Up(raft) => {
+                    self.machine(id).is_new = false;
+                    let state = raft.metrics().borrow_watched().running_state.clone();
+                    state.err().map(|fatal| (false, fatal.to_string()))
+                }
             };
             let Some((refused, why)) = ended else { continue };
             drop(running);
@@ -347,7 +354,8 @@ impl<C: Types> Cluster<C> {
             let is_bug = why == Fatal::<C>::Panicked.to_string() || why.contains("invariant");
             assert!(!is_bug, "I20: node {id} {what}: {why}");
             let machine = self.machine(id);
-            let is_excused = machine.failing || why.contains(NO_ROOM);
+            let is_full = machine.is_new && why.contains(NO_SPACE);
+            let is_excused = machine.failing || is_full || why.contains(NO_ROOM);
             if machine.damage == Damage::None {
                 assert!(is_excused, "I20: node {id} {what}: {why}");
                 self.crash(id, PowerCut::KeepAll);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate::errors::{Fatal, RaftError};
 use quorate::raft::ChangeMembershipRequest;
 use quorate::{ChangeMembers, EntryPayload, Membership};
 use quorate_log::sim_disk::{Fault, Left, PowerCut};
@@ -155,7 +156,11 @@ impl<C: Types> Swarm<C> {
         let Some(raft) = self.cluster.raft(1) else { return };
         world::spawn_on(1, async move {
             let founded = raft.initialize(members).await;
-            let known = founded.as_ref().err().is_none_or(|error| error.api_error().is_some());
+            // The cluster checks whether a node that stops for its disk has a reason.
+            let known = matches!(
+                founded,
+                Ok(()) | Err(RaftError::APIError(_) | RaftError::Fatal(Fatal::StorageError(_)))
+            );
             assert!(known, "{founded:?}");
         });
     }

@@ -28,6 +28,9 @@ use crate::trace::{Trace, TraceLine};
 /// Maximum attempts to start after temporary failures.
 const STARTS_MAX: usize = 20;
 
+/// Upper bound for the bytes of a commit mark. It is written with the next batch, or without a sync after the last one.
+const MARK_BYTES: u64 = 100;
+
 /// Bytes of a segment: usually few, so that a schedule fills several segments.
 fn draw_segment_bytes(dice: &mut Dice) -> u64 {
     if dice.chance(3, 4) { 16 * 1024 } else { 64 * 1024 }
@@ -303,8 +306,9 @@ impl Chaos {
         let stepped = self.node().writer.step();
         self.say(|| format!("step: {stepped:?}"));
         let wrote = stepped?;
-        if wrote {
-            self.written = std::mem::take(&mut self.staged);
+        // A step that writes only a vote leaves the last batch as it is.
+        if wrote && self.staged > 0 {
+            self.written = std::mem::take(&mut self.staged) + MARK_BYTES;
         }
         Ok(wrote)
     }
@@ -336,7 +340,7 @@ impl Chaos {
         let Some(last) = before.checked_sub(1) else { return Ok(()) };
         let mark = self.history.get(&last).map(|applied| applied.id);
         self.model.marks.push(mark);
-        self.staged += 100;
+        self.written += MARK_BYTES;
         let Node { log, writer, .. } = self.node.as_mut().expect("up");
         drive(writer, log.save_committed(mark))
     }
@@ -547,6 +551,8 @@ impl Chaos {
             let ours = self.model.now.get(index).filter(|_| same).cloned();
             entries.push(ours.unwrap_or_else(|| self.entry(index)));
         }
+        // If the transfer fails, later entries must not have the ids of these.
+        self.term += 1;
         finish(machine.apply(stream::iter(entries.clone().into_iter().map(|entry| Ok((entry, None))))))?;
         let built = finish(async { machine.get_snapshot_builder().await.build_snapshot().await })?;
         for entry in &entries {
