@@ -17,7 +17,7 @@ use quorate_node::{
     Recovered, StartError, Survivor,
 };
 #[cfg(feature = "disk")]
-use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, Role, recover_on_disk, restore_on_disk};
+use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, recover_on_disk, restore_on_disk};
 use serde::{Deserialize, Serialize};
 #[cfg(feature = "disk")]
 use tokio::sync::Semaphore;
@@ -178,12 +178,12 @@ impl KeyValueNode {
         refusals.into_iter().filter_map(|refusal| refusal.map(Err).or_else(|| results.next())).collect()
     }
 
-    /// Rejects a command that needs a part of this leader's state that is known to be damaged. If no other member has a state,
-    /// nothing could be applied after it.
+    /// Rejects a command that needs a part of this node's state that is known to be damaged. If no other member has a state,
+    /// nothing could be applied after it. The role does not matter: the node may become the leader while the command waits for one.
     #[cfg(feature = "disk")]
     async fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let Typed::Disk(node, reads) = &self.typed else { return Ok(()) };
-        if node.read_stale(|state| state.damage().is_none()) || node.role() != Role::Leader {
+        if node.read_stale(|state| state.damage().is_none()) {
             return Ok(());
         }
         let (state, command, _place) = (node.read_stale(Disk::clone), command.clone(), reads.acquire().await);

@@ -55,8 +55,10 @@ pub enum NotAccepted {
     /// A remote client has used the id of this request for another command before.
     #[error("the id of this request was used for another command; give each request an id of its own")]
     Reused,
-    /// The command needs a part of the leader's state on disk that is damaged.
-    #[error("the command needs a damaged part of the leader's state ({cause}); see the alarm of that node")]
+    /// The command needs a part of this node's state on disk that is damaged.
+    #[error(
+        "the command needs a damaged part of this node's state ({cause}); use another member, and see the alarm of this one"
+    )]
     DamagedState {
         /// What is damaged.
         cause: String,

@@ -168,7 +168,7 @@ async fn a_damaged_state_is_fetched_again() {
 }
 
 /// Writes the keys `a` and `b`, and restarts node 1 with a wrong byte in the value of `a`. Returns that value.
-async fn with_damaged_value(cluster: &mut Cluster) -> String {
+async fn with_damaged_value(cluster: &mut Cluster, has_quorum: bool) -> String {
     // Large values are in files of their own.
     let value = format!("precious{}", "0".repeat(5000));
     cluster.put("a", &value).await;
@@ -183,8 +183,13 @@ async fn with_damaged_value(cluster: &mut Cluster) -> String {
         bytes[at] ^= 1;
         fs::write(file, bytes).unwrap();
     }
-    server.start();
-    server.caught_up().await;
+    if has_quorum {
+        server.start();
+        server.caught_up().await;
+    } else {
+        cluster.server(2).kill().await;
+        cluster.server(1).start();
+    }
     value
 }
 
@@ -195,7 +200,7 @@ async fn is_damaged(server: &Server) -> bool {
 #[tokio::test]
 async fn a_damaged_value_is_fetched_again_without_a_restart() {
     let mut cluster = Cluster::with(3, PROGRAM.into(), &["--state", "disk"]).await;
-    let value = with_damaged_value(&mut cluster).await;
+    let value = with_damaged_value(&mut cluster, true).await;
     let server = cluster.server(1);
     // Until its state is replaced, another member may answer.
     while !server.data.join("state/2.whole").exists() || is_damaged(server).await {
@@ -206,9 +211,22 @@ async fn a_damaged_value_is_fetched_again_without_a_restart() {
 }
 
 #[tokio::test]
+async fn a_write_of_a_damaged_key_does_not_wait_for_a_leader() {
+    let mut cluster = Cluster::with(2, PROGRAM.into(), &["--state", "disk"]).await;
+    with_damaged_value(&mut cluster, false).await;
+    let server = cluster.server(1);
+    while !is_damaged(server).await {
+        server.quorate(&["get", "a", "--stale"]).await;
+    }
+    // The node may be the next leader, and could apply nothing after this write.
+    let refusal = stderr(&server.quorate(&["put", "a", "new", "--timeout", "2"]).await);
+    assert!(refusal.contains("needs a damaged part"), "{refusal}");
+}
+
+#[tokio::test]
 async fn a_node_that_is_alone_serves_all_but_its_damaged_key() {
     let mut cluster = Cluster::with(1, PROGRAM.into(), &["--state", "disk"]).await;
-    with_damaged_value(&mut cluster).await;
+    with_damaged_value(&mut cluster, true).await;
     let server = cluster.server(1);
     for round in ["first", "second"] {
         for args in [&["get", "a"][..], &["put", "a", "new"]] {
