@@ -389,6 +389,12 @@ impl World {
         }
         let is_too_old = self.machine(number).is_older && words.contains("start the node with their program");
         let excuse = excuse.or_else(|| is_too_old.then(|| "it runs an older build".to_owned()));
+        // A repair begins with a new log or a new state. Other starts need no space.
+        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let lacks_room = self.machine(number).room != Room::Plenty
+            && self.model.directory(&uid).damage.is_some()
+            && words.contains("make room on its file system");
+        let excuse = excuse.or_else(|| lacks_room.then(|| "it has no space for a repair".to_owned()));
         let machine = self.machine(number);
         if let Some(panic) = machine.panicked() {
             return broken(Promise::Runs, format!("machine {number} panicked: {panic}"));

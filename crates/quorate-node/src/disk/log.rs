@@ -9,7 +9,7 @@ use quorate_log::{Codec, Directory as _, DiskDirectory, LogError, LogStore, Opti
 
 use crate::state::header::Frozen;
 use crate::state::raft_types::{LogId, NodeConfig, Vote};
-use crate::state::snapshots::Snapshots;
+use crate::state::snapshots::{Snapshots, is_lack_of_space};
 use crate::types::error::StartError;
 
 /// Minimum number of log segments that fit into the free disk space, unless commands need larger segments.
@@ -32,6 +32,11 @@ pub(crate) fn at_once<T>(operation: impl Future<Output = io::Result<T>>) -> io::
 
 pub(crate) fn unusable(error: &dyn std::error::Error) -> StartError {
     StartError::Storage { cause: error.to_string() }
+}
+
+/// Why a start could not write in this directory.
+pub(crate) fn unwritten(dir: &Path, error: &io::Error) -> StartError {
+    if is_lack_of_space(error) { StartError::NoSpace { path: dir.to_owned() } } else { unusable(error) }
 }
 
 pub(crate) fn refusal(error: LogError, dir: &Path) -> StartError {

@@ -10,6 +10,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 
 use crate::disk::files::{create_private_dir, remove_all, replace_file};
+use crate::state::disk_state_machine::io_error;
 use crate::state::on_disk::Machines;
 use crate::types::builder::Builder;
 use crate::types::error::StartError;
@@ -57,7 +58,7 @@ pub(crate) async fn show_empty_state(options: &Builder, machines: &Machines) -> 
         let engine = engines.open(&dir);
         engine
             .map(|engine| drop(engine.show()))
-            .map_err(|error| StartError::io("open", &dir, &io::Error::other(error)))
+            .map_err(|error| StartError::io("open", &dir, &io_error(error)))
     });
     shown.await.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }))
 }

@@ -131,7 +131,10 @@ impl Folders for StateFolders {
     }
 
     fn create(&self) -> io::Result<PathBuf> {
-        create_private_dir(&self.dir).map_err(io::Error::other)?;
+        create_private_dir(&self.dir).map_err(|error| match error {
+            StartError::NoSpace { .. } => io::ErrorKind::StorageFull.into(),
+            error => io::Error::other(error),
+        })?;
         for number in self.names()?.iter().filter_map(|name| number_of(name)) {
             self.used.fetch_max(number, Ordering::Relaxed);
         }

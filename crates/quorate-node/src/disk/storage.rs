@@ -13,7 +13,7 @@ use quorate_log::{DiskDirectory, LogError, LogStore, read_vote};
 
 use crate::disk::files::replace_file;
 use crate::disk::identity::Identity;
-use crate::disk::log::{at_once, create_log, log_options, refusal, unusable};
+use crate::disk::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
 use crate::disk::log_only;
 use crate::disk::parts::{self, LOG, SNAPSHOTS};
 use crate::disk::repair;
@@ -26,7 +26,7 @@ use crate::state::old_formats::EntryCodec;
 use crate::state::on_disk::{Engines, Machines, Place, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, Position};
 use crate::state::replicated::Shared;
-use crate::state::snapshots::Snapshots;
+use crate::state::snapshots::{Snapshots, is_lack_of_space};
 use crate::types::builder::Builder;
 use crate::types::error::StartError;
 
@@ -53,7 +53,7 @@ impl Storage {
         let opened = TokioRuntime::spawn_blocking(move || {
             let storage = Self::open_or_repair(&options, &identity, &machines)?;
             let dir = &options.data_dir;
-            vote::keep(dir, &identity.owner(), storage.log.log()).map_err(|error| unusable(&error))?;
+            vote::keep(dir, &identity.owner(), storage.log.log()).map_err(|error| unwritten(dir, &error))?;
             if let Err(error) = identity.mark_parts().and_then(|()| replace::forget_recovery(dir)) {
                 tracing::warn!(dir = %dir.display(), %error, "cannot mark the log as that of this start");
             }
@@ -88,7 +88,7 @@ impl Storage {
         tracing::error!(%cause, "the data is damaged; fetching it again from the other members");
         set_aside(dir, identity, &cause, are_snapshots)?;
         if is_state {
-            StateFolders::of(dir).set_aside().map_err(|error| unusable(&error))?;
+            StateFolders::of(dir).set_aside().map_err(|error| unwritten(dir, &error))?;
         }
         Self::open_parts(options, identity, machines).map_err(StartError::from)
     }
@@ -178,6 +178,7 @@ fn open_state(
     let place = Place { engines, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
     match place.open_or_create(Sessions::default()) {
         Ok(state) => Ok((place, state)),
+        Err(error) if is_lack_of_space(&error) => Err(Fault::other(unwritten(&data_dir.join(STATE), &error))),
         Err(error) => {
             let is_damage = error.kind() == io::ErrorKind::InvalidData;
             let error = StartError::State { dir: data_dir.join(STATE), cause: error.to_string() };
@@ -235,7 +236,7 @@ impl From<Fault> for StartError {
 /// The vote is damaged too, or the disk fails.
 fn set_aside(data_dir: &Path, identity: &Identity, cause: &str, are_damaged: bool) -> Result<(), StartError> {
     let parts = prepare(data_dir, identity, cause, are_damaged);
-    identity.replace(parts.map_err(|error| StartError::Storage { cause: error.to_string() })?, None)
+    identity.replace(parts.map_err(|error| unwritten(data_dir, &error))?, None)
 }
 
 /// Writes the new parts beside the damaged ones.

@@ -385,7 +385,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     }
 }
 
-fn is_lack_of_space(error: &io::Error) -> bool {
+pub(crate) fn is_lack_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(LogError::NoSpace { .. }))
 }

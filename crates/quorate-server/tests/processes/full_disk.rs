@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
-use crate::cluster::{Cluster, PROGRAM, Server, fetch, quorate, until};
+use crate::cluster::{Cluster, PROGRAM, Server, fetch, quorate, stderr, until};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -110,6 +110,25 @@ async fn a_node_outlasts_a_disk_that_another_program_has_filled() {
 }
 
 #[tokio::test]
+async fn a_node_without_space_to_begin_a_repair_asks_for_space() {
+    let Some(disk) = SmallDisk::new(20).await else { return };
+    let mut cluster = on_disk(2).await;
+    cluster.put("a", "1").await;
+    let server = cluster.server(2);
+    disk.take(server, Some("state")).await;
+    server.kill().await;
+    fs::remove_dir_all(disk.path.join("moved")).unwrap();
+    fs::create_dir(disk.path.join("moved")).unwrap();
+    disk.fill(0);
+    let refusal = stderr(&server.run().await);
+    assert!(refusal.contains("make room on its file system"), "{refusal}");
+    disk.make_space();
+    server.start();
+    server.caught_up().await;
+    assert_eq!(server.ok(&["get", "a", "--stale"]).await, "1");
+}
+
+#[tokio::test]
 async fn a_state_is_sent_and_backed_up_from_a_disk_without_space_for_a_copy() {
     let Some(disk) = SmallDisk::new(80).await else { return };
     let Some(other) = SmallDisk::new(80).await else { return };
@@ -121,7 +140,9 @@ async fn a_state_is_sent_and_backed_up_from_a_disk_without_space_for_a_copy() {
     first.start();
     first.ok(&["init"]).await;
     put_mib(&cluster, 12).await;
-    cluster.server(1).ok(&["snapshot"]).await;
+    // On a busy machine, it takes longer than a request may.
+    until("it has a snapshot", async || cluster.servers[0].quorate(&["snapshot"]).await.status.success())
+        .await;
     disk.fill(16 * MIB);
     until("the log is purged", async || cluster.servers[0].status().await.node.purged.is_some()).await;
     disk.fill(6 * MIB);
