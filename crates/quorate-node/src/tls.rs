@@ -36,6 +36,11 @@
 //! `main`, and both ends still compare the ids of cluster and data directory, over the connection that the certificates
 //! secure. So a node needs no other certificate to join or to bootstrap.
 //!
+//! # Formats
+//!
+//! Certificates, keys and revocation lists may be in PEM or DER. Keys must not be encrypted. Members use TLS 1.3, and clients of
+//! the application TLS 1.3 or 1.2.
+//!
 //! # Rotation
 //!
 //! A node reads the files again every five seconds, and on [`Node::reload_tls`](crate::Node::reload_tls). It checks new
@@ -48,6 +53,7 @@
 mod authority;
 mod clients;
 mod files;
+mod formats;
 mod peers;
 
 use std::io;

@@ -19,6 +19,7 @@ mod parse;
 mod recover;
 mod serve;
 mod status;
+mod table;
 mod tls;
 mod token;
 mod traces;
@@ -28,6 +29,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use quorate_node::input;
 use quorate_node::tls::{ClientTls, TlsError};
 
 use crate::cli::exit::{CODES, Exit, Failure};
@@ -184,14 +186,18 @@ impl Global {
     }
 }
 
+/// Checks the addresses between two commas, which spaces or semicolons may separate. Returns them with spaces between them.
 fn server_in_list(text: &str) -> Result<String, AddressError> {
-    match text.trim() {
-        "" => Ok(String::new()),
-        text => match text.strip_prefix(HTTPS) {
-            Some(rest) => server_address(rest).map(|address| format!("{HTTPS}{address}")),
-            None => server_address(text),
-        },
-    }
+    let checked = input::list(text).map(|text| match text.strip_prefix(HTTPS) {
+        Some(rest) => server_address(rest).map(|address| format!("{HTTPS}{address}")),
+        None => server_address(text),
+    });
+    Ok(checked.collect::<Result<Vec<_>, _>>()?.join(" "))
+}
+
+/// The entries of an option that takes a list.
+fn entries(lists: &[String]) -> Vec<String> {
+    lists.iter().flat_map(|list| input::list(list)).map(str::to_owned).collect()
 }
 
 fn authorities(file: &str) -> Result<ClientTls, TlsError> {
@@ -222,7 +228,7 @@ pub fn main() -> ExitCode {
 /// Runs a command, and prints what it is waiting for if there is no response for [`SILENCE_MAX`].
 async fn run(cli: Cli) -> Result<(), Failure> {
     let tells = !cli.global.json && cli.command.is_short();
-    let servers = cli.global.server.join(", ");
+    let servers = entries(&cli.global.server).join(", ");
     let mut work = Box::pin(carry_out(cli));
     if tells {
         if let Ok(result) = tokio::time::timeout(SILENCE_MAX, &mut work).await {
@@ -237,8 +243,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
 
 async fn carry_out(cli: Cli) -> Result<(), Failure> {
     let Cli { mut global, command } = cli;
-    // A list may end with a comma.
-    global.server.retain(|server| !server.is_empty());
+    global.server = entries(&global.server);
     for server in &mut global.server {
         if let Some(address) = server.strip_prefix(HTTPS) {
             if global.ca.is_none() {
@@ -297,6 +302,13 @@ mod tests {
         assert!(cli.global.json);
         assert!(matches!(cli.command, Command::Get(_)));
         assert!(Cli::try_parse_from(["quorate", "--timeout", "0", "status"]).is_err());
+    }
+
+    #[test]
+    fn a_list_of_servers_has_any_separator() {
+        let cli = Cli::try_parse_from(["quorate", "status", "-s", "a:1 http://b:2/;c:3,\r\nd:4\n,"]).unwrap();
+        assert_eq!(entries(&cli.global.server), ["a:1", "b:2", "c:3", "d:4"]);
+        assert!(Cli::try_parse_from(["quorate", "status", "-s", "a:1 b"]).is_err());
     }
 
     /// Whether this is the argument that a release showed as `--flag`, `--option <VALUE>` or `1 <FIRST>`.

@@ -10,7 +10,7 @@ use axum::http::uri::Authority;
 use quorate_node::address::{ADDRESS_BYTES_MAX, check_address};
 use quorate_node::secret::{HIDDEN, shown, shown_file};
 use quorate_node::tls::TlsFiles;
-use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine};
+use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,6 @@ use crate::backups::Schedule;
 use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::node::StatePlace;
 use crate::secret::without_value;
-use crate::text;
 
 /// Default address to listen on for clients.
 pub const LISTEN: &str = "127.0.0.1:7400";
@@ -339,7 +338,7 @@ impl Options {
     /// [`ConfigError`] for the first problem found.
     pub fn with_file(self, path: &Path) -> Result<Self, ConfigError> {
         let read = |error| ConfigError::Read { path: shown_file(path).to_owned(), error };
-        let text = text::read(path, FILE_BYTES_MAX).map_err(read)?;
+        let text = input::read(path, FILE_BYTES_MAX).map_err(read)?;
         self.with_text(path, &text)
     }
 
@@ -349,7 +348,7 @@ impl Options {
     ///
     /// [`ConfigError`] for the first problem found.
     pub fn with_text(self, path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let text = text.trim_start_matches(text::MARK);
+        let text = text.trim_start_matches(input::MARK);
         let syntax = |error| ConfigError::Syntax { path: path.to_owned(), error: without_text(error, text) };
         let mut table: toml::Table = toml::from_str(text).map_err(syntax)?;
         if let Some(key) = table.keys().find(|key| !NAMES.contains(&key.as_str())) {
@@ -410,8 +409,8 @@ impl Options {
         builder = given(builder, self.snapshot_keep, Builder::snapshot_keep);
         let learn = if self.learner { Builder::join_as_learner } else { Builder::join };
         builder = join.iter().fold(builder, learn);
-        for entry in self.skip_entry.iter().flat_map(|entries| entries.split(',')) {
-            builder = builder.skip_entry(entry.trim().parse()?);
+        for entry in self.skip_entry.iter().flat_map(|entries| input::list(entries)) {
+            builder = builder.skip_entry(entry.parse()?);
         }
         if self.insecure_peers {
             builder = builder.insecure_peers();
@@ -487,7 +486,7 @@ fn node_id(id: Option<u64>, machine: Option<u64>, data: &Path) -> Result<u64, Co
     }
 }
 
-/// A list of addresses, separated by commas.
+/// A list of addresses.
 fn addresses(name: &'static str, list: Option<&str>) -> Result<Vec<String>, ConfigError> {
     // A password may contain commas, and then its pieces do not look secret.
     if list.is_some_and(|list| list.contains('@')) {
@@ -498,7 +497,7 @@ fn addresses(name: &'static str, list: Option<&str>) -> Result<Vec<String>, Conf
             ["http://", "https://"].iter().find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text);
         text.trim_end_matches('/').to_owned()
     };
-    let list = list.iter().flat_map(|list| text::list(list)).map(bare);
+    let list = list.iter().flat_map(|list| input::list(list)).map(bare);
     list.map(|text| address(name, &text).map(|_| text)).collect()
 }
 
@@ -520,7 +519,7 @@ fn at_home(path: Option<PathBuf>) -> Option<PathBuf> {
 
 /// The address for members if none is given.
 fn default_peer_listen(data: &Path) -> String {
-    match fs::read_to_string(data.join(PEER_LISTEN_FILE)) {
+    match input::read(&data.join(PEER_LISTEN_FILE), FILE_BYTES_MAX) {
         Ok(address) => address.trim().to_owned(),
         Err(_) if data.join("identity").exists() => PEER_LISTEN_BEFORE.to_owned(),
         Err(_) => PEER_LISTEN.to_owned(),
@@ -826,7 +825,13 @@ mod tests {
             given("--data d").with_file(&path).unwrap().settings().unwrap()
         };
         let join = ["a:1", "b:2"];
-        for list in ["\"a:1, b:2,\"", "[\"a:1\", \"b:2\"]", "\"http://a:1/,http://b:2\""] {
+        for list in [
+            "\"a:1, b:2,\"",
+            "[\"a:1\", \"b:2\"]",
+            "\"http://a:1/,http://b:2\"",
+            "'a:1; b:2'",
+            "'''\ra:1\rb:2\r'''",
+        ] {
             assert_eq!(settings(&format!("join = {list}")).join, join, "{list}");
         }
         let backups = settings("backup-every = \"1h\"\nbackup-to = \"b\"\nbackup-keep = 0").backups.unwrap();

@@ -47,7 +47,5 @@ pub mod secret;
 #[doc(hidden)]
 pub use http::testing;
 mod snapshot;
-#[cfg(feature = "http")]
-mod text;
 mod tokens;
 pub mod watch;

@@ -7,14 +7,17 @@ use std::path::{Path, PathBuf};
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_node::secret::shown_file;
+use quorate_node::input;
+use quorate_node::secret::{shown, shown_file};
 use ring::digest::{SHA256, digest};
 
 use crate::access::Digest;
-use crate::text;
 
 /// First characters of a new token, by which people and scanners for leaked secrets recognize it.
 const MARK: &str = "quorate_";
+
+/// The variable of the environment that holds a token.
+const VARIABLE: &str = "QUORATE_TOKEN";
 
 /// Minimum length of a token: 128 random bits in hexadecimal.
 const LENGTH_MIN: usize = 32;
@@ -60,22 +63,24 @@ impl Secret {
     ///
     /// [`SecretError::Invalid`].
     pub fn parse(text: &str) -> Result<Self, SecretError> {
-        let text = text::value(text);
+        let text = bare(text);
         let is_valid = (LENGTH_MIN..=LENGTH_MAX).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_graphic());
         if is_valid { Ok(Self(text.to_owned())) } else { Err(SecretError::Invalid) }
     }
 
-    /// Reads a token from a file.
+    /// Reads a token from a file. It may have comments. In a file with several variables, the token is `QUORATE_TOKEN`.
     ///
     /// # Errors
     ///
     /// [`SecretError`].
     pub fn read(path: &Path) -> Result<Self, SecretError> {
         let failed = |error| SecretError::Read { path: shown_file(path).to_owned(), error };
-        let text = text::read(path, FILE_BYTES_MAX).map_err(failed)?;
+        let text = input::read(path, FILE_BYTES_MAX).map_err(failed)?;
         // The error names the file.
-        Self::parse(&text).map_err(|error| failed(std::io::Error::new(ErrorKind::InvalidData, error)))
+        let found =
+            line_of_token(&text).and_then(|line| Self::parse(line).map_err(|error| error.to_string()));
+        found.map_err(|cause| failed(std::io::Error::new(ErrorKind::InvalidData, cause)))
     }
 
     /// The secret text. Do not log it.
@@ -102,8 +107,66 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// The line of a file that holds the token. Other variables may hold tokens for other services, which must not be sent.
+fn line_of_token(text: &str) -> Result<&str, String> {
+    let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    // A token may begin with any character.
+    if lines.len() > 1 {
+        lines.retain(|line| !line.starts_with('#'));
+    }
+    if lines.len() <= 1 {
+        return Ok(lines.pop().unwrap_or_default());
+    }
+    // As in a shell, the last one counts.
+    let found = lines.into_iter().rfind(|line| variable(line).is_some_and(|(name, _)| name == VARIABLE));
+    found.ok_or_else(|| {
+        format!("it has several lines, and none sets the variable {VARIABLE}; leave only the token in it")
+    })
+}
+
+/// The name and the value in a line that sets a variable for a token, in a shell or in YAML.
+fn variable(line: &str) -> Option<(&str, &str)> {
+    let line = ["export ", "set ", "$env:"].iter().find_map(|word| line.strip_prefix(word)).unwrap_or(line);
+    let (name, value) =
+        line.split_once('=').filter(|(name, _)| !name.contains(": ")).or_else(|| line.split_once(": "))?;
+    let name = name.trim();
+    let is_name =
+        name.contains("TOKEN") && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
+    is_name.then_some((name, value.trim()))
+}
+
+/// A token without what people put around it: spaces, quotes, the name of a variable, a comment, or the JSON of
+/// `quorate token create --json`.
+fn bare(text: &str) -> &str {
+    #[derive(serde::Deserialize)]
+    struct Created<'a> {
+        token: &'a str,
+    }
+
+    let text = text.trim_matches(|c: char| c.is_whitespace() || c == input::MARK);
+    if let Ok(Created { token }) = serde_json::from_str(text) {
+        return token;
+    }
+    let text = variable(text).map_or(text, |(_, value)| value);
+    let text = [" #", "\t#"]
+        .iter()
+        .find_map(|comment| text.split_once(comment))
+        .map_or(text, |(text, _)| text)
+        .trim();
+    [('"', '"'), ('\'', '\''), ('“', '”'), ('„', '“'), ('`', '`')]
+        .into_iter()
+        .find_map(|(open, close)| text.strip_prefix(open)?.strip_suffix(close))
+        .unwrap_or(text)
+        .trim()
+}
+
 /// A message of serde without the value that it repeats, because the file may be that of a token or a key.
 pub(crate) fn without_value(message: &str) -> String {
+    if let Some((name, rest)) =
+        message.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected "))
+    {
+        return format!("unknown field `{}`, expected {rest}", shown(name));
+    }
     let repeats = ["invalid type", "invalid value", "unknown variant"];
     let kind = repeats.into_iter().find(|kind| message.starts_with(kind));
     match kind.zip(message.rsplit_once(", expected ")) {
@@ -132,6 +195,44 @@ mod tests {
         assert_eq!(header.to_str().unwrap(), format!("Bearer {}", secret.reveal()));
         for shown in [format!("{secret:?}"), format!("{header:?}")] {
             assert!(!shown.contains(secret.reveal()), "{shown}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_found_in_what_is_around_it() {
+        let token = format!("{}=", Secret::random().reveal());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |text: &str| {
+            let text = text.replace('§', &token);
+            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let [first, second] = [text.as_bytes(), &utf16].map(|bytes| {
+                std::fs::write(&file, bytes).unwrap();
+                Secret::read(file.path()).map(|secret| secret.0).map_err(|error| error.to_string())
+            });
+            assert_eq!(first, second);
+            first
+        };
+        for text in [
+            "§\r\n",
+            "\u{feff}“§”\n",
+            "# for the cluster\r\r§\r",
+            "export ADMIN_TOKEN='§'",
+            "APP_PORT=80\r\nQUORATE_TOKEN = \"§\" # admin\r\nOTHER_TOKEN=x\r\n",
+            "QUORATE_TOKEN=old\nQUORATE_TOKEN=§\n#QUORATE_TOKEN=next\n",
+            "$env:QUORATE_TOKEN = '§'",
+            "environment:\n  QUORATE_TOKEN: §\n",
+            "{\"id\":\"1\",\"token\":\"§\"}\n",
+        ] {
+            assert_eq!(read(text).as_ref(), Ok(&token), "{text:?}");
+        }
+        for (text, cause) in [
+            ("APP_PORT=80\nOTHER_TOKEN=§\n", "none sets the variable QUORATE_TOKEN"),
+            ("§\n§\n", "several lines"),
+            ("# §\n# §\n", "not an access token"),
+            (&"§\n".repeat(2000), "limit of 65536 bytes"),
+        ] {
+            let error = read(text).unwrap_err();
+            assert!(error.contains(cause) && !error.contains(&token), "{error}");
         }
     }
 

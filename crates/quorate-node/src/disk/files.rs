@@ -7,7 +7,21 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::disk::place::write_in_place;
+use crate::input;
 use crate::types::error::StartError;
+
+/// Maximum size in bytes of a file that is read whole, such as the copy of the vote. Only damage makes one as large.
+const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// Reads a small file of a data directory.
+pub(crate) fn read_small(file: &Path) -> io::Result<Vec<u8>> {
+    input::bytes(file, FILE_BYTES_MAX)
+}
+
+/// Reads a small text file of a data directory, exactly as it is: it may have a checksum.
+pub(crate) fn read_text(file: &Path) -> io::Result<String> {
+    String::from_utf8(read_small(file)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
 
 /// Creates a directory with everything that `fill` writes, or not at all. The directory may exist if it is empty.
 ///

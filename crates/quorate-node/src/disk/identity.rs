@@ -16,7 +16,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::files::{
-    create_private_dir, parent, replace_file, replace_file_in_place, sync_parent, try_lock,
+    create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent, try_lock,
 };
 use crate::disk::joining;
 use crate::disk::parts::{self, Owner};
@@ -520,7 +520,7 @@ fn refuse_orphaned_data(dir: &Path) -> Result<(), StartError> {
 }
 
 fn refuse_retired(dir: &Path) -> Result<(), StartError> {
-    match fs::read_to_string(dir.join(RETIRED_FILE)) {
+    match read_text(&dir.join(RETIRED_FILE)) {
         Ok(reason) => {
             Err(StartError::Retired { file: dir.join(RETIRED_FILE), reason: reason.trim_end().to_owned() })
         }

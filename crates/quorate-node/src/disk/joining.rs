@@ -7,11 +7,10 @@
 //! cluster never accepts that id again, so the directory [gets a new one](crate::id_on_machine) and joins again. It keeps its log
 //! and its vote. That is safe: the old id is in no later membership, and the new one counts only once the leader has promoted it.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
-use crate::disk::files::{remove_file, replace_file, sync};
+use crate::disk::files::{read_text, remove_file, replace_file, sync};
 use crate::types::member::NodeId;
 
 const JOINING: &str = "joining";
@@ -38,5 +37,5 @@ pub(crate) fn note_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
 
 /// Whether this node was replaced. The note means nothing once the directory has another id.
 pub(crate) fn is_replaced(dir: &Path, id: NodeId) -> bool {
-    fs::read_to_string(dir.join(REPLACED)).is_ok_and(|noted| noted.trim().parse() == Ok(id))
+    read_text(&dir.join(REPLACED)).is_ok_and(|noted| noted.trim().parse() == Ok(id))
 }

@@ -20,7 +20,7 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{remove_file, replace_file, sync};
+use crate::disk::files::{read_small, remove_file, replace_file, sync};
 use crate::disk::repair;
 use crate::disk::states::{self, STATE};
 use crate::types::error::StartError;
@@ -220,7 +220,7 @@ fn holds(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<bool, StartE
 
 /// Reads a small file. `None` if it does not exist or is damaged: then nothing can be compared.
 fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, StartError> {
-    let bytes = match fs::read(file) {
+    let bytes = match read_small(file) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StartError::io("read", file, &error)),

@@ -30,7 +30,9 @@ use std::sync::{Mutex, PoisonError};
 use quorate_log::DiskDirectory;
 use tokio::sync::oneshot;
 
-use crate::disk::files::{create_private_dir, create_whole, remove_all, remove_file, replace_file, sync};
+use crate::disk::files::{
+    create_private_dir, create_whole, read_text, remove_all, remove_file, replace_file, sync,
+};
 use crate::disk::log::create_log;
 use crate::disk::log_only;
 use crate::disk::parts::{self, LOG, Owner, SNAPSHOTS};
@@ -133,7 +135,7 @@ pub(crate) fn others_hold_state(data_dir: &Path) -> bool {
 
 /// The lines of the file with the other voters. `None` if no node has written it.
 pub(crate) fn others(data_dir: &Path) -> Option<String> {
-    fs::read_to_string(data_dir.join(VOTERS_FILE)).ok().map(|voters| voters.trim().to_owned())
+    read_text(&data_dir.join(VOTERS_FILE)).ok().map(|voters| voters.trim().to_owned())
 }
 
 /// Removes everything that concerns damage and other voters. For a node that continues alone. Blocks.

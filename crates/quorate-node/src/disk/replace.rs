@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{remove_all, remove_file, replace_file, sync};
+use crate::disk::files::{read_small, remove_all, remove_file, replace_file, sync};
 use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::types::error::StartError;
 use crate::types::member::{ClusterId, NodeId};
@@ -165,7 +165,7 @@ pub(crate) fn tidy(dir: &Path, keep_old: bool) -> io::Result<()> {
 
 /// The recovery with which this directory came to its cluster, if the node was not started since.
 pub(crate) fn recovery(dir: &Path) -> Option<Recovery> {
-    let change: Change = serde_json::from_slice(&fs::read(dir.join(RECOVERED_FILE)).ok()?).ok()?;
+    let change: Change = serde_json::from_slice(&read_small(&dir.join(RECOVERED_FILE)).ok()?).ok()?;
     change.recovery
 }
 
@@ -177,7 +177,7 @@ pub(crate) fn forget_recovery(dir: &Path) -> io::Result<()> {
 fn decided(dir: &Path) -> Result<Option<Change>, StartError> {
     let file = dir.join(CHANGE_FILE);
     let failed = |error: io::Error| StartError::io("read", &file, &error);
-    match fs::read(&file) {
+    match read_small(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => {
             serde_json::from_slice(&read.map_err(failed)?).map(Some).map_err(|error| failed(error.into()))

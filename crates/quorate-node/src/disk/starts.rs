@@ -14,14 +14,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{OnceLock, PoisonError, RwLock};
 
 use quorate_grpc::NodeStart;
 
-use crate::disk::files::{replace_file_in_place, with_checksum, without_checksum};
+use crate::disk::files::{read_text, replace_file_in_place, with_checksum, without_checksum};
 use crate::types::member::Uid;
 
 const FILE: &str = "starts";
@@ -42,7 +41,7 @@ impl Starts {
     ///
     /// If it is damaged, the node starts all the same, because the file only protects from the mistakes of others.
     pub(crate) fn open(dir: &Path) -> Self {
-        let latest = [FILE, FILE_NEW].into_iter().find_map(|name| match fs::read_to_string(dir.join(name)) {
+        let latest = [FILE, FILE_NEW].into_iter().find_map(|name| match read_text(&dir.join(name)) {
             Ok(text) => decode(&text).or_else(|| {
                 let file = dir.join(name).display().to_string();
                 tracing::warn!(
@@ -123,6 +122,8 @@ fn decode(text: &str) -> Option<BTreeMap<Uid, NodeStart>> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn start(incarnation: u64) -> NodeStart {

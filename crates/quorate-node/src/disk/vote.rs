@@ -7,7 +7,7 @@
 //! Older versions do not write the copy, and a change of the log by [`replace`](crate::disk::replace) does not either. So
 //! the copy names the start that wrote it, and is valid only if no later start has marked the log.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -15,7 +15,7 @@ use std::path::Path;
 use quorate_log::{DiskDirectory, Log};
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{remove_file, sync, sync_parent, with_checksum, without_checksum};
+use crate::disk::files::{read_text, remove_file, sync, sync_parent, with_checksum, without_checksum};
 use crate::disk::parts::{self, Owner};
 
 const FILE: &str = "vote";
@@ -69,7 +69,7 @@ fn give_up(path: &Path, error: &io::Error) -> io::Result<()> {
 ///
 /// There is no valid copy.
 pub(crate) fn read(dir: &Path, last: &Owner) -> io::Result<Option<Vec<u8>>> {
-    let text = fs::read_to_string(dir.join(FILE))?;
+    let text = read_text(&dir.join(FILE))?;
     let damaged = || io::Error::other("the copy of the vote is damaged");
     let Copy { owner, vote } = serde_json::from_str(without_checksum(&text).ok_or_else(damaged)?)?;
     let marked = parts::last_marked(dir, last);

@@ -1,5 +1,6 @@
 //! A certificate authority for the nodes of a cluster.
 
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_grpc::{certificate_name, machine_name};
@@ -7,11 +8,10 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use webpki::EndEntityCert;
 
-use super::files::unreadable;
+use super::files::TlsError;
+use super::formats;
 use super::peers::ANY_NODE;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -51,12 +51,21 @@ impl Authority {
     ///
     /// If the text is not a private key.
     pub fn from_key(pem: &str) -> Result<Self, String> {
-        // The error of the parser may hold lines of the key.
-        let key =
-            KeyPair::from_pem(pem).map_err(|_| match PrivateKeyDer::from_pem_slice(pem.as_bytes()) {
-                Ok(_) => "it is not a private key in PKCS #8 with which certificates can be signed",
-                Err(error) => unreadable(pem.as_bytes(), &error),
-            })?;
+        Self::decode(pem.as_bytes())
+    }
+
+    /// Loads an authority from a file with its key, in PEM or DER. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or holds no private key.
+    pub fn open(key: &Path) -> Result<Self, TlsError> {
+        Self::decode(&formats::read(key)?).map_err(|cause| TlsError::new(key, cause))
+    }
+
+    fn decode(content: &[u8]) -> Result<Self, String> {
+        let key = KeyPair::try_from(&formats::key(content)?)
+            .map_err(|_| "it is not a private key in PKCS #8 with which certificates can be signed")?;
         Ok(Self { key })
     }
 
@@ -116,18 +125,29 @@ impl Authority {
     ///
     /// If a text is not a certificate.
     pub fn revoke<T: AsRef<str>>(&self, certificates: &[T]) -> Result<String, String> {
+        let serials = certificates.iter().map(|pem| serial(pem.as_ref().as_bytes()));
+        let serials = serials.collect::<Result<_, _>>();
+        self.list(serials.map_err(|cause| format!("cannot revoke a certificate: {cause}"))?)
+    }
+
+    /// As [`revoke`](Self::revoke), with the certificates in these files, each in PEM or DER. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read, or holds no certificate.
+    pub fn revoke_files<T: AsRef<Path>>(&self, files: &[T]) -> Result<String, String> {
+        let read = |file: &Path| serial(&formats::read(file)?).map_err(|cause| TlsError::new(file, cause));
+        let serials = files.iter().map(|file| read(file.as_ref())).collect::<Result<_, _>>();
+        self.list(serials.map_err(|error| error.to_string())?)
+    }
+
+    fn list(&self, serials: Vec<SerialNumber>) -> Result<String, String> {
         let now = now();
-        let revoked = certificates.iter().map(|pem| {
-            let pem = pem.as_ref().as_bytes();
-            let der = CertificateDer::from_pem_slice(pem)
-                .map_err(|error| format!("a file is not a certificate: {}", unreadable(pem, &error)))?;
-            let certificate = EndEntityCert::try_from(&der).map_err(|error| error.to_string())?;
-            Ok(RevokedCertParams {
-                serial_number: SerialNumber::from_slice(certificate.serial()),
-                revocation_time: date_time_ymd(1970, 1, 1) + now,
-                reason_code: None,
-                invalidity_date: None,
-            })
+        let revoked = serials.into_iter().map(|serial_number| RevokedCertParams {
+            serial_number,
+            revocation_time: date_time_ymd(1970, 1, 1) + now,
+            reason_code: None,
+            invalidity_date: None,
         });
         let [this_update, next_update] = period(AUTHORITY_DAYS).map(|time| date_time_ymd(1970, 1, 1) + time);
         let list = CertificateRevocationListParams {
@@ -136,7 +156,7 @@ impl Authority {
             // Later lists need a greater number.
             crl_number: now.as_secs().into(),
             issuing_distribution_point: None,
-            revoked_certs: revoked.collect::<Result<_, String>>()?,
+            revoked_certs: revoked.collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let list =
@@ -156,6 +176,13 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, format!("Quorate CA {id}"));
         params
     }
+}
+
+/// The serial number of the first certificate. Those that follow it are its issuers.
+fn serial(content: &[u8]) -> Result<SerialNumber, String> {
+    let chain = formats::certificates(content)?;
+    let first = chain.first().and_then(|der| EndEntityCert::try_from(der).ok());
+    Ok(SerialNumber::from_slice(first.ok_or("the certificate is damaged")?.serial()))
 }
 
 fn now() -> Duration {

@@ -1,4 +1,4 @@
-//! PEM files, and values that are made from them and replaced when they change.
+//! Files with certificates and keys, and values that are made from them and replaced when they change.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,15 +6,13 @@ use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio::time::Instant;
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::RELOAD_INTERVAL;
-use crate::secret::shown_file;
+use super::{RELOAD_INTERVAL, formats};
 
-/// The files in PEM format with which a node proves who it is, and checks who others are.
+/// The files in PEM or DER with which a node proves who it is, and checks who others are.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
     /// The node's certificate, followed by intermediate certificates, if any.
@@ -43,8 +41,6 @@ impl TlsError {
     }
 }
 
-/// The first line of an encrypted private key.
-const ENCRYPTED: &str = "BEGIN ENCRYPTED PRIVATE KEY";
 /// Part of a certificate's lifetime that is left when the alarm begins: a tenth.
 const WARN_BEFORE: u64 = 10;
 
@@ -162,59 +158,16 @@ impl<T> Reloaded<T> {
 }
 
 fn read(files: &[PathBuf]) -> Result<Vec<Vec<u8>>, TlsError> {
-    let read = |file: &PathBuf| std::fs::read(file).map_err(|error| TlsError::new(shown_file(file), error));
-    files.iter().map(read).collect()
-}
-
-/// Decodes the certificates or revocation lists in a PEM file. There must be at least one.
-pub(super) fn decode<T: PemObject>(file: &Path, content: &[u8], what: &str) -> Result<Vec<T>, TlsError> {
-    let items = T::pem_slice_iter(without_mark(content)).collect::<Result<Vec<_>, _>>();
-    let items = items.map_err(|error| TlsError::new(file, unreadable(content, &error)))?;
-    if items.is_empty() {
-        return Err(TlsError::new(file, format!("it holds no {what} in PEM format")));
-    }
-    Ok(items)
+    files.iter().map(|file| formats::read(file)).collect()
 }
 
 pub(super) fn decode_key(file: &Path, content: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let is_encrypted = || content.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED.as_bytes());
-    PrivateKeyDer::from_pem_slice(without_mark(content)).map_err(|error| match error {
-        pem::Error::NoItemsFound if is_encrypted() => TlsError::new(
-            file,
-            "the private key is encrypted; write it without a password, in a file that only the node reads",
-        ),
-        pem::Error::NoItemsFound => TlsError::new(file, "it holds no private key in PEM format"),
-        error => TlsError::new(file, unreadable(content, &error)),
-    })
-}
-
-/// Says what is wrong with a text in PEM format. Never show the error of the parser: it holds lines of the text, and any file may
-/// hold a private key.
-pub(super) fn unreadable(content: &[u8], error: &pem::Error) -> &'static str {
-    match error {
-        _ if content.windows(2).any(|pair| pair == br"\n") => {
-            r"it has \n as text where PEM has line breaks; write it with `printf %b`"
-        }
-        pem::Error::MissingSectionEnd { .. } => {
-            "it is cut off, or has lost its line breaks: a line that begins with -----END is missing"
-        }
-        pem::Error::IllegalSectionStart { .. } => {
-            "a line that begins with -----BEGIN does not end with five hyphens; PEM needs a line break there"
-        }
-        pem::Error::Base64Decode(_) => "it has other text than base64 between the lines BEGIN and END",
-        pem::Error::NoItemsFound => "it holds nothing of this kind in PEM format",
-        _ => "it is not in PEM format",
-    }
-}
-
-/// The content without the byte-order mark with which some editors save a text.
-fn without_mark(content: &[u8]) -> &[u8] {
-    content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content)
+    formats::key(content).map_err(|cause| TlsError::new(file, cause))
 }
 
 /// Decodes a chain of certificates. The first one is that of the node.
 pub(super) fn decode_chain(file: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    decode(file, content, "certificate")
+    formats::certificates(content).map_err(|cause| TlsError::new(file, cause))
 }
 
 /// When a certificate expires, and when the operator should replace it, in seconds of Unix time.

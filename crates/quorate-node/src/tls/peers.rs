@@ -19,8 +19,8 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
-use super::files::{Expiry, Reloaded, TlsError, TlsFiles, decode, decode_chain, decode_key};
-use super::{RELOAD_INTERVAL, describe, explain, invalid, provider};
+use super::files::{Expiry, Reloaded, TlsError, TlsFiles, decode_chain, decode_key};
+use super::{RELOAD_INTERVAL, describe, explain, formats, invalid, provider};
 
 /// A name in the certificate of every node. A dialer may not know yet which node it reaches, but the TLS library requires a
 /// name. The handshake of the transport then checks the name of the node.
@@ -137,7 +137,7 @@ impl Configs {
         }
         let roots = Arc::new(roots);
         let revoked: Vec<CertificateRevocationListDer<'static>> = match &files.crl {
-            Some(file) => decode(file, content(3), "revocation list")?,
+            Some(file) => formats::lists(content(3)).map_err(|cause| TlsError::new(file, cause))?,
             None => Vec::new(),
         };
         let crl_error = |error| TlsError::new(files.crl.as_ref().unwrap_or(&files.ca), error);

@@ -4,14 +4,16 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use bytes::Bytes;
+use quorate_node::input;
+use quorate_node::secret::shown_file;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::api::Blob;
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::table::Rows;
 use crate::machine::{VALUE_BYTES_MAX, check_key};
 use crate::secret::without_value;
-use crate::text;
 
 /// Built-in records: airports, with their code as the key.
 const AIRPORTS: &str = include_str!("../../data/airports.csv");
@@ -28,42 +30,35 @@ pub(crate) struct Dataset {
 impl Dataset {
     /// Loads the records of a file; without a file, the built-in ones.
     pub(crate) fn load(file: Option<&Path>) -> Result<Self, Failure> {
-        let Some(path) = file else { return Self::parse(AIRPORTS) };
-        let fail = |error: &dyn std::fmt::Display| {
-            Failure::new(Exit::Usage, "load", format!("cannot load {}: {error}", path.display()))
-        };
-        let text = text::read(path, FILE_BYTES_MAX).map_err(|error| fail(&error))?;
-        Self::parse(&text)
+        let text = file.map_or(Ok(AIRPORTS.to_owned()), |file| input::read(file, FILE_BYTES_MAX));
+        text.map_err(|error| error.to_string()).and_then(|text| Self::parse(&text)).map_err(|cause| {
+            let file = shown_file(file.unwrap_or(Path::new("the airports"))).display();
+            Failure::new(Exit::Usage, "load", format!("cannot load {file}: {cause}"))
+        })
     }
 
-    /// A line is a pair as `quorate dump` prints it, or a row of a table: the first column is the key, the rest is the
-    /// value. Columns end with the first comma, semicolon or tab of the table, as spreadsheets write it. Excel may name it
-    /// in a first line, such as `sep=;`. If a line is neither, or its key is a duplicate, the whole line is the value and
-    /// its number is the key.
-    fn parse(text: &str) -> Result<Self, Failure> {
-        let end = text.chars().find(|c| [',', ';', '\t'].contains(c)).unwrap_or(',');
+    /// A record is a pair as `quorate dump` prints it, or a row of a table: the first cell is the key, the rest is the value.
+    /// If a record is neither, or its key is a duplicate, the whole record is the value and the number of its line is the key.
+    fn parse(text: &str) -> Result<Self, String> {
         let mut pairs = Vec::new();
         let mut keys = HashSet::new();
-        let is_record = |line: &str| {
-            !line.trim().is_empty() && !line.strip_prefix("sep=").is_some_and(|rest| rest.chars().eq([end]))
-        };
-        for (number, line) in (1_u64..).zip(text.lines()).filter(|(_, line)| is_record(line)) {
-            if line.len() > VALUE_BYTES_MAX {
-                let message =
-                    format!("line {number} has {} bytes, the limit is {VALUE_BYTES_MAX}", line.len());
-                return Err(Failure::new(Exit::Usage, "load", message));
+        for row in Rows::of(text) {
+            let (number, length) = (row.line, row.text.len());
+            if length > VALUE_BYTES_MAX {
+                return Err(format!(
+                    "the record in line {number} has {length} bytes, the limit is {VALUE_BYTES_MAX}"
+                ));
             }
             let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-            let column =
-                || line.split_once(end).map(|(key, value)| (key.trim_matches('"').to_owned(), bytes(value)));
-            let pair = parse_pair(line.as_bytes()).ok().or_else(column);
+            let cells = || row.split().map(|(key, value)| (key.into_owned(), bytes(value)));
+            let pair = parse_pair(row.text).ok().or_else(cells);
             let fits = pair.filter(|(key, _)| check_key(key).is_ok() && !keys.contains(key));
-            let (key, value) = fits.unwrap_or_else(|| (format!("line/{number:08}"), bytes(line)));
+            let (key, value) = fits.unwrap_or_else(|| (format!("line/{number:08}"), bytes(row.text)));
             keys.insert(key.clone());
             pairs.push((key, value));
         }
         if pairs.is_empty() {
-            return Err(Failure::new(Exit::Usage, "load", "there is nothing to load: the file has no lines"));
+            return Err("there is nothing to load: the file has no lines".to_owned());
         }
         Ok(Self { pairs })
     }
@@ -92,9 +87,9 @@ struct Line {
 }
 
 /// Parses a key and a value as `quorate dump` prints them.
-pub(crate) fn parse_pair(line: &[u8]) -> Result<(String, Bytes), String> {
+pub(crate) fn parse_pair(line: &str) -> Result<(String, Bytes), String> {
     let Line { key, value, .. } =
-        serde_json::from_slice(line).map_err(|error| without_value(&error.to_string()))?;
+        serde_json::from_str(line).map_err(|error| without_value(&error.to_string()))?;
     check_key(&key).map_err(|error| error.to_string())?;
     let value = value.into_bytes().map_err(|error| error.to_string())?;
     if value.len() > VALUE_BYTES_MAX {
@@ -128,8 +123,15 @@ mod tests {
         ];
         assert_eq!(pairs, expected.map(|(key, value)| (key.to_owned(), Bytes::from(value))));
         assert_eq!(set.pair(7).0, "round/1/BBB");
-        let from_excel = Dataset::parse("sep=;\r\nAAA;Anaa;PF\r\n  \r\n").unwrap();
-        assert_eq!(from_excel.pairs, [("AAA".to_owned(), Bytes::from("Anaa;PF"))]);
+    }
+
+    #[test]
+    fn a_table_of_a_spreadsheet_is_loaded() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "\u{feff}sep=;\r\n\"A;A\";\"Anaa\r\nAirport\";PF\r\n  \r\n";
+        std::fs::write(&file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+        let set = Dataset::load(Some(file.path())).unwrap();
+        assert_eq!(set.pairs, [("A;A".to_owned(), Bytes::from("\"Anaa\nAirport\";PF"))]);
     }
 
     #[test]

@@ -46,7 +46,7 @@ const KEPT_OUTAGE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// File with the records to load, a key and a value per line [default: 7,884 airports]
+    /// Records to load: a table whose first column has the keys, or a dump [default: 7,884 airports]
     #[arg(long, value_name = "FILE")]
     load: Option<PathBuf>,
     /// Number of nodes

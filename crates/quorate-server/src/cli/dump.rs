@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{self, BufWriter, Read, Write as _};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use quorate_node::input::Lines;
 use quorate_node::read_backup_with;
+use quorate_node::secret::shown_file;
 use serde_json::json;
 
 use crate::api::{Blob, Pair};
@@ -22,7 +24,7 @@ use crate::cli::load::{self, Progress};
 use crate::cli::{Global, output};
 use crate::client::Consistency;
 use crate::machine::Value;
-use crate::{snapshot, text};
+use crate::snapshot;
 
 /// Timeout of a request, including retries.
 const TIMEOUT: Duration = Duration::from_secs(12);
@@ -112,30 +114,24 @@ pub(crate) async fn dump(global: &Global, args: DumpArgs) -> Result<(), Failure>
 
 /// Sets all keys of a dump. Other keys stay as they are.
 pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure> {
-    let (copy, copied);
-    let file = match args.file.metadata() {
-        Ok(found) if found.is_file() => &*args.file,
+    let (folder, copied);
+    let name = &*args.file;
+    let file = if name.is_file() {
+        name
+    } else {
         // A pipe can be read only once.
-        _ => {
-            let mut input: Box<dyn Read> = if args.file == Path::new(STDIN) {
-                Box::new(io::stdin())
-            } else {
-                Box::new(File::open(&args.file).map_err(|error| unusable(&args.file, error))?)
-            };
-            copy = temporary()?;
-            copied = copy.path().join("dump");
-            let written = File::create(&copied).and_then(|mut copy| io::copy(&mut input, &mut copy));
-            written.map_err(|error| no_copy(&error))?;
-            &copied
-        }
+        folder = temporary()?;
+        copied = folder.path().join("dump");
+        copy(name, &copied)?;
+        &copied
     };
     // Check the whole file first, so that a typing error does not leave half of it in the cluster.
-    let Some((count, first)) = check(file)? else { return Err(unusable(&args.file, "it has no lines")) };
+    let Some((count, first)) = check(name, file)? else { return Err(unusable(name, "it has no lines")) };
     let client = global.client(TIMEOUT);
     client.learn_members().await?;
     // Fail at once if the cluster does not work, instead of after the timeout of each write.
     client.get(&first, Consistency::Linearizable).await?;
-    let pairs = Mutex::new(Pairs::open(file)?);
+    let pairs = Mutex::new(Pairs::open(name, file)?);
     let source = move |_| pairs.lock().unwrap_or_else(PoisonError::into_inner).next()?.ok();
     let progress = Arc::new(Progress::default());
     let mut loading = pin!(load::run(&client, CLIENTS, PATIENCE, Arc::new(source), progress.clone()));
@@ -156,10 +152,23 @@ pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure>
     output::line(&format!("set {} keys", output::thousands(count)))
 }
 
+/// Copies a dump from a pipe. Stops at the first line that is no pair, so that other input does not fill the disk.
+fn copy(name: &Path, to: &Path) -> Result<(), Failure> {
+    let mut from = Pairs::open(name, name)?;
+    let mut to = BufWriter::new(File::create(to).map_err(|error| no_copy(&error))?);
+    while let Some(line) = from.lines.next() {
+        let line = line.map_err(|error| unusable(name, error))?;
+        if from.parse(&line)?.is_some() {
+            writeln!(to, "{line}").map_err(|error| no_copy(&error))?;
+        }
+    }
+    to.flush().map_err(|error| no_copy(&error))
+}
+
 /// Returns the number of pairs, and the first key.
-fn check(file: &Path) -> Result<Option<(u64, String)>, Failure> {
+fn check(name: &Path, file: &Path) -> Result<Option<(u64, String)>, Failure> {
     let (mut count, mut first, mut last, mut is_sorted) = (0_u64, None, None, true);
-    for pair in Pairs::open(file)? {
+    for pair in Pairs::open(name, file)? {
         let (key, _) = pair?;
         first.get_or_insert_with(|| key.clone());
         is_sorted &= last.as_ref().is_none_or(|last| *last < key);
@@ -169,9 +178,9 @@ fn check(file: &Path) -> Result<Option<(u64, String)>, Failure> {
     // A dump is sorted. Only keys of other files have to be in memory together.
     if !is_sorted {
         let mut keys = HashSet::new();
-        for pair in Pairs::open(file)? {
+        for pair in Pairs::open(name, file)? {
             if let Some(key) = keys.replace(pair?.0) {
-                return Err(unusable(file, format!("the key {key:?} is in two lines; remove one of them")));
+                return Err(unusable(name, format!("the key {key:?} is in two lines; remove one of them")));
             }
         }
     }
@@ -180,16 +189,35 @@ fn check(file: &Path) -> Result<Option<(u64, String)>, Failure> {
 
 /// The pairs of a dump.
 struct Pairs {
-    file: PathBuf,
-    text: BufReader<File>,
-    /// Number of the last line.
-    number: u64,
+    /// As the operator gave it.
+    name: PathBuf,
+    lines: Lines<Box<dyn Read + Send>>,
 }
 
 impl Pairs {
-    fn open(file: &Path) -> Result<Self, Failure> {
-        let opened = File::open(file).map_err(|error| unusable(file, error))?;
-        Ok(Self { file: file.to_owned(), text: BufReader::new(opened), number: 0 })
+    fn open(name: &Path, file: &Path) -> Result<Self, Failure> {
+        let input: Box<dyn Read + Send> = if file == Path::new(STDIN) && !file.is_file() {
+            Box::new(io::stdin())
+        } else {
+            Box::new(File::open(file).map_err(|error| unusable(name, error))?)
+        };
+        Ok(Self { name: name.to_owned(), lines: Lines::new(input, LINE_BYTES_MAX) })
+    }
+
+    /// The pair in the line that was read last; `None` if it is empty.
+    fn parse(&self, line: &str) -> Result<Option<(String, Bytes)>, Failure> {
+        let line = line.trim_ascii_end();
+        let pair = (!line.is_empty()).then(|| parse_pair(line)).transpose();
+        pair.map_err(|cause| {
+            // Such as a table, or JSON in several lines.
+            let is_object = line.trim_ascii_start().starts_with('{') && line.ends_with('}');
+            let form = if is_object {
+                ""
+            } else {
+                r#"; each line needs one pair: {"key": "a", "value": {"text": "1"}}"#
+            };
+            unusable(&self.name, format!("line {}: {cause}{form}", self.lines.number()))
+        })
     }
 }
 
@@ -197,27 +225,49 @@ impl Iterator for Pairs {
     type Item = Result<(String, Bytes), Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut line = Vec::new();
-        while line.trim_ascii().is_empty() {
-            line.clear();
-            self.number = self.number.saturating_add(1);
-            match (&mut self.text).take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
-                Ok(0) => return None,
-                Ok(_) => {}
-                Err(error) => return Some(Err(unusable(&self.file, error))),
+        loop {
+            let line = self.lines.next()?.map_err(|error| unusable(&self.name, error));
+            if let Some(pair) = line.and_then(|line| self.parse(&line)).transpose() {
+                return Some(pair);
             }
         }
-        let number = self.number;
-        let line = line.strip_prefix(text::MARK.to_string().as_bytes()).unwrap_or(&line);
-        Some(parse_pair(line).map_err(|cause| {
-            let is_text = std::str::from_utf8(line).is_ok();
-            let cause =
-                if is_text { cause } else { "it is not in UTF-8; save the file in that encoding".to_owned() };
-            unusable(&self.file, format!("line {number}: {cause}"))
-        }))
     }
 }
 
 fn unusable(file: &Path, cause: impl std::fmt::Display) -> Failure {
-    Failure::new(Exit::Usage, "load", format!("cannot load {}: {cause}", file.display()))
+    Failure::new(Exit::Usage, "load", format!("cannot load {}: {cause}", shown_file(file).display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pairs(input: impl Read + Send + 'static) -> Result<Vec<(String, Bytes)>, String> {
+        let pairs = Pairs { name: "file".into(), lines: Lines::new(Box::new(input), LINE_BYTES_MAX) };
+        pairs.collect::<Result<_, _>>().map_err(|failure| failure.message().to_owned())
+    }
+
+    #[test]
+    fn a_dump_may_be_saved_in_utf16() {
+        let text = "\u{feff}\r\n{\"key\": \"ключ\", \"value\": {\"text\": \"1\"}}\r\n";
+        let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(pairs(io::Cursor::new(bytes)).unwrap(), [("ключ".to_owned(), Bytes::from("1"))]);
+    }
+
+    #[test]
+    fn a_line_that_is_no_pair_is_named_with_the_cause() {
+        assert_eq!(
+            pairs(io::repeat(b'x')).unwrap_err(),
+            "cannot load file: line 1 is longer than the limit of 8388608 bytes"
+        );
+        for (text, cause) in [
+            (&b"\nM\xfcnchen"[..], "line 2 is not in UTF-8"),
+            (b"a,1\n", "each line needs one pair"),
+            (b"{\"kye\": \"a\"}", "line 1: unknown field `kye`"),
+            (b"{\"0123456789abcdef0123456789abcdef\": 1}", "looks like a secret"),
+        ] {
+            let error = pairs(text).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
 }

@@ -5,13 +5,12 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use quorate_node::secret::shown_file;
 use quorate_node::tls::Authority;
 use serde_json::json;
 
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::files::{self, PRIVATE, PUBLIC};
-use crate::cli::{Global, output};
+use crate::cli::{Global, entries, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TlsCommand {
@@ -92,7 +91,7 @@ fn issue(args: &IssueArgs) -> Result<Vec<PathBuf>, Failure> {
     let authority = load(dir)?;
     let mut written = Vec::new();
     for id in &args.ids {
-        let issued = authority.issue(*id, &args.cluster, &args.host, args.days);
+        let issued = authority.issue(*id, &args.cluster, &entries(&args.host), args.days);
         let issued = issued.map_err(|error| Failure::new(Exit::Usage, "tls", error))?;
         let [certificate, key] = ["pem", "key"].map(|kind| dir.join(format!("node-{id}.{kind}")));
         files::write(&key, &issued.key, PRIVATE)?;
@@ -104,20 +103,16 @@ fn issue(args: &IssueArgs) -> Result<Vec<PathBuf>, Failure> {
 
 fn revoke(args: &RevokeArgs) -> Result<Vec<PathBuf>, Failure> {
     let dir = &args.directory.dir;
-    let revoked = args.certificates.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>()?;
-    let list = load(dir)?.revoke(&revoked).map_err(|error| Failure::new(Exit::Usage, "tls", error))?;
+    let list = load(dir)?
+        .revoke_files(&args.certificates)
+        .map_err(|error| Failure::new(Exit::Usage, "tls", error))?;
     let file = dir.join("crl.pem");
     files::write(&file, &list, PUBLIC)?;
     Ok(vec![file])
 }
 
 fn load(dir: &Path) -> Result<Authority, Failure> {
-    let file = dir.join("ca.key");
-    Authority::from_key(&read(&file)?).map_err(|error| failed("use", &file, error))
-}
-
-fn read(file: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(file).map_err(|error| failed("read", shown_file(file), error))
+    Authority::open(&dir.join("ca.key")).map_err(|error| Failure::new(Exit::Failed, "tls", error))
 }
 
 fn failed(action: &str, file: &Path, error: impl std::fmt::Display) -> Failure {

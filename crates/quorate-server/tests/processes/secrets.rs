@@ -35,8 +35,7 @@ async fn refused(dir: &Path, server: &Server, line: &str, value: &str) -> String
     }
     let run = command.current_dir(dir).stdin(Stdio::null()).kill_on_drop(true).output();
     let output = tokio::time::timeout(LONG, run).await.expect(line).unwrap();
-    // Its parser accepts a key with spaces in place of line breaks.
-    assert!(!output.status.success() || line.starts_with("tls issue"), "{line} accepts {value}");
+    assert!(!output.status.success(), "{line} accepts {value}");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
@@ -51,12 +50,12 @@ fn issue(dir: &Path) -> String {
 }
 
 /// A key as variables and forms spoil it.
-fn spoiled(key: &str) -> [String; 5] {
+fn spoiled(key: &str) -> [String; 4] {
+    let cut = key.split("-----END").next().unwrap();
     [
-        key.replace('\n', "\\n"),
-        key.trim_end().replace('\n', "\\n") + "\n",
-        key.replace('\n', " "),
-        key.replacen("-----\n", "-----", 1),
+        cut.replace('\n', "\\n"),
+        cut.replace('\n', " "),
+        key.replacen("-----\n", "\n", 1),
         key.replace("\n-----END", "!\n-----END"),
     ]
 }
@@ -77,7 +76,7 @@ async fn no_error_shows_the_content_of_a_file() {
     fs::create_dir(dir.join("tls")).unwrap();
     server.ok(&["tls", "init", "--dir", dir.join("authority").to_str().unwrap()]).await;
     let keys = spoiled(&key).map(|text| (key.as_str(), text));
-    let tokens = ["X X", "\"X\" x", "id = \"X\"", "state = \"X\"", "admin-token = X", "X = 1"];
+    let tokens = ["X X", "\"X\" x", "id = \"X\"", "state = \"X\"", "admin-token = X", "X = 1", "{\"X\": 1}"];
     let tokens = tokens.map(|text| (token, text.replace('X', token)));
     let url = (PASSWORD, format!("id = 1\njoin = \"http://ann:{PASSWORD},x@127.0.0.1:1\""));
     for (secret, text) in keys.into_iter().chain(tokens).chain([url]) {
@@ -161,7 +160,7 @@ async fn a_running_node_shows_no_secret_and_tells_strangers_no_details() {
     fs::write(file("node.key"), &spoiled(&key)[0]).unwrap();
     server.signal("HUP").await;
     let open = tokio::time::timeout(LONG, alarms(None)).await.unwrap();
-    assert!(open.contains("node.key: it has \\n as text"), "{open}");
+    assert!(open.contains("node.key: it is cut off"), "{open}");
     assert_hidden(&key, &open, "/readyz");
 
     server.client().add_token(&token, TokenRole::Admin, "").await.unwrap();
