@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_node::{Builder, ProposeError};
+use quorate_node::{AlarmKind, Builder, ProposeError};
 
 use crate::common::{Place, add, leader_of, numbered, within, words};
 
@@ -60,4 +60,13 @@ async fn a_new_leader_is_an_election() {
     let terms = follower.status().term - first.term;
     assert!(terms > 0 && now.elections - before.elections == terms, "{now:?}");
     assert!(now.retries > before.retries, "{now:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alarm_of_the_application_has_a_series() {
+    let place = Place::new();
+    let node = place.start(place.builder(1).bootstrap()).await;
+    assert!(node.prometheus().contains("\nquorate_alarm{kind=\"other\"} 0\n"));
+    node.raise_while(AlarmKind::Other, || Some("the queue is long".to_owned()));
+    assert!(node.prometheus().contains("\nquorate_alarm{kind=\"other\"} 1\n"));
 }

@@ -329,3 +329,35 @@ async fn certificates_show_when_they_expire() {
     let shown = |days| format!("\nquorate_certificate_days_left{{usage=\"clients\"}} {days}\n");
     assert!([99, 100].iter().any(|days| node.prometheus().contains(&shown(days))));
 }
+
+#[tokio::test]
+#[expect(deprecated, reason = "the default cryptography is as good as any here")]
+async fn clients_may_use_tls_1_2_and_files_may_be_in_der() {
+    let certificates = Certificates::new();
+    let issued = certificates.authority.issue(1, "main", &["localhost".to_owned()], 1).unwrap();
+    let [cert, key, ca_key] = ["https.cer", "https.der", "ca.der"].map(|name| certificates.path(name));
+    fs::write(&cert, CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap()).unwrap();
+    for (file, pem) in [(&key, issued.key), (&ca_key, certificates.authority.key())] {
+        fs::write(file, PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap().secret_der()).unwrap();
+    }
+    let authority = Authority::open(&ca_key).unwrap();
+    assert!(authority.revoke_files(&[&cert]).unwrap().contains("X509 CRL"));
+    let error = authority.revoke_files(&[&key]).unwrap_err();
+    assert!(error.ends_with("https.der: it holds no certificate, but a private key"), "{error}");
+
+    let server = ServerTls::open(&cert, &key).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(certificates.path("ca")).unwrap()).unwrap();
+    let provider = ClientConfig::builder().crypto_provider().clone();
+    for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+        let config =
+            ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[version]).unwrap();
+        let client =
+            TlsConnector::from(Arc::new(config.with_root_certificates(roots.clone()).with_no_client_auth()));
+        let (near, far) = tokio::io::duplex(64 * 1024);
+        let (connected, accepted) =
+            tokio::join!(client.connect("localhost".try_into().unwrap(), near), server.accept(far));
+        accepted.unwrap();
+        assert_eq!(connected.unwrap().get_ref().1.protocol_version(), Some(version.version));
+    }
+}

@@ -10,6 +10,7 @@ mod body;
 mod conditions;
 mod error;
 mod head;
+mod headers;
 mod json;
 mod kv;
 mod listener;
@@ -17,6 +18,7 @@ mod memory;
 mod metrics;
 mod page;
 mod query;
+mod reconnect;
 mod routes;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
@@ -31,6 +33,7 @@ use std::sync::{Arc, OnceLock};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
+use axum::middleware::from_fn;
 use axum::routing::get;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
@@ -146,6 +149,7 @@ impl Routes {
         let starting = page::routes()
             .route("/healthz", get(async || "starting\n"))
             .route("/readyz", get(async || (StatusCode::SERVICE_UNAVAILABLE, "starting\n")))
+            .route("/metrics", get(metrics::render_starting))
             .fallback(async || ApiError::starting());
         let full = Router::new().fallback(async || ApiError::full());
         Self { node: OnceLock::new(), starting, full }
@@ -160,14 +164,15 @@ impl Routes {
     /// Returns the router for a request. Health checks work on every connection, so that a process is not killed for
     /// having too many clients.
     fn of<B>(&self, request: &Request<B>, is_served: bool) -> Router {
-        match self.node.get() {
+        let router = match self.node.get() {
             _ if !is_served && !["/healthz", "/readyz"].contains(&request.uri().path()) => self.full.clone(),
             Some((guard, node)) => match guard.check(request.method(), request.headers()) {
                 Ok(()) => node.clone(),
                 Err(error) => Router::new().fallback(async || error),
             },
             None => self.starting.clone(),
-        }
+        };
+        if reconnect::is_event_source(request) { router.layer(from_fn(reconnect::as_event)) } else { router }
     }
 }
 

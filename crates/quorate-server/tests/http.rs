@@ -559,6 +559,11 @@ async fn a_server_answers_before_its_node_is_there() {
     assert_eq!(get("/healthz").await, (200, "starting\n".to_owned()));
     assert_eq!(get("/readyz").await, (503, "starting\n".to_owned()));
     assert!(get("/").await.1.starts_with("<!doctype html>"), "the page says that the node is starting");
+    let (status, metrics) = get("/metrics").await;
+    assert!(
+        status == 200 && metrics.contains("\nquorate_up 0\n") && metrics.ends_with("\nquorate_starting 1\n"),
+        "{metrics}"
+    );
     let (status, body) = get("/v1/kv/k").await;
     assert!(status == 503 && body.contains("\"starting\"") && body.contains("\"not_accepted\""), "{body}");
     server.close().await;
@@ -573,7 +578,9 @@ async fn metrics_tell_prometheus_where_the_node_is() {
         "quorate_is_leader 1\n",
         "quorate_leader 1\n",
         "quorate_up 1\n",
+        "quorate_starting 0\n",
         "quorate_keys 1\n",
+        "\nquorate_quorum_ack_age_seconds ",
         "# TYPE quorate_applied_index gauge\n",
     ] {
         assert!(text.contains(line), "{line:?} is not in {text}");
@@ -596,6 +603,9 @@ async fn metrics_are_documented_and_those_of_dashboard_and_alerts_exist() {
         format!("| `{name}` | {kind} | {help} |\n")
     });
     let table: String = rows.collect();
+    for name in helps.iter().filter_map(|(name, _)| name.strip_suffix("_ms")) {
+        assert!(text.contains(&format!("# TYPE {name}_seconds ")), "Prometheus expects {name} in seconds");
+    }
     let page = include_str!("../../quorate-node/docs/metrics.md");
     assert!(
         page.contains(&format!("|---|---|---|\n{table}\n")),

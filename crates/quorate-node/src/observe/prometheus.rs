@@ -57,8 +57,10 @@ fn render_status(text: &mut Text, status: &Status) {
     ] {
         text.single(name, "gauge", help, value);
     }
+    let help = "On the leader: seconds since a quorum answered.";
+    text.single("quorum_ack_age_seconds", "gauge", help, status.quorum_ack_ms.map(seconds));
     let is_raised = |kind| status.alarms.iter().any(|alarm| alarm.kind == kind);
-    let alarms = AlarmKind::ALL.map(|kind| (kind, is_raised(kind).into()));
+    let alarms = AlarmKind::ALL.map(|kind| (kind, u64::from(is_raised(kind))));
     let help = "1 while an operator should look at this; the status says more.";
     text.series("alarm", "gauge", help, "kind", alarms);
 }
@@ -72,6 +74,13 @@ fn render_progress(text: &mut Text, members: &Members) {
     text.series("peer_lag_entries", "gauge", help, "peer", of_each(|member| member.lag));
     let help = "On the leader: milliseconds since a member last answered.";
     text.series("peer_last_contact_ms", "gauge", help, "peer", of_each(|member| member.last_contact_ms));
+    let help = "On the leader: seconds since a member last answered.";
+    let contacts = of_each(|member| member.last_contact_ms).map(|(id, ms)| (id, seconds(ms)));
+    text.series("peer_last_contact_seconds", "gauge", help, "peer", contacts);
+}
+
+fn seconds(milliseconds: u64) -> f64 {
+    milliseconds as f64 / 1000.0
 }
 
 fn render_metrics(text: &mut Text, metrics: &Metrics) {
@@ -115,7 +124,7 @@ impl Text {
         let _ = write!(self.0, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}\n");
     }
 
-    fn single(&mut self, name: &str, kind: &str, help: &str, value: Option<u64>) {
+    fn single(&mut self, name: &str, kind: &str, help: &str, value: Option<impl Display>) {
         self.header(name, kind, help);
         if let Some(value) = value {
             let _ = writeln!(self.0, "quorate_{name} {value}");
@@ -123,13 +132,13 @@ impl Text {
     }
 
     /// A value for each label.
-    fn series<L: Display>(
+    fn series<L: Display, V: Display>(
         &mut self,
         name: &str,
         kind: &str,
         help: &str,
         label: &str,
-        values: impl IntoIterator<Item = (L, u64)>,
+        values: impl IntoIterator<Item = (L, V)>,
     ) {
         self.header(name, kind, help);
         for (value_of, value) in values {

@@ -9,12 +9,15 @@ use std::task::{Context, Poll};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::files::{Expiry, Reloaded, TlsError, decode_chain, decode_key};
 use super::{describe, explain, invalid, provider};
+
+/// Many proxies use only TLS 1.2 unless they are told otherwise.
+const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
 /// TLS for a listener that serves clients. Reads its files again when they change, at most every five seconds.
 #[derive(Clone)]
@@ -60,7 +63,7 @@ impl ServerTls {
             let chain = decode_chain(&cert, content(0))?;
             let expiry = Expiry::of(&chain);
             let config = ServerConfig::builder_with_provider(provider())
-                .with_protocol_versions(&[&rustls::version::TLS13])
+                .with_protocol_versions(VERSIONS)
                 .map_err(failed)?
                 .with_no_client_auth()
                 .with_single_cert(chain, decode_key(&key, content(1))?)
@@ -94,7 +97,7 @@ impl ServerTls {
     ///
     /// # Errors
     ///
-    /// If the client does not use TLS 1.3, or does not trust the certificate.
+    /// If the client does not use TLS 1.3 or 1.2, or does not trust the certificate.
     pub async fn accept<S>(&self, stream: S) -> io::Result<SecureStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -119,7 +122,7 @@ impl ClientTls {
                 roots.add(ca).map_err(|error| TlsError::new(&file, error))?;
             }
             let config = ClientConfig::builder_with_provider(provider())
-                .with_protocol_versions(&[&rustls::version::TLS13])
+                .with_protocol_versions(VERSIONS)
                 .map_err(|error| TlsError::new(&file, error))?
                 .with_root_certificates(roots)
                 .with_no_client_auth();
@@ -132,7 +135,7 @@ impl ClientTls {
     ///
     /// # Errors
     ///
-    /// If the server does not use TLS 1.3, or its certificate is not trusted.
+    /// If the server does not use TLS 1.3 or 1.2, or its certificate is not trusted.
     pub async fn connect<S>(&self, host: &str, stream: S) -> io::Result<SecureStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,

@@ -49,14 +49,14 @@ pub enum AlarmKind {
     DiskHangs,
     /// A part of the state on disk of this node cannot be read. The node fetches the state from another member, if one has it.
     DamagedState,
-    /// A kind that this version does not know.
+    /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
 }
 
 impl AlarmKind {
-    /// All known kinds.
-    pub(crate) const ALL: [Self; 15] = [
+    /// All kinds.
+    pub(crate) const ALL: [Self; 16] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -72,6 +72,7 @@ impl AlarmKind {
         Self::OtherCluster,
         Self::DiskHangs,
         Self::DamagedState,
+        Self::Other,
     ];
 }
 

@@ -14,6 +14,7 @@ use super::app::App;
 use super::authorize::Grant;
 use super::body::{Counted, Held};
 use super::error::ApiError;
+use super::headers::check_whole;
 use super::memory::ClientId;
 use super::routes::Terms;
 use crate::api::{BATCH_FORMAT, BATCH_HEADER, CLUSTER_HEADER};
@@ -29,7 +30,10 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
         ApiError::overloaded(RETRY_AFTER_MS, error).into_response()
     };
     let terms = Terms::of(&request);
-    if let Err(error) = check_cluster(&request, &app).and_then(|()| check_length(&request, terms.body_max)) {
+    if let Err(error) = check_cluster(&request, &app)
+        .and_then(|()| check_whole(&request))
+        .and_then(|()| check_length(&request, terms.body_max))
+    {
         return error.into_response();
     }
     let has_body = !request.body().is_end_stream();

@@ -11,6 +11,7 @@ use super::app::{Caller, Requested, request_id};
 use super::authorize::Grant;
 use super::conditions::{Conditions, Verdict, entity_tag};
 use super::error::ApiError;
+use super::headers::wants_json;
 use super::json::Sent;
 use super::query::{Params, key};
 use crate::access::AccessError;
@@ -306,11 +307,4 @@ pub(super) fn unexpected(applied: Applied) -> ApiError {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", error)
         }
     }
-}
-
-fn wants_json(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::ACCEPT)
-        .and_then(|accept| accept.to_str().ok())
-        .is_some_and(|accept| accept.contains("json"))
 }

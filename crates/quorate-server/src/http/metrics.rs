@@ -8,12 +8,15 @@ use axum::response::IntoResponse;
 
 use super::app::App;
 
+/// Name, type, help and value.
+type Metric = (&'static str, &'static str, &'static str, Option<u64>);
+
 pub(super) async fn render(State(app): State<App>) -> impl IntoResponse {
     let (keys, revision) = app.node.size();
-    let mut text = app.node.prometheus();
     // Zero says that there is none, so that an alert on its age fires.
     let newest_backup = app.backups.is_due().then(|| app.backups.newest().unwrap_or(0));
-    for (name, kind, help, value) in [
+    let metrics = [
+        starting(0),
         ("keys", "gauge", "Keys in the state machine.", Some(keys)),
         ("revision", "gauge", "The revision of the state machine.", Some(revision)),
         (
@@ -23,7 +26,21 @@ pub(super) async fn render(State(app): State<App>) -> impl IntoResponse {
             newest_backup,
         ),
         ("backup_failures_total", "counter", "Failed scheduled backups.", Some(app.backups.failures())),
-    ] {
+    ];
+    respond(app.node.prometheus(), metrics)
+}
+
+/// The metrics before there is a node. The tokens are not known yet, so they say no more than the health checks.
+pub(super) async fn render_starting() -> impl IntoResponse {
+    respond(String::new(), [("up", "gauge", "1 while the node runs.", Some(0)), starting(1)])
+}
+
+fn starting(value: u64) -> Metric {
+    ("starting", "gauge", "1 while the node reads its log at a start.", Some(value))
+}
+
+fn respond(mut text: String, metrics: impl IntoIterator<Item = Metric>) -> impl IntoResponse {
+    for (name, kind, help, value) in metrics {
         // Writing to a string does not fail.
         let _ = write!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}\n");
         if let Some(value) = value {

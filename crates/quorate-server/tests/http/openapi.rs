@@ -84,7 +84,7 @@ async fn responses_have_the_fields_that_are_described() {
         ("Written", Method::PUT, "/v1/kv/a", "1".to_owned()),
         ("Deleted", Method::DELETE, "/v1/kv/a", String::new()),
         ("Results", Method::POST, "/v1/batch", write.to_string()),
-        ("Results", Method::POST, "/v1/read", json!({"keys": ["a", "b"]}).to_string()),
+        ("ReadResults", Method::POST, "/v1/read", json!({"keys": ["a", "b"]}).to_string()),
         ("RangePage", Method::GET, "/v1/range?limit=1", String::new()),
         ("ErrorBody", Method::POST, "/v1/cas", cas.to_string()),
         ("StatusReply", Method::GET, "/v1/status?leader", String::new()),
@@ -96,4 +96,43 @@ async fn responses_have_the_fields_that_are_described() {
         compare(&document, &document["components"]["schemas"][name], &value, name);
     }
     server.stop().await;
+}
+
+/// All objects in a document.
+fn objects(value: &Value) -> Vec<&Value> {
+    match value {
+        Value::Object(fields) => fields.values().flat_map(objects).chain([value]).collect(),
+        Value::Array(elements) => elements.iter().flat_map(objects).collect(),
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+fn generators_can_make_a_client_of_the_description() {
+    let document: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
+    let resolved = |value: &Value| match value["$ref"].as_str() {
+        Some(name) => document.pointer(&name[1..]).unwrap_or_else(|| panic!("no {name}")).clone(),
+        None => value.clone(),
+    };
+    let types = |of: &Value| resolved(of)["content"].as_object().cloned().unwrap_or_default().into_iter();
+    for object in objects(&document) {
+        // An operation whose body has a range of types is left out.
+        assert!(types(object).all(|(name, _)| !name.contains('*')), "{object}");
+        // Alternatives without a name get the same one, and are dropped.
+        let mut alternatives = object["oneOf"].as_array().into_iter().flatten();
+        assert!(alternatives.all(|schema| schema["$ref"].is_string()), "{object}");
+        // A pair would also pass for the result of a write, and then matches two alternatives.
+        let names = object["oneOf"].to_string();
+        assert!(!(names.contains("/Pair") && names.contains("/Written")), "{object}");
+        // Integers have 32 bits by default.
+        if object["type"] == "integer" || object["type"][0] == "integer" {
+            assert!(object["format"] == "int64" || object["maximum"].is_u64(), "{object}");
+        }
+    }
+    // A client asks for JSON if any response lists it, and would return that as the bytes of the value.
+    for path in ["/v1/kv/{key}", "/v1/kv"] {
+        let responses = document["paths"][path]["get"]["responses"].as_object().unwrap();
+        let listed: Vec<String> = responses.values().flat_map(types).map(|(name, _)| name).collect();
+        assert_eq!(listed, ["application/octet-stream"], "{path}");
+    }
 }

@@ -115,3 +115,18 @@ async fn a_request_for_another_cluster_is_refused() {
     }
     server.stop().await;
 }
+
+/// `curl -C` sends the rest of a file.
+#[tokio::test]
+async fn a_part_of_a_value_does_not_replace_it() {
+    let server = Server::founded().await;
+    server.json(Method::PUT, "/v1/kv/a", "0123456789").await;
+    let url = format!("http://{}/v1/kv/a", server.address);
+    let part =
+        server.http.put(&url).header("content-range", "bytes 5-9/10").body("56789").send().await.unwrap();
+    assert_eq!(part.status(), StatusCode::BAD_REQUEST);
+    assert!(part.text().await.unwrap().contains("send the whole value"));
+    let value = server.http.get(&url).header("accept", "application/json;q=0.1, */*").send().await.unwrap();
+    assert_eq!(value.text().await.unwrap(), "0123456789");
+    server.stop().await;
+}

@@ -69,3 +69,35 @@ async fn caches_keep_nothing_and_proxies_pass_streams_on() {
     assert_eq!(server.get("/page.js").await.headers()["cache-control"], "no-cache");
     server.stop().await;
 }
+
+/// An `EventSource` never connects again after a status other than 200.
+#[tokio::test]
+async fn an_event_source_gets_a_temporary_error_as_an_event() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (starting, server) = (http::Server::start(listener), Server::fresh().await);
+    let ask = async |address: &str, path: &str, accept: &str| {
+        let request = server.http.get(format!("http://{address}{path}"));
+        request.header("accept", accept).header("last-event-id", "7").send().await.unwrap()
+    };
+    for (address, path, code) in [
+        (&address, "/v1/watch", "starting"),
+        (&address, "/v1/live", "starting"),
+        (&server.address, "/v1/watch?prefix=a", "uninitialized"),
+    ] {
+        let response = ask(address, path, "text/event-stream").await;
+        assert_eq!(response.status(), StatusCode::OK);
+        assert_eq!(response.headers()["content-type"], "text/event-stream");
+        let text = response.text().await.unwrap();
+        let data =
+            text.strip_prefix("retry: 1000\nid: 7\nevent: error\ndata: ").unwrap().strip_suffix("\n\n");
+        assert_eq!(serde_json::from_str::<Value>(data.unwrap()).unwrap()["code"], code);
+        for other in ["*/*", "text/event-stream, application/json"] {
+            assert_eq!(ask(address, path, other).await.status(), StatusCode::SERVICE_UNAVAILABLE);
+        }
+    }
+    let wrong = ask(&server.address, "/v1/watch?after=x", "text/event-stream").await;
+    assert_eq!(wrong.status(), StatusCode::BAD_REQUEST, "to repeat this would not help");
+    starting.close().await;
+    server.stop().await;
+}
