@@ -224,7 +224,8 @@ impl Process {
 
 fn senders(log: &str) -> Vec<Place> {
     let (mut leader, mut senders) = (0, Vec::new());
-    for line in log.lines() {
+    // The count of a line is logged later, when another node may lead.
+    for line in log.lines().filter(|line| !line.contains(" (repeated ")) {
         if let Some((_, rest)) = line.split_once("a leader is known leader=") {
             leader = rest.split(' ').next().and_then(|id| id.parse().ok()).unwrap_or(0);
         } else if line.contains("installed a snapshot") {
