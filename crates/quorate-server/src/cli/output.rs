@@ -19,7 +19,7 @@ pub(crate) fn line(text: &str) -> Result<(), Failure> {
     lines([text])
 }
 
-/// Prints each text as a [`line`].
+/// Prints each text as a [`line()`].
 pub(crate) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<(), Failure> {
     bytes(joined(texts).as_bytes())
 }
