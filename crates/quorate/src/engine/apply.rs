@@ -85,7 +85,7 @@ struct Alive<C: RaftTypeConfig> {
 
 impl<C: RaftTypeConfig> Drop for Alive<C> {
     fn drop(&mut self) {
-        self.host.stop(Fatal::Panicked);
+        self.host.task_ended();
     }
 }
 

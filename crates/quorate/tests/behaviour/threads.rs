@@ -68,3 +68,11 @@ async fn shutdown_under_load_leaves_no_client_waiting() {
         assert_eq!(told, vec![Some(Fatal::Stopped); 16]);
     }
 }
+
+#[test]
+fn the_end_of_the_runtime_is_no_panic() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let leader = runtime().block_on(async { Cluster::new(config()).found([1]).await });
+    let error = runtime().block_on(leader.client_write(Add(1))).unwrap_err();
+    assert_eq!(error.fatal(), Some(&Fatal::Stopped));
+}
