@@ -55,6 +55,7 @@ mod clients;
 mod files;
 mod formats;
 mod peers;
+mod revocation;
 
 use std::io;
 use std::sync::Arc;

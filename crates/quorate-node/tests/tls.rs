@@ -361,3 +361,27 @@ async fn clients_may_use_tls_1_2_and_files_may_be_in_der() {
         assert_eq!(connected.unwrap().get_ref().1.protocol_version(), Some(version.version));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_revocation_list_raises_an_alarm() {
+    let (place, certificates) = (Place::new(), Certificates::new());
+    let node = place.start(certificates.node(&place, 1).bootstrap()).await;
+    let current = fs::read_to_string(certificates.path("crl")).unwrap();
+    let other = rcgen::Issuer::new(rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    // Years from 2050 on have another encoding.
+    for (year, is_expired) in [(2001, true), (2999, false), (1990, true)] {
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: rcgen::date_time_ymd(1980, 1, 1),
+            next_update: rcgen::date_time_ymd(year, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: Vec::new(),
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        certificates.write("crl", &format!("{current}{}", list.signed_by(&other).unwrap().pem().unwrap()));
+        node.reload_tls().await.unwrap();
+        let mut alarms = node.status().alarms;
+        alarms.retain(|alarm| alarm.kind == AlarmKind::Certificate && alarm.text.contains("crl has expired"));
+        assert_eq!(alarms.len(), usize::from(is_expired), "{year}");
+    }
+}

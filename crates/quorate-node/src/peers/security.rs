@@ -94,7 +94,7 @@ impl Security {
         #[cfg(feature = "tls")]
         {
             let of_clients = options.client_tls.as_ref().and_then(ServerTls::alarm);
-            self.tls().and_then(PeerTls::alarm).into_iter().chain(of_clients).collect()
+            self.tls().into_iter().flat_map(PeerTls::alarms).chain(of_clients).collect()
         }
         #[cfg(not(feature = "tls"))]
         {

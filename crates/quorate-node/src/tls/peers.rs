@@ -20,6 +20,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
 use super::files::{Expiry, Reloaded, TlsError, TlsFiles, decode_chain, decode_key};
+use super::revocation::ListExpiry;
 use super::{RELOAD_INTERVAL, describe, explain, formats, invalid, provider};
 
 /// A name in the certificate of every node. A dialer may not know yet which node it reaches, but the TLS library requires a
@@ -36,6 +37,7 @@ struct Configs {
     verifier: Arc<dyn ClientCertVerifier>,
     cluster: String,
     expiry: Option<Expiry>,
+    list_expiry: Option<ListExpiry>,
 }
 
 impl PeerTls {
@@ -70,8 +72,9 @@ impl PeerTls {
     }
 
     /// What the operator should know.
-    pub(crate) fn alarm(&self) -> Option<String> {
-        self.0.alarm("node's", self.expiry())
+    pub(crate) fn alarms(&self) -> Vec<String> {
+        let of_lists = self.0.current().list_expiry.as_ref().and_then(ListExpiry::alarm);
+        self.0.alarm("node's", self.expiry()).into_iter().chain(of_lists).collect()
     }
 
     pub(crate) fn expiry(&self) -> Option<Expiry> {
@@ -140,6 +143,7 @@ impl Configs {
             Some(file) => formats::lists(content(3)).map_err(|cause| TlsError::new(file, cause))?,
             None => Vec::new(),
         };
+        let list_expiry = files.crl.as_ref().and_then(|file| ListExpiry::of(file, &revoked));
         let crl_error = |error| TlsError::new(files.crl.as_ref().unwrap_or(&files.ca), error);
 
         let provider = provider();
@@ -174,7 +178,7 @@ impl Configs {
             .map_err(key_error)?;
         client.resumption = Resumption::disabled();
         let (acceptor, connector) = (Arc::new(server).into(), Arc::new(client).into());
-        Ok(Self { acceptor, connector, verifier, cluster, expiry })
+        Ok(Self { acceptor, connector, verifier, cluster, expiry, list_expiry })
     }
 
     fn certificate(&self, chain: Option<&[CertificateDer<'_>]>) -> io::Result<Certificate> {

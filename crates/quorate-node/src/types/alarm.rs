@@ -33,7 +33,7 @@ pub enum AlarmKind {
     Repairing,
     /// The last snapshot of this node failed, so its log grows. Or it cannot send or receive one, so a member cannot catch up.
     SnapshotFailed,
-    /// A certificate of this node expires soon or has expired, or new ones cannot be used.
+    /// A certificate of this node expires soon or has expired, new ones cannot be used, or a revocation list has expired.
     Certificate,
     /// The clock of a member runs faster or slower than the leader's.
     ClockDrift,
