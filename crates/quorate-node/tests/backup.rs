@@ -203,6 +203,47 @@ async fn the_newest_survivor_goes_on_without_the_majority() {
     assert_eq!(words(&other).await, all);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_says_why_it_cannot_use_a_directory() {
+    /// Its command is a flag, which no word decodes to.
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Switch(bool);
+
+    impl quorate_node::StateMachine for Switch {
+        type Command = bool;
+        type Response = ();
+
+        fn apply(&mut self, _index: u64, on: bool) {
+            self.0 = on;
+        }
+    }
+
+    let place = Place::new();
+    let nodes = [
+        place.start(place.builder(1).bootstrap()).await,
+        place.start(place.builder(2).uninitialized()).await,
+    ];
+    add(&nodes[0], numbered("word", 5)).await;
+    stop(&nodes).await;
+    let empty = recover(place.dir(2), &[], 0, Words::default()).unwrap_err();
+    assert_eq!(empty, RecoverError::NoLog { dir: place.dir(2) });
+
+    let refused_at = |part: &str| {
+        let error = recover(place.dir(1), &[], 0, Switch::default()).unwrap_err();
+        assert!(
+            matches!(&error, RecoverError::OtherProgram { cause, .. } if cause.contains(part)),
+            "{error}"
+        );
+        assert!(!error.to_string().contains("skip"), "{error}");
+    };
+    refused_at("log entry");
+    recover(place.dir(1), &[], 0, Words::default()).unwrap();
+    let node = place.restart(1).await;
+    add(&node, numbered("more", 1)).await;
+    stop(&[node]).await;
+    refused_at("snapshot");
+}
+
 /// The id of the cluster changes before the members do. So a node whose recovery was interrupted cannot lead, and can be
 /// recovered again.
 #[tokio::test(flavor = "multi_thread")]

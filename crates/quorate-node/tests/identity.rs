@@ -74,10 +74,12 @@ async fn the_same_call_on_every_node_founds_one_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_founder_waits_for_the_others_to_answer() {
     let place = Place::new();
-    let builder = place.builder(1).bootstrap().join(place.addr(2)).join_timeout(Duration::from_millis(100));
-    let error = refused(builder).await;
+    let mut missing = [place.addr(2), place.addr(3)];
+    missing.sort();
+    let builder = missing.iter().fold(place.builder(1).bootstrap(), |builder, addr| builder.join(addr));
+    let error = refused(builder.join_timeout(Duration::from_millis(100))).await;
     let StartError::Init(BootstrapError::Unreachable { addr, .. }) = &error else { panic!("{error}") };
-    assert_eq!(*addr, place.addr(2));
+    assert_eq!(*addr, missing.join(", "));
 }
 
 #[tokio::test(flavor = "multi_thread")]

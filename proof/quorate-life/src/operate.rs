@@ -169,7 +169,7 @@ impl World {
         }
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {
             // A node that has just joined may have no log yet.
-            let is_empty = before.holds.is_empty() && done.error.contains("does not belong to the cluster");
+            let is_empty = before.holds.is_empty() && done.error.contains("holds no log yet");
             if is_empty || done.error.contains("not_newest") {
                 return Ok(false);
             }

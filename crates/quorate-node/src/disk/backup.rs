@@ -19,11 +19,14 @@ use crate::state::header::read_header;
 use crate::state::raft_types::{NodeConfig, Position};
 use crate::state::stream::Stream;
 use crate::state::transfers::Written;
-use crate::types::error::{ReadError, StartError};
+use crate::types::error::{ReadError, StartError, is_lack_of_space};
 use crate::types::member::{ClusterId, NodeId};
 
 /// Size of the data after which a backup is synced, in bytes. A log on the same disk would wait for more.
 const SYNC_EVERY: usize = 4 * 1024 * 1024;
+
+/// Number of bytes that are copied to a file at a time.
+const PIECE_BYTES: usize = 64 * 1024;
 
 /// What a backup holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +71,14 @@ pub enum BackupError {
     /// The file cannot be read or written, or the data directory cannot be created.
     #[error(transparent)]
     Io(StartError),
+    /// The node cannot read its own state, for example because a value on its disk is damaged.
+    #[error(
+        "cannot take a backup: this node cannot read its state ({cause}); take it on another member, and see the alarms of this one"
+    )]
+    Unreadable {
+        /// The error of the state.
+        cause: String,
+    },
 }
 
 /// A backup as a stream of bytes, from [`Node::backup`](crate::Node::backup). Reads them from the disk as they are needed.
@@ -118,11 +129,15 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// Those of [`BackupFile`].
+    /// Those of [`BackupFile`], and [`BackupError::Unreadable`].
     pub fn write_to(mut self, file: impl AsRef<Path>) -> Result<BackupInfo, BackupError> {
         let mut to = BackupFile::create(file.as_ref())?;
-        io::copy(&mut self, &mut to).map_err(|error| BackupError::io("write", file.as_ref(), &error))?;
-        to.finish()
+        let mut piece = vec![0; PIECE_BYTES];
+        loop {
+            let read = self.read(&mut piece).map_err(|error| BackupError::unreadable(&error))?;
+            let Some(bytes @ [_, ..]) = piece.get(..read) else { return to.finish() };
+            to.write_all(bytes).map_err(|error| BackupError::io("write", file.as_ref(), &error))?;
+        }
     }
 }
 
@@ -294,7 +309,19 @@ impl Drop for BackupFile {
 impl BackupError {
     /// Wraps an error of the file system, and adds what to do about it.
     pub fn io(action: &'static str, path: &Path, error: &io::Error) -> Self {
-        Self::Io(StartError::io(action, path, error))
+        // The advice for a start is about the data directory, and the user of the node.
+        let way_out = match error.kind() {
+            _ if is_lack_of_space(error) => return Self::Io(StartError::NoSpace { path: path.to_owned() }),
+            io::ErrorKind::ReadOnlyFilesystem => "; mount it for writing, or give another path",
+            io::ErrorKind::PermissionDenied => "; check its permissions, or give another path",
+            io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => "; give another path",
+            _ => "",
+        };
+        Self::Io(StartError::Io { action, path: path.to_owned(), cause: format!("{error}{way_out}") })
+    }
+
+    pub(crate) fn unreadable(error: &io::Error) -> Self {
+        Self::Unreadable { cause: error.to_string() }
     }
 }
 

@@ -9,8 +9,8 @@ use quorate_log::{Codec, Directory as _, DiskDirectory, LogError, LogStore, Opti
 
 use crate::state::header::Frozen;
 use crate::state::raft_types::{LogId, NodeConfig, Vote};
-use crate::state::snapshots::{Snapshots, is_lack_of_space};
-use crate::types::error::StartError;
+use crate::state::snapshots::Snapshots;
+use crate::types::error::{StartError, is_lack_of_space};
 
 /// Minimum number of log segments that fit into the free disk space, unless commands need larger segments.
 const SEGMENTS_MIN: u64 = 16;

@@ -26,9 +26,9 @@ use crate::state::old_formats::EntryCodec;
 use crate::state::on_disk::{Engines, Machines, Place, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, Position};
 use crate::state::replicated::Shared;
-use crate::state::snapshots::{Snapshots, is_lack_of_space};
+use crate::state::snapshots::Snapshots;
 use crate::types::builder::Builder;
-use crate::types::error::StartError;
+use crate::types::error::{StartError, is_lack_of_space};
 
 /// The open log, snapshots and state.
 pub(crate) struct Storage {

@@ -9,9 +9,10 @@ use quorate::metrics::WaitError;
 
 use crate::disk::backup::{Backup, BackupError};
 use crate::inner::Inner;
+use crate::state::damage::is_damage;
 use crate::state::snapshots::Stored;
 use crate::state::transfers::Written;
-use crate::types::error::{ReadError, StartError, StopReason};
+use crate::types::error::{ReadError, StopReason};
 use crate::types::member::ClusterId;
 
 impl Inner {
@@ -44,7 +45,10 @@ impl Inner {
         let view = view.map_err(|error| ReadError::Stopped(self.cause_of_stop(&error.to_string())))?;
         let snapshots = self.snapshots.clone();
         let written = TokioRuntime::spawn_blocking(move || snapshots.write_view(view)).await;
-        let failed = |error: io::Error| StartError::io("write", &self.options.data_dir, &error);
+        let failed = |error: io::Error| match is_damage(&error) {
+            true => BackupError::unreadable(&error),
+            false => BackupError::io("write a copy of the state in", &self.options.data_dir, &error),
+        };
         Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id)
     }
 
@@ -62,7 +66,10 @@ impl Inner {
         );
         match taken.await {
             Ok(metrics) => Ok(metrics.snapshot.map_or(wanted, |snapshot| snapshot.index)),
-            Err(WaitError::Timeout(..)) => Err(ReadError::SnapshotUnfinished { waited }),
+            Err(WaitError::Timeout(..)) => Err(match self.snapshots.failure() {
+                Some(cause) if !self.snapshots.is_building() => ReadError::SnapshotFailed { cause },
+                _ => ReadError::SnapshotUnfinished { waited },
+            }),
             Err(WaitError::ShuttingDown) => Err(stopped("it is shutting down".to_owned())),
         }
     }

@@ -81,7 +81,7 @@ impl Inner {
 
     /// Waits until all other members agree: none of them belongs to a cluster or is bootstrapping one.
     async fn agree_with_others(&self, waited: Duration) -> Result<(), BootstrapError> {
-        let others = self.other_members();
+        let mut others = self.other_members();
         if others.is_empty() {
             return self.listen_for_members().await;
         }
@@ -92,13 +92,13 @@ impl Inner {
                 return Err(BootstrapError::Stopped(reason));
             }
             self.set_bootstrapping(Bootstrapping::Asking);
-            let (addr, cause) = match self.ask_all(&others).await? {
-                None if self.decide() => return self.refuse_claimed(),
-                None => (None, "another node is bootstrapping a cluster".to_owned()),
-                Some((addr, cause)) => (Some(addr), cause),
+            let (missing, causes): (Vec<_>, Vec<_>) = self.ask_all(&mut others).await?.into_iter().unzip();
+            let (addr, cause) = match missing.is_empty() {
+                true if self.decide() => return self.refuse_claimed(),
+                true => (others.join(", "), "another node is bootstrapping a cluster".to_owned()),
+                false => (missing.join(", "), causes.join("; ")),
             };
             if Instant::now() >= deadline {
-                let addr = addr.unwrap_or_else(|| others.join(", "));
                 return Err(BootstrapError::Unreachable { addr, waited, cause });
             }
             tracing::info!(addr, cause, "cannot bootstrap a cluster yet; asking the others again");
@@ -115,16 +115,17 @@ impl Inner {
         })
     }
 
-    /// Asks all other members at the same time. Returns one that did not agree but may agree later, with the reason.
+    /// Asks all other members at the same time. Returns those that did not agree but may agree later, with the reasons. Removes
+    /// addresses that turn out to be this node's own.
     ///
     /// One that belongs to a cluster decides, even if others do not answer: then there is nothing to bootstrap.
-    async fn ask_all(&self, others: &[String]) -> Result<Option<(String, String)>, BootstrapError> {
+    async fn ask_all(&self, others: &mut Vec<String>) -> Result<BTreeMap<String, String>, BootstrapError> {
         let ask = |addr: String| async move {
             let answer = self.ask_to_bootstrap(&addr).await;
             (addr, answer)
         };
         let mut answers: FuturesUnordered<_> = others.iter().cloned().map(ask).collect();
-        let mut objection = None;
+        let mut objections = BTreeMap::new();
         while let Some((addr, answer)) = answers.next().await {
             let cause = match answer {
                 Ok(Response::MayBootstrap(Ok(()))) => continue,
@@ -136,12 +137,15 @@ impl Inner {
                 }
                 Ok(_) => UNEXPECTED_RESPONSE.to_owned(),
                 // The list may be the same on all nodes, and then it includes this node.
-                Err(Failure { handshake: Some(HandshakeError::SelfConnection { .. }), .. }) => continue,
+                Err(Failure { handshake: Some(HandshakeError::SelfConnection { .. }), .. }) => {
+                    others.retain(|other| *other != addr);
+                    continue;
+                }
                 Err(failure) => failure.cause,
             };
-            objection = Some((addr, cause));
+            objections.insert(addr, cause);
         }
-        Ok(objection)
+        Ok(objections)
     }
 
     async fn ask_to_bootstrap(&self, addr: &str) -> Result<Response, Failure> {

@@ -64,7 +64,9 @@ impl Inner {
             if let Some(reason) = self.stop_reason() {
                 return Err(JoinError::Stopped(reason));
             }
-            let member = members.get(turn.checked_rem(members.len()).unwrap_or(0));
+            // The list may name this node in another way, which must not be reported as a member that is missing.
+            let others: Vec<&String> = members.iter().filter(|addr| !hopeless.is_own(addr)).collect();
+            let member = others.get(turn.checked_rem(others.len()).unwrap_or(0)).copied();
             let addr = leader.take().or_else(|| {
                 turn = turn.wrapping_add(1);
                 member.cloned()
@@ -250,6 +252,10 @@ struct Hopeless<'a> {
 }
 
 impl Hopeless<'_> {
+    fn is_own(&self, addr: &str) -> bool {
+        matches!(self.errors.get(addr), Some(JoinError::SelfConnection { .. }))
+    }
+
     /// Notes the error of the node at an address, and returns its text.
     ///
     /// # Errors
@@ -288,6 +294,7 @@ mod tests {
             JoinError::Unreachable { addr: web.clone(), waited: Duration::ZERO, cause: "HTTP".to_owned() };
         assert!(hopeless.add(&own, JoinError::SelfConnection { addr: own.clone() }).is_ok());
         assert!(hopeless.add(&old, wrong.clone()).is_ok());
+        assert!(hopeless.is_own(&own) && !hopeless.is_own(&old));
         assert!(hopeless.add(&old, wrong.clone()).is_ok(), "the same one again");
         assert_eq!(hopeless.add(&web, http), Err(wrong));
         let removed = JoinError::Stopped(StopReason::Removed { index: 7 });

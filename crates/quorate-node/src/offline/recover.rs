@@ -23,7 +23,7 @@ use crate::state::on_disk::{Engines, Opener, Place, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, Position};
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
-use crate::types::error::StartError;
+use crate::types::error::{StartError, StopReason};
 use crate::types::member::{ClusterId, Member, NodeId};
 use crate::types::status::LogPosition;
 
@@ -56,7 +56,7 @@ pub enum RecoverError {
         /// The data directory.
         dir: PathBuf,
     },
-    /// The node never belonged to a cluster, or a survivor belongs to another one.
+    /// A survivor belongs to another cluster, or to none.
     #[error("node {id} does not belong to the cluster; give the data directories of one cluster")]
     OtherCluster {
         /// The node.
@@ -65,6 +65,39 @@ pub enum RecoverError {
     /// The data directory cannot be read or written. Recovery can be repeated.
     #[error(transparent)]
     Start(#[from] StartError),
+    /// The node has not received any log entry: it belongs to no cluster, or had only just joined one.
+    #[error("{} holds no log yet, so there is nothing to recover; recover another survivor, or restore a backup", dir.display())]
+    NoLog {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// The state machine cannot read the snapshot or apply a log entry. The data is probably that of another application.
+    #[error(
+        "this program cannot use the data in {}: {cause}; nothing was changed. Recover it with the program that wrote it",
+        dir.display()
+    )]
+    OtherProgram {
+        /// The data directory.
+        dir: PathBuf,
+        /// What cannot be read or applied.
+        cause: String,
+    },
+}
+
+impl RecoverError {
+    /// Converts an error of applying the log, or of the disk. The advice in the reasons for a stop is for a node that runs.
+    fn of(dir: &Path, error: &io::Error) -> Self {
+        let cause = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(StopReason::CannotApply { entry, cause }) => format!("log entry {entry}: {cause}"),
+            Some(StopReason::TooOld { index, version, reads }) => {
+                format!(
+                    "log entry {index} has version {version}, and this program reads up to version {reads}"
+                )
+            }
+            _ => return StartError::io("recover", dir, error).into(),
+        };
+        Self::OtherProgram { dir: dir.to_owned(), cause }
+    }
 }
 
 /// Makes a stopped node the only member of a new cluster, with everything in its log. For a cluster whose majority is
@@ -148,14 +181,14 @@ fn prepare<S: StateMachine>(
     let plan = Plan::of(dir, &stopped, others, lose_entries)?;
     let state = State::new(machine);
     let shared = Shared::new(state.clone());
-    replay(&mut stopped, &shared)?;
+    replay(dir, &mut stopped, &shared)?;
     let last = begin_anew(&state, &shared, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
         write_snapshot(&Part::Snapshots.next(dir)?, shared.freeze())?;
         write_log(dir, last, &identity)?;
         Ok(identity)
     });
-    let identity = identity.map_err(|error| StartError::io("recover", dir, &error))?;
+    let identity = identity.map_err(|error| RecoverError::of(dir, &error))?;
     Ok((identity, plan.recovery(last)))
 }
 
@@ -190,7 +223,7 @@ fn prepare_state(
         write_log(dir, last, &identity)?;
         Ok(identity)
     });
-    let identity = identity.map_err(|error| StartError::io("recover", dir, &error))?;
+    let identity = identity.map_err(|error| RecoverError::of(dir, &error))?;
     Ok((identity, plan.recovery(last)))
 }
 
@@ -236,7 +269,7 @@ impl Plan {
             return Err(RecoverError::Damaged { dir: dir.to_owned() });
         }
         let (id, Some(last_log)) = (survivor.id, survivor.last_log) else {
-            return Err(RecoverError::OtherCluster { id: survivor.id });
+            return Err(RecoverError::NoLog { dir: dir.to_owned() });
         };
         let lost = check(dir, survivor, others, lose_entries)?;
         // The vote may be of a later term than the log, and an entry may be committed that this log lacks.
@@ -311,16 +344,19 @@ fn check(
 }
 
 /// Applies the newest snapshot and all later entries.
-fn replay(stopped: &mut Stopped, shared: &Shared) -> Result<(), StartError> {
+fn replay(dir: &Path, stopped: &mut Stopped, shared: &Shared) -> Result<(), RecoverError> {
     let mut first = 0;
-    let applied = (|| {
-        if let Some(newest) = stopped.snapshots.newest() {
-            shared.install(newest.position.applied, &mut newest.read())?;
-            first = newest.position.applied.map_or(0, |applied| applied.index.saturating_add(1));
-        }
-        stopped.for_each_entry(first, |entry| shared.apply(entry, false).map(drop))
-    })();
-    applied.map_err(|error: io::Error| shared.start_error(&error))
+    if let Some(newest) = stopped.snapshots.newest() {
+        shared.install(newest.position.applied, &mut newest.read()).map_err(|error| {
+            RecoverError::OtherProgram {
+                dir: dir.to_owned(),
+                cause: format!("the snapshot cannot be read: {error}"),
+            }
+        })?;
+        first = newest.position.applied.map_or(0, |applied| applied.index.saturating_add(1));
+    }
+    let applied = stopped.for_each_entry(first, |entry| shared.apply(entry, false).map(drop));
+    applied.map_err(|error| RecoverError::of(dir, &error))
 }
 
 #[cfg(test)]
@@ -348,7 +384,7 @@ mod tests {
         assert_eq!((cluster_id, voters.len()), (Some(result.cluster_id), 1));
         assert!(last_log.unwrap().index > 1_000_000_000);
         let state = State::new(0u64);
-        replay(&mut stopped, &Shared::new(state.clone())).unwrap();
+        replay(dir, &mut stopped, &Shared::new(state.clone())).unwrap();
         assert_eq!(*state.read(), 7);
         for part in ["log", "snapshots"] {
             let folders =

@@ -26,7 +26,7 @@ use crate::state::on_disk::{Engines, Opener, Place, read_all};
 use crate::state::raft_types::{KnownMembers, LogId, NodeConfig, Position, StoredMembership};
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
-use crate::types::error::StartError;
+use crate::types::error::{StartError, is_lack_of_space};
 use crate::types::member::{ClusterId, Member, NodeId};
 
 /// Minimum distance between the indexes and terms of a new cluster and those of the old one: more than it can have used
@@ -173,7 +173,7 @@ fn restore_state(
             })
         });
         let state = state.map_err(|error| {
-            damage = Some(error.to_string());
+            damage = (!is_lack_of_space(&error)).then(|| error.to_string());
             failed(error)
         })?;
         state.keep().map_err(failed)?;

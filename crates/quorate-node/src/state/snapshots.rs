@@ -19,6 +19,7 @@ use crate::state::raft_types::{LogId, NodeConfig, NodeTypes, Position};
 use crate::state::replicated::Shared;
 use crate::state::stream::{Spawn, Stream};
 use crate::state::transfers::{Failure, Views, Written};
+use crate::types::error::is_lack_of_space;
 
 /// Number of snapshots to keep: the newest, and the one before, in case the newest is damaged.
 const SNAPSHOTS_KEPT: usize = 2;
@@ -383,11 +384,6 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     fn lock(&self) -> MutexGuard<'_, Option<Stored<C, D>>> {
         self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-pub(crate) fn is_lack_of_space(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-        || matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(LogError::NoSpace { .. }))
 }
 
 fn finish<C: NodeTypes, D: Directory>(

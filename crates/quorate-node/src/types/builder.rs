@@ -257,6 +257,8 @@ impl Builder {
     }
 
     /// Number of log entries to keep although a snapshot covers them, for members that lag a little. 10,000 by default.
+    ///
+    /// Has no effect on a [state on disk](Self::start_on_disk), whose log is limited by its size.
     pub fn snapshot_keep(mut self, entries: u64) -> Self {
         self.snapshot_keep = entries;
         self

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_log::LogError;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -248,14 +249,22 @@ pub enum ReadError {
     /// The node is log-only: it holds no state that could be read or saved.
     #[error("this node only stores the log, and holds no data; ask another member")]
     LogOnly,
+    /// The requested snapshot cannot be written, for example because the disk is full.
+    #[error(
+        "this node cannot write a snapshot ({cause}); check its disk and the space on it, or use another member"
+    )]
+    SnapshotFailed {
+        /// The error of the last attempt.
+        cause: String,
+    },
 }
 
 impl ReadError {
-    /// The status with which an HTTP server reports this error: 409 for a snapshot that takes longer, and otherwise 503.
+    /// The status with which an HTTP server reports this error: 409 for a snapshot that takes longer or fails, and otherwise 503.
     pub fn http_status(&self) -> u16 {
         match self {
             Self::NoLeader(reason) => reason.http_status(),
-            Self::SnapshotUnfinished { .. } => 409,
+            Self::SnapshotUnfinished { .. } | Self::SnapshotFailed { .. } => 409,
             _ => 503,
         }
     }
@@ -294,7 +303,7 @@ pub enum StopReason {
     },
     /// The state machine panicked on a command, or cannot read it. The node has answered no request since.
     #[error(
-        "cannot apply log entry {}: {cause}; start the node with a program that applies it. If no member has applied it, all can skip it: start each of them once with skip_entry (--skip-entry {entry})",
+        "cannot apply log entry {}: {cause}; start the node with a program that applies it, such as the one that wrote this data. If no member has applied it, all can skip it: start each of them once with skip_entry (--skip-entry {entry})",
         entry.index
     )]
     CannotApply {
@@ -560,10 +569,10 @@ pub enum BootstrapError {
         /// Its cluster.
         cluster: ClusterId,
     },
-    /// One of the nodes to join did not agree in time. It may belong to a cluster.
-    #[error("{addr} did not agree to a new cluster within {} ms ({cause}); start that node first, or leave it out of the members to join", waited.as_millis())]
+    /// Some of the nodes to join did not agree in time. They may belong to a cluster.
+    #[error("{addr} did not agree to a new cluster within {} ms ({cause}); start each of the members to join first, or leave out those that are missing", waited.as_millis())]
     Unreachable {
-        /// The address of that node.
+        /// The addresses of these nodes, separated by commas.
         addr: String,
         /// How long this node tried.
         waited: Duration,
@@ -731,8 +740,8 @@ pub enum StartError {
         /// The error of the file system.
         cause: String,
     },
-    /// The disk is full. A node must write a few bytes before it can start.
-    #[error("no space left for {}; make room on its file system and start again, nothing is lost", path.display())]
+    /// The disk is full. A node must write a few bytes before it can start. Backups, restores and recoveries report this too.
+    #[error("no space left for {}; make space on its file system and try again, nothing is lost", path.display())]
     NoSpace {
         /// The file or directory.
         path: PathBuf,
@@ -792,10 +801,10 @@ pub enum StartError {
 impl StartError {
     /// Converts an error of the file system, and adds what to do about it.
     pub(crate) fn io(action: &'static str, path: &Path, error: &io::Error) -> Self {
+        if is_lack_of_space(error) {
+            return Self::NoSpace { path: path.to_owned() };
+        }
         let way_out = match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                return Self::NoSpace { path: path.to_owned() };
-            }
             io::ErrorKind::ReadOnlyFilesystem => "; mount it for writing, or give another directory",
             io::ErrorKind::PermissionDenied => {
                 "; let the user who runs the node write to it, or give another directory"
@@ -805,6 +814,12 @@ impl StartError {
         };
         Self::Io { action, path: path.to_owned(), cause: format!("{error}{way_out}") }
     }
+}
+
+/// Whether an error of the file system or of the log says that the disk is full.
+pub(crate) fn is_lack_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        || matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(LogError::NoSpace { .. }))
 }
 
 /// An invalid option, and the rule that it violates.

@@ -51,7 +51,7 @@ pub(crate) async fn inspect(global: &Global, args: InspectArgs) -> Result<(), Fa
         }
         if let Ok(survivor) = survivor
             && !survivor.is_damaged
-            && newest.is_none_or(|(_, last)| survivor.last_log > last)
+            && survivor.last_log > newest.and_then(|(_, last)| last)
         {
             newest = Some((dir, survivor.last_log));
         }
@@ -121,6 +121,7 @@ impl From<RecoverError> for Failure {
         match error {
             RecoverError::Start(error) => error.into(),
             RecoverError::NotNewest { .. } => Self::new(Exit::Failed, "not_newest", error),
+            RecoverError::OtherProgram { .. } => Self::new(Exit::Failed, "cannot_apply", error),
             error => Self::new(Exit::Failed, "recover", error),
         }
     }

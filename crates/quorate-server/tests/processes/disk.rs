@@ -234,6 +234,8 @@ async fn a_node_that_is_alone_serves_all_but_its_damaged_key() {
             assert!(!output.status.success(), "{args:?}");
         }
         assert!(is_damaged(server).await);
+        let said = server.fails(1, &["backup", "--to", "-", "--timeout", "60"]).await;
+        assert!(said.contains("cannot read its state"), "{said}");
         server.ok(&["put", "c", round]).await;
         assert_eq!([server.ok(&["get", "b"]).await, server.ok(&["get", "c"]).await], ["intact", round]);
         // The damaged key is the first one after this range.

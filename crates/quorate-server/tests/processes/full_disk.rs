@@ -165,3 +165,30 @@ async fn a_state_is_sent_and_backed_up_from_a_disk_without_space_for_a_copy() {
     assert_eq!(cluster.servers[1].status().await.keys, 48);
     assert!(!has_alarm(&cluster.servers[1], "snapshot").await);
 }
+
+#[tokio::test]
+async fn commands_that_find_no_space_say_so() {
+    let Some(disk) = SmallDisk::new(80).await else { return };
+    let mut cluster = Cluster::of(1).await;
+    put_mib(&cluster, 2).await;
+    let dir = tempfile::tempdir().unwrap();
+    let paths = [dir.path().join("backup"), disk.path.join("new")];
+    let [backup, new] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let server = cluster.server(1);
+    server.ok(&["backup", "--to", backup]).await;
+    disk.fill(MIB / 4);
+    let restore = ["restore", "--from", backup, "--data", new, "--state", "disk"];
+    for args in [&["backup", "--to", new, "--timeout", "60"][..], &restore] {
+        let said = server.fails(1, args).await;
+        assert!(said.contains("make space on its file system and try again"), "{said}");
+    }
+    disk.make_space();
+    disk.take(server, Some("snapshots")).await;
+    disk.fill(0);
+    server.ok(&["delete", "0000"]).await;
+    let snapshot = ["snapshot", "--timeout", "1"];
+    until("it names the cause", async || {
+        stderr(&server.quorate(&snapshot).await).contains("cannot write a snapshot")
+    })
+    .await;
+}
