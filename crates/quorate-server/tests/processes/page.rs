@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::browser::Browser;
-use crate::cluster::{Cluster, LONG, PROGRAM, Writer};
+use crate::cluster::{Cluster, LONG, PROGRAM, Writer, stderr};
 
 /// Width of the picture, in pixels of the page.
 const PICTURE_WIDTH: u32 = 1000;
@@ -47,6 +47,33 @@ async fn the_page_shows_how_another_node_takes_over() {
         cluster.server(id).kill().await;
     }
     browser.until_shown("#source", "Everything below is from").await;
+}
+
+/// An election is too short to be watched reliably. So Node.js, if it is installed, calls the functions of the page.
+#[tokio::test]
+async fn the_page_tells_an_election_from_an_outage() {
+    let page = include_str!("../../src/http/page/page.js").strip_suffix("main();\n").unwrap();
+    let cases = r#"
+        const voters = (...roles) => roles.map((role, index) => ({ id: index + 1, kind: "voter", role }));
+        const print = (at, leader, could_elect, known) => {
+          const [headline] = verdict({ at, leader, term: 2, quorum: { rule: "majority", could_elect } }, known, false);
+          console.log(`${headline}|${advice(headline, known, [])}`);
+        };
+        leaderless = 0;
+        print(500, null, true, voters("silent", "candidate", "follower"));
+        print(60000, null, true, voters("silent", "candidate", "follower"));
+        print(500, null, false, voters("silent", "candidate", "silent"));
+        print(500, 2, false, voters("silent", "leader", "follower"));
+        print(500, 1, false, [{ ...voters("leader")[0], node: { alarms: [{ kind: "no_space" }] } }]);
+        print(500, 2, true, voters("follower", "leader", "follower"));
+    "#;
+    let script = format!("const location = {{}};\n{page}{cases}");
+    let Ok(output) = Command::new("node").args(["-e", &script]).output().await else {
+        return eprintln!("not tested: Node.js is not installed");
+    };
+    let expected = "Writes wait|\nWrites fail|\nWrites fail|\nThe cluster works|\nWrites fail|\n\
+                    The cluster works|No alarms: there is nothing to do.\n";
+    assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{}", stderr(&output));
 }
 
 /// People copy tokens from documents, with other quotes around them.

@@ -7,6 +7,8 @@ const SPAN = 120;
 const SILENCE_MAX = 4000;
 /** Milliseconds for which the leader's last contact with a member counts as present. */
 const CONTACT_MAX = 1500;
+/** Milliseconds for which a write waits for a leader, by default. */
+const ELECTION_MAX = 10000;
 /** Number of entries in the list of events. */
 const EVENTS_MAX = 30;
 /** Alarms about the node that raises them. Others name the node that they are about. */
@@ -211,13 +213,11 @@ function roleOf(member, node) {
 function draw(sample, known, nodes, isJoint, origin) {
   document.body.classList.remove("old");
   say("#source", `Live from ${new URL(origin).host}`);
-  if (known.length === 0) {
-    tell("No cluster yet", `Bootstrap one with quorate init, or let node ${nodes[0].id} join one with quorate join.`);
-  } else {
-    tell(...verdict(sample, known, isJoint));
-  }
+  const noCluster = `Bootstrap one with quorate init, or let node ${nodes[0].id} join one with quorate join.`;
+  const [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : verdict(sample, known, isJoint);
+  tell(headline, summary);
   const alarms = alarmsOf(nodes);
-  say("#advice", alarms.length > 0 ? "What to do" : known.length > 0 ? "No alarms: there is nothing to do." : "");
+  say("#advice", advice(headline, known, alarms));
   // A screen reader reads the list again when it changes.
   keep($("#alarms"), alarms, (text) => text, () => document.createElement("li"), say);
   const { writes, reads } = sample;
@@ -253,22 +253,25 @@ function draw(sample, known, nodes, isJoint, origin) {
 }
 
 /** Whether the cluster works, and what it can bear. */
-function verdict({ leader, term, quorum }, known, isJoint) {
+function verdict({ at, leader, term, quorum }, known, isJoint) {
   const voters = known.filter((member) => member.kind === "voter");
   const live = voters.filter((member) => member.role !== "silent" && member.role !== "stopped").length;
   const needed = Math.floor(voters.length / 2) + 1;
   const count = `${live} of ${voters.length} voters respond`;
   if (leader === null) {
     const since = `There has been no leader since ${clock(leaderless)}.`;
-    if (quorum.rule !== "majority") {
-      const next = quorum.could_elect ? "They can elect one." : `They are too few for the rule ${quorum.rule}.`;
-      return ["Writes fail", `${since} ${count}. ${next}`];
+    // Members of earlier versions do not say whether they could elect one.
+    if (quorum.could_elect ?? live >= needed) {
+      return [at - leaderless < ELECTION_MAX ? "Writes wait" : "Writes fail", `${since} ${count}. They can elect one.`];
     }
-    const missing = live < needed ? ` Start ${needed - live} more to get one.` : "";
-    return ["Writes fail", `${since} ${count}, and ${needed} are needed.${missing}`];
+    if (quorum.rule !== "majority") return ["Writes fail", `${since} ${count}. They are too few for the rule ${quorum.rule}.`];
+    const next = live < needed ? `and ${needed} are needed. Start ${needed - live} more to get one` : "but too few of them can vote or lead";
+    return ["Writes fail", `${since} ${count}, ${next}.`];
   }
   const leads = `Node ${leader} leads in term ${term}. ${count}`;
   if (quorum.can_commit === false) return ["Writes fail", `${leads}, but too few of them can store writes.`];
+  const isFull = known.some(({ id, node }) => id === leader && node?.alarms.some(({ kind }) => kind === "no_space"));
+  if (isFull) return ["Writes fail", `${leads}, but disk space is short: only deletions are accepted.`];
   if (isJoint) return ["The cluster works", `${leads}. A membership change is in progress.`];
   if (voters.length === 1) return ["The cluster works", `Node ${leader} is the only voter: if it fails, writes fail.`];
   const spare = live - needed;
@@ -283,6 +286,13 @@ function verdict({ leader, term, quorum }, known, isJoint) {
     return ["The cluster works", `${leads}: if one more fails, writes fail.`];
   }
   return ["The cluster works", `${leads}: ${spare} more may fail.`];
+}
+
+/** The heading of the alarms. An alarm follows its cause by a moment, so their absence alone does not mean that all is well. */
+function advice(headline, known, alarms) {
+  if (alarms.length > 0) return "What to do";
+  const isWell = headline === "The cluster works" && known.every(({ role }) => role !== "silent");
+  return isWell ? "No alarms: there is nothing to do." : "";
 }
 
 /** The texts of all alarms, each once. */
