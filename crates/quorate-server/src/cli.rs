@@ -10,6 +10,7 @@ mod dump;
 mod exit;
 mod files;
 mod first_token;
+mod ignored;
 mod kv;
 mod load;
 mod logger;
@@ -23,6 +24,7 @@ mod table;
 mod tls;
 mod token;
 mod traces;
+mod waiting;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -37,9 +39,6 @@ use crate::client::Client;
 use crate::config::{AddressError, LISTEN, server_address};
 use crate::descriptors;
 use crate::secret::Secret;
-
-/// Time without a response after which a command prints what it is waiting for.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Time after which a command gives up if no server can be reached, unless `--timeout` is given.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(2);
@@ -60,9 +59,9 @@ struct Cli {
 /// Options for requests to a cluster, accepted by all commands.
 #[derive(Debug, Clone, Args)]
 struct Global {
-    /// Client addresses of nodes, separated by commas; one node that responds is enough
+    /// Client addresses of nodes, separated by commas; one node that responds is enough [default: 127.0.0.1:7400]
     #[arg(
-        long, short, global = true, value_name = "HOST:PORT", value_delimiter = ',', default_value = LISTEN,
+        long, short, global = true, value_name = "HOST:PORT", value_delimiter = ',',
         value_parser = server_in_list
     )]
     server: Vec<String>,
@@ -78,7 +77,7 @@ struct Global {
     /// Timeout of a request in seconds, including retries
     #[arg(long, global = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: Option<u64>,
-    /// Print results and errors as JSON
+    /// Print results and errors as JSON, and no notes or warnings
     #[arg(long, global = true)]
     json: bool,
 }
@@ -104,7 +103,7 @@ enum Command {
     /// Print changes as they happen
     Watch(kv::WatchArgs),
     /// Show role, term, applied index, lag and last contact of all members
-    Status,
+    Status(status::StatusArgs),
     /// Add, promote, remove or replace members
     #[command(subcommand)]
     Member(admin::MemberCommand),
@@ -139,22 +138,33 @@ enum Command {
 }
 
 impl Command {
+    /// Whether the command sends requests to `--server`.
+    fn uses_servers(&self) -> bool {
+        match self {
+            Self::Dump(args) => args.from.is_none(),
+            Self::Serve(_)
+            | Self::Restore(_)
+            | Self::Tls(_)
+            | Self::Inspect(_)
+            | Self::Recover(_)
+            | Self::Migrate(_)
+            | Self::Demo(_) => false,
+            _ => true,
+        }
+    }
+
+    /// Whether the command is for the first node in `--server` alone.
+    fn is_for_one_node(&self) -> bool {
+        matches!(self, Self::Init | Self::Join(_) | Self::Snapshot)
+    }
+
     /// Whether the command ends as soon as its requests are answered.
     fn is_short(&self) -> bool {
-        !matches!(
-            self,
-            Self::Serve(_)
-                | Self::Watch(_)
-                | Self::Backup(_)
-                | Self::Restore(_)
-                | Self::Dump(_)
-                | Self::Load(_)
-                | Self::Inspect(_)
-                | Self::Recover(_)
-                | Self::Bench(_)
-                | Self::Migrate(_)
-                | Self::Demo(_)
-        )
+        self.uses_servers()
+            && !matches!(
+                self,
+                Self::Watch(_) | Self::Backup(_) | Self::Dump(_) | Self::Load(_) | Self::Bench(_)
+            )
     }
 }
 
@@ -167,6 +177,29 @@ impl Global {
         // Give up early: an unreachable address is more often a typo than a node that is starting. An explicit
         // --timeout waits for such a node.
         if self.timeout.is_none() { client.with_unreachable_max(UNREACHABLE_MAX) } else { client }
+    }
+
+    /// Completes the options for requests: checks the addresses, and reads the access token.
+    fn prepare(&mut self, command: &Command) -> Result<(), Failure> {
+        self.server = entries(&self.server);
+        if self.server.is_empty() {
+            self.server.push(LISTEN.to_owned());
+        }
+        // A list may end with a comma.
+        self.server.retain(|server| !server.is_empty());
+        if command.is_for_one_node() {
+            self.server.truncate(1);
+        }
+        for server in &mut self.server {
+            if let Some(address) = server.strip_prefix(HTTPS) {
+                if self.ca.is_none() {
+                    let error = format!("{server} needs --ca with the certificate of the server's authority");
+                    return Err(Failure::new(Exit::Usage, "config", error));
+                }
+                *server = address.to_owned();
+            }
+        }
+        self.read_token()
     }
 
     /// Reads the access token, if there is one.
@@ -225,60 +258,52 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Runs a command, and prints what it is waiting for if there is no response for [`SILENCE_MAX`].
-async fn run(cli: Cli) -> Result<(), Failure> {
-    let tells = !cli.global.json && cli.command.is_short();
-    let servers = entries(&cli.global.server).join(", ");
-    let mut work = Box::pin(carry_out(cli));
-    if tells {
-        if let Ok(result) = tokio::time::timeout(SILENCE_MAX, &mut work).await {
-            return result;
+/// Runs a command. Says which options it ignores, and what it is waiting for if it takes long.
+async fn run(Cli { mut global, command }: Cli) -> Result<(), Failure> {
+    // With --json, scripts read standard error as one value. That of a node is a log in any case.
+    if !global.json || matches!(command, Command::Serve(_)) {
+        for warning in ignored::of_command(&global, &command) {
+            output::note(&format!("warning: {warning}"));
         }
-        output::note(&format!(
-            "no response yet from {servers}; use --timeout to limit the wait, --server to try other nodes"
-        ));
+    }
+    if command.uses_servers() {
+        global.prepare(&command)?;
+    }
+    let tells = !global.json && command.is_short();
+    let mut work = Box::pin(carry_out(&global, command));
+    tokio::select! {
+        result = &mut work => return result,
+        reason = waiting::reason(&global), if tells => output::note(&reason),
     }
     work.await
 }
 
-async fn carry_out(cli: Cli) -> Result<(), Failure> {
-    let Cli { mut global, command } = cli;
-    global.server = entries(&global.server);
-    for server in &mut global.server {
-        if let Some(address) = server.strip_prefix(HTTPS) {
-            if global.ca.is_none() {
-                let error = format!("{server} needs --ca with the certificate of the server's authority");
-                return Err(Failure::new(Exit::Usage, "config", error));
-            }
-            *server = address.to_owned();
-        }
-    }
-    global.read_token()?;
+async fn carry_out(global: &Global, command: Command) -> Result<(), Failure> {
     match command {
         Command::Serve(args) => serve::run(*args).await,
-        Command::Init => admin::init(&global).await,
-        Command::Join(args) => admin::join(&global, args).await,
-        Command::Put(args) => kv::put(&global, args).await,
-        Command::Get(args) => kv::get(&global, args).await,
-        Command::Delete(args) => kv::delete(&global, args).await,
-        Command::Range(args) => kv::range(&global, args).await,
-        Command::Cas(args) => kv::cas(&global, args).await,
-        Command::Watch(args) => kv::watch(&global, args).await,
-        Command::Status => status::run(&global).await,
-        Command::Member(command) => admin::member(&global, command).await,
-        Command::TransferLeader(args) => admin::transfer_leader(&global, args).await,
-        Command::Snapshot => admin::snapshot(&global).await,
-        Command::Backup(args) => backup::backup(&global, args).await,
-        Command::Restore(args) => backup::restore(&global, args).await,
-        Command::Dump(args) => dump::dump(&global, args).await,
-        Command::Load(args) => dump::load(&global, args).await,
-        Command::Token(command) => token::run(&global, command).await,
-        Command::Tls(command) => tls::run(&global, command),
-        Command::Inspect(args) => recover::inspect(&global, args).await,
-        Command::Recover(args) => recover::recover(&global, args).await,
-        Command::Bench(args) => bench::run(&global, args).await,
-        Command::Migrate(args) => migrate::run(&global, args).await,
-        Command::Demo(args) => demo::run(&global, args).await,
+        Command::Init => admin::init(global).await,
+        Command::Join(args) => admin::join(global, args).await,
+        Command::Put(args) => kv::put(global, args).await,
+        Command::Get(args) => kv::get(global, args).await,
+        Command::Delete(args) => kv::delete(global, args).await,
+        Command::Range(args) => kv::range(global, args).await,
+        Command::Cas(args) => kv::cas(global, args).await,
+        Command::Watch(args) => kv::watch(global, args).await,
+        Command::Status(args) => status::run(global, args).await,
+        Command::Member(command) => admin::member(global, command).await,
+        Command::TransferLeader(args) => admin::transfer_leader(global, args).await,
+        Command::Snapshot => admin::snapshot(global).await,
+        Command::Backup(args) => backup::backup(global, args).await,
+        Command::Restore(args) => backup::restore(global, args).await,
+        Command::Dump(args) => dump::dump(global, args).await,
+        Command::Load(args) => dump::load(global, args).await,
+        Command::Token(command) => token::run(global, command).await,
+        Command::Tls(command) => tls::run(global, command),
+        Command::Inspect(args) => recover::inspect(global, args).await,
+        Command::Recover(args) => recover::recover(global, args).await,
+        Command::Bench(args) => bench::run(global, args).await,
+        Command::Migrate(args) => migrate::run(global, args).await,
+        Command::Demo(args) => demo::run(global, args).await,
     }
 }
 

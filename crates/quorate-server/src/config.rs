@@ -136,7 +136,8 @@ pub struct Options {
     #[arg(long, value_name = "ENTRIES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_every: Option<u64>,
-    /// Number of log entries to keep even if a snapshot covers them, for members that lag a little [default: 10000]
+    /// Number of log entries to keep even if a snapshot covers them, for members that lag a little; not with a state on
+    /// disk, whose log is limited by its size [default: 10000]
     #[arg(long, value_name = "ENTRIES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_keep: Option<u64>,

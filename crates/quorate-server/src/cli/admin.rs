@@ -44,7 +44,6 @@ pub(crate) struct IdArgs {
 }
 
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true, args = ["zone", "priority"])]
 pub(crate) struct SetArgs {
     /// Id of the member
     id: NodeId,
@@ -107,13 +106,16 @@ pub(crate) async fn init(global: &Global) -> Result<(), Failure> {
 
 pub(crate) async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {
     let client = this_node(global)?;
+    let before = client.status(false).await?;
+    let id = before.node.id;
     let patient = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
     let Done { .. } = patient.admin("join", &JoinRequest { member: args.member }).await?;
-    let id = client.status(false).await?.node.id;
     if args.voter {
         promote_new(&client, id, global).await?;
     }
-    done(global, &format!("node {id} joined as a {}", kind(&client, id).await?))
+    let was_member = before.members.members.iter().any(|member| member.id == id);
+    let what = if was_member { "was a member already, and is" } else { "joined as" };
+    done(global, &format!("node {id} {what} a {}", kind(&client, id).await?))
 }
 
 pub(crate) async fn member(global: &Global, command: MemberCommand) -> Result<(), Failure> {
@@ -136,12 +138,7 @@ pub(crate) async fn member(global: &Global, command: MemberCommand) -> Result<()
             let Done { .. } = client.admin("remove", &MemberId { id }).await?;
             done(global, &format!("node {id} is no longer a member"))
         }
-        MemberCommand::Set(SetArgs { id, zone, priority }) => {
-            let mut attributes = AttributesChange::default();
-            (attributes.zone, attributes.priority) = (zone, priority);
-            let Done { .. } = client.admin("set-attributes", &AttributesRequest { id, attributes }).await?;
-            done(global, &format!("the attributes of node {id} are set"))
-        }
+        MemberCommand::Set(args) => done(global, &set(&client, args).await?),
         MemberCommand::Rule { rule: None } => {
             let quorum = client.quorum(false).await?;
             if global.json { output::json(&quorum) } else { output::lines(status::quorum_lines(&quorum)) }
@@ -162,6 +159,18 @@ pub(crate) async fn member(global: &Global, command: MemberCommand) -> Result<()
             done(global, &format!("node {id} replaced node {old}"))
         }
     }
+}
+
+/// Changes the attributes of a member, and says what they are now.
+async fn set(client: &Client, SetArgs { id, zone, priority }: SetArgs) -> Result<String, ClientError> {
+    let before = client.quorum(false).await?.attributes.remove(&id).unwrap_or_default();
+    let mut attributes = AttributesChange::default();
+    (attributes.zone, attributes.priority) = (zone.clone(), priority);
+    let Done { .. } = client.admin("set-attributes", &AttributesRequest { id, attributes }).await?;
+    let (zone, priority) = (zone.unwrap_or_else(|| before.zone.clone()), priority.unwrap_or(before.priority));
+    let note = if zone == before.zone && priority == before.priority { "; nothing has changed" } else { "" };
+    let zone = if zone.is_empty() { "no zone".to_owned() } else { format!("the zone {zone}") };
+    Ok(format!("node {id} has {zone} and the priority {priority}{note}"))
 }
 
 pub(crate) async fn transfer_leader(global: &Global, IdArgs { id }: IdArgs) -> Result<(), Failure> {

@@ -51,7 +51,7 @@ pub(crate) struct DumpArgs {
     prefix: String,
     /// Read a backup, or a snapshot from a data directory, instead of a running cluster
     #[arg(long, value_name = "FILE")]
-    from: Option<PathBuf>,
+    pub(super) from: Option<PathBuf>,
     /// Write to this file instead of standard output; an existing one is replaced when the new one is complete
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
@@ -134,7 +134,8 @@ pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure>
     let pairs = Mutex::new(Pairs::open(name, file)?);
     let source = move |_| pairs.lock().unwrap_or_else(PoisonError::into_inner).next()?.ok();
     let progress = Arc::new(Progress::default());
-    let mut loading = pin!(load::run(&client, CLIENTS, PATIENCE, Arc::new(source), progress.clone()));
+    let mut loading =
+        pin!(load::run(&client, CLIENTS, global.timeout(PATIENCE), Arc::new(source), progress.clone()));
     tokio::select! {
         loaded = &mut loading => loaded?,
         cause = progress.refused() => {

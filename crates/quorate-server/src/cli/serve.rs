@@ -22,7 +22,7 @@ use crate::backups::Backups;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
-use crate::cli::{first_token, output};
+use crate::cli::{first_token, ignored, output};
 use crate::config::{Options, Settings};
 use crate::http::Server;
 use crate::node::KeyValueNode;
@@ -67,7 +67,7 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
     // From now on, SIGHUP does not end the process, also while a long log is read.
     let mut hangup = signal(SignalKind::hangup())?;
     let outcome = loop {
-        match serve(&settings, end.as_mut(), &mut hangup).await {
+        match serve(&options, &settings, end.as_mut(), &mut hangup).await {
             Ok(Some(StopReason::Replaced { by, index })) => {
                 let (old, renewed) = (settings.id, options.clone().settings()?);
                 // With `--id`, the directory keeps its id.
@@ -93,6 +93,7 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
 
 /// Runs one node until `end`, or until it stops for a reason of its own, which is returned.
 async fn serve(
+    options: &Options,
     settings: &Settings,
     mut end: Pin<&mut impl Future<Output = ()>>,
     hangup: &mut Signal,
@@ -122,6 +123,9 @@ async fn serve(
         },
         () = &mut end => return Ok(None),
     };
+    for warning in ignored::of_node(options, settings.state, node.is_log_only()) {
+        warn!("{warning}");
+    }
     if settings.admin_token.is_some() && !node.is_log_only() {
         server.lock();
     }

@@ -16,6 +16,13 @@ use crate::client::{Client, ClientError};
 /// Timeout for the response of a member. Short, so that a dead member does not delay the table.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct StatusArgs {
+    /// Exit with 1 if a member cannot be reached or has an alarm, or if there is no cluster yet
+    #[arg(long)]
+    check: bool,
+}
+
 /// The members of the cluster, and the status of each node.
 #[derive(Debug, Serialize)]
 struct Cluster {
@@ -33,11 +40,12 @@ struct Seen {
     error: Option<String>,
 }
 
-pub(crate) async fn run(global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(global: &Global, StatusArgs { check }: StatusArgs) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     let asked = client.status(false).await?;
     if asked.node.role == Role::Uninitialized {
-        return uninitialized(global, &asked);
+        uninitialized(global, &asked)?;
+        return if check { Err(unhealthy("there is no cluster yet")) } else { Ok(()) };
     }
     // Without a leader, use the members known to the node that responded.
     let (members, no_leader) = match client.status(true).await {
@@ -72,8 +80,29 @@ pub(crate) async fn run(global: &Global) -> Result<(), Failure> {
             "no member responds at its client address; check the addresses that the nodes advertise \
              (serve --advertise)",
         )),
+        None if check => check_all(&cluster.nodes),
         None => Ok(()),
     }
+}
+
+/// Fails unless every member responds, and none has an alarm.
+fn check_all(nodes: &[Seen]) -> Result<(), Failure> {
+    let problems: Vec<String> = nodes.iter().filter_map(problem).collect();
+    if problems.is_empty() { Ok(()) } else { Err(unhealthy(&problems.join("; "))) }
+}
+
+fn problem(Seen { member, answer, .. }: &Seen) -> Option<String> {
+    let Some(StatusReply { node, .. }) = answer else {
+        return Some(format!("node {} cannot be reached", member.id));
+    };
+    if matches!(node.role, Role::Uninitialized | Role::Stopped) {
+        return Some(format!("node {} is {}", member.id, node.role));
+    }
+    node.alarms.first().map(|alarm| format!("node {} has the alarm {}", member.id, alarm.kind))
+}
+
+fn unhealthy(problems: &str) -> Failure {
+    Failure::new(Exit::Failed, "unhealthy", format!("the check failed: {problems}"))
 }
 
 fn uninitialized(global: &Global, asked: &StatusReply) -> Result<(), Failure> {
@@ -95,6 +124,9 @@ async fn ask(client: &Client, member: &MemberStatus, is_log_only: bool) -> Seen 
         false => member_client.status(false).await,
     };
     let (answer, error) = match answer {
+        Ok(StatusReply { node, .. }) if node.uid != member.member.uid => {
+            (None, Some(format!("another node responds at its address, with the id {}", node.id)))
+        }
         Ok(answer) => (Some(answer), None),
         Err(ClientError::Unavailable { cause, .. }) => (None, Some(cause)),
         Err(error) => (None, Some(error.to_string())),

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, LONG, Server, quorate, stderr};
+use crate::cluster::{Cluster, LONG, Server, free_address, quorate, stderr, until};
 
 fn command(server: &Server, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -150,6 +150,53 @@ async fn a_node_joins_as_a_voter_by_one_command() {
     let said = cluster.fresh(2).await.ok(&["join", &member, "--voter"]).await;
     assert_eq!(said.trim_end(), "node 2 joined as a voter");
     assert_eq!(cluster.voters().await, [1, 2]);
+    cluster.server(2).caught_up().await;
+    let again = cluster.server(2).ok(&["join", &member]).await;
+    assert_eq!(again.trim_end(), "node 2 was a member already, and is a voter");
+}
+
+#[tokio::test]
+async fn a_check_fails_while_a_member_is_missing() {
+    let mut cluster = Cluster::of(1).await;
+    let check = ["status", "--check", "--timeout", "60"];
+    let said = cluster.fresh(2).await.fails(1, &check).await;
+    assert!(said.contains("no cluster yet"), "{said}");
+    cluster.join(2).await.unwrap();
+    until("all is well", async || cluster.servers[0].quorate(&check).await.status.success()).await;
+    cluster.server(2).kill().await;
+    cluster.servers[0].ok(&["status"]).await;
+    let said = cluster.servers[0].fails(1, &check).await;
+    assert!(said.contains("node 2 cannot be reached"), "{said}");
+}
+
+#[tokio::test]
+async fn only_a_change_of_attributes_is_reported_as_one() {
+    let cluster = Cluster::of(1).await;
+    for (flags, says) in [
+        (&[][..], "no zone and the priority 0; nothing has changed"),
+        (&["--zone", "a"], "the zone a and the priority 0"),
+        (&["--zone", "a"], "the zone a and the priority 0; nothing has changed"),
+        (&["--priority", "2"], "the zone a and the priority 2"),
+    ] {
+        let said = cluster.servers[0].ok(&[&["member", "set", "1"], flags].concat()).await;
+        assert_eq!(said, format!("node 1 has {says}\n"));
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_waits_for_others_is_not_called_silent() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = Server::new(1, dir.path().join("data"));
+    server.flags.extend(["--join".to_owned(), free_address()]);
+    server.start();
+    server.status().await;
+    // On a busy machine, the node may really be silent for a moment.
+    until("init names what it waits for", async || {
+        let mut init = command(&server, &["init"]).spawn().unwrap();
+        let said = BufReader::new(init.stderr.take().unwrap()).lines().next_line().await.unwrap().unwrap();
+        said.contains("responds, but has no cluster yet")
+    })
+    .await;
 }
 
 #[tokio::test]

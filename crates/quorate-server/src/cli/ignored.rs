@@ -1,0 +1,128 @@
+//! Options that are accepted, and have no effect. Releases accepted them too, so they cause a warning and no error.
+
+use crate::cli::{Command, Global};
+use crate::config::Options;
+use crate::node::StatePlace;
+
+/// The warnings about the options that all commands accept.
+pub(super) fn of_command(global: &Global, command: &Command) -> Vec<String> {
+    const OFFLINE: &str = "this command sends no request to a running cluster";
+    let is_serve = matches!(command, Command::Serve(_));
+    let is_offline = !command.uses_servers();
+    let or_for_serve = |reason| if is_serve { reason } else { OFFLINE };
+    warnings(&[
+        (
+            "--server",
+            is_offline && !global.server.is_empty(),
+            or_for_serve("a node serves clients at --listen, and finds members with --join"),
+        ),
+        ("--ca", is_offline && global.ca.is_some(), or_for_serve("a node checks members with --peer-ca")),
+        (
+            "--token-file",
+            is_offline && global.token_file.is_some(),
+            or_for_serve("a node gets its first access token from --admin-token"),
+        ),
+        (
+            "--timeout",
+            is_offline && global.timeout.is_some(),
+            or_for_serve("a node limits requests with --request-timeout-ms"),
+        ),
+        (
+            "--json",
+            is_serve && global.json,
+            "the log is text; only an error that ends the node is printed as JSON",
+        ),
+        (
+            "--server after its first address",
+            command.is_for_one_node() && global.server.iter().filter(|server| !server.is_empty()).count() > 1,
+            "this command is for one node",
+        ),
+    ])
+}
+
+/// The warnings about the options of a node that has started. Its data directory decides what it holds, if the options do not.
+pub(super) fn of_node(options: &Options, state: StatePlace, is_log_only: bool) -> Vec<String> {
+    warnings(&[
+        (
+            "--snapshot-keep",
+            options.snapshot_keep.is_some() && state != StatePlace::Memory && !is_log_only,
+            "with a state on disk, the log is limited by its size",
+        ),
+        ("--learner", options.learner && options.join.is_none(), "it is for a node that joins with --join"),
+        (
+            "--insecure-peers",
+            options.insecure_peers && options.peer_cert.is_some(),
+            "with --peer-cert, members always connect with TLS",
+        ),
+        ("--state", is_log_only && options.state.is_some(), "a log-only node holds no state"),
+        (
+            "--priority",
+            is_log_only && options.priority.is_some(),
+            "a log-only node is never a preferred leader",
+        ),
+        (
+            "--admin-token",
+            is_log_only && options.admin_token.is_some(),
+            "a log-only node holds no access tokens",
+        ),
+    ])
+}
+
+/// Each row has an option, whether it is ignored, and why.
+fn warnings(rows: &[(&str, bool, &str)]) -> Vec<String> {
+    let ignored = rows.iter().filter(|(_, is_ignored, _)| *is_ignored);
+    ignored.map(|(option, _, reason)| format!("{option} is ignored: {reason}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    fn names(warnings: &[String]) -> String {
+        warnings.iter().filter_map(|warning| warning.split(' ').next()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_command_names_the_options_that_it_ignores() {
+        for (line, ignored) in [
+            ("serve", ""),
+            (
+                "serve --json -s 127.0.0.1:7400 --timeout 3 --token-file t",
+                "--server --token-file --timeout --json",
+            ),
+            ("get k --json -s a:1,b:1 --timeout 3 --token-file t", ""),
+            ("recover --data d --json --timeout 3", "--timeout"),
+            ("restore --from f --data d -s a:1", "--server"),
+            ("inspect d -s a:1", "--server"),
+            ("migrate --from a --to b --member 1=a:1 -s a:1", "--server"),
+            ("tls init -s a:1", "--server"),
+            ("demo -s a:1", "--server"),
+            ("dump -s a:1", ""),
+            ("dump --from f -s a:1", "--server"),
+            ("init -s a:1,", ""),
+            ("init -s a:1,b:1", "--server"),
+            ("snapshot -s a:1,b:1", "--server"),
+        ] {
+            let cli = Cli::try_parse_from(["quorate"].into_iter().chain(line.split(' '))).unwrap();
+            assert_eq!(names(&of_command(&cli.global, &cli.command)), ignored, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_node_names_the_options_that_it_ignores() {
+        let ignored = |line: &str, state, is_log_only| {
+            let options = Options::try_parse_from(["serve"].into_iter().chain(line.split(' '))).unwrap();
+            names(&of_node(&options, state, is_log_only))
+        };
+        let all = "--snapshot-keep 0 --state memory --priority 1 --admin-token t --learner --join a:1 --insecure-peers";
+        assert_eq!(ignored(all, StatePlace::Memory, false), "");
+        assert_eq!(ignored(all, StatePlace::Memory, true), "--state --priority --admin-token");
+        let idle = "--learner --insecure-peers --peer-cert c";
+        assert_eq!(ignored(idle, StatePlace::Memory, false), "--learner --insecure-peers");
+        #[cfg(feature = "disk")]
+        assert_eq!(ignored("--snapshot-keep 0", StatePlace::Disk, false), "--snapshot-keep");
+    }
+}
