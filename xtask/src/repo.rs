@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::source::Source;
 
 /// Starts of paths that the rules leave alone: programs outside the workspace, and generated code.
-const OUTSIDE: &[&str] = &[
+pub(crate) const OUTSIDE: &[&str] = &[
     "bench/",
     "crates/quorate-grpc/proto/quorate.peer.v1.rs",
     "examples/raft-kv-memstore-grpc/proto/kv.rs",

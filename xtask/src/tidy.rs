@@ -8,6 +8,7 @@ mod crates;
 mod determinism;
 mod files;
 mod limits;
+mod links;
 mod names;
 mod walls;
 mod words;
@@ -27,6 +28,7 @@ const TABLES: &[&[Rule]] = &[
     files::RULES,
     names::RULES,
     words::RULES,
+    links::RULES,
     crates::RULES,
     core::RULES,
     walls::RULES,
