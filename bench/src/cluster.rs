@@ -38,11 +38,11 @@ pub struct Servers {
 }
 
 impl Servers {
-    fn new() -> Self {
+    pub fn new() -> Self {
         Self { processes: Vec::new(), folder: tempfile::tempdir_in(".").unwrap() }
     }
 
-    fn spawn(&mut self, command: &mut Command) {
+    pub fn spawn(&mut self, command: &mut Command) {
         let log = File::create(self.folder.path().join(format!("{}.txt", self.processes.len()))).unwrap();
         command.current_dir(self.folder.path()).stdout(log.try_clone().unwrap()).stderr(log);
         self.processes.push(command.stdin(Stdio::piped()).spawn().unwrap());
@@ -59,7 +59,7 @@ impl Drop for Servers {
 }
 
 /// For each of three nodes, an address for clients and one for its peers.
-fn addresses() -> Vec<[String; 2]> {
+pub fn addresses() -> Vec<[String; 2]> {
     // Keep all listeners until the end, so that the ports differ.
     let listeners: Vec<_> = (0..6).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();

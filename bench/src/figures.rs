@@ -40,7 +40,7 @@ pub fn idle() -> ExitCode {
 }
 
 /// CPU time in nanoseconds, wake-ups, and resident memory in KiB.
-fn usage(process: u32) -> (f64, f64, f64) {
+pub fn usage(process: u32) -> (f64, f64, f64) {
     let threads = fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
     let times = threads.map(|thread| {
         let text = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();

@@ -5,14 +5,16 @@
 //!
 //! `cargo run --release -- SUBJECT SIZE [--seconds S] [--operations N]`
 //!
-//! SIZE is the number of clients, or what `xtask/src/bench.rs` varies for the subject. `idle`, `in-flight` and
-//! `snapshot` measure Quorate alone, and print a sentence.
+//! SIZE is the number of clients, or what `xtask/src/bench.rs` varies for the subject. `idle`, `in-flight`,
+//! `snapshot` and `growth` measure Quorate alone, and print sentences.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cluster")]
 mod cluster;
 #[cfg(feature = "cluster")]
 mod figures;
+#[cfg(feature = "cluster")]
+mod growth;
 mod load;
 mod log;
 mod openraft_0_9;
@@ -75,6 +77,7 @@ fn main() -> ExitCode {
         Some("idle") => return figures::idle(),
         Some("in-flight") => return figures::in_flight(),
         Some("snapshot") => return figures::snapshot(),
+        Some("growth") => return growth::run(args.get(1)),
         _ => {}
     }
     let [subject, size, options @ ..] = args.as_slice() else {

@@ -152,7 +152,7 @@ const COMPARISONS: &[Comparison] = &[
 ];
 
 /// Programs that measure Quorate alone, and print a sentence.
-const FIGURES: &[&str] = &["idle", "in-flight", "snapshot"];
+const FIGURES: &[&str] = &["idle", "in-flight", "snapshot", "growth"];
 
 /// How to measure.
 struct Bench {

@@ -34,8 +34,17 @@ impl<'a> View<'a> {
     ///
     /// [`AccessError::Prefix`] if the token does not cover the key.
     pub fn get(&self, key: &str) -> Result<Option<Value>, AccessError> {
-        self.token.as_ref().map_or(Ok(()), |token| token.permits(TokenRole::Read, key))?;
-        Ok(self.state.get(key))
+        self.permits(key).map(|()| self.state.get(key))
+    }
+
+    /// As [`get`](Self::get), but a value of more than `bytes_max` is not loaded.
+    #[cfg(feature = "http")]
+    pub(crate) fn get_within(
+        &self,
+        key: &str,
+        bytes_max: usize,
+    ) -> Result<Option<Result<Value, crate::machine::TooLarge>>, AccessError> {
+        self.permits(key).map(|()| self.state.get_within(key, bytes_max))
     }
 
     /// Returns one page of a range, without the keys that the token does not cover.
@@ -56,6 +65,10 @@ impl<'a> View<'a> {
     /// [`AccessError::Prefix`] if the token covers no key with this prefix.
     pub fn watch(&self, prefix: &str, after: Option<u64>) -> Result<Watcher, AccessError> {
         Ok(self.state.watch(self.covered(prefix)?, after))
+    }
+
+    fn permits(&self, key: &str) -> Result<(), AccessError> {
+        self.token.as_ref().map_or(Ok(()), |token| token.permits(TokenRole::Read, key))
     }
 
     /// The prefix of all keys with the given prefix that the token covers.

@@ -181,12 +181,7 @@ impl Global {
 
     /// Completes the options for requests: checks the addresses, and reads the access token.
     fn prepare(&mut self, command: &Command) -> Result<(), Failure> {
-        self.server = entries(&self.server);
-        if self.server.is_empty() {
-            self.server.push(LISTEN.to_owned());
-        }
-        // A list may end with a comma.
-        self.server.retain(|server| !server.is_empty());
+        self.server = if self.server.is_empty() { vec![LISTEN.to_owned()] } else { entries(&self.server) };
         if command.is_for_one_node() {
             self.server.truncate(1);
         }

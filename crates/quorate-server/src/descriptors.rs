@@ -2,8 +2,13 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::budget::Buffer;
+
 /// Maximum number of client connections, if the descriptor limit allows as many.
 const CONNECTIONS_MAX: usize = 8192;
+
+/// Memory that a connection needs beside its requests and responses, in bytes: its task and its buffers.
+const CONNECTION_BYTES: usize = 128 * 1024;
 
 /// Descriptors reserved for the node. If the log could not open its next segment, the node would stop.
 const RESERVED: usize = 512;
@@ -34,7 +39,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// Returns the numbers that the descriptor limit of this process allows.
+    /// Returns the numbers that the descriptor limit and the memory of this process allow.
     pub(crate) fn allowed() -> Self {
         let limit = getrlimit(Resource::Nofile).current;
         Self::within(limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX)))
@@ -42,7 +47,8 @@ impl Connections {
 
     fn within(limit: usize) -> Self {
         let reserved = RESERVED.min(limit / 2);
-        let served = limit.saturating_sub(reserved).min(CONNECTIONS_MAX);
+        let served =
+            limit.saturating_sub(reserved).min(Buffer::Connections.items(CONNECTIONS_MAX, CONNECTION_BYTES));
         Self { served, refused: (reserved / REFUSED_PART).max(1) }
     }
 }

@@ -16,6 +16,7 @@ mod kv;
 mod listener;
 mod memory;
 mod metrics;
+mod pace;
 mod page;
 mod query;
 mod reconnect;
@@ -47,6 +48,7 @@ use self::app::App;
 use self::authorize::Authorizer;
 use self::error::ApiError;
 use self::listener::Limits;
+use self::memory::Memory;
 use self::websites::SiteGuard;
 use crate::backups::Backups;
 use crate::machine::KeyValue;
@@ -67,6 +69,7 @@ pub struct Server {
     routes: Arc<Routes>,
     closing: Sender<bool>,
     serving: JoinHandle<()>,
+    memory: Arc<Memory>,
     backups: Arc<Backups>,
     /// Whether clients wait for the first access token.
     is_locked: Arc<AtomicBool>,
@@ -98,10 +101,12 @@ impl Server {
         let is_local = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
         let closing = Sender::new(false);
         let limits = Limits::default();
-        let serving = listener::serve(listener, tls, routes.clone(), limits, closing.subscribe());
+        let memory = Memory::allowed();
+        let serving =
+            listener::serve(listener, tls, routes.clone(), limits, memory.clone(), closing.subscribe());
         let serving = TokioRuntime::spawn(serving);
         let (backups, is_locked) = Default::default();
-        Self { routes, closing, serving, backups, is_locked, is_local }
+        Self { routes, closing, serving, memory, backups, is_locked, is_local }
     }
 
     /// Passes requests to the node from now on. Only the first call has an effect.
@@ -114,7 +119,13 @@ impl Server {
         self.routes.node.get_or_init(|| {
             let guard = SiteGuard::new(&node.member().client_addr, self.is_local);
             let authorizer = Authorizer::new(&node, self.is_locked.clone());
-            let app = App::new(node, authorizer, self.backups.clone(), self.closing.subscribe());
+            let app = App::new(
+                node,
+                authorizer,
+                self.memory.clone(),
+                self.backups.clone(),
+                self.closing.subscribe(),
+            );
             (guard, routes::router(app))
         });
     }

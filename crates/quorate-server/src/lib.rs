@@ -11,6 +11,11 @@ pub mod access;
 pub mod api;
 #[cfg(feature = "http")]
 pub mod backups;
+#[cfg_attr(
+    not(all(feature = "http", feature = "disk")),
+    expect(dead_code, reason = "each feature has some buffers")
+)]
+mod budget;
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub mod cli;

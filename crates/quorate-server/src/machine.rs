@@ -212,6 +212,12 @@ pub(crate) trait Readable: Sync {
     /// As [`KeyValue::get`].
     fn get(&self, key: &str) -> Option<Value>;
 
+    /// As [`get`](Self::get), but a value of more than `bytes_max` is not loaded.
+    #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only the HTTP interface reads so"))]
+    fn get_within(&self, key: &str, bytes_max: usize) -> Option<Result<Value, TooLarge>> {
+        self.get(key).map(|value| if value.bytes.len() > bytes_max { Err(TooLarge) } else { Ok(value) })
+    }
+
     /// As [`KeyValue::range`].
     fn range(&self, range: &Range) -> Page;
 
@@ -222,6 +228,10 @@ pub(crate) trait Readable: Sync {
     #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only the HTTP interface shows it"))]
     fn revision(&self) -> u64;
 }
+
+/// A value is larger than its reader wants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TooLarge;
 
 /// Range of keys, and the maximum size of a page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -346,16 +356,14 @@ impl Range {
         self.start.as_deref().unwrap_or("").max(&self.prefix)
     }
 
-    /// The least bytes that are greater than all keys in the range; `None` if it has no end.
+    /// The least text that is greater than all keys in the range; `None` if it has no end.
     #[cfg(feature = "disk")]
-    pub(crate) fn bound(&self) -> Option<Vec<u8>> {
-        // UTF-8 has no byte 255.
-        let after = self
-            .prefix
-            .as_bytes()
-            .split_last()
-            .map(|(last, rest)| [rest, &[last.saturating_add(1)]].concat());
-        after.into_iter().chain(self.end.as_ref().map(|end| end.as_bytes().to_vec())).min()
+    pub(crate) fn bound(&self) -> Option<String> {
+        let after =
+            self.prefix.char_indices().rev().find_map(|(at, last)| {
+                Some(format!("{}{}", self.prefix.get(..at)?, (last..=char::MAX).nth(1)?))
+            });
+        after.into_iter().chain(self.end.clone()).min()
     }
 
     /// Takes a page from pairs in key order that begin with [`first`](Self::first).

@@ -25,6 +25,8 @@ use tokio::sync::watch::Receiver;
 
 use crate::access::Tokens;
 #[cfg(feature = "disk")]
+use crate::budget::Buffer;
+#[cfg(feature = "disk")]
 use crate::disk::KeyValueOnDisk;
 use crate::machine::{Command, KeyValue, Readable, Response};
 
@@ -43,6 +45,10 @@ pub enum StatePlace {
 /// Maximum number of concurrent reads of a state on disk. Further ones wait, so that they leave threads for the log and for commands.
 #[cfg(feature = "disk")]
 const DISK_READS_MAX: usize = 64;
+
+/// Memory that such a read may need, in bytes: a full page and the next value, as they are stored and as they are returned.
+#[cfg(feature = "disk")]
+const DISK_READ_BYTES: usize = 4 * crate::machine::VALUE_BYTES_MAX;
 
 /// A running node of the server. It dereferences to what is the same for a state in memory and on disk.
 #[derive(Debug, Clone)]
@@ -130,7 +136,8 @@ impl KeyValueNode {
             #[cfg(feature = "disk")]
             StatePlace::Disk => {
                 let node = builder.start_on_disk(KeyValueOnDisk::opener()).await?;
-                let typed = Typed::Disk(node.clone(), Arc::new(Semaphore::new(DISK_READS_MAX)));
+                let reads = Buffer::DiskReads.items(DISK_READS_MAX, DISK_READ_BYTES);
+                let typed = Typed::Disk(node.clone(), Arc::new(Semaphore::new(reads)));
                 Ok(Self { node: node.untyped(), typed })
             }
         }
@@ -216,9 +223,10 @@ impl KeyValueNode {
                 let state =
                     if is_stale { node.read_stale(Disk::clone) } else { node.read(Disk::clone).await? };
                 let place = reads.clone().acquire_owned().await;
-                let result = TokioRuntime::spawn_blocking(move || state.read(read)).await;
-                drop(place);
-                Ok(result??)
+                // The place stays with the values, also if the caller gives up.
+                let (result, _place) =
+                    TokioRuntime::spawn_blocking(move || (state.read(read), place)).await?;
+                Ok(result?)
             }
         }
     }

@@ -2,12 +2,18 @@
 //!
 //! All watchers share one bounded buffer; each stores only its position. A watcher gets an error if it is too slow, or
 //! starts before the oldest change in the buffer. Its client can then read the state again.
+//!
+//! A watcher that has seen all changes waits under its prefix. Changes of other keys do not wake it, and it never looks at them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::watch;
+
+use crate::budget::Buffer;
 
 /// Maximum number of changes to keep.
 pub const CHANGES_MAX: usize = 65_536;
@@ -23,10 +29,11 @@ const BATCH_BYTES_MAX: usize = 16 * 1024;
 
 /// Buffer of recent changes, filled by the state machine. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct Feed {
-    recent: Arc<Mutex<Recent>>,
-    newest: Arc<watch::Sender<u64>>,
-}
+pub(crate) struct Feed(Arc<Source>);
+
+/// Ends the watchers when the last clone of a feed is dropped.
+#[derive(Debug)]
+struct Source(Arc<Mutex<Recent>>);
 
 /// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,9 +58,10 @@ impl Change {
 #[derive(Debug)]
 pub struct Watcher {
     recent: Arc<Mutex<Recent>>,
-    newest: watch::Receiver<u64>,
     prefix: String,
     after: u64,
+    /// Its place in [`Recent::waiting`], since it has seen all changes.
+    waiting: Option<watch::Receiver<Option<u64>>>,
 }
 
 /// Why a watch ended.
@@ -87,35 +95,41 @@ struct Recent {
     bytes: usize,
     /// Every change with a revision above this one is in `changes`.
     complete_after: u64,
+    /// The prefixes of waiting watchers. The next change with a prefix removes it, and sends the revision before that change.
+    waiting: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
+    is_closed: bool,
 }
 
 impl Feed {
     /// Creates an empty feed. It has no changes up to this revision.
     pub(crate) fn starting_after(revision: u64) -> Self {
         let recent = Recent { complete_after: revision, ..Recent::default() };
-        Self { recent: Arc::new(Mutex::new(recent)), newest: Arc::new(watch::Sender::new(revision)) }
+        Self(Arc::new(Source(Arc::new(Mutex::new(recent)))))
     }
 
     /// Continues after this revision, for a state that was read from a snapshot. Watchers that are behind it are told that
     /// changes are missing.
     pub(crate) fn restart(&self, revision: u64) {
-        *lock(&self.recent) = Recent { complete_after: revision, ..Recent::default() };
-        self.newest.send_replace(revision);
+        let mut recent = lock(&self.0.0);
+        recent.wake_all();
+        *recent = Recent { complete_after: revision, ..Recent::default() };
     }
 
     /// Adds a change, and drops the oldest ones beyond the limits.
     pub(crate) fn push(&self, change: Change) {
-        let revision = change.revision;
-        lock(&self.recent).push(change);
-        // Notifying costs time in a tokio channel, also without receivers.
-        self.newest.send_if_modified(|newest| {
-            *newest = revision;
-            self.newest.receiver_count() > 0
-        });
+        lock(&self.0.0).push(change);
     }
 
     pub(crate) fn watcher(&self, prefix: String, after: u64) -> Watcher {
-        Watcher { recent: self.recent.clone(), newest: self.newest.subscribe(), prefix, after }
+        Watcher { recent: self.0.0.clone(), prefix, after, waiting: None }
+    }
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        let mut recent = lock(&self.0);
+        recent.is_closed = true;
+        recent.wake_all();
     }
 }
 
@@ -133,13 +147,38 @@ impl Recent {
         Ok(())
     }
 
+    fn newest(&self) -> u64 {
+        self.changes.back().map_or(self.complete_after, |change| change.revision)
+    }
+
     fn push(&mut self, change: Change) {
+        self.wake(change.key.as_bytes());
         self.bytes = self.bytes.saturating_add(weight(&change));
         self.changes.push_back(change);
-        while self.changes.len() > CHANGES_MAX || self.bytes > CHANGES_BYTES_MAX {
+        while self.changes.len() > CHANGES_MAX || self.bytes > Buffer::History.bytes(CHANGES_BYTES_MAX) {
             let Some(oldest) = self.changes.pop_front() else { break };
             self.bytes = self.bytes.saturating_sub(weight(&oldest));
             self.complete_after = oldest.revision;
+        }
+    }
+
+    /// Wakes the watchers of all prefixes of a key.
+    fn wake(&mut self, mut key: &[u8]) {
+        // What sorts between a key and its prefix has this prefix too. So no prefix is longer than what both have in common.
+        while let Some((nearest, _)) =
+            self.waiting.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+        {
+            let common = nearest.iter().zip(key).take_while(|(one, other)| one == other).count();
+            key = key.get(..common).unwrap_or_default();
+            if let Some(watchers) = self.waiting.remove(key) {
+                watchers.send_replace(Some(self.newest()));
+            }
+        }
+    }
+
+    fn wake_all(&mut self) {
+        for watchers in mem::take(&mut self.waiting).into_values() {
+            watchers.send_replace(Some(self.newest()));
         }
     }
 }
@@ -158,8 +197,9 @@ impl Watcher {
             if !found.is_empty() {
                 return Ok(found);
             }
-            let after = self.after;
-            self.newest.wait_for(|newest| *newest > after).await.map_err(|_| WatchError::Stopped)?;
+            if let Some(waiting) = &mut self.waiting {
+                waiting.wait_for(Option::is_some).await.map_err(|_| WatchError::Stopped)?;
+            }
         }
     }
 
@@ -169,16 +209,25 @@ impl Watcher {
     ///
     /// [`WatchError::Dropped`] if not.
     pub fn check(&self) -> Result<(), WatchError> {
-        lock(&self.recent).check(self.after)
+        let recent = lock(&self.recent);
+        recent.check(self.position(&recent))
     }
 
     /// The revision up to which all changes have been returned.
     pub fn revision(&self) -> u64 {
-        self.after
+        self.position(&lock(&self.recent))
+    }
+
+    /// The revision up to which there is nothing more to return.
+    fn position(&self, recent: &Recent) -> u64 {
+        let skipped =
+            self.waiting.as_ref().map(|waiting| waiting.borrow().unwrap_or_else(|| recent.newest()));
+        self.after.max(skipped.unwrap_or(0))
     }
 
     fn take(&mut self) -> Result<Vec<Change>, WatchError> {
-        let recent = lock(&self.recent);
+        let mut recent = lock(&self.recent);
+        self.after = self.position(&recent);
         recent.check(self.after)?;
         let from = recent.changes.partition_point(|change| change.revision <= self.after);
         let mut found = Vec::new();
@@ -193,7 +242,24 @@ impl Watcher {
                 found.push(change.clone());
             }
         }
+        self.waiting = None;
+        if self.after >= recent.newest() {
+            if recent.is_closed && found.is_empty() {
+                return Err(WatchError::Stopped);
+            }
+            self.waiting = Some(recent.waiting.entry(self.prefix.clone().into()).or_default().subscribe());
+        }
         Ok(found)
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        let (mut recent, prefix) = (lock(&self.recent), self.prefix.as_bytes());
+        self.waiting = None;
+        if recent.waiting.get(prefix).is_some_and(watch::Sender::is_closed) {
+            recent.waiting.remove(prefix);
+        }
     }
 }
 
@@ -207,6 +273,10 @@ fn lock(recent: &Mutex<Recent>) -> MutexGuard<'_, Recent> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+    use std::task::{Context, Wake, Waker};
+
     use super::*;
 
     fn change(key: &str, revision: u64, bytes: usize) -> Change {
@@ -232,6 +302,54 @@ mod tests {
         assert_eq!(revisions(waiting.await.unwrap().unwrap()), [9]);
     }
 
+    #[derive(Default)]
+    struct Woken(AtomicBool);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Relaxed);
+        }
+    }
+
+    #[test]
+    fn a_change_wakes_only_the_watchers_of_its_key() {
+        let prefixes = ["", "a", "a", "a/", "a/a", "a/b", "a/b/c", "ab", "b", "è", "é"];
+        for key in ["a", "a/b", "a/b/d", "a/c", "aa", "c", "é1", "ê"] {
+            let feed = Feed::default();
+            let mut watchers = prefixes.map(|prefix| feed.watcher(prefix.into(), 0));
+            let mut waits = watchers.each_mut().map(|watcher| Box::pin(watcher.next()));
+            let woken = waits.each_mut().map(|wait| {
+                let woken = Arc::new(Woken::default());
+                assert!(wait.as_mut().poll(&mut Context::from_waker(&woken.clone().into())).is_pending());
+                woken
+            });
+            feed.push(change(key, 1, 1));
+            let expected = prefixes.map(|prefix| key.starts_with(prefix));
+            assert_eq!(woken.map(|woken| woken.0.load(Relaxed)), expected, "{key}");
+            drop(waits);
+            drop(watchers);
+            assert!(lock(&feed.0.0).waiting.is_empty());
+        }
+    }
+
+    #[tokio::test]
+    async fn changes_of_other_keys_do_not_leave_a_waiting_watcher_behind() {
+        let feed = Feed::default();
+        let [mut watcher, mut other] = ["a", "c"].map(|prefix| feed.watcher(prefix.into(), 0));
+        for watcher in [&mut watcher, &mut other] {
+            assert!(pin!(watcher.next()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        let last = 2 * CHANGES_MAX as u64;
+        (1..=last).for_each(|revision| feed.push(change("b", revision, 1)));
+        assert_eq!((watcher.revision(), watcher.check()), (last, Ok(())));
+        feed.push(change("a", last + 1, 1));
+        feed.push(change("b", last + 2, 1));
+        assert_eq!(watcher.revision(), last, "the change was not returned yet");
+        assert_eq!(revisions(watcher.next().await.unwrap()), [last + 1]);
+        feed.restart(last + 9);
+        assert_eq!(other.next().await, Err(WatchError::Dropped { after: last + 2, oldest: last + 9 }));
+    }
+
     #[tokio::test]
     async fn a_slow_watcher_is_told_that_it_was_dropped() {
         let feed = Feed::default();
@@ -252,7 +370,7 @@ mod tests {
         for revision in 1..=20 {
             feed.push(change("k", revision, size));
         }
-        let recent = lock(&feed.recent);
+        let recent = lock(&feed.0.0);
         assert!(recent.bytes <= CHANGES_BYTES_MAX, "{} bytes kept", recent.bytes);
         assert_eq!((recent.changes.len(), recent.complete_after), (7, 13));
     }

@@ -2,6 +2,7 @@
 
 mod conditions;
 mod limits;
+mod memory;
 mod openapi;
 mod page;
 mod requests;

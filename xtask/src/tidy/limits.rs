@@ -31,6 +31,7 @@ const INTERNAL: &[&str] = &[
     "server/disk",
     "server/http/authorize.rs QUESTIONS_MAX",
     "server/http/listener.rs BUFFER_BYTES_MAX",
+    "server/http/listener.rs UNSENT_BYTES_MAX",
     "server/http/vouch.rs",
     "server/node.rs DISK_READS_MAX",
     "server/watch.rs BATCH_",

@@ -34,7 +34,7 @@ pub(super) fn of_command(global: &Global, command: &Command) -> Vec<String> {
         ),
         (
             "--server after its first address",
-            command.is_for_one_node() && global.server.iter().filter(|server| !server.is_empty()).count() > 1,
+            command.is_for_one_node() && crate::cli::entries(&global.server).len() > 1,
             "this command is for one node",
         ),
     ])

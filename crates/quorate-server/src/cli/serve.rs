@@ -19,6 +19,7 @@ use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use crate::backups::Backups;
+use crate::budget::{self, Buffer};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
@@ -39,6 +40,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum time for the node to transfer leadership and stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of writes in flight, and their size in bytes.
+const PROPOSALS_MAX: usize = 16_384;
+const PROPOSALS_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Flags of `serve`.
 #[derive(Debug, clap::Args)]
@@ -62,6 +67,7 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
     settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
     let traces = settings.tracing.as_ref().map(|tracing| Traces::start(settings.id, tracing));
     let _logger = Logger::start(traces.as_ref())?;
+    follow_memory_limit();
     let end = end(args.exit_with_stdin)?;
     tokio::pin!(end);
     // From now on, SIGHUP does not end the process, also while a long log is read.
@@ -110,7 +116,8 @@ async fn serve(
         () = &mut end => return Ok(None),
     };
     let server = serve_clients(listener, local, https.clone());
-    let mut builder = settings.builder(&client_addr);
+    let proposals_bytes = Buffer::Proposals.bytes(PROPOSALS_BYTES_MAX);
+    let mut builder = settings.builder(&client_addr).in_flight_max(PROPOSALS_MAX, proposals_bytes);
     if let Some(tls) = https {
         builder = builder.client_tls(tls);
     }
@@ -151,6 +158,16 @@ async fn serve(
         warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
     }
     outcome
+}
+
+fn follow_memory_limit() {
+    let Some(bytes) = budget::follow_limit() else { return };
+    let [memory_mib, least_mib] = [bytes, budget::MEMORY_MIN].map(|bytes| bytes / (1024 * 1024));
+    if memory_mib < least_mib {
+        warn!(memory_mib, "the node may run out of memory under load: give it {least_mib} MiB or more");
+    } else {
+        info!(memory_mib, "buffers are sized for the available memory");
+    }
 }
 
 fn serve_clients(listener: TcpListener, local: SocketAddr, https: Option<ServerTls>) -> Server {

@@ -6,6 +6,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
+use crate::budget::Buffer;
 use crate::disk::recent::Found;
 
 /// Number of groups, and maximum number of keys in one. All of them take 256 MiB.
@@ -43,7 +44,7 @@ struct Entry {
 
 impl Default for Known {
     fn default() -> Self {
-        Self::new(GROUPS)
+        Self::new(Buffer::DiskKeys.items(GROUPS, GROUP_MAX * size_of::<Entry>()))
     }
 }
 

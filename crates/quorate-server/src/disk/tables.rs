@@ -15,15 +15,17 @@ use imbl::OrdMap;
 use lsm_tree::config::PartitioningPolicy;
 use lsm_tree::{
     AbstractTree as _, AnyTree, Cache, Config, Error, Guard as _, KvSeparationOptions, SeqNo,
-    SequenceNumberCounter, Slice,
+    SequenceNumberCounter, Slice, ValueType,
 };
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::budget::Buffer;
 use crate::disk::files::{Files, Folder};
 use crate::disk::filter::{Control, Filters};
 use crate::disk::merges::{LARGE_VALUES_FILE_BYTES, LARGE_VALUES_PART, Merges};
+use crate::machine::TooLarge;
 use crate::tokens::{Tokens, invalid};
 use crate::watch::Change;
 
@@ -40,7 +42,7 @@ const NUMBERS: &[u8] = b"s";
 const TOKENS: &[u8] = b"t";
 
 /// Memory for blocks of the files, in bytes. The system caches further ones.
-const CACHE_BYTES: u64 = 64 * 1024 * 1024;
+const CACHE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Values from this size on are in files of their own, in bytes. So they are not written again whenever keys are merged.
 const LARGE_VALUE_BYTES: u32 = 1024;
@@ -113,7 +115,7 @@ impl Tables {
             .file_target_size(LARGE_VALUES_FILE_BYTES)
             .age_cutoff(LARGE_VALUES_PART);
         let config = Config::new(folder.path(), changes.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)))
+            .use_cache(Arc::new(Cache::with_capacity_bytes(Buffer::DiskCache.bytes(CACHE_BYTES) as u64)))
             .index_block_partitioning_policy(in_parts.clone())
             .filter_block_partitioning_policy(in_parts)
             .with_kv_separation(Some(large_values))
@@ -250,6 +252,28 @@ impl Pairs {
     pub(super) fn look<T>(&self, key: &str, look: impl FnOnce(Option<(u64, &[u8])>) -> T) -> io::Result<T> {
         let stored = self.get(&name(PAIR, key.as_bytes()))?;
         Ok(look(stored.as_deref().map(decode).transpose()?))
+    }
+
+    /// As [`look`](Self::look) for a key that exists, but a value of more than `bytes_max` is not loaded.
+    pub(super) fn look_within<T>(
+        &self,
+        key: &str,
+        bytes_max: usize,
+        look: impl FnOnce((u64, &[u8])) -> T,
+    ) -> io::Result<Option<Result<T, TooLarge>>> {
+        let name = name(PAIR, key.as_bytes());
+        // The row has a small value itself, which saves a second search.
+        let Some(row) = guard(|| self.tree.get_internal_entry(&name, *self.end))? else { return Ok(None) };
+        let is_apart = row.key.value_type == ValueType::Indirection;
+        let size = match is_apart {
+            true => guard(|| self.tree.size_of(&name, *self.end))?.unwrap_or(0) as usize,
+            false => row.value.len(),
+        };
+        if size.saturating_sub(size_of::<u64>()) > bytes_max {
+            return Ok(Some(Err(TooLarge)));
+        }
+        let stored = if is_apart { self.get(&name)? } else { Some(row.value) };
+        Ok(stored.as_deref().map(decode).transpose()?.map(look).map(Ok))
     }
 
     fn get(&self, name: &[u8]) -> io::Result<Option<Slice>> {

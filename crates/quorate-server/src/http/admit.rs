@@ -4,12 +4,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use tracing::Instrument as _;
 
-use super::RETRY_AFTER_MS;
 use super::app::App;
 use super::authorize::Grant;
 use super::body::{Counted, Held};
@@ -19,16 +18,12 @@ use super::memory::ClientId;
 use super::routes::Terms;
 use crate::api::{BATCH_FORMAT, BATCH_HEADER, CLUSTER_HEADER};
 
-/// Memory that a request needs besides its body, in bytes.
+/// Memory that a request needs besides its body, in bytes. It covers a small response.
 const REQUEST_OVERHEAD: usize = 4 * 1024;
 
-/// Admits a request if there is memory for it, and adds the address of the leader and the version of batches to the
-/// response.
-pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) -> Response {
-    let overloaded = || {
-        let error = format!("too many requests at once: try again in {RETRY_AFTER_MS} ms");
-        ApiError::overloaded(RETRY_AFTER_MS, error).into_response()
-    };
+/// Admits a request if there is memory for it and for its response. Adds the address of the leader and the version of
+/// batches to the response.
+pub(super) async fn admit(State(app): State<App>, mut request: Request, next: Next) -> Response {
     let terms = Terms::of(&request);
     if let Err(error) = check_cluster(&request, &app)
         .and_then(|()| check_whole(&request))
@@ -36,14 +31,16 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
     {
         return error.into_response();
     }
-    let has_body = !request.body().is_end_stream();
-    let cost = REQUEST_OVERHEAD.saturating_add(if has_body { 0 } else { terms.page_bytes });
-    let Some(memory) = app.memory.reserve(client_of(&request), cost) else { return overloaded() };
-    let request = if has_body {
-        request.map(|body| Counted::body(body, memory.clone(), terms.page_bytes))
-    } else {
-        request
-    };
+    let memory = app.memory.open(client_of(&request));
+    if !memory.grow(REQUEST_OVERHEAD.saturating_add(terms.piece_bytes)) {
+        return memory.refusal().into_response();
+    }
+    if !request.body().is_end_stream() {
+        request = request.map(|body| Counted::body(body, memory.clone()));
+    }
+    if request.method() == Method::POST {
+        request.extensions_mut().insert(memory.clone());
+    }
     let span = tracing::debug_span!(
         "request",
         http.request.method = %request.method(),
@@ -51,13 +48,20 @@ pub(super) async fn admit(State(app): State<App>, request: Request, next: Next) 
         http.response.status_code = tracing::field::Empty
     );
     let mut response = next.run(request).instrument(span.clone()).await;
-    if memory.has_failed() {
-        response = overloaded();
+    // Handlers do not wait between a read and its response, so few responses exist that are not counted yet.
+    if memory.has_failed() || (terms.is_read && !memory.cover(Held::size(response.body()))) {
+        response = memory.refusal().into_response();
     }
     span.record("http.response.status_code", response.status().as_u16());
     let mut response = response.map(|body| Held::body(body, memory));
     response.headers_mut().insert(BATCH_HEADER, HeaderValue::from_static(BATCH_FORMAT));
     app.with_leader(response)
+}
+
+/// Counts the response to a request that is served even without memory, because it shows what is wrong.
+pub(super) async fn count(State(app): State<App>, request: Request, next: Next) -> Response {
+    let memory = app.memory.open(client_of(&request));
+    next.run(request).await.map(|body| Held::body(body, memory))
 }
 
 /// The first two parts of a path, such as `/v1/kv`. The rest may be a key.

@@ -22,9 +22,6 @@ use crate::api::{CLUSTER_HEADER, LEADER_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
 use crate::backups::Backups;
 use crate::node::KeyValueNode;
 
-/// Maximum memory of all requests in progress, in bytes.
-const REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
-
 /// State shared by all request handlers. Each request clones it several times.
 #[derive(Clone)]
 pub(super) struct App(Arc<Shared>);
@@ -45,6 +42,7 @@ impl App {
     pub(super) fn new(
         node: KeyValueNode,
         authorizer: Authorizer,
+        memory: Arc<Memory>,
         backups: Arc<Backups>,
         closing: Receiver<bool>,
     ) -> Self {
@@ -53,7 +51,7 @@ impl App {
             vouchers: Vouchers::new(&node),
             leadership: node.leadership(),
             node,
-            memory: Memory::new(REQUEST_BYTES_MAX),
+            memory,
             watches: Watches::default(),
             live: Live::default(),
             backups,

@@ -35,17 +35,18 @@ pub(super) struct Patience {
     pub(super) upload_max: Duration,
 }
 
-/// Request body that reserves memory for what has arrived, and at its end for the response.
+/// Request body that reserves memory for what has arrived.
 pub(super) struct Counted {
     body: Body,
     memory: Arc<Reserved>,
-    response_bytes: usize,
 }
 
 /// Response body that holds the memory of its request until the connection has written the last byte.
 pub(super) struct Held {
     body: Body,
     memory: Arc<Reserved>,
+    /// Whether each piece counts by itself, until it is written.
+    is_stream: bool,
 }
 
 /// Response bytes that are not written yet.
@@ -77,14 +78,21 @@ impl Patience {
 }
 
 impl Counted {
-    pub(super) fn body(body: Body, memory: Arc<Reserved>, response_bytes: usize) -> Body {
-        Body::new(Self { body, memory, response_bytes })
+    pub(super) fn body(body: Body, memory: Arc<Reserved>) -> Body {
+        Body::new(Self { body, memory })
     }
 }
 
 impl Held {
+    /// Counts a response, also beyond the share of its client: the result of a write must be sent.
     pub(super) fn body(body: Body, memory: Arc<Reserved>) -> Body {
-        Body::new(Self { body, memory })
+        memory.force(Self::size(&body));
+        Body::new(Self { is_stream: body.size_hint().exact().is_none(), body, memory })
+    }
+
+    /// The bytes of a response that are in memory. A stream has none yet.
+    pub(super) fn size(body: &Body) -> usize {
+        body.size_hint().exact().map_or(0, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
     }
 }
 
@@ -128,13 +136,10 @@ impl HttpBody for Counted {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Next {
         let next = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let mut bytes = match &next {
+        let bytes = match &next {
             Some(Ok(frame)) => frame.data_ref().map_or(0, Bytes::len),
             _ => 0,
         };
-        if next.is_none() || self.body.is_end_stream() {
-            bytes = bytes.saturating_add(std::mem::take(&mut self.response_bytes));
-        }
         Poll::Ready(if self.memory.grow(bytes) {
             next
         } else {
@@ -157,8 +162,10 @@ impl HttpBody for Held {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Next {
         let next = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let memory = self.memory.clone();
-        let hold = |bytes| Bytes::from_owner(Unread { bytes, _memory: memory });
+        let hold = |bytes: Bytes| {
+            let memory = if self.is_stream { self.memory.beside(bytes.len()) } else { self.memory.clone() };
+            Bytes::from_owner(Unread { bytes, _memory: memory })
+        };
         Poll::Ready(next.map(|frame| frame.map(|frame| frame.map_data(hold))))
     }
 

@@ -93,7 +93,7 @@ impl ApiError {
     pub(super) fn full() -> Self {
         let error = format!(
             "this node has reached its limit of client connections, {}: close idle ones, use another node, or raise the \
-             limit of open files (ulimit -n)",
+             limit of open files (ulimit -n) or of memory",
             Connections::allowed().served
         );
         Self::overloaded(FULL_RETRY_AFTER_MS, error)

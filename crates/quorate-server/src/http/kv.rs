@@ -1,9 +1,11 @@
 //! Key-value API: put, get, delete, range, compare-and-set.
 
-use axum::Json;
+use std::sync::Arc;
+
 use axum::extract::rejection::BytesRejection;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use bytes::Bytes;
 use serde::Serialize;
 
@@ -13,8 +15,9 @@ use super::conditions::{Conditions, Verdict, entity_tag};
 use super::error::ApiError;
 use super::headers::wants_json;
 use super::json::Sent;
+use super::memory::Reserved;
 use super::query::{Params, key};
-use crate::access::AccessError;
+use crate::access::{AccessError, View};
 use crate::api::{
     BatchReply, BatchRequest, BatchResult, Blob, CasRequest, Deleted, ErrorBody, Pair, RANGE_BYTES_MAX,
     RANGE_LIMIT_MAX, REVISION_HEADER, RangePage, ReadRequest, Write, Written,
@@ -25,6 +28,9 @@ use crate::machine::{
 
 /// Default number of pairs in a page.
 const RANGE_LIMIT: usize = 100;
+
+/// Memory that a write in a batch needs beside its key and value, in bytes: its command, and then its result.
+const WRITE_OVERHEAD: usize = 512;
 
 pub(super) async fn get(
     Caller(node): Caller,
@@ -149,11 +155,15 @@ pub(super) enum WriteReply {
 pub(super) async fn batch(
     Caller(node): Caller,
     grant: Grant,
+    Extension(memory): Extension<Arc<Reserved>>,
     Sent(BatchRequest { writes, requests }): Sent<BatchRequest>,
 ) -> Result<Json<BatchReply<WriteReply>>, ApiError> {
     if !requests.is_empty() && requests.len() != writes.len() {
         let error = format!("{} requests for {} writes: give an id for each", requests.len(), writes.len());
         return Err(ApiError::invalid(error));
+    }
+    if !memory.grow(writes.len().saturating_mul(WRITE_OVERHEAD)) {
+        return Err(memory.refusal());
     }
     let mut ids = requests.iter();
     let mut commands = Vec::with_capacity(writes.len());
@@ -214,28 +224,36 @@ pub(super) async fn read_many(
 ) -> Result<Json<BatchReply<ReadReply>>, ApiError> {
     let read = move |state: &dyn Readable| {
         let view = grant.view(state)?;
-        let values: Vec<_> = keys.iter().map(|key| view.get(key)).collect();
+        let mut bytes = 0_usize;
+        let values: Vec<_> = keys.iter().map(|key| read_next(&view, key, &mut bytes)).collect();
         Ok::<_, AccessError>((keys, values))
     };
     let (keys, values) = node.query(false, read).await??;
-    let mut bytes = 0_usize;
-    let result = |(key, value): (&String, Result<Option<Value>, AccessError>)| {
-        let value = check_key(key).map_err(ApiError::from).and_then(|()| value?.ok_or_else(|| absent(key)));
-        let found = value.and_then(|value| {
-            let with_this = bytes.saturating_add(key.len()).saturating_add(value.bytes.len());
-            // The first value is returned even if it is larger, so that each can be read in a request of its own.
-            if bytes > 0 && with_this > RANGE_BYTES_MAX {
-                return Err(ApiError::response_full());
-            }
-            bytes = with_this;
-            Ok(pair(key, &value))
-        });
-        match found {
-            Ok(pair) => BatchResult { status: StatusCode::OK.as_u16(), body: ReadReply::Found(pair) },
-            Err(error) => BatchResult { status: error.status(), body: ReadReply::Failed(error.body()) },
+    let result = |(key, value): (&String, Result<Option<Value>, ApiError>)| match value
+        .and_then(|value| value.ok_or_else(|| absent(key)))
+    {
+        Ok(value) => {
+            BatchResult { status: StatusCode::OK.as_u16(), body: ReadReply::Found(pair(key, &value)) }
         }
+        Err(error) => BatchResult { status: error.status(), body: ReadReply::Failed(error.body()) },
     };
     Ok(Json(BatchReply { results: keys.iter().zip(values).map(result).collect() }))
+}
+
+/// Reads a key if it fits into a response that has `bytes` of keys and values, and adds it to these.
+fn read_next(view: &View<'_>, key: &str, bytes: &mut usize) -> Result<Option<Value>, ApiError> {
+    check_key(key)?;
+    let with_key = bytes.saturating_add(key.len());
+    // The first value is returned even if it is larger, so that each can be read in a request of its own.
+    let room = if *bytes == 0 { Some(usize::MAX) } else { RANGE_BYTES_MAX.checked_sub(with_key) };
+    match view.get_within(key, room.unwrap_or(0))? {
+        None => Ok(None),
+        Some(Ok(value)) if room.is_some() => {
+            *bytes = with_key.saturating_add(value.bytes.len());
+            Ok(Some(value))
+        }
+        Some(_) => Err(ApiError::response_full()),
+    }
 }
 
 pub(super) async fn range(

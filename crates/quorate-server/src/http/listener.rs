@@ -28,6 +28,8 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::body::{Arriving, Patience};
 use super::error::ApiError;
 use super::head::HeadSize;
+use super::memory::Memory;
+use super::pace::Pace;
 use super::{Routes, closed};
 use crate::api::CONNECTION_IDLE_MAX;
 use crate::descriptors::Connections;
@@ -35,8 +37,10 @@ use crate::descriptors::Connections;
 /// Maximum time for a connection beyond the limit to send its request.
 const REFUSAL_IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// Time after which a connection is closed if its client reads nothing of a response.
-const STALL_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of bytes that wait in the system to be sent. Without a limit, a slow reader holds megabytes there, which count
+/// against the memory of a container.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 
 /// Maximum time for the head of a request, from its first byte.
 const HEAD_MAX: Duration = Duration::from_secs(30);
@@ -74,7 +78,6 @@ pub(super) struct Limits {
     idle_max: Duration,
     head_max: Duration,
     patience: Patience,
-    stall_max: Duration,
     handshake_max: Duration,
 }
 
@@ -85,7 +88,6 @@ impl Default for Limits {
             idle_max: CONNECTION_IDLE_MAX,
             head_max: HEAD_MAX,
             patience: Patience { silence_max: UPLOAD_PAUSE_MAX, upload_max: UPLOAD_MAX },
-            stall_max: STALL_MAX,
             handshake_max: HANDSHAKE_MAX,
         }
     }
@@ -97,6 +99,7 @@ pub(super) async fn serve(
     tls: Option<ServerTls>,
     routes: Arc<Routes>,
     limits: Limits,
+    memory: Arc<Memory>,
     closing: watch::Receiver<bool>,
 ) {
     let places = Arc::new(Semaphore::new(limits.connections.served));
@@ -121,12 +124,15 @@ pub(super) async fn serve(
                 is_failing = false;
                 let place = places.clone().try_acquire_owned().ok();
                 let is_served = place.is_some();
-                let permit = place.or(refusal);
+                if !is_served {
+                    memory.note_rejection();
+                }
+                let (permit, pace) = (place.or(refusal), Pace::new(memory.clone()));
                 let (tls, routes, closing) = (tls.clone(), routes.clone(), closing.clone());
                 connections.spawn(async move {
                     let secured = secure(tcp, tls.as_ref(), routes, limits.handshake_max, closing.clone());
                     if let Some((stream, routes)) = secured.await {
-                        let connection = Connection::new(stream, client.ip(), &limits);
+                        let connection = Connection::new(stream, client.ip(), &limits, pace);
                         converse(connection, routes, &limits, is_served, closing).await;
                     }
                     drop(permit);
@@ -154,6 +160,10 @@ async fn secure(
 ) -> Option<(Box<dyn Stream>, Arc<Routes>)> {
     if let Err(error) = tcp.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY; responses on this connection may be delayed");
+    }
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(&tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT; this connection may use more memory");
     }
     let Some(tls) = tls else { return Some((Box::new(tcp), routes)) };
     let accept = async {
@@ -195,8 +205,10 @@ async fn converse(
         tracing::debug!(%error, "a client connection failed");
     }
     if is_unparsed || has_rest.load(Ordering::Relaxed) {
+        // Health checks need the few places beyond the limit.
+        let rest_max = if is_served { REST_MAX } else { REFUSAL_IDLE_MAX };
         tokio::select! {
-            _ = timeout(REST_MAX, drop_rest(&mut *stream.stream)) => {}
+            _ = timeout(rest_max, drop_rest(&mut *stream.stream)) => {}
             () = closed(closing) => {}
         }
     }
@@ -271,7 +283,7 @@ async fn drop_rest(stream: &mut dyn Stream) -> io::Result<()> {
 trait Stream: AsyncRead + AsyncWrite + Debug + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Debug + Send + Unpin> Stream for T {}
 
-/// An accepted connection, which fails if its client reads nothing for too long, or does not complete the head of a request.
+/// An accepted connection, which fails if its client reads too slowly, or does not complete the head of a request.
 #[derive(Debug)]
 struct Connection {
     stream: Box<dyn Stream>,
@@ -284,16 +296,13 @@ struct Connection {
     /// Runs while a head arrives in this turn.
     head: Option<(u64, Pin<Box<Sleep>>)>,
     head_size: HeadSize,
-    stall_max: Duration,
-    /// Runs while a write waits for the client.
-    stalled: Option<Pin<Box<Sleep>>>,
+    pace: Pace,
 }
 
 impl Connection {
-    fn new(stream: Box<dyn Stream>, client: IpAddr, limits: &Limits) -> Self {
-        let Limits { head_max, stall_max, .. } = *limits;
+    fn new(stream: Box<dyn Stream>, client: IpAddr, limits: &Limits, pace: Pace) -> Self {
         let (turn, head_size) = Default::default();
-        Self { stream, client, first: true, turn, head_max, head: None, head_size, stall_max, stalled: None }
+        Self { stream, client, first: true, turn, head_max: limits.head_max, head: None, head_size, pace }
     }
 
     /// Returns the result of a read, or an error if the client takes too long for the head of a request.
@@ -311,22 +320,8 @@ impl Connection {
         }
         result
     }
-
-    /// Returns the result of a write, or an error if the client has read nothing for too long.
-    fn written(
-        &mut self,
-        context: &mut Context<'_>,
-        result: Poll<io::Result<usize>>,
-    ) -> Poll<io::Result<usize>> {
-        if result.is_ready() {
-            self.stalled = None;
-            return result;
-        }
-        let stall_max = self.stall_max;
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(stall_max)));
-        stalled.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
-    }
 }
+
 impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -351,7 +346,7 @@ impl AsyncRead for Connection {
             (self.turn.load(Ordering::Relaxed), buf.filled().get(before..).unwrap_or_default());
         if let Some(refusal) = self.head_size.add(turn, if turn % 2 == 0 { read } else { &[] }) {
             // While an earlier response waits for the client, this one would land in the middle of it.
-            if self.stalled.is_none() {
+            if !self.pace.is_waiting() {
                 let _ = Pin::new(&mut self.stream).poll_write(context, &refusal);
             }
             buf.set_filled(before);
@@ -368,7 +363,7 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.written(context, result)
+        self.pace.written(context, result)
     }
 
     fn poll_write_vectored(
@@ -377,7 +372,7 @@ impl AsyncWrite for Connection {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.written(context, result)
+        self.pace.written(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -411,7 +406,6 @@ mod tests {
         idle_max: NEVER,
         head_max: NEVER,
         patience: Patience { silence_max: NEVER, upload_max: NEVER },
-        stall_max: NEVER,
         handshake_max: NEVER,
     };
 
@@ -435,7 +429,7 @@ mod tests {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
         let (closing, closed) = watch::channel(false);
-        tokio::spawn(serve(tcp, tls, Arc::new(routes), limits, closed));
+        tokio::spawn(serve(tcp, tls, Arc::new(routes), limits, Memory::allowed(), closed));
         (address, closing)
     }
 
@@ -593,18 +587,10 @@ mod tests {
         assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("needs_https"), "{answer}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_client_that_reads_nothing_loses_its_connection() {
-        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let _client = TcpStream::connect(tcp.local_addr().unwrap()).await.unwrap();
-        let (stream, client) = tcp.accept().await.unwrap();
-        let limits = Limits { stall_max: BRIEF, ..PATIENT };
-        let mut connection = Connection::new(Box::new(stream), client.ip(), &limits);
-        let ended = loop {
-            if let Err(error) = connection.write_all(&[0; 65536]).await {
-                break error.kind();
-            }
-        };
-        assert_eq!(ended, io::ErrorKind::TimedOut);
+        let ((stream, _client), pace) = (tokio::io::duplex(1024), Pace::new(Memory::allowed()));
+        let mut connection = Connection::new(Box::new(stream), [127, 0, 0, 1].into(), &PATIENT, pace);
+        assert_eq!(connection.write_all(&[0; 2048]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -11,14 +11,13 @@ use axum::routing::{get, post};
 use quorate_node::show::escaped;
 use quorate_node::{Alarm, Role};
 
-use super::admit::admit;
+use super::admit::{admit, count};
 use super::app::App;
 use super::authorize::may_see_details;
 use super::error::ApiError;
 use super::query::Params;
 use super::{admin, authorize, backup, kv, metrics, page, watch};
 use crate::access::TokenRole;
-use crate::api::RANGE_BYTES_MAX;
 use crate::machine::VALUE_BYTES_MAX;
 
 /// Maximum size of a JSON body: a batch, or a compare-and-set with two values of the largest size, in base64 or escaped.
@@ -39,8 +38,10 @@ pub(super) struct Terms {
     pub(super) is_served_locked: bool,
     /// Maximum size of the body, in bytes.
     pub(super) body_max: usize,
-    /// Memory to reserve for the response, in bytes: one page of several keys.
-    pub(super) page_bytes: usize,
+    /// Whether it changes nothing, so that it can still be rejected if there is no memory for its response.
+    pub(super) is_read: bool,
+    /// Memory to reserve for a stream, in bytes: the piece that it prepares.
+    pub(super) piece_bytes: usize,
 }
 
 impl Terms {
@@ -53,24 +54,22 @@ impl Terms {
     /// A route that is not listed needs an admin, so that a new one is not open by mistake.
     pub(super) fn of_route(method: &Method, route: &str) -> Self {
         let is_read = [Method::GET, Method::HEAD].contains(method);
-        let (role, page_bytes) = match route {
-            "/" | "/page.css" | "/page.js" | "/openapi.json" | "/healthz" | "/readyz" => (None, 0),
+        let role = match route {
+            "/" | "/page.css" | "/page.js" | "/openapi.json" | "/healthz" | "/readyz" => None,
             // Browsers send no token with the question whether they may send one.
-            "/v1/live" if *method == Method::OPTIONS => (None, 0),
-            "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" if is_read => (Some(TokenRole::Read), 0),
-            "/v1/range" | "/v1/read" => (Some(TokenRole::Read), RANGE_BYTES_MAX),
-            "/v1/watch" | "/v1/status" | "/v1/quorum" | "/v1/live" | "/metrics" | "unknown" => {
-                (Some(TokenRole::Read), 0)
-            }
-            "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/cas" | "/v1/batch" => (Some(TokenRole::Write), 0),
-            "/v1/backup" => (Some(TokenRole::Admin), backup::PIECE_BYTES),
-            _ => (Some(TokenRole::Admin), 0),
+            "/v1/live" if *method == Method::OPTIONS => None,
+            "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" if is_read => Some(TokenRole::Read),
+            "/v1/range" | "/v1/read" | "/v1/watch" | "/v1/status" | "/v1/quorum" | "/v1/live"
+            | "/metrics" | "unknown" => Some(TokenRole::Read),
+            "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/cas" | "/v1/batch" => Some(TokenRole::Write),
+            _ => Some(TokenRole::Admin),
         };
         Self {
             role,
             is_served_locked: ["/v1/admin/init", "/v1/admin/join", "/v1/status", "/metrics"].contains(&route),
             body_max: if route.starts_with("/v1/kv") { VALUE_BYTES_MAX } else { JSON_BYTES_MAX },
-            page_bytes,
+            is_read: is_read || ["/v1/read", "/v1/range"].contains(&route),
+            piece_bytes: if route == "/v1/backup" { backup::PIECE_BYTES } else { 0 },
         }
     }
 }
@@ -97,7 +96,7 @@ pub(super) fn router(app: App) -> Router {
         .merge(strict)
         .layer(from_fn_with_state(app.clone(), admit))
         .merge(page::routes())
-        .route("/metrics", get(metrics::render))
+        .route("/metrics", get(metrics::render).layer(from_fn_with_state(app.clone(), count)))
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .fallback(no_route)

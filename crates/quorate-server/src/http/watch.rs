@@ -29,6 +29,7 @@ use super::query::Params;
 use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
 use crate::access::AccessError;
 use crate::api::{Blob, PROGRESS_HEADER, Pair, WatchEvent};
+use crate::budget::Buffer;
 use crate::machine::Readable;
 use crate::watch::{Change, WatchError, Watcher};
 
@@ -247,7 +248,7 @@ impl Unread {
         pages.next = number.saturating_add(1);
         pages.bytes = pages.bytes.saturating_add(text.len());
         pages.texts.insert(number, text);
-        while pages.bytes > UNREAD_BYTES_MAX && pages.texts.len() > 1 {
+        while pages.bytes > Buffer::Events.bytes(UNREAD_BYTES_MAX) && pages.texts.len() > 1 {
             pages.remove_first();
         }
         Page { unread: self.clone(), number, sent: 0, ends }

@@ -1,0 +1,169 @@
+//! The data of one moment: the recent changes, and below them the files.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{io, iter};
+
+use imbl::OrdMap;
+
+use crate::disk::gaps::{End, Gaps, Span, after};
+use crate::disk::tables::{Changes, Pairs, Row, Summary};
+use crate::machine::TooLarge;
+use crate::watch::Change;
+
+/// The data of one moment.
+pub(super) struct View {
+    pub(super) stored: Arc<Pairs>,
+    pub(super) writing: Arc<Changes>,
+    pub(super) waiting: OrdMap<Arc<str>, Change>,
+    pub(super) gaps: Gaps,
+    pub(super) summary: Summary,
+    /// Number of batches that it shows.
+    pub(super) added: u64,
+}
+
+/// A pair of a view, or a key that was deleted.
+pub(super) enum Pair<'a> {
+    Stored(Row),
+    Recent(&'a Change),
+}
+
+impl View {
+    /// Passes the revision and the value of a key to `look`, if the key exists.
+    pub(super) fn look<T>(&self, key: &str, look: impl FnOnce(Option<(u64, &[u8])>) -> T) -> io::Result<T> {
+        match self.change(key) {
+            Some(change) => Ok(look(change.current())),
+            None => self.stored.look(key, look),
+        }
+    }
+
+    /// As [`Pairs::look_within`].
+    pub(super) fn look_within<T>(
+        &self,
+        key: &str,
+        bytes_max: usize,
+        look: impl FnOnce((u64, &[u8])) -> T,
+    ) -> io::Result<Option<Result<T, TooLarge>>> {
+        match self.change(key).map(Change::current) {
+            Some(Some((_, value))) if value.len() > bytes_max => Ok(Some(Err(TooLarge))),
+            Some(current) => Ok(current.map(look).map(Ok)),
+            None => self.stored.look_within(key, bytes_max, look),
+        }
+    }
+
+    /// The pairs in a span, in order.
+    pub(super) fn pairs<'a>(&'a self, span: &Span) -> impl Iterator<Item = io::Result<Pair<'a>>> + use<'a> {
+        let stored = self.stored.between(&span.first, span.end.key().map(|end| end.as_bytes()));
+        let stored = stored.map(|row| row.map(Pair::Stored));
+        merged(changes(&self.waiting, &self.writing, span), stored).filter(exists)
+    }
+
+    /// As [`pairs`](Self::pairs), but skips the gaps. Passes a new gap to `note` where finding the next pair took `slow` or longer.
+    pub(super) fn walk<'a>(
+        &'a self,
+        span: Span,
+        slow: Duration,
+        mut note: impl FnMut(Span) + 'a,
+    ) -> impl Iterator<Item = io::Result<Pair<'a>>> {
+        let (mut rest, mut open, mut last) = (Some(span), None, None::<Vec<u8>>);
+        iter::from_fn(move || {
+            loop {
+                let begun = Instant::now();
+                if open.is_none() {
+                    let (part, later) = self.gaps.split(rest.take()?)?;
+                    (open, rest, last) = (Some((self.pairs(&part), part)), later, None);
+                }
+                let (pairs, part) = open.as_mut()?;
+                let pair = match pairs.next().transpose() {
+                    Ok(pair) => pair,
+                    Err(error) => {
+                        (open, rest) = (None, None);
+                        return Some(Err(error));
+                    }
+                };
+                if begun.elapsed() >= slow {
+                    between(part, last.as_deref(), pair.as_ref()).into_iter().for_each(&mut note);
+                }
+                let Some(pair) = pair else {
+                    open = None;
+                    continue;
+                };
+                pair.key().clone_into(last.get_or_insert_default());
+                return Some(Ok(pair));
+            }
+        })
+    }
+
+    fn change(&self, key: &str) -> Option<&Change> {
+        self.waiting.get(key).or_else(|| self.writing.pairs.get(key))
+    }
+}
+
+/// The part of a span between two of its pairs, if there is room for a key.
+fn between(span: &Span, last: Option<&[u8]>, next: Option<&Pair<'_>>) -> Option<Span> {
+    let first = match last {
+        Some(last) => after(str::from_utf8(last).ok()?),
+        None => span.first.clone(),
+    };
+    let end = match next {
+        Some(next) => End::Before(str::from_utf8(next.key()).ok()?.into()),
+        None => span.end.clone(),
+    };
+    end.is_after(&first).then_some(Span { first, end })
+}
+
+/// The newest recent change of each key in a span, in order.
+pub(super) fn changes<'a>(
+    waiting: &'a OrdMap<Arc<str>, Change>,
+    writing: &'a Changes,
+    span: &Span,
+) -> impl Iterator<Item = io::Result<Pair<'a>>> + use<'a> {
+    let [newer, older] = [waiting, &writing.pairs]
+        .map(|changes| changes.range::<_, str>(span.bounds()).map(|(_, change)| Ok(Pair::Recent(change))));
+    merged(newer, older)
+}
+
+/// Whether this is not a deleted key.
+pub(super) fn exists(pair: &io::Result<Pair<'_>>) -> bool {
+    !matches!(pair, Ok(Pair::Recent(Change { value: None, .. })))
+}
+
+/// Merges pairs in order. Of a key in both, only the newer one stays.
+fn merged<'a>(
+    newer: impl Iterator<Item = io::Result<Pair<'a>>>,
+    older: impl Iterator<Item = io::Result<Pair<'a>>>,
+) -> impl Iterator<Item = io::Result<Pair<'a>>> {
+    let (mut newer, mut older) = (newer.peekable(), older.peekable());
+    iter::from_fn(move || {
+        let order = match (newer.peek(), older.peek()) {
+            (Some(Ok(newer)), Some(Ok(older))) => newer.key().cmp(older.key()),
+            (Some(_), None) => Ordering::Less,
+            // Also for an error of the files.
+            _ => Ordering::Greater,
+        };
+        if order.is_eq() {
+            older.next();
+        }
+        if order.is_le() { newer.next() } else { older.next() }
+    })
+}
+
+impl Pair<'_> {
+    fn key(&self) -> &[u8] {
+        match self {
+            Self::Stored(row) => row.key(),
+            Self::Recent(change) => change.key.as_bytes(),
+        }
+    }
+
+    /// The key, the revision and the value.
+    pub(super) fn parts(&self) -> io::Result<(&str, u64, &[u8])> {
+        match self {
+            Self::Stored(row) => row.pair(),
+            Self::Recent(change) => {
+                Ok((&change.key, change.revision, change.value.as_deref().unwrap_or_default()))
+            }
+        }
+    }
+}
