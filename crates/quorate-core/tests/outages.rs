@@ -197,3 +197,18 @@ fn a_candidate_that_never_wins_does_not_keep_a_needed_voter_from_campaigning() {
     assert!(voter.vote_request(Time::from_millis(600), &ask(3, 1, last)).message.granted);
     assert_eq!(voter.deadline(), deadline);
 }
+
+/// 1 reaches only 2, and takes its vote from all other candidates, whose timers are slower.
+#[test]
+fn a_candidate_that_loses_again_and_again_does_not_keep_a_voter_from_campaigning() {
+    let mut cluster = founded(Options::default(), 5, 0);
+    let voter = cluster.replica(2);
+    let last = voter.log().last().cloned();
+    let deadlines = [2, 3, 4, 5, 6].map(|term| {
+        let request = VoteRequest { vote: Vote::new(term, 1), last, transfer: false };
+        assert!(voter.vote_request(Time::from_millis(300 + 100 * term), &request).message.granted);
+        voter.deadline()
+    });
+    assert!(deadlines[0] < deadlines[1] && deadlines[1] < deadlines[2], "{deadlines:?}");
+    assert_eq!(deadlines[2..], [deadlines[2]; 3]);
+}
