@@ -187,6 +187,8 @@ pub(crate) struct Flight<C: RaftTypeConfig> {
     entries_max: AtomicU64,
     /// The log store returned no entries although there must be some.
     starved: AtomicBool,
+    /// A request with entries has received a response.
+    carried: AtomicBool,
 }
 
 impl<C: RaftTypeConfig> Flight<C> {
@@ -201,6 +203,7 @@ impl<C: RaftTypeConfig> Flight<C> {
             seen: AtomicU64::new(u64::MAX),
             entries_max: AtomicU64::new(entries_max),
             starved: AtomicBool::new(false),
+            carried: AtomicBool::new(false),
         }
     }
 
@@ -216,7 +219,16 @@ impl<C: RaftTypeConfig> Flight<C> {
     /// Removes the oldest request, which now has a response.
     pub(crate) fn pop(&self) -> Option<Sent<C>> {
         self.answered.fetch_add(1, Ordering::Relaxed);
-        self.lock().pop_front()
+        let oldest = self.lock().pop_front();
+        if oldest.as_ref().is_some_and(|(_, _, entries)| *entries > 0) {
+            self.carried.store(true, Ordering::Relaxed);
+        }
+        oldest
+    }
+
+    /// Whether any request with entries received a response.
+    pub(crate) fn has_carried(&self) -> bool {
+        self.carried.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
