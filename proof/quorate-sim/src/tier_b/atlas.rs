@@ -30,6 +30,10 @@ impl<C: Types> Swarm<C> {
     /// Whether the others still form a quorum, and every quorum of them has all committed entries, without this
     /// machine.
     fn may_lose(&self, id: u64) -> bool {
+        // Nodes that have voted for the founder refuse to bootstrap, and until a commit only it may have the first entry.
+        if id == 1 && self.cluster.watch.committed_end() == 0 {
+            return false;
+        }
         let stays = |voter: u64| voter != id && !self.cluster.is_damaged(voter);
         let memberships = self.cluster.watch.voters();
         let log_only = self.cluster.keeps.log_only_nodes();
