@@ -245,7 +245,20 @@ async fn an_entry_that_takes_longer_than_any_timeout_arrives() {
     wait.applied_index_at_least(Some(end), "fed").await.unwrap();
 }
 
-/// As above, but the network reports progress.
+#[tokio::test(start_paused = true)]
+async fn a_lost_connection_is_noticed_as_soon_after_many_others() {
+    let (cluster, leader, [peer, _]) = Cluster::of_three(config()).await;
+    for round in 0..6 {
+        cluster.router.hang_kind(peer, Kind::Append);
+        let end = write(&leader, 1).await;
+        elapse(Duration::from_millis(10)).await;
+        cluster.router.restore(peer);
+        let wait = cluster.nodes[&peer].wait(Some(Duration::from_secs(6)));
+        assert!(wait.applied_index_at_least(Some(end), "fed").await.is_ok(), "round {round}");
+    }
+}
+
+/// An entry takes longer than any timeout, but the network reports progress.
 #[tokio::test(start_paused = true)]
 async fn an_entry_is_sent_once_as_long_as_it_moves() {
     let (cluster, leader, [slow, _]) = Cluster::of_three(config()).await;
