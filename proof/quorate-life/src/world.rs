@@ -389,12 +389,7 @@ impl World {
         }
         let is_too_old = self.machine(number).is_older && words.contains("start the node with their program");
         let excuse = excuse.or_else(|| is_too_old.then(|| "it runs an older build".to_owned()));
-        // A repair begins with a new log or a new state. Other starts need no space.
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
-        let lacks_room = self.machine(number).room != Room::Plenty
-            && self.model.directory(&uid).damage.is_some()
-            && words.contains("make room on its file system");
-        let excuse = excuse.or_else(|| lacks_room.then(|| "it has no space for a repair".to_owned()));
+        let excuse = excuse.or_else(|| self.lacks_room(number, &words).then(|| "it has no space".to_owned()));
         let machine = self.machine(number);
         if let Some(panic) = machine.panicked() {
             return broken(Promise::Runs, format!("machine {number} panicked: {panic}"));
@@ -409,6 +404,18 @@ impl World {
             return broken(Promise::SaysWhy, format!("machine {number} ended with {status}:\n{words}"));
         }
         Ok(())
+    }
+
+    /// Whether a node rightly refuses to start on a full disk. A repair and a move to disk begin with a new log or a new state.
+    /// Other starts need no space.
+    fn lacks_room(&mut self, number: u8, words: &str) -> bool {
+        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let is_damaged = self.model.directory(&uid).damage.is_some();
+        let machine = self.machine(number);
+        let states = crate::machine::files(&machine.data().join("state"));
+        let has_state = states.iter().any(|file| file.extension().is_some_and(|ending| ending == "whole"));
+        let needs_room = is_damaged || !has_state && words.contains("state; make room");
+        machine.room != Room::Plenty && needs_room && words.contains("make room on its file system")
     }
 
     /// Why the node of a machine may end by itself.
