@@ -414,8 +414,8 @@ impl World {
         let machine = self.machine(number);
         let states = crate::machine::files(&machine.data().join("state"));
         let has_state = states.iter().any(|file| file.extension().is_some_and(|ending| ending == "whole"));
-        let needs_room = is_damaged || !has_state && words.contains("state; make room");
-        machine.room != Room::Plenty && needs_room && words.contains("make room on its file system")
+        let needs_room = is_damaged || !has_state && words.contains("state; make space");
+        machine.room != Room::Plenty && needs_room && words.contains("make space on its file system")
     }
 
     /// Why the node of a machine may end by itself.

@@ -121,7 +121,7 @@ async fn a_node_without_space_to_begin_a_repair_asks_for_space() {
     fs::create_dir(disk.path.join("moved")).unwrap();
     disk.fill(0);
     let refusal = stderr(&server.run().await);
-    assert!(refusal.contains("make room on its file system"), "{refusal}");
+    assert!(refusal.contains("make space on its file system"), "{refusal}");
     disk.make_space();
     server.start();
     server.caught_up().await;
