@@ -5,7 +5,7 @@
 //! while `n` clients use all that they can, each has one part of `n + 1`, and the last part is free for the next client.
 //!
 //! Large requests leave some of each share to small ones. And while requests are rejected, the listener closes the
-//! connections of slow readers. So these keep nobody out for long, not even clients behind the same proxy.
+//! connections of slow readers. So slow readers block other clients only briefly, even behind the same proxy.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
