@@ -114,7 +114,7 @@ impl Directory for DiskDirectory {
         let owner = format!("{}\n", std::process::id());
         let _ =
             FileExt::write_all_at(&file, owner.as_bytes(), 0).and_then(|()| file.set_len(owner.len() as u64));
-        Ok(DirectoryLock { _file: file })
+        Ok(DirectoryLock { file })
     }
 
     fn new_id(&self) -> u128 {
@@ -147,7 +147,14 @@ pub(crate) fn out_of_descriptors() -> io::Error {
 /// Lock on a [`DiskDirectory`]; released on drop or when the process dies.
 #[derive(Debug)]
 pub struct DirectoryLock {
-    _file: File,
+    file: File,
+}
+
+impl Drop for DirectoryLock {
+    /// Closing is not enough: a child process that another thread is starting has a copy of the file until it runs.
+    fn drop(&mut self) {
+        let _ = flock(&self.file, FlockOperation::Unlock);
+    }
 }
 
 impl StoredFile for File {
@@ -176,5 +183,21 @@ impl StoredFile for File {
 
     fn size(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_ends_although_a_child_process_has_a_copy_of_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = DiskDirectory::open(dir.path()).unwrap();
+        let lock = directory.lock().unwrap();
+        let _copy = lock.file.try_clone().unwrap();
+        assert!(directory.lock().is_err());
+        drop(lock);
+        assert!(directory.lock().is_ok());
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod check;
 pub(crate) mod files;
 pub(crate) mod identity;
 pub(crate) mod joining;
+pub(crate) mod locked;
 pub(crate) mod log;
 pub(crate) mod log_only;
 pub(crate) mod parts;

@@ -4,7 +4,7 @@
 //! from a data directory can be restored too.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use quorate_log::{DiskDirectory, LogError, SnapshotExport, SnapshotReader, snaps
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::disk::files::{sync_parent, try_lock, unfinished_name};
+use crate::disk::files::{sync_parent, unfinished_name};
+use crate::disk::locked::Locked;
 use crate::state::header::read_header;
 use crate::state::raft_types::{NodeConfig, Position};
 use crate::state::stream::Stream;
@@ -213,8 +214,7 @@ fn describe(
 pub struct BackupFile {
     path: PathBuf,
     unfinished: PathBuf,
-    /// Locked while it is written.
-    file: File,
+    file: Locked,
     /// Size of the data that was written since the last sync.
     unsynced: usize,
     is_complete: bool,
@@ -237,10 +237,9 @@ impl BackupFile {
             let mut options = OpenOptions::new();
             let opened =
                 options.create(true).truncate(false).read(true).write(true).mode(0o600).open(&unfinished);
-            let file = opened.map_err(io)?;
-            if !try_lock(&file).map_err(io)? {
+            let Ok(file) = opened.and_then(Locked::try_new).map_err(io)? else {
                 return Err(BackupError::InUse { file: unfinished });
-            }
+            };
             // The previous owner of the lock may have renamed or removed the file since it was opened.
             let inode = file.metadata().map_err(io)?.ino();
             if fs::metadata(&unfinished).is_ok_and(|named| named.ino() == inode) {

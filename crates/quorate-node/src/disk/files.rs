@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::disk::locked::Locked;
 use crate::disk::place::write_in_place;
 use crate::input;
 use crate::types::error::StartError;
@@ -75,14 +76,13 @@ fn is_free(dir: &Path) -> io::Result<bool> {
 }
 
 /// Creates an empty directory, or empties what an earlier process left behind. Returns its lock.
-fn open_unfinished(dir: &Path) -> Result<File, StartError> {
+fn open_unfinished(dir: &Path) -> Result<Locked, StartError> {
     let failed = |error: io::Error| StartError::io("create", dir, &error);
     loop {
         create_private_dir(dir)?;
-        let lock = File::open(dir).map_err(failed)?;
-        if !try_lock(&lock).map_err(failed)? {
+        let Ok(lock) = File::open(dir).and_then(Locked::try_new).map_err(failed)? else {
             return Err(StartError::DataDirLocked { dir: dir.to_owned(), pid: None });
-        }
+        };
         // The previous owner of the lock may have renamed or removed the directory since it was opened.
         let inode = lock.metadata().map_err(failed)?.ino();
         if fs::metadata(dir).is_ok_and(|named| named.ino() == inode) {
@@ -178,13 +178,4 @@ pub(crate) fn create_private_dir(dir: &Path) -> Result<(), StartError> {
         .map_err(|error| StartError::io("create", dir, &error))?;
     write_in_place(dir);
     Ok(())
-}
-
-/// Locks a file or a directory until it is closed. Returns false if another process has the lock.
-pub(crate) fn try_lock(file: &File) -> io::Result<bool> {
-    match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(true),
-        Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
 }

@@ -16,9 +16,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::files::{
-    create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent, try_lock,
+    create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
 };
 use crate::disk::joining;
+use crate::disk::locked::Locked;
 use crate::disk::parts::{self, Owner};
 use crate::disk::repair;
 use crate::disk::repair::create_first_log;
@@ -551,7 +552,7 @@ fn fnv1a(domain: &[u8], bytes: &[u8]) -> u128 {
 /// An exclusive lock of a directory. The system releases it when the process ends.
 #[derive(Debug)]
 struct DirLock {
-    _file: File,
+    _file: Locked,
     inode: Inode,
 }
 
@@ -568,19 +569,13 @@ impl DirLock {
     fn acquire(dir: &Path) -> Result<Self, StartError> {
         let path = dir.join(LOCK_FILE);
         let failed = |error: io::Error| StartError::io("lock", &path, &error);
-        let mut file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .read(true)
-            .write(true)
-            .open(&path)
-            .map_err(failed)?;
-        if !try_lock(&file).map_err(failed)? {
+        let opened = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path);
+        let mut file = opened.and_then(Locked::try_new).map_err(failed)?.map_err(|held| {
             let mut pid = String::new();
-            let read = (&file).take(20).read_to_string(&mut pid);
+            let read = held.take(20).read_to_string(&mut pid);
             let pid = read.ok().and_then(|_| pid.trim().parse().ok());
-            return Err(StartError::DataDirLocked { dir: dir.to_owned(), pid });
-        }
+            StartError::DataDirLocked { dir: dir.to_owned(), pid }
+        })?;
         // The process id, for the error message of a second process. Ignore errors, such as a full disk.
         let owner = format!("{}\n", std::process::id());
         let _ = file.write_all(owner.as_bytes()).and_then(|()| file.set_len(owner.len() as u64));

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree as _, AnyTree, Error, InternalValue, SeqNo, SequenceNumberCounter};
-use rustix::fs::fstatvfs;
+use rustix::fs::{FlockOperation, flock, fstatvfs};
 
 use crate::disk::tables::guard;
 
@@ -153,6 +153,13 @@ impl Files {
             }
         }
         Ok(())
+    }
+}
+
+impl Drop for Folder {
+    /// Closing is not enough: a child process that another thread is starting has a copy of the file until it runs.
+    fn drop(&mut self) {
+        let _ = flock(&self.file, FlockOperation::Unlock);
     }
 }
 

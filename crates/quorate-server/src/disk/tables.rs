@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, iter, str, thread};
+use std::{env, io, iter, str, thread};
 
 use imbl::OrdMap;
 use lsm_tree::config::PartitioningPolicy;
@@ -102,6 +102,7 @@ impl Tables {
     ///
     /// [`InvalidData`](io::ErrorKind::InvalidData) if they are damaged, and errors of the disk.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Summary)> {
+        check_working_directory()?;
         let folder = File::open(path)?;
         lock_folder(&folder)?;
         check_list(path)?;
@@ -385,6 +386,15 @@ fn decode(stored: &[u8]) -> io::Result<(u64, &[u8])> {
     let (revision, value) =
         stored.split_first_chunk().ok_or_else(|| invalid("a stored value is too short"))?;
     Ok((u64::from_le_bytes(*revision), value))
+}
+
+/// Checks that the process has a working directory. The tree panics without one, although it does not use it.
+fn check_working_directory() -> io::Result<()> {
+    env::current_dir().map(drop).map_err(|error| {
+        io::Error::other(format!(
+            "the working directory of the process is gone ({error}); start the node from a directory that exists"
+        ))
+    })
 }
 
 /// Locks a folder, which the tree does not. An earlier node of the same process may be closing it.

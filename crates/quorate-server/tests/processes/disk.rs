@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quorate_node::AlarmKind;
 
-use crate::cluster::{Cluster, PROGRAM, Server, Writer, quorate, stderr};
+use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, free_address, quorate, stderr};
 
 /// A short log, so that members that lag receive the whole state.
 const SHORT_LOG: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
@@ -48,6 +48,22 @@ async fn no_acknowledged_write_is_lost_when_nodes_are_killed() {
         writer.compare(cluster.server(id)).await;
     }
     writer.check(cluster.server(2)).await;
+}
+
+#[tokio::test]
+async fn a_node_without_a_working_directory_says_so() {
+    let place = tempfile::tempdir().unwrap();
+    let mut shell = tokio::process::Command::new("sh");
+    shell
+        .current_dir(place.path())
+        .args(["-c", r#"mkdir gone && cd gone && rmdir ../gone && exec "$0" "$@""#, PROGRAM])
+        .args(["serve", "--id", "1", "--state", "disk", "--listen", &free_address()])
+        .args(["--peer-listen", &free_address(), "--data"])
+        .arg(place.path().join("data"))
+        .kill_on_drop(true);
+    let error = stderr(&tokio::time::timeout(LONG, shell.output()).await.unwrap().unwrap());
+    assert!(error.contains("start the node from a directory that exists"), "{error}");
+    assert!(!error.contains("panicked") && !error.contains("away"), "{error}");
 }
 
 #[tokio::test]
