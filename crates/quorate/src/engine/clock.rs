@@ -2,7 +2,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -36,7 +35,7 @@ pub(crate) async fn run<C: RaftTypeConfig>(host: Arc<Host<C>>) {
             })
             .await;
         }
-        if host.tick_enabled.load(Ordering::Acquire) && host.now() >= earliest {
+        if host.look(|state| state.tick_enabled) && host.now() >= earliest {
             host.counting.notification(NotificationName::Tick);
             let random = random::<C>();
             let (now, rounds) = host.step(|state, now| {

@@ -222,9 +222,10 @@ impl<C: RaftTypeConfig> Drop for Place<'_, C> {
 }
 
 impl<C: RaftTypeConfig> State<C> {
-    /// Whether writes need not wait: there is room for them, or this node refuses them anyway.
+    /// Whether writes need not wait: there is room for them, or this node refuses them anyway. A sole voter refuses
+    /// none during its election.
     fn can_answer_writes(&self, now: Time) -> bool {
-        self.room() > 0 || self.replica.refusal(now).is_some()
+        !self.is_about_to_lead() && (self.room() > 0 || self.replica.refusal(now).is_some())
     }
 
     /// Whether the next [`Host::step`] handles waiting writes.

@@ -1,7 +1,6 @@
 //! Manual triggers and runtime switches.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use quorate_core::{Options, Standing};
 
@@ -168,7 +167,7 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     /// Turns the node's timers on or off. Without them there are no elections, heartbeats or other timeouts. See
     /// [`Config::enable_tick`](crate::Config::enable_tick).
     pub fn tick(&self, enabled: bool) {
-        self.host.tick_enabled.store(enabled, Ordering::Release);
+        self.host.step(|state, _| state.tick_enabled = enabled);
         self.host.clock_work.raise();
     }
 
@@ -199,7 +198,7 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
 
     /// Whether the node's timers are on.
     pub fn is_tick_enabled(&self) -> bool {
-        self.host.tick_enabled.load(Ordering::Acquire)
+        self.host.look(|state| state.tick_enabled)
     }
 
     /// Whether a leader sends heartbeats automatically.
