@@ -72,6 +72,8 @@ pub struct Options {
     pub elect: bool,
     /// Send heartbeats every `heartbeat_interval`.
     pub heartbeat: bool,
+    /// Accept proposals although no quorum has confirmed the leader within its lease.
+    pub propose_without_lease: bool,
     /// Campaign at once after a restart, if this node led before.
     pub restore_leader: bool,
     /// Whether a new leader ends a joint configuration that it inherits, by proposing the uniform one.
@@ -117,6 +119,7 @@ impl Default for Options {
             pre_vote: false,
             elect: true,
             heartbeat: true,
+            propose_without_lease: false,
             restore_leader: true,
             finish_joint: true,
             allow_log_reversion: false,

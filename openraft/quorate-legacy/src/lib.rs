@@ -19,6 +19,11 @@
 pub mod network_v1;
 pub mod storage_v1;
 
+/// The sender of chunks by itself, for networks with other types than those of [`network_v1`].
+pub mod chunks {
+    pub use crate::network_v1::sender::{Link, Outcome, send};
+}
+
 /// Re-exports [`network_v1`].
 ///
 /// [`storage_v1`] is not included, because its `RaftLogReader` has the name of a trait of the library.

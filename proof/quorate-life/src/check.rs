@@ -19,6 +19,9 @@ const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// Election timeouts for which a preferred node that is not fit must not become the leader. A leader waits for eight of them.
 const PREFERRED_TIMEOUTS: u32 = 20;
 
+/// Free space below which a node must report a full disk, in bytes.
+const FULL_BYTES: u64 = 1024 * 1024;
+
 /// Alarms that a node must not have while all members are fit.
 const FALSE_ALARMS: [&str; 7] =
     ["no_leader", "lost_majority", "silent_member", "no_space", "disk_hangs", "repairing", "certificate"];
@@ -204,13 +207,15 @@ impl World {
         let wants_to_vote =
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
         let machine = self.machine(number);
+        // A node may have freed space since its disk was filled, by purging its log.
+        let mut mounts = machine.mount.iter().chain(&machine.state_mount);
+        let is_full = machine.room == Room::None && mounts.any(|mount| mount.free() < FULL_BYTES);
         let (kinds, texts): (Vec<&str>, Vec<&str>) =
             report.alarms.iter().map(|(kind, text)| (kind.as_str(), text.as_str())).unzip();
         let lie = if machine.hangs && report.cluster.is_some() && (is_ready || !kinds.contains(&"disk_hangs"))
         {
             "has a disk that hangs, and is ready or has no alarm"
-        } else if machine.room == Room::None && gets_writes && !machine.hangs && !kinds.contains(&"no_space")
-        {
+        } else if is_full && gets_writes && !machine.hangs && !kinds.contains(&"no_space") {
             "has a full disk, and no alarm says so"
         } else if machine.has_expired && !texts.iter().any(|text| text.contains("has expired")) {
             "has a certificate that has expired, and no alarm says so"

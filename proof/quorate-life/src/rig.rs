@@ -94,6 +94,11 @@ impl Mount {
         Ok(Self(folder.to_owned()))
     }
 
+    /// Free space, in bytes.
+    pub(crate) fn free(&self) -> u64 {
+        rustix::fs::statvfs(&self.0).map_or(0, |disk| disk.f_bavail * disk.f_frsize)
+    }
+
     /// Changes the size, so that this many bytes are free. Fails if a node has written more than that in between.
     pub(crate) fn leave(&self, free: u64) -> Result<(), String> {
         let disk = rustix::fs::statvfs(&self.0).map_err(|error| error.to_string())?;

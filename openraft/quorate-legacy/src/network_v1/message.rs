@@ -101,7 +101,7 @@ impl<C: RaftTypeConfig> Display for SnapshotMeta<C> {
 }
 
 /// A position in a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SnapshotSegmentId {
     /// The id of the snapshot.

@@ -11,7 +11,7 @@ use openraft::errors::{NetworkError, RPCError, StorageError, StreamingError};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::SnapshotResponse;
 use openraft::type_config::TypeConfigExt;
-use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
+use openraft::type_config::alias::{SnapshotMetaOf, VoteOf};
 use openraft::{OptionalSend, RaftTypeConfig};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeek, AsyncSeekExt};
 
@@ -32,14 +32,57 @@ const RESTARTS_MAX: u32 = 8;
 const BACKOFF_LAST: Duration = Duration::from_millis(500);
 
 /// The result of sending a chunk: a response, a rejected chunk, or no response.
-type Outcome<C> = Result<Result<InstallSnapshotResponse<C>, InstallSnapshotError>, RPCError<C>>;
+pub type Outcome<C> = Result<Result<InstallSnapshotResponse<C>, InstallSnapshotError>, RPCError<C>>;
+
+/// A connection that carries chunks to one node.
+pub trait Link<C: RaftTypeConfig>: OptionalSend {
+    /// Sends one chunk.
+    fn send(
+        &mut self,
+        chunk: InstallSnapshotRequest<C>,
+        option: RPCOption,
+    ) -> impl Future<Output = Outcome<C>> + OptionalSend;
+
+    /// Delays between attempts to send a chunk.
+    fn backoff(&self) -> Backoff;
+}
+
+impl<C: RaftTypeConfig, N: RaftNetwork<C>> Link<C> for &mut N {
+    #[expect(deprecated, reason = "version 1 sends chunks")]
+    async fn send(&mut self, chunk: InstallSnapshotRequest<C>, option: RPCOption) -> Outcome<C> {
+        self.install_snapshot(chunk, option).await.decompose()
+    }
+
+    fn backoff(&self) -> Backoff {
+        N::backoff(self)
+    }
+}
+
+/// Sends `data` in chunks, and retries those that fail. Stops early if the receiver has another vote.
+///
+/// # Errors
+///
+/// [`StreamingError::StorageError`] if `data` cannot be read, or the last error of a chunk that failed too often.
+pub async fn send<C, SD>(
+    link: impl Link<C>,
+    vote: VoteOf<C>,
+    meta: SnapshotMeta<C>,
+    data: SD,
+    option: RPCOption,
+) -> Result<SnapshotResponse<C>, StreamingError<C>>
+where
+    C: RaftTypeConfig,
+    SD: AsyncRead + AsyncSeek + Unpin + OptionalSend,
+{
+    Transfer { link, vote, meta, data, option, offset: 0, failures: 0, restarts: 0, delays: None }.run().await
+}
 
 /// A transfer of a snapshot to a node.
-pub(super) struct Transfer<'a, C, N, SD>
+struct Transfer<C, L, SD>
 where
     C: RaftTypeConfig,
 {
-    network: &'a mut N,
+    link: L,
     vote: VoteOf<C>,
     meta: SnapshotMeta<C>,
     data: SD,
@@ -51,29 +94,13 @@ where
     delays: Option<Backoff>,
 }
 
-impl<'a, C, N, SD> Transfer<'a, C, N, SD>
+impl<C, L, SD> Transfer<C, L, SD>
 where
     C: RaftTypeConfig,
-    N: RaftNetwork<C>,
+    L: Link<C>,
     SD: AsyncRead + AsyncSeek + Unpin + OptionalSend,
 {
-    pub(super) fn new(
-        network: &'a mut N,
-        vote: VoteOf<C>,
-        snapshot: SnapshotOf<C, SD>,
-        option: RPCOption,
-    ) -> Self
-    where
-        SD: 'static,
-    {
-        let id = name_of::<C>(&snapshot.meta);
-        let meta = SnapshotMeta::new(snapshot.meta, id);
-        let data = snapshot.snapshot;
-        Self { network, vote, meta, data, option, offset: 0, failures: 0, restarts: 0, delays: None }
-    }
-
-    /// Sends all chunks in order. Stops early if the receiver has a greater vote.
-    pub(super) async fn run(mut self) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+    async fn run(mut self) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         let end = self.data.seek(SeekFrom::End(0)).await.map_err(|error| self.unreadable(error))?;
         loop {
             let data = self.read(end).await.map_err(|error| self.unreadable(error))?;
@@ -113,10 +140,8 @@ where
             done,
         };
         let ttl = self.option.hard_ttl();
-        #[expect(deprecated, reason = "version 1 sends chunks")]
-        let sending = self.network.install_snapshot(request, self.option.clone());
-        match C::timeout(ttl, sending).await {
-            Ok(answer) => answer.decompose(),
+        match C::timeout(ttl, self.link.send(request, self.option.clone())).await {
+            Ok(answer) => answer,
             Err(_) => {
                 let late = format!("a chunk of snapshot {} had no answer within {ttl:?}", self.place());
                 Err(NetworkError::from_string(late).into())
@@ -148,7 +173,7 @@ where
         if self.failures <= RETRIES_AT_ONCE_MAX {
             yield_once().await;
         } else {
-            let delays = self.delays.get_or_insert_with(|| self.network.backoff());
+            let delays = self.delays.get_or_insert_with(|| self.link.backoff());
             C::sleep(delays.next().unwrap_or(BACKOFF_LAST)).await;
         }
         Ok(())
@@ -164,7 +189,7 @@ where
 }
 
 /// A unique id for a transfer, made of the last index, the process id and the time.
-fn name_of<C: RaftTypeConfig>(meta: &SnapshotMetaOf<C>) -> String {
+pub(super) fn name_of<C: RaftTypeConfig>(meta: &SnapshotMetaOf<C>) -> String {
     let index = meta.last_log_id.as_ref().map_or(0, |last| last.index);
     let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     format!("{index}-{}-{}", process::id(), time.as_nanos())

@@ -1,0 +1,332 @@
+//! [`Raft`], the handle of a node, and the messages between nodes.
+
+use std::any::TypeId;
+use std::error::Error;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use message::{
+    AppendEntriesRequest, AppendEntriesResponse, ClientWriteResponse, ClientWriteResult,
+    InstallSnapshotRequest, InstallSnapshotResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
+pub use operate::RuntimeConfigHandle;
+use quorate::ReadPolicy;
+use tokio::sync::{Mutex, watch};
+
+pub use crate::RaftTypeConfig;
+use crate::bridge::boxed::{Boxed, Noted};
+use crate::bridge::network::Factory;
+use crate::bridge::storage::{Log, Machine};
+use crate::bridge::types::{Callback, Command};
+use crate::bridge::watches::Watches;
+use crate::bridge::{Convert as _, Engine};
+use crate::chunks::Streaming;
+use crate::error::{CheckIsLeaderError, ClientWriteError, Fatal, Infallible, InitializeError, RaftError};
+use crate::membership::IntoNodes;
+use crate::metrics::{RaftDataMetrics, RaftServerMetrics, Wait};
+use crate::raft::responder::{OneshotResponder, Responder};
+use crate::storage::{RaftLogStorage, RaftStateMachine};
+use crate::type_config::{InstantOf, TypeConfigExt as _};
+use crate::{
+    AsyncRuntime, ChangeMembers, Config, LogId, OptionalSend, RaftMetrics, RaftNetworkFactory, RaftState,
+    Snapshot, Vote,
+};
+
+mod message;
+mod operate;
+pub mod responder;
+pub(crate) mod state;
+
+/// Manual triggers, for operators and tests.
+pub mod trigger {
+    pub use super::operate::Trigger;
+}
+
+/// The timeout of [`Raft::wait`] if none is given: a hundred years.
+const WAIT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+type Id<C> = <C as RaftTypeConfig>::NodeId;
+type Written<C> =
+    Result<ClientWriteResponse<C>, RaftError<Id<C>, ClientWriteError<Id<C>, <C as RaftTypeConfig>::Node>>>;
+type Confirmed<C, T> = Result<T, RaftError<Id<C>, CheckIsLeaderError<Id<C>, <C as RaftTypeConfig>::Node>>>;
+type StateOf<C> = RaftState<Id<C>, <C as RaftTypeConfig>::Node, InstantOf<C>>;
+
+/// Handle of a node. Cheap to clone; dropping the last clone stops the node.
+///
+/// Each method calls the one of the same name of [`quorate::Raft`], which has the details.
+#[derive(Clone)]
+pub struct Raft<C: RaftTypeConfig> {
+    inner: Arc<Inner<C>>,
+}
+
+struct Inner<C: RaftTypeConfig> {
+    engine: Engine<C>,
+    config: Arc<Config>,
+    noted: Arc<Noted<C>>,
+    watches: Watches<C>,
+    /// The snapshot whose chunks are arriving.
+    #[cfg_attr(
+        feature = "generic-snapshot-data",
+        expect(dead_code, reason = "the application receives snapshots")
+    )]
+    streaming: Mutex<Option<Streaming<C>>>,
+}
+
+impl<C: RaftTypeConfig> Raft<C> {
+    /// Starts the node `id` from the state in its stores.
+    pub async fn new<LS, N, SM>(
+        id: C::NodeId,
+        config: Arc<Config>,
+        network: N,
+        log_store: LS,
+        state_machine: SM,
+    ) -> Result<Self, Fatal<C::NodeId>>
+    where
+        N: RaftNetworkFactory<C>,
+        LS: RaftLogStorage<C>,
+        SM: RaftStateMachine<C>,
+    {
+        let noted = Arc::new(Noted::default());
+        let machine = Machine(Boxed::new(state_machine, noted.clone()));
+        let network = Factory::<C, N>::new(id.clone(), network);
+        let engine =
+            Engine::<C>::build(id, Arc::new(config.of_engine()), network, Log(log_store), machine).await;
+        let engine = engine.map_err(|fatal| fatal.convert())?;
+        // An application that turns heartbeats off could otherwise write only just after an election.
+        engine.runtime_config().write_without_lease(true);
+        engine.run();
+        let watches = Watches::start(&engine, noted.clone());
+        Ok(Self { inner: Arc::new(Inner { engine, config, noted, watches, streaming: Mutex::default() }) })
+    }
+
+    /// Stops the node, and waits until its stores are closed.
+    pub async fn shutdown(&self) -> Result<(), <C::AsyncRuntime as AsyncRuntime>::JoinError> {
+        let ended = self.inner.engine.shutdown().await;
+        self.publish();
+        ended
+    }
+
+    /// The settings that the node was started with.
+    pub fn config(&self) -> &Arc<Config> {
+        &self.inner.config
+    }
+
+    /// Bootstraps a cluster of `members` on this node, which must be one of them and have no log or vote yet.
+    pub async fn initialize<T: IntoNodes<C::NodeId, C::Node> + Debug>(
+        &self,
+        members: T,
+    ) -> Result<(), RaftError<C::NodeId, InitializeError<C::NodeId, C::Node>>> {
+        self.published(self.inner.engine.initialize(members.into_nodes()).await.convert())
+    }
+
+    /// Whether this node has a log or a vote.
+    pub async fn is_initialized(&self) -> Result<bool, Fatal<C::NodeId>> {
+        self.inner.engine.is_initialized().await.map_err(|fatal| fatal.convert())
+    }
+
+    // --- Clients.
+
+    /// Proposes `app_data`, and returns the state machine's response once it is applied on this node.
+    pub async fn client_write<E: Error + OptionalSend>(&self, app_data: C::D) -> Written<C>
+    where
+        <C::Responder as Responder<C>>::Receiver: Future<Output = Result<ClientWriteResult<C>, E>>,
+    {
+        // The engine's own channel does what the default responder would do, and costs less.
+        let written = if TypeId::of::<C::Responder>() == TypeId::of::<OneshotResponder<C>>() {
+            self.inner.engine.client_write(Command(app_data)).await.convert()
+        } else {
+            let result = self.client_write_ff(app_data).await?.await.ok();
+            match result {
+                Some(result) => result.map_err(RaftError::APIError),
+                None => Err(self.is_initialized().await.err().unwrap_or(Fatal::Stopped).into()),
+            }
+        };
+        // One publication covers all writes that were applied together.
+        if !written.as_ref().is_ok_and(|written| self.inner.watches.shows(written.log_id.index)) {
+            self.publish();
+        }
+        written
+    }
+
+    /// Proposes `app_data` without waiting for the result, which goes to the type config's responder.
+    pub async fn client_write_ff(
+        &self,
+        app_data: C::D,
+    ) -> Result<<C::Responder as Responder<C>>::Receiver, Fatal<C::NodeId>> {
+        let (app_data, responder, receiver) = C::Responder::from_app_data(app_data);
+        let callback = Callback::new(move |result: quorate::raft::ClientWriteResult<_>| {
+            responder.send(result.convert())
+        });
+        let proposed = self.inner.engine.client_write_ff(Command(app_data), Some(callback)).await;
+        proposed.map(|()| receiver).map_err(|fatal| fatal.convert())
+    }
+
+    /// Confirms with a quorum that this node leads, and waits until it has applied all entries that a read must see.
+    pub async fn ensure_linearizable(&self) -> Confirmed<C, Option<LogId<C::NodeId>>> {
+        let read = self.inner.engine.ensure_linearizable(ReadPolicy::ReadIndex).await;
+        let read = read.map_err(|error| error.convert())?;
+        if !self.inner.watches.shows(read.index()) {
+            self.publish();
+        }
+        Ok(Some(read.log_id().clone().convert()))
+    }
+
+    /// Confirms with a quorum that this node leads. Returns the entry that a read must see, and the last applied one.
+    pub async fn get_read_log_id(
+        &self,
+    ) -> Confirmed<C, (Option<LogId<C::NodeId>>, Option<LogId<C::NodeId>>)> {
+        let ids = self.inner.engine.get_read_log_id(ReadPolicy::ReadIndex).await;
+        let (read, applied) = ids.map_err(|error| error.convert())?;
+        Ok((Some(read.log_id().clone().convert()), applied.convert()))
+    }
+
+    /// Confirms with a quorum that this node leads.
+    #[deprecated(note = "use `ensure_linearizable`")]
+    pub async fn is_leader(&self) -> Confirmed<C, ()> {
+        self.get_read_log_id().await.map(drop)
+    }
+
+    // --- Other nodes.
+
+    /// Handles entries or a heartbeat from a leader.
+    pub async fn append_entries(
+        &self,
+        rpc: AppendEntriesRequest<C>,
+    ) -> Result<AppendEntriesResponse<C::NodeId>, RaftError<C::NodeId>> {
+        self.published(self.inner.engine.append_entries(rpc.convert()).await.convert())
+    }
+
+    /// Handles a candidate's vote request.
+    pub async fn vote(
+        &self,
+        rpc: VoteRequest<C::NodeId>,
+    ) -> Result<VoteResponse<C::NodeId>, RaftError<C::NodeId>> {
+        self.published(self.inner.engine.vote(rpc.convert()).await.convert())
+    }
+
+    /// Handles a chunk of a leader's snapshot, and installs the snapshot after the last one.
+    #[cfg(not(feature = "generic-snapshot-data"))]
+    pub async fn install_snapshot(
+        &self,
+        req: InstallSnapshotRequest<C>,
+    ) -> Result<InstallSnapshotResponse<C::NodeId>, RaftError<C::NodeId, crate::error::InstallSnapshotError>>
+    {
+        use crate::chunks::{Chunked, SnapshotTransport as _};
+
+        let (vote, sender) =
+            (self.with_raft_state(|state| state.vote_ref().clone()).await?, req.vote.clone());
+        if !matches!(sender.partial_cmp(&vote), Some(order) if order.is_ge()) {
+            return Ok(InstallSnapshotResponse { vote });
+        }
+        // Held during the installation too: a state machine may receive each snapshot in the same file.
+        let mut streaming = self.inner.streaming.lock().await;
+        match Chunked::receive_snapshot(&mut streaming, self, req).await? {
+            Some(snapshot) => Ok(self.install_full_snapshot(sender, snapshot).await?.into()),
+            None => Ok(InstallSnapshotResponse { vote }),
+        }
+    }
+
+    /// Handles a leader's whole snapshot.
+    pub async fn install_full_snapshot(
+        &self,
+        vote: Vote<C::NodeId>,
+        snapshot: Snapshot<C>,
+    ) -> Result<SnapshotResponse<C::NodeId>, Fatal<C::NodeId>> {
+        self.published(
+            self.inner.engine.install_full_snapshot(vote.convert(), snapshot.convert()).await.convert(),
+        )
+    }
+
+    /// Returns empty data from the state machine, for a snapshot that the application receives itself.
+    pub async fn begin_receiving_snapshot(
+        &self,
+    ) -> Result<Box<C::SnapshotData>, RaftError<C::NodeId, Infallible>> {
+        Ok(self.new_snapshot_data().await?)
+    }
+
+    pub(crate) async fn new_snapshot_data(&self) -> Result<Box<C::SnapshotData>, Fatal<C::NodeId>> {
+        let data =
+            self.inner.engine.with_state_machine(|machine| Box::pin(machine.0.begin_receiving_snapshot()));
+        Ok(data.await.map_err(|fatal| fatal.convert())??)
+    }
+
+    // --- Observers.
+
+    /// Returns the state machine's current snapshot.
+    pub async fn get_snapshot(&self) -> Result<Option<Snapshot<C>>, RaftError<C::NodeId>> {
+        self.inner.engine.get_snapshot().await.convert()
+    }
+
+    /// The leader that this node knows. It may be outdated.
+    pub async fn current_leader(&self) -> Option<C::NodeId> {
+        self.inner.engine.current_leader().await
+    }
+
+    /// Calls `func` with a copy of the node's state.
+    pub async fn with_raft_state<F, V>(&self, func: F) -> Result<V, Fatal<C::NodeId>>
+    where
+        F: FnOnce(&StateOf<C>) -> V + OptionalSend + 'static,
+        V: OptionalSend + 'static,
+    {
+        let noted = self.inner.noted.clone();
+        let seen = self
+            .inner
+            .engine
+            .with_raft_state(move |state| func(&RaftState::of_engine(state, noted.snapshot_id())));
+        seen.await.map_err(|fatal| fatal.convert())
+    }
+
+    /// Like [`with_raft_state`](Self::with_raft_state), in a task of its own. If the node has stopped, `req` is dropped.
+    pub fn external_request<F: FnOnce(&StateOf<C>) + OptionalSend + 'static>(&self, req: F) {
+        let raft = self.clone();
+        drop(C::spawn(async move { raft.with_raft_state(req).await }));
+    }
+
+    /// Watches the metrics. They show the effect of each call of this handle that has returned.
+    pub fn metrics(&self) -> watch::Receiver<RaftMetrics<C::NodeId, C::Node>> {
+        self.inner.watches.all.subscribe(&self.inner.engine)
+    }
+
+    /// Watches the metrics of the log and the state machine.
+    pub fn data_metrics(&self) -> watch::Receiver<RaftDataMetrics<C::NodeId>> {
+        self.inner.watches.data.subscribe(&self.inner.engine)
+    }
+
+    /// Watches the vote, the role and the membership.
+    pub fn server_metrics(&self) -> watch::Receiver<RaftServerMetrics<C::NodeId, C::Node>> {
+        self.inner.watches.server.subscribe(&self.inner.engine)
+    }
+
+    /// Waits for conditions on the metrics, each for `timeout` at most.
+    pub fn wait(&self, timeout: Option<Duration>) -> Wait<C::NodeId, C::Node, C::AsyncRuntime> {
+        Wait::new(timeout.unwrap_or(WAIT_MAX), self.metrics())
+    }
+
+    fn publish(&self) {
+        self.inner.watches.publish(&self.inner.engine);
+    }
+
+    /// Returns `result` after the metrics show what led to it.
+    fn published<T>(&self, result: T) -> T {
+        self.publish();
+        result
+    }
+}
+
+impl<C: RaftTypeConfig<Responder = OneshotResponder<C>>> Raft<C> {
+    /// Changes the membership, and waits until the last entry is applied. With `retain`, removed voters become learners.
+    pub async fn change_membership(
+        &self,
+        members: impl Into<ChangeMembers<C::NodeId, C::Node>>,
+        retain: bool,
+    ) -> Written<C> {
+        let change: quorate::ChangeMembers<_, _> = members.into().convert();
+        self.published(self.inner.engine.change_membership(change, retain).await.convert())
+    }
+
+    /// Adds a learner. With `blocking`, waits until it lags by [`Config::replication_lag_threshold`] entries at most.
+    pub async fn add_learner(&self, id: C::NodeId, node: C::Node, blocking: bool) -> Written<C> {
+        self.published(self.inner.engine.add_learner(id, node, blocking).await.convert())
+    }
+}
