@@ -176,6 +176,8 @@ pub trait AsyncRuntime: Debug + 'static {
     ///
     /// The default implementation starts a thread for each call. Returns an error if the thread cannot be started or
     /// the closure panics. Dropping the future does not stop a closure that has started.
+    ///
+    /// A deterministic runtime may run the closure in the calling task instead.
     fn spawn_blocking<F, T>(f: F) -> impl Future<Output = Result<T, io::Error>> + Send
     where
         F: FnOnce() -> T + Send + 'static,

@@ -108,11 +108,10 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         assert!(rung.load(Ordering::SeqCst), "the futures are dropped with the choice between them");
     }
 
-    /// A blocking closure runs on another thread and returns its result.
-    pub(super) async fn blocking_closures_end_elsewhere() {
-        let result = Rt::spawn_blocking(|| std::thread::current().id()).await;
-        match result {
-            Ok(thread) => assert_ne!(thread, std::thread::current().id(), "another thread blocks"),
+    /// A blocking closure returns its result. It may run on any thread: a deterministic runtime has only one.
+    pub(super) async fn blocking_closures_return() {
+        match Rt::spawn_blocking(|| DRAWS).await {
+            Ok(result) => assert_eq!(result, DRAWS, "the result is that of the closure"),
             Err(error) => fail(&format!("a closure that may block should have run, not: {error}")),
         }
     }

@@ -205,6 +205,11 @@ impl AsyncRuntime for Thin {
     fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
         self.0.block_on(future)
     }
+
+    /// Without another thread, as in deterministic runtimes.
+    async fn spawn_blocking<F: FnOnce() -> T + Send, T: Send>(f: F) -> std::io::Result<T> {
+        Ok(f())
+    }
 }
 
 #[test]
