@@ -24,6 +24,8 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
 
     /// Starts an election at once, after a round of pre-votes if `pre_vote`. Does nothing on a leader, or on a learner
     /// unless a candidate with a shorter log has just asked for its vote.
+    ///
+    /// With `pre_vote`, a candidate keeps its running election until a quorum grants the pre-votes for the next one.
     pub async fn elect(&self, pre_vote: bool) -> Result<(), Fatal<C>> {
         let random = random::<C>();
         self.step(ExternalCommandName::Elect, |state, now| state.replica.elect(now, random, pre_vote))

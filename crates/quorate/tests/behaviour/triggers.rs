@@ -1,8 +1,10 @@
 //! Actions that an operator can trigger.
 
-use quorate::Config;
+use std::time::Duration;
+
 use quorate::async_runtime::WatchReceiver;
 use quorate::errors::AllowNextRevertError;
+use quorate::{Config, ServerState};
 
 use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, soon, term};
 use crate::network::{Kind, Node};
@@ -50,7 +52,7 @@ async fn a_follower_made_to_campaign_wins_once_the_leader_is_gone() {
     elapse(LONG).await;
     assert_eq!(cluster.nodes[&heir].metrics().borrow_watched().current_term, before);
     cluster.nodes[&heir].trigger().elect(true).await.unwrap();
-    cluster.nodes[&heir].wait(PATIENCE).state(quorate::ServerState::Leader, "elected").await.unwrap();
+    cluster.nodes[&heir].wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
     assert_eq!(term(&cluster.nodes[&heir]), before + 1);
 }
 
@@ -96,7 +98,7 @@ async fn a_removed_leader_steps_down_when_triggered() {
     elapse(LONG).await;
     assert!(leader.is_leader(), "told about another state than its own");
     leader.trigger().refresh_server_state(Some(vote), membership).await.unwrap();
-    leader.wait(PATIENCE).state(quorate::ServerState::Learner, "it goes").await.unwrap();
+    leader.wait(PATIENCE).state(ServerState::Learner, "it goes").await.unwrap();
     assert_eq!(term(&leader), metrics.current_term);
     cluster.router.isolate(*leader.node_id());
     let others = cluster.others(&leader);
@@ -110,7 +112,7 @@ async fn a_removed_leader_steps_down_when_triggered() {
 async fn a_removed_leader_may_be_told_without_conditions() {
     let (_cluster, leader) = removed().await;
     leader.trigger().refresh_server_state(None, None).await.unwrap();
-    leader.wait(PATIENCE).state(quorate::ServerState::Learner, "it goes").await.unwrap();
+    leader.wait(PATIENCE).state(ServerState::Learner, "it goes").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,4 +147,53 @@ async fn on_a_stopped_node_nothing_can_be_set_off() {
     switches.elect(true);
     switches.heartbeat(true);
     switches.pre_vote(true);
+}
+
+/// Three nodes without timers for elections. Returns a follower that is free to campaign, and the term of the lost leader.
+async fn without_a_leader() -> (Cluster, Node, u64) {
+    let (cluster, leader, [heir, _]) = Cluster::of_three(Config { enable_elect: false, ..config() }).await;
+    cluster.router.isolate(*leader.node_id());
+    elapse(LONG).await;
+    let heir = cluster.nodes[&heir].clone();
+    (cluster, heir, term(&leader))
+}
+
+#[tokio::test(start_paused = true)]
+async fn pre_votes_by_hand_leave_a_running_election_alone() {
+    let (cluster, heir, before) = without_a_leader().await;
+    cluster.router.delay(Duration::from_millis(50));
+    heir.trigger().elect(false).await.unwrap();
+    elapse(Duration::from_millis(20)).await;
+    heir.trigger().elect(true).await.unwrap();
+    assert_eq!(heir.metrics().borrow_watched().state, ServerState::Candidate);
+    heir.wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
+    assert_eq!(term(&heir), before + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pre_votes_by_hand_follow_a_lost_election_with_another() {
+    let (cluster, heir, before) = without_a_leader().await;
+    cluster.router.isolate(*heir.node_id());
+    for pre_vote in [false, true, true] {
+        heir.trigger().elect(pre_vote).await.unwrap();
+        elapse(LONG).await;
+        assert_eq!(term(&heir), before + 1);
+    }
+    cluster.router.restore(*heir.node_id());
+    heir.trigger().elect(true).await.unwrap();
+    heir.wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
+    assert_eq!(term(&heir), before + 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pre_votes_by_hand_cost_a_sole_candidate_no_term() {
+    let mut cluster = Cluster::new(config());
+    let before = term(&cluster.found([1]).await);
+    cluster.stop(1).await;
+    cluster.disks[&1].log.vote_gate.close();
+    let node = cluster.start(1).await;
+    node.wait(PATIENCE).state(ServerState::Candidate, "campaigns").await.unwrap();
+    node.trigger().elect(true).await.unwrap();
+    cluster.disks[&1].log.vote_gate.open();
+    assert_eq!(term(&cluster.leader().await), before + 1);
 }
