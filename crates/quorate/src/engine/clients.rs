@@ -8,6 +8,7 @@ use crate::engine::host::{Host, State};
 use crate::engine::sync::take_front;
 use crate::errors::ClientWriteError;
 use crate::log_id::LogIdOptionExt;
+use crate::runtime::AsyncRuntime;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::responder::{CoreResponder, UserResponder};
 
@@ -107,11 +108,16 @@ impl<C: RaftTypeConfig> Taken<C> {
 /// How long the clients of a former leader wait without any entry being applied, in units of `election_timeout_max`.
 const PATIENCE_TIMEOUTS: u32 = 10;
 
-/// Answers the clients of a former leader that would otherwise wait forever. Runs until the node stops.
+/// Runs until the node stops.
+pub(crate) async fn run<C: RaftTypeConfig>(host: Arc<Host<C>>) {
+    C::AsyncRuntime::select2(answer_forsaken(&host), host.until_stopped()).await;
+}
+
+/// Answers the clients of a former leader that would otherwise wait forever.
 ///
 /// Usually the next leader decides about the entries of the last one, and tells it. That never happens if the node was
 /// removed without its knowledge, if it is cut off, or if its disk hangs.
-pub(crate) async fn answer_forsaken<C: RaftTypeConfig>(host: Arc<Host<C>>) {
+async fn answer_forsaken<C: RaftTypeConfig>(host: &Host<C>) {
     let patience = Duration::from_millis(host.config.election_timeout_max) * PATIENCE_TIMEOUTS;
     // While clients wait for another leader: the end of the applied entries.
     let waits = |state: &State<C>| {

@@ -14,7 +14,7 @@ use crate::base::OptionalSend;
 use crate::engine::host::{Host, Pending, State};
 use crate::entry::{RaftEntry, RaftPayload};
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
-use crate::runtime::OneshotSender;
+use crate::runtime::{AsyncRuntime, OneshotSender, Select2};
 use crate::stats::counting::{BatchOf, CommandName, NotificationName};
 use crate::storage::{IOFlushed, RaftLogStorage};
 use crate::type_config::alias::{InstantOf, OneshotSenderOf, VoteOf};
@@ -38,7 +38,10 @@ impl<C: RaftTypeConfig, LR: OptionalSend> Readers<C, LR> {
         let (tx, rx) = C::oneshot();
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(tx);
         host.log_work.raise();
-        rx.await.ok()
+        match C::AsyncRuntime::select2(rx, host.until_stopped()).await {
+            Select2::First(reader) => reader.ok(),
+            Select2::Second(()) => None,
+        }
     }
 
     fn take(&self) -> Vec<OneshotSenderOf<C, LR>> {

@@ -94,6 +94,8 @@ pub(crate) struct Peer<C: RaftTypeConfig> {
     /// Number of the current stream; 0 for none.
     session: AtomicU64,
     closed: AtomicBool,
+    /// This node stops: requests in flight may finish.
+    draining: AtomicBool,
 }
 
 impl<C: RaftTypeConfig> Peer<C> {
@@ -112,6 +114,7 @@ impl<C: RaftTypeConfig> Peer<C> {
             snapshot_retry: Signal::default(),
             session: AtomicU64::new(0),
             closed: AtomicBool::new(false),
+            draining: AtomicBool::new(false),
         }
     }
 
@@ -149,7 +152,7 @@ impl<C: RaftTypeConfig> Peer<C> {
         self.session.load(Ordering::Acquire)
     }
 
-    /// Ends the peer's loops: the node was removed, its data changed, or this node stops.
+    /// Ends the peer's loops: the node was removed, or its data changed.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.session.store(0, Ordering::Release);
@@ -163,6 +166,16 @@ impl<C: RaftTypeConfig> Peer<C> {
         {
             signal.raise();
         }
+    }
+
+    /// Like [`close`](Self::close), but the entries in flight are not cancelled.
+    pub(crate) fn drain(&self) {
+        self.draining.store(true, Ordering::Release);
+        self.close();
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_closed(&self) -> bool {

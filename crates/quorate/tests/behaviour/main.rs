@@ -36,6 +36,7 @@ mod startup;
 #[cfg(feature = "runtime-stats")]
 mod stats;
 mod stepping_down;
+mod stopping;
 mod stores;
 mod suite;
 mod table;
