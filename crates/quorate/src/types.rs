@@ -1,5 +1,6 @@
 //! Data types that applications, peers and stores exchange with a node.
 
+pub(crate) mod append_result;
 pub(crate) mod backoff;
 pub mod base;
 pub mod batch;

@@ -24,13 +24,19 @@ where
 }
 
 /// The last durable entry.
-pub(crate) type LogProgress<C> = WatchProgress<C, Option<FlushPoint<C>>>;
+pub type LogProgress<C> = WatchProgress<C, Option<FlushPoint<C>>>;
 
 /// The last durable vote.
-pub(crate) type VoteProgress<C> = WatchProgress<C, Option<Vote<<C as RaftTypeConfig>::LeaderId>>>;
+pub type VoteProgress<C> = WatchProgress<C, Option<Vote<<C as RaftTypeConfig>::LeaderId>>>;
 
-/// A log id: the last committed or applied entry, or the last one in a snapshot.
-pub(crate) type LogIdProgress<C> = WatchProgress<C, Option<LogIdOf<C>>>;
+/// The last committed entry.
+pub type CommitProgress<C> = WatchProgress<C, Option<LogIdOf<C>>>;
+
+/// The last applied entry.
+pub type AppliedProgress<C> = WatchProgress<C, Option<LogIdOf<C>>>;
+
+/// The last entry in the newest snapshot.
+pub type SnapshotProgress<C> = WatchProgress<C, Option<LogIdOf<C>>>;
 
 impl<C, T> Clone for WatchProgress<C, T>
 where

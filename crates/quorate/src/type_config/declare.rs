@@ -16,10 +16,10 @@
 /// | `Entry` | [`impls::Entry`](crate::impls::Entry) |
 /// | `AsyncRuntime` | `impls::TokioRuntime` (feature `tokio-rt`) |
 /// | `ErrorSource` | [`impls::BoxedErrorSource`](crate::impls::BoxedErrorSource) |
+/// | `Responder<T>` | [`impls::ProgressResponder<Self, T>`](crate::impls::ProgressResponder) |
+/// | `Batch<T>` | [`impls::InlineBatch<T>`](crate::impls::InlineBatch) |
 ///
-/// Responders are [`impls::ProgressResponder`](crate::impls::ProgressResponder), and batches are
-/// [`impls::InlineBatch`](crate::impls::InlineBatch). To choose others, implement
-/// [`RaftTypeConfig`](crate::RaftTypeConfig) by hand.
+/// Write the last two without a `where` clause, as in `Batch<T> = Vec<T>`.
 ///
 #[cfg_attr(feature = "tokio-rt", doc = "```")]
 #[cfg_attr(not(feature = "tokio-rt"), doc = "```text")]
@@ -35,7 +35,7 @@
 macro_rules! declare_raft_types {
     (
         $(#[$outer:meta])* $vis:vis $config:ident
-        $(: $( $(#[$inner:meta])* $name:ident = $type:ty ),* $(,)? )?
+        $(: $( $(#[$inner:meta])* $name:ident $(<$parameter:ident>)? = $type:ty ),* $(,)? )?
     ) => {
         $(#[$outer])*
         #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
@@ -45,28 +45,31 @@ macro_rules! declare_raft_types {
             // The first type for a name counts, so the given types come before the defaults.
             $crate::macros::expand!(
                 KEYED,
-                (NAME, ATTRIBUTES, TYPE) => { ATTRIBUTES type NAME = TYPE; },
-                $($( ($name, $(#[$inner])*, $type), )*)?
-                (D, , ::std::string::String),
-                (R, , ::std::string::String),
-                (NodeId, , u64),
-                (Node, , $crate::impls::BasicNode),
-                (Term, , u64),
-                (LeaderId, , $crate::impls::leader_id_adv::LeaderId<Self::Term, Self::NodeId>),
-                (Vote, , $crate::impls::Vote<Self::LeaderId>),
-                (Payload, , $crate::impls::EntryPayload<Self::D, Self::NodeId, Self::Node>),
-                (Entry, , $crate::impls::Entry<
+                (NAME, ATTRIBUTES, PARAMETER, BOUND, TYPE) => { ATTRIBUTES type NAME PARAMETER = TYPE BOUND; },
+                $($((
+                    $name,
+                    $(#[$inner])*,
+                    $(<$parameter>)?,
+                    $(where $parameter: $crate::OptionalSend + 'static)?,
+                    $type
+                ),)*)?
+                (D, , , , ::std::string::String),
+                (R, , , , ::std::string::String),
+                (NodeId, , , , u64),
+                (Node, , , , $crate::impls::BasicNode),
+                (Term, , , , u64),
+                (LeaderId, , , , $crate::impls::leader_id_adv::LeaderId<Self::Term, Self::NodeId>),
+                (Vote, , , , $crate::impls::Vote<Self::LeaderId>),
+                (Payload, , , , $crate::impls::EntryPayload<Self::D, Self::NodeId, Self::Node>),
+                (Entry, , , , $crate::impls::Entry<
                     <Self::LeaderId as $crate::vote::RaftLeaderId>::Committed,
                     Self::Payload,
                 >),
-                (AsyncRuntime, , $crate::impls::TokioRuntime),
-                (ErrorSource, , $crate::impls::BoxedErrorSource),
+                (AsyncRuntime, , , , $crate::impls::TokioRuntime),
+                (ErrorSource, , , , $crate::impls::BoxedErrorSource),
+                (Responder, , <T>, where T: $crate::OptionalSend + 'static, $crate::impls::ProgressResponder<Self, T>),
+                (Batch, , <T>, where T: $crate::OptionalSend + 'static, $crate::impls::InlineBatch<T>),
             );
-
-            type Responder<T> = $crate::impls::ProgressResponder<Self, T>
-            where T: $crate::OptionalSend + 'static;
-            type Batch<T> = $crate::impls::InlineBatch<T>
-            where T: $crate::OptionalSend + 'static;
         }
     };
 }

@@ -7,6 +7,7 @@ use std::fmt::{Debug, Display, Formatter};
 pub use quorate_core::ids::NodeId;
 
 use crate::base::OptionalFeatures;
+use crate::membership::Membership;
 
 /// Data of a node in a membership, such as its address.
 pub trait Node: OptionalFeatures + Eq + PartialEq + Debug + Clone + 'static {}
@@ -119,5 +120,11 @@ impl<NID: NodeId, N: Node> IntoNodes<NID, N> for BTreeMap<NID, N> {
 impl<NID: NodeId, N: Node> IntoNodes<NID, N> for HashMap<NID, N> {
     fn into_nodes(self) -> BTreeMap<NID, N> {
         self.into_iter().collect()
+    }
+}
+
+impl<NID: NodeId, N: Node> From<HashMap<NID, N>> for Membership<NID, N> {
+    fn from(nodes: HashMap<NID, N>) -> Self {
+        Self::from(nodes.into_nodes())
     }
 }

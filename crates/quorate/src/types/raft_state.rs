@@ -27,6 +27,7 @@ pub struct RaftState<C: RaftTypeConfig> {
     pub server_state: ServerState,
     pub(crate) vote: VoteOf<C>,
     pub(crate) vote_last_modified: Option<InstantOf<C>>,
+    pub(crate) last_leader_contact: Option<InstantOf<C>>,
     pub(crate) local_committed: Option<LogIdOf<C>>,
     pub(crate) cluster_committed: Option<LogIdOf<C>>,
     pub(crate) applied: Option<LogIdOf<C>>,
@@ -42,6 +43,7 @@ impl<C: RaftTypeConfig> RaftState<C> {
             server_state: ServerState::default(),
             vote,
             vote_last_modified: None,
+            last_leader_contact: None,
             local_committed: None,
             cluster_committed: None,
             applied: None,
@@ -56,6 +58,12 @@ impl<C: RaftTypeConfig> RaftState<C> {
     /// When the vote changed, or its leader was last heard from. `None` before the node has started.
     pub fn vote_last_modified(&self) -> Option<InstantOf<C>> {
         self.vote_last_modified
+    }
+
+    /// When this node last received entries, a heartbeat or a snapshot from the leader of its vote. `None` on a leader, and
+    /// until the first such message after a start or a change of the vote.
+    pub fn last_leader_contact(&self) -> Option<InstantOf<C>> {
+        self.last_leader_contact
     }
 
     /// The last committed entry that this node has.

@@ -282,3 +282,25 @@ async fn a_snapshot_that_was_overtaken_does_not_bring_back_an_older_membership()
     assert_eq!(*metrics.committed_membership_config.log_id(), Some(id(3, 15)));
     assert_eq!(metrics.committed_membership_config, metrics.membership_config);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_last_contact_is_with_the_leader_of_the_current_vote_since_the_start() {
+    let contact =
+        async |node: &Node| node.with_raft_state(|state| state.last_leader_contact()).await.unwrap();
+    let (mut cluster, leader, [first, second]) =
+        Cluster::of_three(Config { enable_elect: false, ..config() }).await;
+    let follower = cluster.nodes[&first].clone();
+    let earlier = contact(&follower).await.unwrap();
+    elapse(LONG).await;
+    cluster.router.isolate(*leader.node_id());
+    let last = contact(&follower).await;
+    assert!(last > Some(earlier));
+    elapse(LONG).await;
+    assert_eq!((contact(&follower).await, contact(&leader).await), (last, None));
+
+    cluster.stop(second).await;
+    follower.trigger().elect(false).await.unwrap();
+    assert_eq!(contact(&follower).await, None, "its vote has changed");
+    cluster.router.isolate(second);
+    assert_eq!(contact(&cluster.start(second).await).await, None, "it has only read its vote from the disk");
+}

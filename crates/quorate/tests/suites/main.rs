@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 #![allow(unreachable_pub, reason = "shared by the modules of one test binary")]
 
+mod application;
 mod crash;
 mod file_store;
 mod log;

@@ -139,3 +139,22 @@ async fn macros_are_reached_through_the_library() {
     quorate::openraft_macros::expand!(!KEYED, (NAME) => { let NAME = 1; }, (one));
     assert_eq!(one, 1);
 }
+
+quorate::declare_raft_types!(
+    Generic:
+        /// Any name will do for the parameter.
+        Responder<Out> = impls::OneshotResponder<Self, Out>,
+        D = u8,
+        Batch<T> = Vec<T>,
+        Batch<T> = impls::InlineBatch<T>,
+);
+
+#[test]
+fn responders_and_batches_can_be_named() {
+    fn are_named<C>()
+    where
+        C: RaftTypeConfig<D = u8, Responder<u8> = impls::OneshotResponder<C, u8>, Batch<u8> = Vec<u8>>,
+    {
+    }
+    are_named::<Generic>();
+}

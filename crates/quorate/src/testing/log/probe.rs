@@ -15,6 +15,7 @@ use crate::storage::{ApplyResponder, RaftLogReader, RaftLogStorage, RaftLogStora
 use crate::testing::{blank_ent, log_id, membership_ent};
 use crate::type_config::alias::{EntryOf, LogIdOf, StoredMembershipOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
+use crate::types::requests::ClientWriteResponse;
 use crate::types::responder::CoreResponder;
 use crate::vote::{RaftLeaderId, RaftVote};
 
@@ -119,7 +120,19 @@ where
     C: RaftTypeConfig,
     SM: RaftStateMachine<C>,
 {
-    let (mut items, mut answers) = (Vec::new(), Vec::new());
+    responses(machine, entries).await.map(drop)
+}
+
+/// Like [`apply`], and returns the responses.
+pub(super) async fn responses<C, SM>(
+    machine: &mut SM,
+    entries: impl IntoIterator<Item = EntryOf<C>>,
+) -> io::Result<Vec<ClientWriteResponse<C>>>
+where
+    C: RaftTypeConfig,
+    SM: RaftStateMachine<C>,
+{
+    let (mut items, mut answers, mut responses) = (Vec::new(), Vec::new(), Vec::new());
     for entry in entries {
         let log_id = entry.log_id();
         let (tx, answer) = C::oneshot();
@@ -131,7 +144,10 @@ where
     machine.apply(stream::iter(items)).await?;
     for (log_id, answer) in answers {
         match C::timeout(PATIENCE, answer).await {
-            Ok(Ok(Ok(answered))) => same_ids("the entry that an answer is for", [answered.log_id], [log_id])?,
+            Ok(Ok(Ok(answered))) => {
+                same_ids("the entry that an answer is for", [&answered.log_id], [&log_id])?;
+                responses.push(answered);
+            }
             Ok(Ok(Err(error))) => return Err(io::Error::other(error.to_string())),
             Ok(Err(_)) | Err(_) => {
                 return Err(io::Error::other(format!(
@@ -140,7 +156,7 @@ where
             }
         }
     }
-    Ok(())
+    Ok(responses)
 }
 
 /// The ids of the log entries in `range`.
