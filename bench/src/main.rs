@@ -17,7 +17,6 @@ mod figures;
 mod growth;
 mod load;
 mod log;
-mod openraft_0_9;
 mod protocol;
 
 use std::process::ExitCode;
@@ -35,10 +34,21 @@ mod openraft_0_10 {
     include!("library.rs");
 }
 
+mod quorate_0_9 {
+    use quorate_v09 as lib;
+    include!("library_0_9.rs");
+}
+
+mod openraft_0_9 {
+    use ::openraft_0_9 as lib;
+    include!("library_0_9.rs");
+}
+
 /// What can be measured.
 const SUBJECTS: &[(&str, fn(Load) -> Outcome)] = &[
     ("quorate", quorate_library::run),
     ("openraft-0.10", openraft_0_10::run),
+    ("quorate-v09", quorate_0_9::run),
     ("openraft-0.9", openraft_0_9::run),
     ("quorate-pipelined", quorate_library::pipelined),
     ("openraft-pipelined", openraft_0_10::pipelined),

@@ -78,6 +78,14 @@ const COMPARISONS: &[Comparison] = &[
         kind: Kind::Short,
     },
     Comparison {
+        name: "v09",
+        about: "one program for openraft 0.9, on quorate-v09 and on openraft",
+        ours: "quorate-v09",
+        theirs: "openraft-0.9",
+        sizes: CLIENTS,
+        kind: Kind::Short,
+    },
+    Comparison {
         name: "core",
         about: "the protocol alone on one thread, by proposals in flight, beside OmniPaxos",
         ours: "quorate-core",

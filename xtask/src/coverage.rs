@@ -48,6 +48,8 @@ const GROUPS: &[Group] = &[
             "-p",
             "quorate-multi",
             "-p",
+            "quorate-v09",
+            "-p",
             "xtask",
         ],
     },

@@ -2,7 +2,7 @@
 //! own items.
 #![expect(clippy::indexing_slicing, reason = "a member that JSON lacks is null")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::Value;
@@ -40,7 +40,7 @@ impl Family {
     }
 
     /// Adds the JSON file of a crate. Returns an error if the format version is not supported.
-    fn add(&mut self, file: &Path) -> Result<(), String> {
+    pub(crate) fn add(&mut self, file: &Path) -> Result<(), String> {
         let json: Value = serde_json::from_str(&crate::read(file)?)
             .map_err(|error| format!("{} is no JSON: {error}", file.display()))?;
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -72,8 +72,13 @@ impl Family {
 
     /// The public items of a crate, with `root` as the name of the crate, and the impls of all crates.
     pub(crate) fn surface(&self, name: &str, root: &str) -> Result<Surface, String> {
+        self.surface_with(name, root, &self.crates.keys().map(String::as_str).collect::<Vec<_>>())
+    }
+
+    /// The public items of a crate, with `root` as its name, and the impls of the crates in `with`.
+    pub(crate) fn surface_with(&self, name: &str, root: &str, with: &[&str]) -> Result<Surface, String> {
         let mut walk = self.walk(name, root)?;
-        for krate in self.crates.values() {
+        for krate in with.iter().filter_map(|name| self.crates.get(*name)) {
             walk.impls(krate)?;
         }
         Ok(walk.surface)
@@ -81,11 +86,16 @@ impl Family {
 
     /// The public items and impls of a crate alone.
     pub(crate) fn own_surface(&self, name: &str) -> Result<Surface, String> {
-        let mut walk = self.walk(name, name)?;
-        if let Some(krate) = self.crates.get(name) {
-            walk.impls(krate)?;
-        }
-        Ok(walk.surface)
+        self.surface_with(name, name, &[name])
+    }
+
+    /// The names of the items that a crate defines itself.
+    pub(crate) fn defined_names(&self, name: &str) -> BTreeSet<&str> {
+        let paths = self.crates.get(name).into_iter().flat_map(|krate| krate.ids.keys());
+        let is_variant = |path: &&Vec<String>| {
+            path.iter().rev().nth(1).is_some_and(|of| of.starts_with(char::is_uppercase))
+        };
+        paths.filter(|path| !is_variant(path)).filter_map(|path| path.last()).map(String::as_str).collect()
     }
 
     fn walk(&self, name: &str, root: &str) -> Result<Walk<'_>, String> {

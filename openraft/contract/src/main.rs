@@ -1,5 +1,5 @@
 //! The command behind `cargo xtask contract`: checks that our crates have every public item that the contract lists, and
-//! those of their own releases (`released.rs`).
+//! those of their own releases (`released.rs`). `v09.rs` does the same for openraft 0.9.
 //!
 //! `lists/` contains one public item per line. A line that begins with `+` applies only with all features, one with `-`
 //! only with the default features. Our items are read from rustdoc. Intended differences are in `deliberate.txt`, with
@@ -17,6 +17,7 @@ mod parse;
 mod released;
 mod surface;
 mod ty;
+mod v09;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,12 +50,15 @@ enum Build {
     Default,
     /// All published crates with all features that have a stable API, except those that need a nightly toolchain.
     All,
+    /// The interface of openraft 0.9, and the crates that it re-exports from. Its types have the names of the library's.
+    V09,
 }
 
 impl Build {
     const fn packages(self) -> &'static [&'static str] {
         match self {
             Build::Default => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
+            Build::V09 => &["quorate", "quorate-core", "quorate-legacy", "quorate-macros", "quorate-v09"],
             Build::All => &[
                 "quorate",
                 "quorate-core",
@@ -76,6 +80,7 @@ impl Build {
     const fn features(self) -> &'static [&'static str] {
         match self {
             Build::Default => &[],
+            Build::V09 => &["quorate-v09/compat"],
             Build::All => &[
                 "quorate/compat-07",
                 "quorate/metrics-logids",
@@ -136,7 +141,10 @@ fn run(arguments: &[String]) -> Result<bool, String> {
     match arguments {
         [] => compare(""),
         [filter] if !filter.starts_with('-') => compare(filter),
-        _ => Err("usage: cargo xtask contract [part of a list's title]".to_owned()),
+        [flag, json] if flag == "--list-0.9" => v09::write_list(Path::new(json)).map(|()| true),
+        _ => {
+            Err("usage: cargo xtask contract [part of a list's title | --list-0.9 openraft.json]".to_owned())
+        }
     }
 }
 
@@ -173,6 +181,9 @@ fn compare(filter: &str) -> Result<bool, String> {
         let report = comparison.report(&total);
         print(&format!("\n== {}: {}\n{report}", pair.title, package.name))?;
         total.add(comparison);
+    }
+    if v09::TITLE.contains(filter) {
+        total.add(v09::compare(&workspace, &mut deliberate)?);
     }
     let whole = filter.is_empty();
     let is_kept = !whole || released::compare(&workspace)?;

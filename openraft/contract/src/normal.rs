@@ -118,6 +118,9 @@ fn known_supers(name: &str) -> Option<Vec<Bound>> {
         "std::cmp::PartialOrd" => &["std::cmp::PartialEq"],
         "std::error::Error" => &["std::fmt::Debug", "std::fmt::Display"],
         "std::clone::Clone" | "std::default::Default" => &["std::marker::Sized"],
+        // Private traits of openraft 0.9.
+        "NodeEssential" => &["std::clone::Clone", "std::cmp::Eq", "std::default::Default", "std::fmt::Debug"],
+        "NodeIdEssential" => &["NodeEssential", "std::cmp::Ord", "std::fmt::Display", "std::hash::Hash"],
         _ => return None,
     };
     let bound = |name: &&str| Bound::Trait { maybe: false, path: Ty::path(name, Vec::new()) };

@@ -65,7 +65,7 @@ fn items(family: &Family, package: &Package, aliases: &normal::Aliases) -> Resul
     Ok(items)
 }
 
-fn read(list: &str) -> Forms {
+pub(crate) fn read(list: &str) -> Forms {
     let lines = list.lines().filter(|line| !line.starts_with('#'));
     lines
         .map(|line| line.split_once("  ").unwrap_or((line, "")))
@@ -82,8 +82,11 @@ fn form(text: &str) -> Form {
 
 /// The list of these items.
 fn text(items: &Forms) -> String {
-    let lines = items.iter().map(|(key, form)| format!("{key}  {}", form.text).trim_end().to_owned() + "\n");
-    HEAD.to_owned() + &lines.collect::<String>()
+    HEAD.to_owned() + &lines(items)
+}
+
+pub(crate) fn lines(items: &Forms) -> String {
+    items.iter().map(|(key, form)| format!("{key}  {}", form.text).trim_end().to_owned() + "\n").collect()
 }
 
 #[cfg(test)]

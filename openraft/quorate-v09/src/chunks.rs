@@ -23,7 +23,7 @@ use crate::{
 
 /// A way to transfer snapshots.
 #[add_async_trait]
-pub trait SnapshotTransport<C: RaftTypeConfig> {
+pub trait SnapshotTransport<C: RaftTypeConfig>: OptionalSend {
     /// Sends `snapshot` with [`RaftNetwork::install_snapshot`], unless `cancel` completes first.
     async fn send_snapshot<Net: RaftNetwork<C> + ?Sized>(
         net: &mut Net,

@@ -87,13 +87,19 @@ impl<C: RaftTypeConfig> Default for Entry<C> {
     }
 }
 
-impl<C: RaftTypeConfig<D: Clone>> Clone for Entry<C> {
+impl<C: RaftTypeConfig> Clone for Entry<C>
+where
+    C::D: Clone,
+{
     fn clone(&self) -> Self {
         Self { log_id: self.log_id.clone(), payload: self.payload.clone() }
     }
 }
 
-impl<C: RaftTypeConfig<D: PartialEq>> PartialEq for Entry<C> {
+impl<C: RaftTypeConfig> PartialEq for Entry<C>
+where
+    C::D: PartialEq,
+{
     fn eq(&self, other: &Self) -> bool {
         self.log_id == other.log_id && self.payload == other.payload
     }

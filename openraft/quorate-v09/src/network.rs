@@ -21,14 +21,10 @@ pub mod snapshot_transport {
 /// Default delay between attempts to reach a node.
 const BACKOFF_DEFAULT: Duration = Duration::from_millis(500);
 
-pub(crate) type Sent<C, T, E = crate::error::Infallible> = Result<
-    T,
-    RPCError<
-        <C as RaftTypeConfig>::NodeId,
-        <C as RaftTypeConfig>::Node,
-        RaftError<<C as RaftTypeConfig>::NodeId, E>,
-    >,
->;
+type Id<C> = <C as RaftTypeConfig>::NodeId;
+type Failed<C, E> = RPCError<Id<C>, <C as RaftTypeConfig>::Node, E>;
+pub(crate) type Sent<C, T> = Result<T, Failed<C, RaftError<Id<C>>>>;
+type SentChunk<C> = Result<InstallSnapshotResponse<Id<C>>, Failed<C, RaftError<Id<C>, InstallSnapshotError>>>;
 
 /// Creates clients for other nodes.
 #[add_async_trait]
@@ -53,11 +49,7 @@ pub trait RaftNetwork<C: RaftTypeConfig>: OptionalSend + OptionalSync + 'static 
 
     /// Sends a chunk of a snapshot, for [`Raft::install_snapshot`](crate::Raft::install_snapshot).
     #[cfg(not(feature = "generic-snapshot-data"))]
-    async fn install_snapshot(
-        &mut self,
-        rpc: InstallSnapshotRequest<C>,
-        option: RPCOption,
-    ) -> Sent<C, InstallSnapshotResponse<C::NodeId>, InstallSnapshotError>;
+    async fn install_snapshot(&mut self, rpc: InstallSnapshotRequest<C>, option: RPCOption) -> SentChunk<C>;
 
     /// Sends a chunk of a snapshot. Only [`Chunked`](snapshot_transport::Chunked) calls this; the default fails.
     #[cfg(feature = "generic-snapshot-data")]
@@ -66,7 +58,7 @@ pub trait RaftNetwork<C: RaftTypeConfig>: OptionalSend + OptionalSync + 'static 
         &mut self,
         _rpc: InstallSnapshotRequest<C>,
         _option: RPCOption,
-    ) -> Sent<C, InstallSnapshotResponse<C::NodeId>, InstallSnapshotError> {
+    ) -> SentChunk<C> {
         Err(RPCError::Unreachable(crate::AnyError::error("`install_snapshot` is not implemented").into()))
     }
 

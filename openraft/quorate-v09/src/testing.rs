@@ -91,7 +91,9 @@ type Cases<C, LS, SM, B, G> = engine::Suite<Types<C>, Log<LS>, Machine<SM>, Buil
 /// Checks that a log store and a state machine keep their contract. The cases are those of [`quorate::testing::log`].
 pub struct Suite<C, LS, SM, B, G>(PhantomData<(C, LS, SM, B, G)>)
 where
-    C: RaftTypeConfig<D: Debug, R: Debug>,
+    C: RaftTypeConfig,
+    C::D: Debug,
+    C::R: Debug,
     LS: RaftLogStorage<C>,
     SM: RaftStateMachine<C>,
     B: StoreBuilder<C, LS, SM, G>,
@@ -119,7 +121,10 @@ macro_rules! cases {
 
 impl<C, LS, SM, B, G> Suite<C, LS, SM, B, G>
 where
-    C: RaftTypeConfig<D: Debug, R: Debug, NodeId: From<u64>>,
+    C: RaftTypeConfig,
+    C::D: Debug,
+    C::R: Debug,
+    C::NodeId: From<u64>,
     LS: RaftLogStorage<C>,
     SM: RaftStateMachine<C>,
     B: StoreBuilder<C, LS, SM, G>,

@@ -3,7 +3,10 @@
 use std::cmp::Ordering;
 use std::fmt::{self, Display, Formatter};
 
-pub use leader_id::{CommittedLeaderId, LeaderId};
+#[cfg(not(feature = "single-term-leader"))]
+pub use leader_id_adv::{CommittedLeaderId, LeaderId};
+#[cfg(feature = "single-term-leader")]
+pub use leader_id_std::{CommittedLeaderId, LeaderId};
 
 use crate::NodeId;
 use crate::bridge::Convert as _;
@@ -76,7 +79,7 @@ impl<NID: NodeId> LeaderId<NID> {
 }
 
 #[cfg(not(feature = "single-term-leader"))]
-mod leader_id {
+mod leader_id_adv {
     use super::*;
 
     /// A candidate or leader, ordered by term and then by node id.
@@ -112,7 +115,7 @@ mod leader_id {
 }
 
 #[cfg(feature = "single-term-leader")]
-mod leader_id {
+mod leader_id_std {
     use std::marker::PhantomData;
 
     use super::*;

@@ -21,7 +21,10 @@ pub struct AppendEntriesRequest<C: RaftTypeConfig> {
     pub leader_commit: Option<LogId<C::NodeId>>,
 }
 
-impl<C: RaftTypeConfig<Entry: Clone>> Clone for AppendEntriesRequest<C> {
+impl<C: RaftTypeConfig> Clone for AppendEntriesRequest<C>
+where
+    C::Entry: Clone,
+{
     fn clone(&self) -> Self {
         Self {
             vote: self.vote.clone(),

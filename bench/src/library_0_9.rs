@@ -1,5 +1,5 @@
-//! Three nodes of openraft 0.9 in this process. Stores, network, settings and load are those of `library.rs`, written for
-//! the traits of 0.9. Keep both files alike.
+// Three nodes in this process, for the traits of openraft 0.9. `main.rs` includes this file once for each library, as `lib`.
+// Stores, network, settings and load are those of `library.rs`. Keep both files alike.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -7,13 +7,13 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use openraft_0_9::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
-use openraft_0_9::network::RPCOption;
-use openraft_0_9::raft::{
+use lib::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use lib::network::RPCOption;
+use lib::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft_0_9::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
-use openraft_0_9::{
+use lib::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
+use lib::{
     BasicNode, Config, Entry, EntryPayload, LogId, LogState, Raft, RaftLogReader, RaftNetwork,
     RaftNetworkFactory, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageError, StoredMembership, Vote,
 };
@@ -26,7 +26,7 @@ pub struct Put {
     value: u64,
 }
 
-openraft_0_9::declare_raft_types!(pub Types: D = Put, R = u64, Node = BasicNode, SnapshotData = Vec<u64>);
+lib::declare_raft_types!(pub Types: D = Put, R = u64, Node = BasicNode, SnapshotData = Vec<u64>);
 
 type Stored<T> = Result<T, StorageError<u64>>;
 type Sent<T> = Result<T, RPCError<u64, BasicNode, RaftError<u64>>>;
