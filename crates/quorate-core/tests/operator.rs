@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_core::message::{AppendReply, VoteRequest};
-use quorate_core::work::{Event, Write};
+use quorate_core::message::{AppendReply, VoteReply, VoteRequest};
+use quorate_core::work::{Ask, Event, Write};
 use quorate_core::{ChangeRefusal, Membership, Options, Refusal, ServerState};
 use quorate_sim::tier_a::wire::Body;
 use quorate_sim::tier_a::{Cluster, Std};
@@ -260,4 +260,17 @@ fn a_peer_that_lost_its_log_is_told_of_unless_that_is_allowed() {
             cluster.stabilize();
         }
     }
+}
+
+/// The voters of openraft answer like this.
+#[test]
+fn a_pre_vote_counts_if_the_grant_contains_the_voters_own_vote() {
+    let cluster = founded(3, Options::default());
+    let (mut node, later) = (cluster.node(2).replica.clone(), quorate_core::Time::from_millis(60_000));
+    node.elect(later, 0, true);
+    let Some(Ask::PreVote(request)) = node.next_ask(&3) else { panic!("it asks for a pre-vote") };
+    let grant = VoteReply { vote: *cluster.node(3).replica.vote(), granted: true, last: request.last };
+    assert_ne!(grant.vote, request.vote);
+    node.pre_vote_answer(later, 0, &3, &request.vote, &grant);
+    assert_eq!(*node.vote(), request.vote);
 }
