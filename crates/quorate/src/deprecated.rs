@@ -77,3 +77,9 @@ compile_error!(
     "the feature `loosen-follower-log-revert` is gone: turn it off, and set `Config::allow_log_reversion` to \
      `Some(true)` on the nodes of a test that wipes its followers"
 );
+
+#[cfg(any(feature = "storage-v2", feature = "generic-snapshot-data"))]
+compile_error!(
+    "`storage-v2` and `generic-snapshot-data` are features of openraft 0.9, and `quorate` has the interface of 0.10: \
+     depend on `quorate-v09` to keep your code, or turn them off to port it"
+);

@@ -1,6 +1,9 @@
 //! A replicated key-value store over HTTP, written for the interface of openraft 0.9.
 #![forbid(unsafe_code)]
 
+// In your `Cargo.toml`: `openraft = { package = "quorate-v09", … }`. In this workspace, that name is taken.
+extern crate quorate_v09 as openraft;
+
 use std::io::Cursor;
 use std::sync::Arc;
 

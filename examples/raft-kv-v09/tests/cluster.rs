@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use openraft::StorageError;
-use openraft::testing::{StoreBuilder, Suite};
+use quorate_v09::StorageError;
+use quorate_v09::testing::{StoreBuilder, Suite};
 use raft_kv_v09::{App, LogStore, NodeId, StateMachine, TypeConfig};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;

@@ -1,6 +1,8 @@
+//! The interface of openraft 0.9.
+//!
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
-#![expect(clippy::result_large_err, reason = "the errors are those of openraft 0.9")]
+#![allow(clippy::large_enum_variant, clippy::result_large_err, reason = "the errors are those of openraft 0.9")]
 
 pub mod async_runtime;
 mod bridge;

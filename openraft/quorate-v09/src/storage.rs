@@ -5,7 +5,7 @@ use std::io;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
-pub use helper::StorageHelper;
+pub use initial_state::StorageHelper;
 pub use single::{Adaptor, RaftStorage};
 use tokio::sync::oneshot;
 
@@ -16,7 +16,7 @@ use crate::{
     add_async_trait,
 };
 
-mod helper;
+mod initial_state;
 mod single;
 
 pub(crate) type Stored<C, T> = Result<T, StorageError<<C as RaftTypeConfig>::NodeId>>;

@@ -59,6 +59,9 @@ impl<C: RaftTypeConfig, LS: RaftLogStorage<C>> quorate::storage::RaftLogStorage<
     }
 
     /// Waits for the callback, so that a store may make entries readable only then, and never has two writes at once.
+    ///
+    /// So a leader sends only entries that it has stored. That is needed if it crashes and restarts with openraft, which leads on
+    /// in the old term: it would give the log ids of lost entries to other ones.
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types<C>>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry<C>> + OptionalSend,
