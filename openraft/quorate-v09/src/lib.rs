@@ -2,7 +2,11 @@
 //!
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
-#![allow(clippy::large_enum_variant, clippy::result_large_err, reason = "the errors are those of openraft 0.9")]
+#![allow(
+    clippy::large_enum_variant,
+    clippy::result_large_err,
+    reason = "the errors are those of openraft 0.9"
+)]
 
 pub mod async_runtime;
 mod bridge;

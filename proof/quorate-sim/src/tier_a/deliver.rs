@@ -57,7 +57,9 @@ impl<L: Ids> Cluster<L> {
                 return;
             }
             Body::Vote(request) => {
+                let (vote, heard) = (node.replica.vote().clone(), node.replica.vote_heard());
                 let answer = node.replica.vote_request(now, &request);
+                self.check_patience(to, &vote, heard);
                 (answer.after, Body::VoteReply(answer.message))
             }
             Body::Transfer(transfer) => {

@@ -1,5 +1,7 @@
-//! Checks of what a leader decides on its own: which proposals it accepts, what it says that all hold, and when it hands over.
+//! Checks of what a node decides on its own: which proposals a leader accepts, what it says that all hold, when it hands over,
+//! and how long a voter waits for a candidate.
 
+use quorate_core::ids::Vote;
 use quorate_core::log::next_index;
 use quorate_core::message::Held;
 use quorate_core::{Membership, Time};
@@ -11,6 +13,9 @@ use crate::tier_a::wire::Ids;
 /// Election timeouts between the first two handovers of a node. Each further pause is at least twice as long, up to `DOUBLINGS_MAX`.
 const PAUSE_TIMEOUTS: u32 = 8;
 const DOUBLINGS_MAX: u32 = 5;
+
+/// Maximum restarts of a voter's election timer by a candidate that has lost with its vote.
+const TIMER_RESTARTS_MAX: u32 = 2;
 
 impl<L: Ids> Cluster<L> {
     /// I18: a leader accepts a proposal only if a write quorum has responded within the lease, or has just elected it. Otherwise the
@@ -38,6 +43,24 @@ impl<L: Ids> Cluster<L> {
         assert!(
             !commits(&replica.effective_membership().membership, has),
             "I18: {id} does not commit entry {next}"
+        );
+    }
+
+    /// I18: a candidate that loses again and again does not keep a voter from campaigning. `before` is the voter's vote before it
+    /// handled a vote request, and `heard` the start of its timer.
+    pub(crate) fn check_patience(&mut self, id: u64, before: &Vote<L>, heard: Option<Time>) {
+        let node = self.node_mut(id);
+        let vote = node.replica.vote();
+        if vote == before {
+            return;
+        }
+        let candidate = *vote.leader_id.node_id();
+        let has_lost = candidate == *before.leader_id.node_id() && !before.committed;
+        let is_restarted = node.replica.vote_heard() != heard;
+        node.timer_restarts = if has_lost { node.timer_restarts + u32::from(is_restarted) } else { 0 };
+        assert!(
+            node.timer_restarts <= TIMER_RESTARTS_MAX,
+            "I18: {id} keeps waiting for {candidate}, which loses again and again"
         );
     }
 

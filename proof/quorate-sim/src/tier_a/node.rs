@@ -78,6 +78,8 @@ pub struct Node<L: Ids> {
     pub backoff: BTreeMap<u64, u64>,
     pub reads: Vec<Reading<L>>,
     pub takeovers: Vec<Transfer<L>>,
+    /// How often one candidate has restarted the election timer, since it first lost with this node's vote.
+    pub timer_restarts: u32,
     /// Clients of this node that wait for their entries.
     pub clients: Vec<Id<L>>,
     /// The observer has checked all entries below this index as committed.
@@ -123,6 +125,7 @@ impl<L: Ids> Node<L> {
             backoff: BTreeMap::new(),
             reads: Vec::new(),
             takeovers: Vec::new(),
+            timer_restarts: 0,
             clients: Vec::new(),
             seen_committed: 0,
             config_moved: false,
@@ -163,6 +166,7 @@ impl<L: Ids> Node<L> {
     /// snapshot, whichever is newer. A log that the state machine contradicts is dropped. Saved commits are replayed.
     pub fn restart(&mut self, options: Options, now_us: u64, dice: u64) {
         self.up = true;
+        self.timer_restarts = 0;
         if let Some(snapshot) = &self.snapshot
             && snapshot.next() > self.sm.next()
         {
