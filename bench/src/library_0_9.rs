@@ -20,7 +20,7 @@ use lib::{
 
 use crate::load::{Load, Outcome};
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct Put {
     key: u64,
     value: u64,
