@@ -212,3 +212,16 @@ fn a_candidate_that_loses_again_and_again_does_not_keep_a_voter_from_campaigning
     assert!(deadlines[0] < deadlines[1] && deadlines[1] < deadlines[2], "{deadlines:?}");
     assert_eq!(deadlines[2..], [deadlines[2]; 3]);
 }
+
+/// A removed node with an old log asks forever. If the learner won and stepped down each time, no voter would get its turn.
+#[test]
+fn a_learner_whose_log_is_committed_does_not_campaign() {
+    let mut cluster = founded(Options::default(), 4, 0);
+    cluster.change(1, members(&[&[1, 2, 3, 4], &[1, 2, 3]], &[]), Some(true)).unwrap();
+    cluster.run(200);
+    let mut learner = cluster.replica(4).clone();
+    assert_eq!(learner.log().last(), learner.committed());
+    let request = VoteRequest { vote: Vote::new(9, 5), last: None, transfer: false };
+    assert!(!learner.vote_request(Time::from_millis(5000), &request).message.granted);
+    assert_eq!(learner.deadline(), None);
+}
