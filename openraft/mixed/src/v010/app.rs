@@ -1,0 +1,231 @@
+//! The application for 0.10: its types, its network, and its calls of `Raft`.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::stream::{BoxStream, Stream, StreamExt};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::openraft::async_runtime::WatchReceiver;
+use super::openraft::errors::{
+    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
+};
+use super::openraft::impls::TokioRuntime;
+#[cfg(not(feature = "single-term-leader"))]
+use super::openraft::impls::leader_id_adv::LeaderId;
+#[cfg(feature = "single-term-leader")]
+use super::openraft::impls::leader_id_std::LeaderId;
+use super::openraft::network::{RPCOption, stream_append_sequential};
+use super::openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use super::openraft::type_config::alias::VoteOf;
+use super::openraft::{
+    self, BasicNode, ChangeMembers, Config, Raft, RaftNetworkFactory, RaftNetworkV2, ReadPolicy,
+    SnapshotPolicy,
+};
+use super::rt::deterministic_rng::DeterministicRng;
+use super::store::Snapshot;
+use crate::disk::Disk;
+use crate::member::{Member, Order, Process, Put, Rpc, View};
+use crate::run::random;
+use crate::settings::Risk;
+use crate::wire::Link;
+
+type Seeded = DeterministicRng<TokioRuntime>;
+
+openraft::declare_raft_types!(
+    pub(crate) Types: D = Put, R = Option<u64>, Node = BasicNode, LeaderId = LeaderId<u64, u64>, AsyncRuntime = Seeded
+);
+
+struct App {
+    raft: Raft<Types, Disk>,
+    disk: Disk,
+}
+
+pub(crate) async fn start(disk: Disk) -> Result<Arc<dyn Member>, Box<dyn Error>> {
+    let process = disk.process.clone();
+    let settings = &process.world.settings;
+    let config = Config {
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_every),
+        max_in_snapshot_log_to_keep: settings.entries_kept,
+        max_payload_entries: settings.payload_entries_max,
+        enable_pre_vote: Some(settings.pre_vote),
+        enable_leader_restore: (!settings.takes(Risk::LeaderRestore)).then_some(false),
+        ..Config::default()
+    };
+    let config = Arc::new(config.validate()?);
+    let raft = seeded(Raft::new(process.id, config, process, disk.clone(), disk.clone())).await?;
+    Ok(Arc::new(App { raft, disk }))
+}
+
+fn seeded<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
+    Box::pin(Seeded::scope(random(), future))
+}
+
+impl Member for App {
+    fn serve(&self, rpc: Rpc, request: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        let Self { raft, disk } = self;
+        seeded(async move {
+            match rpc {
+                Rpc::Append => disk.encode(&raft.append_entries(disk.decode(&request)).await),
+                Rpc::Vote => disk.encode(&raft.vote(disk.decode(&request)).await),
+                Rpc::PreVote => disk.encode(&raft.pre_vote(disk.decode(&request)).await),
+                Rpc::Snapshot => {
+                    let (vote, meta, snapshot) = disk.decode(&request);
+                    let answer = raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
+                    disk.encode(&answer.map_err(RaftError::<Types>::Fatal))
+                }
+                Rpc::Transfer => {
+                    let answer = raft.handle_transfer_leader(disk.decode(&request)).await;
+                    disk.encode(&answer.map_err(RaftError::<Types>::Fatal))
+                }
+            }
+        })
+    }
+
+    fn serve_stream(&self, requests: BoxStream<'static, Vec<u8>>) -> BoxStream<'static, Vec<u8>> {
+        let format = self.disk.process.world.settings.format;
+        let (raft, requests) = (self.raft.clone(), requests.map(move |request| format.decode(&request)));
+        let answers = seeded(async move { raft.stream_append(requests).boxed() }).flatten_stream();
+        answers.map(move |answer| format.encode(&answer)).boxed()
+    }
+
+    fn write(&self, put: Put) -> BoxFuture<'_, Option<Option<u64>>> {
+        seeded(async move { self.raft.client_write(put).await.ok().map(|response| response.data) })
+    }
+
+    fn confirm_read(&self) -> BoxFuture<'_, bool> {
+        let leased = self.disk.process.world.settings.takes(Risk::LeaseReads);
+        let policy = if leased { ReadPolicy::LeaseRead } else { ReadPolicy::ReadIndex };
+        seeded(async { self.raft.ensure_linearizable(policy).await.is_ok() })
+    }
+
+    fn obey(&self, order: Order) -> BoxFuture<'_, bool> {
+        let raft = &self.raft;
+        seeded(async move {
+            match order {
+                Order::Initialize(voters) => {
+                    let nodes: BTreeMap<_, _> =
+                        voters.into_iter().map(|id| (id, BasicNode::new(id))).collect();
+                    raft.initialize(nodes).await.is_ok()
+                }
+                Order::AddLearner(id) => raft.add_learner(id, BasicNode::new(id), false).await.is_ok(),
+                Order::RemoveLearner(id) => {
+                    raft.change_membership(ChangeMembers::RemoveNodes([id].into()), false).await.is_ok()
+                }
+                Order::SetVoters { voters, retain } => raft.change_membership(voters, retain).await.is_ok(),
+                Order::Snapshot => raft.trigger().snapshot().await.is_ok(),
+                Order::Purge => raft.trigger().purge_log(self.view().applied.unwrap_or(0)).await.is_ok(),
+                Order::Elect => raft.trigger().elect(self.disk.process.world.settings.pre_vote).await.is_ok(),
+                Order::TransferTo(id) => raft.trigger().transfer_leader(id).await.is_ok(),
+                Order::Shutdown => raft.shutdown().await.is_ok(),
+            }
+        })
+    }
+
+    fn view(&self) -> View {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        View {
+            leads: metrics.state.is_leader(),
+            term: metrics.current_term,
+            applied: metrics.last_applied.map(|log_id| log_id.index),
+            voters: membership.get_joint_config().clone(),
+            nodes: membership.nodes().map(|(id, _)| *id).collect(),
+            fatal: metrics.running_state.as_ref().err().map(ToString::to_string),
+        }
+    }
+}
+
+impl RaftNetworkFactory<Types> for Arc<Process> {
+    type Network = Link;
+
+    async fn new_client(&mut self, to: u64, _: &BasicNode) -> Link {
+        Link { from: self.clone(), to }
+    }
+}
+
+type Answer<T> = Result<T, RPCError<Types>>;
+
+impl RaftNetworkV2<Types> for Link {
+    type SnapshotData = Vec<u8>;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Answer<AppendEntriesResponse<Types>> {
+        call(self, Rpc::Append, request, option).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Answer<BoxStream<'s, Answer<StreamAppendResult<Types>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        if !self.from.world.settings.pipelined {
+            return stream_append_sequential(self, requests, option);
+        }
+        let answers = self.stream::<_, Result<_, Fatal<Types>>>(requests);
+        Box::pin(async move { Ok(answers.map(move |answer| flatten(self, answer)).boxed()) })
+    }
+
+    async fn vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Answer<VoteResponse<Types>> {
+        call(self, Rpc::Vote, request, option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        option: RPCOption,
+    ) -> Answer<VoteResponse<Types>> {
+        call(self, Rpc::PreVote, request, option).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        option: RPCOption,
+    ) -> Answer<TransferLeaderResponse<Types>> {
+        call(self, Rpc::Transfer, request, option).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: VoteOf<Types>,
+        snapshot: Snapshot,
+        _: impl Future<Output = ReplicationClosed> + Send + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        Ok(call(self, Rpc::Snapshot, (vote, snapshot.meta, snapshot.snapshot), option).await?)
+    }
+}
+
+async fn call<T: DeserializeOwned>(
+    link: &Link,
+    rpc: Rpc,
+    request: impl Serialize,
+    option: RPCOption,
+) -> Answer<T> {
+    let answer =
+        tokio::time::timeout(option.hard_ttl(), link.call::<Result<T, RaftError<Types>>>(rpc, &request));
+    flatten(link, answer.await.unwrap_or_else(|elapsed| Err(elapsed.into())))
+}
+
+fn flatten<T>(link: &Link, answer: io::Result<Result<T, impl Error + 'static>>) -> Answer<T> {
+    match answer {
+        Ok(answer) => answer.map_err(|error| Unreachable::new(&error).into()),
+        Err(error) if link.from.world.percent(30) => Err(Unreachable::new(&error).into()),
+        Err(error) => Err(NetworkError::new(&error).into()),
+    }
+}
