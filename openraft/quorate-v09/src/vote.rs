@@ -151,7 +151,10 @@ mod leader_id_std {
 
     impl<NID: NodeId> Display for LeaderId<NID> {
         fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-            write!(f, "{}-{:?}", self.term, self.voted_for)
+            match &self.voted_for {
+                Some(node_id) => write!(f, "T{}-N{node_id}", self.term),
+                None => write!(f, "T{}-NNone", self.term),
+            }
         }
     }
 
