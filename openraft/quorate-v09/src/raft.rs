@@ -133,20 +133,28 @@ impl<C: RaftTypeConfig> Raft<C> {
         <C::Responder as Responder<C>>::Receiver: Future<Output = Result<ClientWriteResult<C>, E>>,
     {
         // The engine's own channel does what the default responder would do, and costs less.
-        let written = if TypeId::of::<C::Responder>() == TypeId::of::<OneshotResponder<C>>() {
-            self.inner.engine.client_write(Command(app_data)).await.convert()
-        } else {
-            let result = self.client_write_ff(app_data).await?.await.ok();
-            match result {
-                Some(result) => result.map_err(RaftError::APIError),
-                None => Err(self.is_initialized().await.err().unwrap_or(Fatal::Stopped).into()),
-            }
-        };
-        // One publication covers all writes that were applied together.
-        if !written.as_ref().is_ok_and(|written| self.inner.watches.shows(written.log_id.index)) {
-            self.publish();
+        if TypeId::of::<C::Responder>() != TypeId::of::<OneshotResponder<C>>() {
+            return self.published(Box::pin(self.write_with_responder(app_data)).await);
         }
-        written
+        match self.inner.engine.client_write(Command(app_data)).await {
+            Ok(written) => {
+                self.publish_applied(written.log_id.index);
+                Ok(written.convert())
+            }
+            Err(error) => self.published(Err(error.convert())),
+        }
+    }
+
+    async fn write_with_responder<E>(&self, app_data: C::D) -> Written<C>
+    where
+        <C::Responder as Responder<C>>::Receiver: Future<Output = Result<ClientWriteResult<C>, E>>,
+    {
+        let result = self.client_write_ff(app_data).await?.await.ok();
+        match result {
+            Some(result) => result.map_err(RaftError::APIError),
+            // The responder was dropped. Any call tells why the node has stopped.
+            None => Err(self.is_initialized().await.err().unwrap_or(Fatal::Stopped).into()),
+        }
     }
 
     /// Proposes `app_data` without waiting for the result, which goes to the type config's responder.
@@ -166,9 +174,7 @@ impl<C: RaftTypeConfig> Raft<C> {
     pub async fn ensure_linearizable(&self) -> Confirmed<C, Option<LogId<C::NodeId>>> {
         let read = self.inner.engine.ensure_linearizable(ReadPolicy::ReadIndex).await;
         let read = read.map_err(|error| error.convert())?;
-        if !self.inner.watches.shows(read.index()) {
-            self.publish();
-        }
+        self.publish_applied(read.index());
         Ok(Some(read.log_id().clone().convert()))
     }
 
@@ -305,6 +311,13 @@ impl<C: RaftTypeConfig> Raft<C> {
 
     fn publish(&self) {
         self.inner.watches.publish(&self.inner.engine);
+    }
+
+    /// Publishes unless the metrics show the entry at `index` as applied. So writes that were applied together publish once.
+    fn publish_applied(&self, index: u64) {
+        if !self.inner.watches.shows(index) {
+            self.publish();
+        }
     }
 
     /// Returns `result` after the metrics show what led to it.

@@ -2,7 +2,10 @@
 //!
 //! 0.9 has no messages for pre-votes and leadership transfers. The first are off; the engine's default lets the second fail.
 
+use std::future::poll_fn;
 use std::mem::replace;
+use std::pin::{Pin, pin};
+use std::task::{Poll, ready};
 
 use quorate::errors as engine;
 use quorate::raft as message;
@@ -14,7 +17,9 @@ use crate::error::{RPCError, ReplicationClosed, Timeout};
 use crate::network::{Backoff, RPCOption, Sent};
 use crate::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use crate::type_config::TypeConfigExt as _;
-use crate::{OptionalSend, RPCTypes, RaftLogId as _, RaftNetwork, RaftNetworkFactory, RaftTypeConfig};
+use crate::{
+    AsyncRuntime, OptionalSend, RPCTypes, RaftLogId as _, RaftNetwork, RaftNetworkFactory, RaftTypeConfig,
+};
 
 /// Number of the engine's requests that are split after the network has rejected one as too large.
 const SPLIT_REQUESTS: u32 = 10;
@@ -35,7 +40,7 @@ impl<C: RaftTypeConfig, N: RaftNetworkFactory<C>> quorate::RaftNetworkFactory<Ty
 
     async fn new_client(&mut self, target: C::NodeId, node: &C::Node) -> Self::Network {
         let network = self.factory.new_client(target.clone(), node).await;
-        Client { network, id: self.id.clone(), target, entries_max: usize::MAX, splits_left: 0 }
+        Client { network, id: self.id.clone(), target, entries_max: usize::MAX, splits_left: 0, alarm: None }
     }
 }
 
@@ -46,6 +51,8 @@ pub(crate) struct Client<C: RaftTypeConfig, N> {
     /// Maximum entries in a call, while `splits_left` is not zero.
     entries_max: usize,
     splits_left: u32,
+    /// Ends at the deadline of an earlier request, or of the current one. A timer for each request would cost more.
+    alarm: Option<Pin<Box<<C::AsyncRuntime as AsyncRuntime>::Sleep>>>,
 }
 
 impl<C: RaftTypeConfig, N: RaftNetwork<C>> Client<C, N> {
@@ -55,11 +62,31 @@ impl<C: RaftTypeConfig, N: RaftNetwork<C>> Client<C, N> {
         request: AppendEntriesRequest<C>,
         option: &RPCOption,
     ) -> Sent<C, AppendEntriesResponse<C::NodeId>> {
-        let timeout = option.hard_ttl();
-        C::timeout(timeout, self.network.append_entries(request, option.clone())).await.unwrap_or_else(|_| {
-            let (id, target) = (self.id.clone(), self.target.clone());
-            Err(Timeout { action: RPCTypes::AppendEntries, id, target, timeout }.into())
+        let (timeout, mut deadline) = (option.hard_ttl(), None);
+        let mut call = pin!(self.network.append_entries(request, option.clone()));
+        poll_fn(|cx| {
+            if let Poll::Ready(sent) = call.as_mut().poll(cx) {
+                return Poll::Ready(sent);
+            }
+            let deadline = *deadline.get_or_insert_with(|| C::now() + timeout);
+            loop {
+                ready!(
+                    self.alarm.get_or_insert_with(|| Box::pin(C::sleep_until(deadline))).as_mut().poll(cx)
+                );
+                self.alarm = None;
+                if C::now() >= deadline {
+                    let (id, target) = (self.id.clone(), self.target.clone());
+                    return Poll::Ready(Err(Timeout {
+                        action: RPCTypes::AppendEntries,
+                        id,
+                        target,
+                        timeout,
+                    }
+                    .into()));
+                }
+            }
         })
+        .await
     }
 
     /// Sends a request in parts of `entries_max` entries.

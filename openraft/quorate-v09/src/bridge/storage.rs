@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 
-use futures_util::{Stream, TryStreamExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
 use quorate::storage::{EntryResponder, IOFlushed};
 use quorate::type_config::alias::{SnapshotMetaOf, StoredMembershipOf};
 use quorate::{LogIdOptionExt as _, LogState};
@@ -98,22 +98,41 @@ pub(crate) struct Reader<C: RaftTypeConfig, LR> {
     vote: Stored<C, Option<Vote<C::NodeId>>>,
 }
 
-impl<C: RaftTypeConfig, LR: RaftLogReader<C>> quorate::RaftLogReader<Types<C>> for Reader<C, LR> {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+impl<C: RaftTypeConfig, LR: RaftLogReader<C>> Reader<C, LR> {
+    async fn read(
         &mut self,
-        range: RB,
-    ) -> io::Result<Vec<Entry<C>>> {
+        range: impl RangeBounds<u64> + Clone + Debug + OptionalSend,
+    ) -> io::Result<Vec<C::Entry>> {
         // Many stores have only met half-open ranges.
         let entries = match half_open(&range) {
             (Some(start), Some(end)) => self.entries.try_get_log_entries(start..end).await,
             _ => self.entries.try_get_log_entries(range).await,
         };
-        Ok(entries.map_err(io_error)?.into_iter().map(Entry).collect())
+        entries.map_err(io_error)
+    }
+}
+
+impl<C: RaftTypeConfig, LR: RaftLogReader<C>> quorate::RaftLogReader<Types<C>> for Reader<C, LR> {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> io::Result<Vec<Entry<C>>> {
+        Ok(self.read(range).await?.into_iter().map(Entry).collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry<C>>> {
         let entries = self.entries.limited_get_log_entries(start, end).await;
         Ok(entries.map_err(io_error)?.into_iter().map(Entry).collect())
+    }
+
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<Entry<C>>> + OptionalSend {
+        match self.read(range).await {
+            Ok(entries) => stream::iter(entries.into_iter().map(|entry| Ok(Entry(entry)))).left_stream(),
+            Err(error) => stream::iter([Err(error)]).right_stream(),
+        }
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<EngineVote<C::NodeId>>> {
@@ -139,13 +158,14 @@ impl<C: RaftTypeConfig, SM: RaftStateMachine<C>> quorate::storage::RaftStateMach
         Ok((applied.convert(), membership.convert()))
     }
 
-    async fn apply<Strm>(&mut self, mut stream: Strm) -> io::Result<()>
+    async fn apply<Strm>(&mut self, mut read: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<Types<C>>>> + Unpin + OptionalSend,
     {
-        let count = stream.size_hint().0;
+        let count = read.size_hint().0;
         let (mut entries, mut responders) = (Vec::with_capacity(count), Vec::new());
-        while let Some((Entry(entry), responder)) = stream.try_next().await? {
+        while let Some(next) = read.next().await {
+            let (Entry(entry), responder) = next?;
             if let Some(responder) = responder {
                 responders.reserve(count.saturating_sub(entries.len()));
                 responders.push((entries.len(), responder));

@@ -3,7 +3,7 @@
 //! The engine publishes progress once a millisecond, and a task passes that on. An application also expects to see the effect of
 //! a call as soon as it returns. So each call publishes too, but only to channels that the application watches.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use quorate::async_runtime::WatchReceiver as _;
@@ -50,12 +50,13 @@ impl<C: RaftTypeConfig> Watches<C> {
 
     /// Brings the channels that the application watches up to date.
     pub(crate) fn publish(&self, engine: &Engine<C>) {
-        if self.all.is_watched() || self.data.is_watched() || self.server.is_watched() {
+        let (all, data, server) = (self.all.watched(), self.data.watched(), self.server.watched());
+        if all.is_some() || data.is_some() || server.is_some() {
             // This makes the engine publish.
             drop(engine.metrics());
-            self.all.publish();
-            self.data.publish();
-            self.server.publish();
+            all.inspect(|feed| feed.publish_if(false));
+            data.inspect(|feed| feed.publish_if(false));
+            server.inspect(|feed| feed.publish_if(false));
         }
     }
 
@@ -72,19 +73,25 @@ pub(crate) struct Watch<C: RaftTypeConfig, T> {
     feed: Weak<Feed<C, T>>,
     /// Held from the clone of the receiver until the channel is up to date, so that a second caller finds it so too.
     subscribing: Mutex<()>,
+    /// False if the application has no receiver. With this, writes on several threads only read shared memory.
+    may_be_watched: AtomicBool,
+    applied_end: Arc<AtomicU64>,
 }
 
 impl<C: RaftTypeConfig, T> Watch<C, T> {
     fn new(source: &Arc<Source<C>>, initial: T, update: Update<C, T>) -> (Self, Arc<Feed<C, T>>) {
         let (sender, receiver) = watch::channel(initial);
-        let feed = Arc::new(Feed { sender, source: source.clone(), update, applied_end: AtomicU64::new(0) });
+        let (subscribing, may_be_watched, applied_end) = Default::default();
+        let feed =
+            Arc::new(Feed { sender, source: source.clone(), update, applied_end: Arc::clone(&applied_end) });
         feed.publish_if(true);
-        (Self { receiver, feed: Arc::downgrade(&feed), subscribing: Mutex::default() }, feed)
+        (Self { receiver, feed: Arc::downgrade(&feed), subscribing, may_be_watched, applied_end }, feed)
     }
 
     pub(crate) fn subscribe(&self, engine: &Engine<C>) -> watch::Receiver<T> {
         let _turn = self.subscribing.lock().unwrap_or_else(PoisonError::into_inner);
         let receiver = self.receiver.clone();
+        self.may_be_watched.store(true, Ordering::SeqCst);
         // With other receivers, the channel is up to date. Writing would also deadlock a caller that borrows from one of them.
         if let Some(feed) = self.feed.upgrade().filter(|feed| feed.sender.receiver_count() == 2) {
             drop(engine.metrics());
@@ -93,20 +100,19 @@ impl<C: RaftTypeConfig, T> Watch<C, T> {
         receiver
     }
 
-    fn is_watched(&self) -> bool {
-        self.feed.upgrade().is_some_and(|feed| feed.is_watched())
+    /// The sender, if the application has a receiver.
+    fn watched(&self) -> Option<Arc<Feed<C, T>>> {
+        let feed = self.may_be_watched.load(Ordering::SeqCst).then(|| self.feed.upgrade())??;
+        if !feed.is_watched()
+            && let Ok(_turn) = self.subscribing.try_lock()
+        {
+            self.may_be_watched.store(feed.is_watched(), Ordering::SeqCst);
+        }
+        feed.is_watched().then_some(feed)
     }
 
     fn shows(&self, index: u64) -> bool {
-        self.feed
-            .upgrade()
-            .is_none_or(|feed| !feed.is_watched() || feed.applied_end.load(Ordering::Acquire) > index)
-    }
-
-    fn publish(&self) {
-        if let Some(feed) = self.feed.upgrade() {
-            feed.publish_if(false);
-        }
+        !self.may_be_watched.load(Ordering::SeqCst) || self.applied_end.load(Ordering::Acquire) > index
     }
 }
 
@@ -119,7 +125,7 @@ struct Feed<C: RaftTypeConfig, T> {
     source: Arc<Source<C>>,
     update: Update<C, T>,
     /// The channel shows all entries before this index as applied.
-    applied_end: AtomicU64,
+    applied_end: Arc<AtomicU64>,
 }
 
 impl<C: RaftTypeConfig, T> Feed<C, T> {
