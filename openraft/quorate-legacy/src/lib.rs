@@ -21,7 +21,7 @@ pub mod storage_v1;
 
 /// The sender of chunks by itself, for networks with other types than those of [`network_v1`].
 pub mod chunks {
-    pub use crate::network_v1::sender::{Link, Outcome, send};
+    pub use crate::network_v1::sender::{ChunkResult, Link, send};
 }
 
 /// Re-exports [`network_v1`].

@@ -4,7 +4,7 @@ use std::io::{self, SeekFrom};
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use quorate_legacy::chunks::{self, Link, Outcome};
+use quorate_legacy::chunks::{self, ChunkResult, Link};
 use quorate_legacy::network_v1 as legacy;
 use tokio::io::{AsyncRead, AsyncSeek, AsyncSeekExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -159,7 +159,7 @@ impl<C: RaftTypeConfig, Net: RaftNetwork<C> + ?Sized> Link<Types<C>> for Caller<
         &mut self,
         chunk: legacy::InstallSnapshotRequest<Types<C>>,
         option: RPCOption,
-    ) -> Outcome<Types<C>> {
+    ) -> ChunkResult<Types<C>> {
         let legacy::InstallSnapshotRequest { vote, offset, data, done, .. } = chunk;
         let request =
             InstallSnapshotRequest { vote: vote.convert(), meta: self.meta.clone(), offset, data, done };

@@ -32,7 +32,7 @@ const RESTARTS_MAX: u32 = 8;
 const BACKOFF_LAST: Duration = Duration::from_millis(500);
 
 /// The result of sending a chunk: a response, a rejected chunk, or no response.
-pub type Outcome<C> = Result<Result<InstallSnapshotResponse<C>, InstallSnapshotError>, RPCError<C>>;
+pub type ChunkResult<C> = Result<Result<InstallSnapshotResponse<C>, InstallSnapshotError>, RPCError<C>>;
 
 /// A connection that carries chunks to one node.
 pub trait Link<C: RaftTypeConfig>: OptionalSend {
@@ -41,7 +41,7 @@ pub trait Link<C: RaftTypeConfig>: OptionalSend {
         &mut self,
         chunk: InstallSnapshotRequest<C>,
         option: RPCOption,
-    ) -> impl Future<Output = Outcome<C>> + OptionalSend;
+    ) -> impl Future<Output = ChunkResult<C>> + OptionalSend;
 
     /// Delays between attempts to send a chunk.
     fn backoff(&self) -> Backoff;
@@ -49,7 +49,7 @@ pub trait Link<C: RaftTypeConfig>: OptionalSend {
 
 impl<C: RaftTypeConfig, N: RaftNetwork<C>> Link<C> for &mut N {
     #[expect(deprecated, reason = "version 1 sends chunks")]
-    async fn send(&mut self, chunk: InstallSnapshotRequest<C>, option: RPCOption) -> Outcome<C> {
+    async fn send(&mut self, chunk: InstallSnapshotRequest<C>, option: RPCOption) -> ChunkResult<C> {
         self.install_snapshot(chunk, option).await.decompose()
     }
 
@@ -131,7 +131,7 @@ where
         Ok(chunk)
     }
 
-    async fn send(&mut self, data: Vec<u8>, done: bool) -> Outcome<C> {
+    async fn send(&mut self, data: Vec<u8>, done: bool) -> ChunkResult<C> {
         let request = InstallSnapshotRequest {
             vote: self.vote.clone(),
             meta: self.meta.clone(),
