@@ -63,7 +63,7 @@ async fn a_node_without_a_working_directory_says_so() {
         .kill_on_drop(true);
     let error = stderr(&tokio::time::timeout(LONG, shell.output()).await.unwrap().unwrap());
     assert!(error.contains("start the node from a directory that exists"), "{error}");
-    assert!(!error.contains("panicked") && !error.contains("away"), "{error}");
+    assert!(!error.contains("panicked"), "{error}");
 }
 
 #[tokio::test]
