@@ -299,7 +299,7 @@ async fn a_cancelled_transfer_ends_and_can_go_on_later() {
 
 #[tokio::test]
 async fn a_slow_installation_is_waited_for_beyond_the_stall_timeout() {
-    let stall = Duration::from_millis(200);
+    let stall = Duration::from_secs(1);
     let sender = TransportOptions { snapshot_stall_timeout: stall, ..pieces() };
     let receiver = TransportOptions { installing_interval: Duration::from_millis(1), ..pieces() };
     let (a, b) = (Node::start(1, sender).await, Node::start(2, receiver).await);

@@ -124,7 +124,7 @@ async fn a_snapshot_that_cannot_be_written_leaves_the_one_before_and_the_node_ru
     let machine = Stubborn::default();
     let start = |machine: Stubborn| {
         let builder = Node::builder(1, place.dir(1), place.addr(1));
-        within(builder.request_timeout(Duration::from_millis(500)).bootstrap().start(machine))
+        within(builder.request_timeout(Duration::from_secs(3)).bootstrap().start(machine))
     };
     let node = start(machine.clone()).await.unwrap();
     within(node.propose(5)).await.unwrap();

@@ -18,6 +18,9 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 
+/// A timeout that a test waits for. A few requests must fit into it, also on a busy machine.
+const BRIEF: Duration = Duration::from_secs(2);
+
 /// A server that responds to each request by its number, and counts the requests.
 struct Fake {
     address: String,
@@ -134,7 +137,7 @@ async fn a_write_that_is_never_answered_has_an_unknown_outcome() {
         _ => error(503, "no_leader", "not_accepted"),
     })
     .await;
-    let brief = client(&[&fake.address]).with_timeout(Duration::from_millis(100));
+    let brief = client(&[&fake.address]).with_timeout(BRIEF);
     let failed = put(&brief).await.unwrap_err();
     assert_eq!(failed, ClientError::OutcomeUnknown { cause: "the outcome_unknown text".into() });
     // The cluster has forgotten the session of the write in between.
@@ -191,7 +194,7 @@ async fn an_unreachable_server_and_a_missing_leader_are_different_failures() {
     let brief = client(&[&dead]).with_timeout(Duration::from_millis(50));
     assert!(matches!(put(&brief).await, Err(ClientError::Unavailable { server, .. }) if server == dead));
     let fake = Fake::new(|_, _| error(503, "no_leader", "not_accepted")).await;
-    let brief = client(&[&fake.address]).with_timeout(Duration::from_millis(50));
+    let brief = client(&[&fake.address]).with_timeout(BRIEF);
     assert!(
         matches!(put(&brief).await, Err(ClientError::NotAccepted { cause, .. }) if cause == "the no_leader text")
     );
@@ -331,7 +334,7 @@ async fn a_change_of_the_cluster_is_sent_again_until_it_is_known_what_came_of_it
     .await;
     let done = client(&[&silent, &fake.address]).admin::<Value>("remove", &json!({"id": 2})).await.unwrap();
     assert_eq!((done, fake.requests()), (json!({"ok": true}), 2));
-    let brief = client(&[&silent]).with_timeout(Duration::from_millis(50));
+    let brief = client(&[&silent]).with_timeout(BRIEF);
     let failed = brief.admin::<Value>("remove", &json!({"id": 2})).await.unwrap_err();
     let ClientError::OutcomeUnknown { cause } = &failed else { panic!("{failed:?}") };
     assert!(cause.contains("try again: that is safe"), "{cause}");

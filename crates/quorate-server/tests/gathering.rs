@@ -203,18 +203,22 @@ async fn a_server_that_does_not_know_batches_gets_single_requests() {
 #[tokio::test]
 async fn a_write_that_was_sent_is_in_doubt_and_one_that_was_not_is_safe_to_repeat() {
     let slow = Slow::new(all_written).await;
-    let hasty = slow.client(Duration::from_millis(500)).await;
-    let first = put(&hasty, 1);
+    let client = slow.client(LONG).await;
+    let first = put(&client, 1);
     slow.arrived(1).await;
-    let second = put(&hasty, 2);
+    let second = put(&client, 2);
     slow.arrived(2).await;
-    let queued = hasty.put("3", Bytes::from_static(b"v")).await.unwrap_err();
+    let queued = puts(&client, [3]).await.remove(0);
+    tokio::time::pause();
+    tokio::time::advance(LONG * 2).await;
+    tokio::time::resume();
+    let queued = queued.await.unwrap().unwrap_err();
     assert!(matches!(queued, ClientError::Unavailable { .. }), "{queued}");
     for sent in [first, second] {
         assert!(matches!(sent.await.unwrap(), Err(ClientError::OutcomeUnknown { .. })));
     }
     slow.answers.add_permits(100);
-    assert_eq!(revision(put(&hasty, 4)).await, 4);
+    assert_eq!(revision(put(&client, 4)).await, 4);
     assert!(!slow.requests.lock().unwrap().concat().contains(&"3".to_owned()), "it was never sent");
 }
 
