@@ -32,7 +32,7 @@ const REQUESTS_OF_010: &[(&str, u64)] = &[("PreVote", 10), ("Append in a stream"
 /// Maximum time without a write if a follower restarts: clients pause, but no election takes place.
 const FOLLOWER_PAUSE_MS: u64 = 450;
 
-/// The same for a leader: its lease, and two election timeouts, of which one is longer for a node with a shorter log.
+/// The same for a leader: its lease, and two election timeouts. One of them is longer for a node with a shorter log.
 const LEADER_PAUSE_MS: u64 = FOLLOWER_PAUSE_MS + 300 + 300 + 900;
 
 #[test]

@@ -148,7 +148,7 @@ pub(crate) struct Shared {
 }
 
 impl Cluster {
-    /// The nodes 1 to `count`, of which 1 leads.
+    /// The nodes 1 to `count`. Node 1 leads.
     pub(crate) async fn of(count: u64, config: Config) -> Self {
         let cluster = Self::default();
         for id in 1..=count {
