@@ -2,15 +2,11 @@
 
 pub(crate) mod backup;
 pub(crate) mod check;
-pub(crate) mod files;
 pub(crate) mod identity;
 pub(crate) mod joining;
-pub(crate) mod locked;
 pub(crate) mod log;
 pub(crate) mod log_only;
 pub(crate) mod parts;
-pub(crate) mod place;
-pub(crate) mod probe;
 pub(crate) mod repair;
 pub(crate) mod replace;
 pub(crate) mod skip;

@@ -19,7 +19,7 @@ use crate::peers::fitness::Fitness;
 use crate::peers::messages::Bootstrapping;
 use crate::peers::roster::Strangers;
 use crate::peers::rounds::ReadRounds;
-use crate::peers::security::Security;
+use crate::site::security::Security;
 use crate::state::apply::Raft;
 use crate::state::limits::InFlight;
 use crate::state::raft_types::NodeConfig;

@@ -14,8 +14,8 @@ use quorate_log::{DiskDirectory, LogError, SnapshotExport, SnapshotReader, snaps
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::disk::files::{sync_parent, unfinished_name};
-use crate::disk::locked::Locked;
+use crate::site::files::{sync_parent, unfinished_name};
+use crate::site::locked::Locked;
 use crate::state::header::read_header;
 use crate::state::raft_types::{NodeConfig, Position};
 use crate::state::stream::Stream;

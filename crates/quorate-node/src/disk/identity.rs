@@ -15,16 +15,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{
-    create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
-};
 use crate::disk::joining;
-use crate::disk::locked::Locked;
 use crate::disk::parts::{self, Owner};
 use crate::disk::repair;
 use crate::disk::repair::create_first_log;
 use crate::disk::replace::{self, Part, Recovery};
 use crate::disk::states::StateFolders;
+use crate::site::files::{
+    create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
+};
+use crate::site::locked::Locked;
 use crate::types::error::StartError;
 use crate::types::member::{ClusterId, EntryId, NodeId, Uid};
 

@@ -10,7 +10,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::disk::files::{read_text, remove_file, replace_file, sync};
+use crate::site::files::{read_text, remove_file, replace_file, sync};
 use crate::types::member::NodeId;
 
 const JOINING: &str = "joining";

@@ -9,7 +9,7 @@ use std::path::Path;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 
-use crate::disk::files::{create_private_dir, remove_all, replace_file};
+use crate::site::files::{create_private_dir, remove_all, replace_file};
 use crate::state::disk_state_machine::io_error;
 use crate::state::on_disk::Machines;
 use crate::types::builder::Builder;

@@ -20,9 +20,9 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{read_small, remove_file, replace_file, sync};
 use crate::disk::repair;
 use crate::disk::states::{self, STATE};
+use crate::site::files::{read_small, remove_file, replace_file, sync};
 use crate::types::error::StartError;
 use crate::types::member::{NodeId, Uid};
 

@@ -30,14 +30,14 @@ use std::sync::{Mutex, PoisonError};
 use quorate_log::DiskDirectory;
 use tokio::sync::oneshot;
 
-use crate::disk::files::{
-    create_private_dir, create_whole, read_text, remove_all, remove_file, replace_file, sync,
-};
 use crate::disk::log::create_log;
 use crate::disk::log_only;
 use crate::disk::parts::{self, LOG, Owner, SNAPSHOTS};
 use crate::disk::states::StateFolders;
 use crate::disk::{replace, vote};
+use crate::site::files::{
+    create_private_dir, create_whole, read_text, remove_all, remove_file, replace_file, sync,
+};
 use crate::state::raft_types::Position;
 use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
 use crate::types::error::StartError;

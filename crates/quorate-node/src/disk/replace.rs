@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{read_small, remove_all, remove_file, replace_file, sync};
 use crate::disk::parts::{LOG, SNAPSHOTS};
+use crate::site::files::{read_small, remove_all, remove_file, replace_file, sync};
 use crate::types::error::StartError;
 use crate::types::member::{ClusterId, NodeId};
 use crate::types::status::LogPosition;

@@ -20,7 +20,7 @@ use std::sync::{OnceLock, PoisonError, RwLock};
 
 use quorate_grpc::NodeStart;
 
-use crate::disk::files::{read_text, replace_file_in_place, with_checksum, without_checksum};
+use crate::site::files::{read_text, replace_file_in_place, with_checksum, without_checksum};
 use crate::types::member::Uid;
 
 const FILE: &str = "starts";

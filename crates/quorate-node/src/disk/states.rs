@@ -9,8 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::disk::files::{create_private_dir, remove_all, remove_file, replace_file, sync};
 use crate::disk::parts;
+use crate::site::files::{create_private_dir, remove_all, remove_file, replace_file, sync};
 use crate::state::notes::decode_row;
 use crate::state::on_disk::Folders;
 use crate::state::raft_types::Position;

@@ -11,7 +11,6 @@ use quorate::sessions::Sessions;
 use quorate::storage::RaftLogStorage as _;
 use quorate_log::{DiskDirectory, LogError, LogStore, read_vote};
 
-use crate::disk::files::replace_file;
 use crate::disk::identity::Identity;
 use crate::disk::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
 use crate::disk::log_only;
@@ -22,6 +21,7 @@ use crate::disk::replace::{self, Part};
 use crate::disk::space::{Folders, Space};
 use crate::disk::states::{self, STATE, StateFolders};
 use crate::disk::vote;
+use crate::site::files::replace_file;
 use crate::state::old_formats::EntryCodec;
 use crate::state::on_disk::{Engines, Machines, Place, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, Position};

@@ -15,8 +15,8 @@ use std::path::Path;
 use quorate_log::{DiskDirectory, Log};
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{read_text, remove_file, sync, sync_parent, with_checksum, without_checksum};
 use crate::disk::parts::{self, Owner};
+use crate::site::files::{read_text, remove_file, sync, sync_parent, with_checksum, without_checksum};
 
 const FILE: &str = "vote";
 

@@ -8,10 +8,10 @@ use quorate::vote::leader_id_adv::LeaderId;
 use quorate::{LogId, Membership};
 use quorate_log::DiskDirectory;
 
-use crate::disk::files::create_whole;
 use crate::disk::identity::Identity;
 use crate::disk::log::{create_log, write_snapshot};
 use crate::disk::parts::{LOG, SNAPSHOTS};
+use crate::site::files::create_whole;
 use crate::state::application::{Application as _, State};
 use crate::state::header::Frozen;
 use crate::state::raft_types::{KnownMembers, Position, StoredMembership};

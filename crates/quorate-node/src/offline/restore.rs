@@ -14,11 +14,11 @@ use quorate::{LogId as RawLogId, Membership};
 use quorate_log::DiskDirectory;
 
 use crate::disk::backup::{BackupError, BackupInfo, open};
-use crate::disk::files::create_whole;
 use crate::disk::identity::Identity;
 use crate::disk::log::{create_log, encoded_vote, write_snapshot};
 use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::disk::states::StateFolders;
+use crate::site::files::create_whole;
 use crate::state::application::State;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use crate::disk::probe::Probes;
 use crate::disk::repair::Repair;
 use crate::disk::space::Space;
-use crate::peers::security::Security;
+use crate::site::probe::Probes;
+use crate::site::security::Security;
 use crate::state::replicated::Shared;
 use crate::state::settings::Settings;
 use crate::types::member::NodeId;

@@ -4,7 +4,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 
 use crate::inner::Inner;
-use crate::peers::security::Security;
+use crate::site::security::Security;
 use crate::tls::{RELOAD_INTERVAL, TlsError};
 
 impl Inner {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::address::{check_address, check_client_address};
+use crate::site::Site;
 use crate::types::attributes::AttributesChange;
 use crate::types::error::ConfigError;
 use crate::types::member::{EntryId, NodeId};
@@ -26,6 +27,8 @@ pub(crate) enum Fresh {
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder {
+    #[allow(dead_code)]
+    pub(crate) site: Site,
     pub(crate) id: NodeId,
     pub(crate) data_dir: PathBuf,
     pub(crate) listen_addr: String,
@@ -62,6 +65,7 @@ pub struct Builder {
 impl Builder {
     pub(crate) fn new(id: NodeId, data_dir: PathBuf, listen_addr: String) -> Self {
         Self {
+            site: Site::default(),
             id,
             data_dir,
             listen_addr,

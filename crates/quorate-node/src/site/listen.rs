@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::peers::security::Security;
+use crate::site::security::Security;
 use crate::types::builder::Builder;
 use crate::types::error::StartError;
 

@@ -6,9 +6,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::disk::locked::Locked;
-use crate::disk::place::write_in_place;
 use crate::input;
+use crate::site::locked::Locked;
+use crate::site::place::write_in_place;
 use crate::types::error::StartError;
 
 /// Maximum size in bytes of a file that is read whole, such as the copy of the vote. Only damage makes one as large.
