@@ -2,7 +2,8 @@
 //!
 //! The command `quorate` is in this crate too. Each server node is a [`machine::KeyValue`], or the same
 //! state on disk, behind a [`quorate_node::Node`], served over [`http`]. The [`client`] sends requests to a cluster of such nodes, and
-//! [a page](docs::http) describes them for programs in other languages.
+//! [a page](docs::http) describes them for programs in other languages. The manual for operators is [`docs::production`]
+//! and [`docs::trouble`].
 // `cli::output` escapes what is printed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -37,6 +38,14 @@ pub mod docs {
     /// All limits: of keys, requests, clients, members and files.
     #[doc = include_str!("../docs/limits.md")]
     pub mod limits {}
+
+    /// Running the server in production: quorums, disks, memory, certificates, access tokens, monitoring.
+    #[doc = include_str!("../docs/production.md")]
+    pub mod production {}
+
+    /// When things go wrong: backups, and lost disks, nodes, majorities and clusters.
+    #[doc = include_str!("../docs/trouble.md")]
+    pub mod trouble {}
 }
 #[cfg(feature = "http")]
 pub mod http;
