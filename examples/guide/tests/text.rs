@@ -18,10 +18,10 @@ fn the_guide_shows_each_file() {
 
 #[test]
 fn the_guide_shows_lines_of_lib() {
-    let (_, rest) = TEXT.split_once("```rust,ignore\n").unwrap_or_default();
+    let (_, rest) = TEXT.split_once("```rust,standalone_crate\n").unwrap_or_default();
     let (shown, _) = rest.split_once("```").unwrap_or_default();
     assert!(!shown.is_empty());
-    for line in shown.lines() {
+    for line in shown.lines().filter(|line| !line.starts_with("# ")) {
         assert!(
             include_str!("../src/lib.rs").lines().any(|own| own == line),
             "src/lib.rs has no line `{line}`"
