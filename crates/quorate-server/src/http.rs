@@ -1,5 +1,8 @@
 //! HTTP server of a node: key-value API, admin API, metrics and health checks, all usable with `curl`, and a page for
 //! browsers.
+//!
+//! A request passes `listener`, `websites`, `authorize` and `admit`, and then reaches its handler, which `routes` names. `error` has
+//! all error responses.
 
 mod admin;
 mod admit;

@@ -1,4 +1,7 @@
 //! What commands do. The rules are the same for a state in memory and on disk, so a cluster can have members of both kinds.
+//!
+//! Members of several versions share a cluster during an upgrade. So everything that decides the effect of a command, limits included, must be
+//! the same in all versions and on all platforms.
 
 use std::ops::Deref;
 

@@ -1,5 +1,11 @@
 //! The engine of a node: the replica behind a lock, and one loop per external resource. It does not depend on the
 //! [handle](crate::Raft).
+//!
+//! Each loop is generic over `C`, its own outside type, and a log reader if it reads entries. `host` and `peer` know only `C`:
+//! not the log store, the network or the state machine.
+//!
+//! User code (stores, networks, closures, recorders) never runs under the lock. So the log loop joins payloads and their ids
+//! outside of it.
 
 pub(crate) mod append;
 pub(crate) mod apply;

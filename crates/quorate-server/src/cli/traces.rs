@@ -3,6 +3,8 @@
 //! All spans of a write have its request id as a field, on every node. The id of the trace follows from the request id, and
 //! so does the id of the span `propose`, which the spans of the other nodes are below. So they form one trace, although the
 //! nodes tell each other nothing about traces.
+//!
+//! An export is one JSON message of OTLP, so no OpenTelemetry library is needed.
 
 use std::fmt::Debug;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -2,6 +2,9 @@
 //!
 //! The page continues with another member if the one that served it dies. So members let each other's pages read
 //! `/v1/live`, and nothing else.
+//!
+//! The three files of the page are compiled into the program, and load nothing from other servers. The node asks all members for
+//! their status, so the page also works where a browser reaches a single member. The history is kept in the browser.
 
 use std::convert::Infallible;
 use std::sync::Arc;
