@@ -30,6 +30,11 @@ const BUFFER_MIN: usize = 512;
 
 type Head<C> = (VoteOf<C>, Option<LogIdOf<C>>, Option<LogIdOf<C>>);
 
+/// Returns the encoded form of an entry that keeps it.
+pub(crate) type EntryBytes<C> = fn(&<C as RaftTypeConfig>::Entry) -> Option<&Bytes>;
+/// See [`PeerService::decode_entry`](crate::PeerService::decode_entry).
+pub(crate) type DecodeEntry<C> = fn(&[u8]) -> Option<<C as RaftTypeConfig>::Entry>;
+
 /// A part of a request that fits into one message.
 pub(crate) struct Part<C: RaftTypeConfig> {
     pub(crate) message: wire::AppendRequest,
@@ -47,10 +52,11 @@ pub(crate) struct Cutter<C: RaftTypeConfig> {
     entries: Peekable<std::vec::IntoIter<C::Entry>>,
     is_done: bool,
     size_max: usize,
+    bytes_of: EntryBytes<C>,
 }
 
 impl<C: RaftTypeConfig> Cutter<C> {
-    pub(crate) fn new(request: AppendEntriesRequest<C>, size_max: usize) -> Self {
+    pub(crate) fn new(request: AppendEntriesRequest<C>, size_max: usize, bytes_of: EntryBytes<C>) -> Self {
         Self {
             vote: request.vote,
             leader_commit: request.leader_commit,
@@ -58,6 +64,7 @@ impl<C: RaftTypeConfig> Cutter<C> {
             entries: request.entries.into_iter().peekable(),
             is_done: false,
             size_max,
+            bytes_of,
         }
     }
 
@@ -69,28 +76,33 @@ impl<C: RaftTypeConfig> Cutter<C> {
         let head: Head<C> = (self.vote.clone(), self.prev_log_id.clone(), self.leader_commit.clone());
         let head = codec::encode("an append request", &head)?;
         let mut size = head.len().saturating_add(REQUEST_OVERHEAD);
-        // The entries share one buffer.
+        // The entries that are encoded here share one buffer.
         let mut buffer = Vec::with_capacity(BUFFER_MIN);
-        let mut ranges = Vec::with_capacity(self.entries.len());
+        let mut entries = Vec::with_capacity(self.entries.len());
         while let Some(entry) = self.entries.peek() {
             let start = buffer.len();
-            buffer = codec::append("an entry", entry, buffer)?;
+            let kept = (self.bytes_of)(entry).cloned();
+            if kept.is_none() {
+                buffer = codec::append("an entry", entry, buffer)?;
+            }
             let range = start..buffer.len();
-            let with_entry = size.saturating_add(range.len()).saturating_add(ENTRY_OVERHEAD);
+            let len = kept.as_ref().map_or(range.len(), Bytes::len);
+            let with_entry = size.saturating_add(len).saturating_add(ENTRY_OVERHEAD);
             if with_entry > self.size_max {
-                if ranges.is_empty() {
+                if entries.is_empty() {
                     let what = format!("the entry {}", entry.log_id());
-                    return Err(TransportError::TooLarge { what, size: range.len(), max: self.size_max });
+                    return Err(TransportError::TooLarge { what, size: len, max: self.size_max });
                 }
                 break;
             }
             size = with_entry;
-            ranges.push(range);
+            entries.push((kept, range));
             self.prev_log_id = self.entries.next().map(|entry| entry.log_id());
         }
         self.is_done = self.entries.peek().is_none();
         let buffer = Bytes::from(buffer);
-        let entries = ranges.into_iter().map(|range| buffer.slice(range)).collect();
+        let entries =
+            entries.into_iter().map(|(kept, range)| kept.unwrap_or_else(|| buffer.slice(range))).collect();
         let message = wire::AppendRequest { encoding: codec::ENCODING, group: 0, head, entries };
         let last_log_id = self.prev_log_id.clone();
         Ok(Some(Part { message, size, last_log_id, is_final: self.is_done }))
@@ -99,12 +111,13 @@ impl<C: RaftTypeConfig> Cutter<C> {
 
 pub(crate) fn read_request<C: RaftTypeConfig>(
     message: &wire::AppendRequest,
+    decode_entry: DecodeEntry<C>,
 ) -> Result<AppendEntriesRequest<C>, TransportError> {
     codec::check_encoding(message.encoding)?;
     codec::check_group(message.group)?;
     let (vote, prev_log_id, leader_commit): Head<C> = codec::decode("an append request", &message.head)?;
-    let entries = message.entries.iter().map(|bytes| codec::decode("an entry", bytes));
-    let entries = entries.collect::<Result<Vec<C::Entry>, _>>()?;
+    let decode = |bytes: &Bytes| decode_entry(bytes).map_or_else(|| codec::decode("an entry", bytes), Ok);
+    let entries = message.entries.iter().map(decode).collect::<Result<Vec<C::Entry>, _>>()?;
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
@@ -237,6 +250,7 @@ pub(crate) struct Outbound<C: RaftTypeConfig, S> {
     cutter: Option<Cutter<C>>,
     window: Arc<Window<Sent<C>>>,
     size_max: usize,
+    bytes_of: EntryBytes<C>,
     is_over: bool,
     on_sent: Box<dyn Fn() + Send>,
     /// Dropped with the upload.
@@ -248,11 +262,12 @@ impl<C: RaftTypeConfig, S> Outbound<C, S> {
         input: S,
         window: Arc<Window<Sent<C>>>,
         size_max: usize,
+        bytes_of: EntryBytes<C>,
         on_sent: impl Fn() + Send + 'static,
         alive: oneshot::Sender<()>,
     ) -> Self {
         let on_sent = Box::new(on_sent);
-        Self { input, cutter: None, window, size_max, is_over: false, on_sent, _alive: alive }
+        Self { input, cutter: None, window, size_max, bytes_of, is_over: false, on_sent, _alive: alive }
     }
 }
 
@@ -285,7 +300,7 @@ where
                     this.is_over = true;
                 }
                 Some(Ok(None)) | None => match std::task::ready!(this.input.poll_next_unpin(cx)) {
-                    Some(request) => this.cutter = Some(Cutter::new(request, this.size_max)),
+                    Some(request) => this.cutter = Some(Cutter::new(request, this.size_max, this.bytes_of)),
                     None => this.is_over = true,
                 },
             }
@@ -296,16 +311,20 @@ where
 
 /// Converts a peer's messages into requests for the library. A message that cannot be read ends the stream, and the
 /// window stores its error.
-pub(crate) struct Inbound<C> {
+pub(crate) struct Inbound<C: RaftTypeConfig> {
     messages: tonic::Streaming<wire::AppendRequest>,
     window: Arc<Window<()>>,
     is_over: bool,
-    requests: std::marker::PhantomData<fn() -> C>,
+    decode_entry: DecodeEntry<C>,
 }
 
-impl<C> Inbound<C> {
-    pub(crate) fn new(messages: tonic::Streaming<wire::AppendRequest>, window: Arc<Window<()>>) -> Self {
-        Self { messages, window, is_over: false, requests: std::marker::PhantomData }
+impl<C: RaftTypeConfig> Inbound<C> {
+    pub(crate) fn new(
+        messages: tonic::Streaming<wire::AppendRequest>,
+        window: Arc<Window<()>>,
+        decode_entry: DecodeEntry<C>,
+    ) -> Self {
+        Self { messages, window, is_over: false, decode_entry }
     }
 }
 
@@ -319,7 +338,7 @@ impl<C: RaftTypeConfig> Stream for Inbound<C> {
         }
         std::task::ready!(this.window.poll_room(cx));
         let error = match std::task::ready!(this.messages.poll_next_unpin(cx)) {
-            Some(Ok(message)) => match read_request(&message) {
+            Some(Ok(message)) => match read_request(&message, this.decode_entry) {
                 Ok(request) => {
                     let size =
                         message.entries.iter().fold(0, |sum: usize, entry| sum.saturating_add(entry.len()));

@@ -301,7 +301,8 @@ where
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::Message>, Status> {
         self.admit(&request, RequestKind::Raft)?;
-        let rpc = append::read_request::<C>(request.get_ref()).map_err(|error| self.refuse(&error))?;
+        let rpc = append::read_request::<C>(request.get_ref(), P::decode_entry)
+            .map_err(|error| self.refuse(&error))?;
         answer(self.raft.append_entries(rpc).await)
     }
 
@@ -312,7 +313,7 @@ where
         self.admit(&request, RequestKind::Raft)?;
         let options = &self.inner.options;
         let window = Window::new(options.append_in_flight_max, options.append_in_flight_bytes_max);
-        let requests = Inbound::<C>::new(request.into_inner(), Arc::clone(&window));
+        let requests = Inbound::<C>::new(request.into_inner(), Arc::clone(&window), P::decode_entry);
         let answered = Arc::clone(&window);
         let answers = self.raft.stream_append(requests).map(move |result| {
             answered.pop();

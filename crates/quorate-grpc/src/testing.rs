@@ -65,7 +65,7 @@ pub fn write_append<C: RaftTypeConfig>(
     request: AppendEntriesRequest<C>,
     size_max: usize,
 ) -> Result<Vec<AppendPart<C>>, TransportError> {
-    let mut cutter = Cutter::new(request, size_max);
+    let mut cutter = Cutter::new(request, size_max, |_| None);
     let mut parts = Vec::new();
     while let Some(part) = cutter.next_part()? {
         let bytes = to_bytes(&part.message);
@@ -79,7 +79,7 @@ pub fn write_append<C: RaftTypeConfig>(
 /// # Errors
 /// If the bytes are not such a message.
 pub fn read_append<C: RaftTypeConfig>(bytes: &[u8]) -> Result<AppendEntriesRequest<C>, TransportError> {
-    read_request(&from_bytes(bytes)?)
+    read_request(&from_bytes(bytes)?, |_| None)
 }
 
 /// A message from the sender of a snapshot.

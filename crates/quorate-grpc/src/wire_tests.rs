@@ -200,10 +200,21 @@ async fn a_hanging_handshake_does_not_delay_others() {
 }
 
 #[test]
+fn the_bytes_that_an_entry_keeps_are_sent_as_they_are_and_count_for_the_size() {
+    static KEPT: Bytes = Bytes::from_static(&[7; 600]);
+    let plain = Cutter::new(append(1, 4, 20), 1024, |_| None).next_part().unwrap().unwrap().message.entries;
+    let mut cutter =
+        Cutter::new(append(1, 4, 20), 1024, |entry| (entry.log_id.index % 2 == 0).then_some(&KEPT));
+    let mut next = || cutter.next_part().unwrap().unwrap().message.entries;
+    assert_eq!(next(), [&plain[0], &KEPT, &plain[2]]);
+    assert_eq!(next(), [&KEPT]);
+}
+
+#[test]
 fn bytes_at_random_are_values_or_errors_and_never_panics() {
     let mut dice = rand::rngs::StdRng::seed_from_u64(41);
     let request = append(1, 3, 20);
-    let part = Cutter::new(request, 1024).next_part().unwrap().unwrap();
+    let part = Cutter::new(request, 1024, |_| None).next_part().unwrap().unwrap();
     let honest = part.message.encode_to_vec();
     let mut read = 0;
     for _ in 0..20_000 {
@@ -214,7 +225,7 @@ fn bytes_at_random_are_values_or_errors_and_never_panics() {
         }
         bytes.truncate(dice.random_range(honest.len() / 2..=honest.len()));
         if let Ok(message) = wire::AppendRequest::decode(bytes.as_slice()) {
-            read += usize::from(read_request::<Types>(&message).is_ok());
+            read += usize::from(read_request::<Types>(&message, |_| None).is_ok());
         }
         let _ = codec::decode::<VoteRequest<Types>>("a vote", &bytes);
         let _ = codec::decode::<SnapshotMetaOf<Types>>("a meta", &bytes);

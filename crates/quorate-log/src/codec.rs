@@ -2,6 +2,7 @@
 
 use std::io;
 
+use bytes::Bytes;
 use quorate::RaftTypeConfig;
 use quorate::type_config::alias::{LogIdOf, VoteOf};
 use serde::Serialize;
@@ -20,6 +21,17 @@ pub trait Codec<C: RaftTypeConfig>: Send + Sync + 'static {
     /// # Errors
     /// If the bytes are not an entry.
     fn decode_entry(bytes: &[u8]) -> io::Result<C::Entry>;
+
+    /// Same as [`decode_entry`](Self::decode_entry), but the entry may keep `bytes`, or parts of them, instead of a copy.
+    ///
+    /// The bytes of a recent entry are part of a block of 256 KiB (or of the size of a larger entry), which stays in memory as long as they do. Do not keep
+    /// them after the entry is sent or applied.
+    ///
+    /// # Errors
+    /// If the bytes are not an entry.
+    fn decode_shared(bytes: &Bytes) -> io::Result<C::Entry> {
+        Self::decode_entry(bytes)
+    }
 
     /// Encodes a log id, in at most 2048 bytes.
     ///

@@ -286,8 +286,8 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> LogStoreReader<C, K, D> {
         payloads.iter().map(|payload| self.decode(payload)).collect()
     }
 
-    fn decode(&self, payload: &[u8]) -> Result<C::Entry, io::Error> {
-        let entry = K::decode_entry(payload)?;
+    fn decode(&self, payload: &Bytes) -> Result<C::Entry, io::Error> {
+        let entry = K::decode_shared(payload)?;
         let Some(checksum) = self.blank.get(&entry.index()) else { return Ok(entry) };
         // If the entry has an older format, other members may hold it in the present one.
         let mut present = Vec::new();

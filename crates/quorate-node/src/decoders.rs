@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_log::{Codec, Postcard};
+use quorate_log::Codec as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -16,6 +16,7 @@ use crate::peers::messages::{Call, Response};
 use crate::state::application::State;
 use crate::state::command::{Command, decode, encode};
 use crate::state::header::read_header;
+use crate::state::old_formats::EntryCodec;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
@@ -89,7 +90,7 @@ pub fn apply<'a, S: StateMachine>(
 ) -> io::Result<Vec<u8>> {
     let shared: Arc<Shared> = Shared::new(State::new(machine));
     for bytes in entries {
-        let entry = <Postcard as Codec<NodeConfig>>::decode_entry(bytes);
+        let entry = EntryCodec::decode_shared(&Bytes::copy_from_slice(bytes));
         if entry.and_then(|entry| shared.apply(entry, false)).is_err() {
             break;
         }

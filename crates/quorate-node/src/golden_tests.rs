@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::Membership;
+use quorate::entry::RaftEntry as _;
 use quorate::sessions::RequestId;
 use quorate_log::golden;
 use serde::Serialize;
@@ -16,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use crate::peers::messages::{CALL_KIND, Call, Change, Objection, Outcome, Request, Response};
 use crate::state::command::{Command, ENVELOPE, Format, Request as Once, decode, encode};
+use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
 use crate::state::settings::Settings;
 use crate::types::attributes::{Attributes, AttributesChange, QuorumRule};
@@ -105,7 +107,7 @@ fn entries(envelope: u8) -> Vec<Value> {
             payloads.push(EntryPayload::Normal(command));
         }
     }
-    let entry = |(index, payload)| quorate::Entry { log_id: log_id(index), payload };
+    let entry = |(index, payload)| StoredEntry::new(log_id(index), payload);
     numbered("entry", (7..).zip(payloads).map(entry).collect())
 }
 
@@ -255,7 +257,7 @@ fn settings() -> Vec<Value> {
     let call = |request| Call { within: Duration::from_millis(2500), request };
     let change = Change::SetAttributes(4, change);
     vec![
-        value("entry", quorate::Entry { log_id: log_id(7), payload }),
+        value("entry", StoredEntry::new(log_id(7), payload)),
         value("reads-settings", call(Request::ReadsSettings)),
         value("set-attributes", call(Request::Change(change))),
     ]

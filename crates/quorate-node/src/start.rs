@@ -38,6 +38,7 @@ use crate::site::probe::Probes;
 use crate::site::security::Security;
 use crate::state::apply::{LogReader, Machine, Raft};
 use crate::state::command::{decode, encode};
+use crate::state::entry::Entry;
 use crate::state::limits::InFlight;
 use crate::state::on_disk::Machines;
 use crate::state::raft_types::{NodeConfig, SnapshotMetaOf, Vote};
@@ -91,7 +92,9 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
     let raft = Raft::build(
         options.id,
         Arc::new(Config { enable_elect: !repair.is_running(), ..library_config(&options, &machines) }),
-        transport.network(options.id, storage.snapshots.clone()),
+        transport
+            .network::<NodeConfig, _>(options.id, storage.snapshots.clone())
+            .with_entry_bytes(Entry::bytes),
         storage.log,
         Machine::new(shared.clone(), storage.snapshots.clone()),
     );

@@ -6,6 +6,7 @@ pub(crate) mod check;
 pub(crate) mod command;
 pub(crate) mod damage;
 pub(crate) mod disk_state_machine;
+pub(crate) mod entry;
 pub(crate) mod fingerprint;
 pub(crate) mod header;
 pub(crate) mod limits;

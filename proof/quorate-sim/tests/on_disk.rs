@@ -88,7 +88,7 @@ impl Node {
             };
             let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
             let payload = EntryPayload::Normal(Command::new(encode(&put).unwrap()));
-            Ok((quorate::Entry { log_id: LogId::new(leader_id, index), payload }, None))
+            Ok((quorate::entry::RaftEntry::new(LogId::new(leader_id, index), payload), None))
         };
         finish(self.machine.apply(stream::iter((self.applied() + 1..=last).map(entry))))
     }

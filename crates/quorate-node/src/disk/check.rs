@@ -5,9 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate::LogId;
+use quorate::entry::RaftEntry as _;
 use quorate::sessions::Sessions;
 use quorate::vote::leader_id_adv::LeaderId;
-use quorate::{Entry, LogId};
 
 use crate::disk::states::StateFolders;
 use crate::state::check::digest;
@@ -60,7 +61,7 @@ fn check(
     for (index, command) in (1_u64..).zip(commands) {
         let failed = |cause: String| format!("command {index}: {cause}");
         let log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, index);
-        let entry = Entry { log_id, payload: EntryPayload::Normal(command.map_err(failed)?) };
+        let entry = StoredEntry::new_normal(log_id, command.map_err(failed)?);
         log.push((entry, true));
         let next = log.last().map(std::slice::from_ref).unwrap_or_default();
         let is_checked = index.is_power_of_two();

@@ -116,7 +116,7 @@ async fn members_of(storage: &mut Storage) -> Result<BTreeSet<(NodeId, Uid)>, St
         let Some(last) = entries.last() else { break };
         next = after(Some(last.log_id));
         for entry in entries {
-            if let EntryPayload::Membership(membership) = entry.payload {
+            if let EntryPayload::Membership(membership) = &entry.payload {
                 members.extend(membership.nodes().map(|(id, member)| (*id, member.uid)));
             }
         }

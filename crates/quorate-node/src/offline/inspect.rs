@@ -114,8 +114,8 @@ impl Stopped {
         covered.map(&mut note);
         self.for_each_entry(covered.map_or(0, |covered| covered.index.saturating_add(1)), |entry| {
             note(entry.log_id);
-            if let EntryPayload::Membership(found) = entry.payload {
-                membership = <StoredMembership>::new(Some(entry.log_id), found);
+            if let EntryPayload::Membership(found) = &entry.payload {
+                membership = <StoredMembership>::new(Some(entry.log_id), found.clone());
             }
             Ok(())
         })?;

@@ -18,6 +18,7 @@ use crate::disk::space::Space;
 use crate::peers::contact::Contact;
 use crate::peers::fitness::{Fitness, Flaw};
 use crate::state::apply::Raft;
+use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{NodeConfig, SnapshotMetaOf, SnapshotOf, Vote};
 use crate::state::snapshots::SnapshotFile;
 
@@ -44,6 +45,10 @@ impl RaftRequests {
 
 impl PeerService<NodeConfig> for RaftRequests {
     type SnapshotData = SnapshotFile;
+
+    fn decode_entry(bytes: &[u8]) -> Option<StoredEntry> {
+        StoredEntry::sealed(&bytes::Bytes::copy_from_slice(bytes))
+    }
 
     async fn append_entries(
         &self,

@@ -221,7 +221,7 @@ impl EntryId {
     /// The name of an entry.
     pub(crate) fn of<C: NodeTypes>(entry: &C::Entry) -> Self {
         // An entry that was read from the log can be encoded.
-        let encoded = encode(entry).unwrap_or_default();
+        let encoded = entry.bytes().cloned().unwrap_or_else(|| encode(entry).unwrap_or_default());
         Self { index: entry.log_id.index, checksum: crc32c::crc32c(&encoded) }
     }
 }

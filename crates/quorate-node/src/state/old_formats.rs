@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
-use quorate::{Entry, Membership};
+use quorate::Membership;
+use quorate::entry::RaftEntry as _;
 use quorate_log::{Codec, Postcard};
 use serde::{Deserialize, Serialize};
 
@@ -27,12 +28,20 @@ pub(crate) struct EntryCodec;
 
 impl Codec<NodeConfig> for EntryCodec {
     fn encode_entry(entry: &StoredEntry, out: &mut Vec<u8>) -> io::Result<()> {
-        <Postcard as Codec<NodeConfig>>::encode_entry(entry, out)
+        let Some(bytes) = entry.bytes() else {
+            return <Postcard as Codec<NodeConfig>>::encode_entry(entry, out);
+        };
+        out.extend_from_slice(bytes);
+        Ok(())
     }
 
     fn decode_entry(bytes: &[u8]) -> io::Result<StoredEntry> {
         <Postcard as Codec<NodeConfig>>::decode_entry(bytes)
             .or_else(|error| decode::<OldEntry>(bytes).and_then(OldEntry::renewed).map_err(|_| error))
+    }
+
+    fn decode_shared(bytes: &Bytes) -> io::Result<StoredEntry> {
+        StoredEntry::sealed(bytes).map_or_else(|| Self::decode_entry(bytes), Ok)
     }
 
     fn encode_log_id(log_id: &LogId) -> io::Result<Vec<u8>> {
@@ -56,7 +65,9 @@ impl Codec<NodeConfig> for EntryCodec {
     }
 
     fn entry_size(entry: &StoredEntry) -> u64 {
-        <Postcard as Codec<NodeConfig>>::entry_size(entry)
+        entry
+            .bytes()
+            .map_or_else(|| <Postcard as Codec<NodeConfig>>::entry_size(entry), |bytes| bytes.len() as u64)
     }
 }
 
@@ -114,7 +125,7 @@ impl OldEntry {
             OldPayload::Normal(_) => return Err("no version wrote such a command".to_owned()),
             OldPayload::Membership(membership) => EntryPayload::Membership(membership.renewed()?),
         };
-        Ok(Entry { log_id: self.log_id, payload })
+        Ok(StoredEntry::new(self.log_id, payload))
     }
 }
 
@@ -165,7 +176,7 @@ mod tests {
         for length in 0..300 {
             let payload = Bytes::from(vec![1; length]);
             let command = OldCommand { envelope: 1, session: None, payload: payload.clone() };
-            let read = entry(OldPayload::Normal(command)).payload;
+            let read = entry(OldPayload::Normal(command)).payload.clone();
             assert_eq!(read, EntryPayload::Normal(Command::without_request(payload)), "{length}");
         }
     }
@@ -177,7 +188,7 @@ mod tests {
                 configs: vec![ids.iter().copied().collect()],
                 nodes: ids.iter().copied().map(member).collect(),
             };
-            let read = entry(OldPayload::Membership(membership())).payload;
+            let read = entry(OldPayload::Membership(membership())).payload.clone();
             let EntryPayload::Membership(found) = read else { panic!("{read:?}") };
             let last = ids.last().unwrap();
             assert_eq!(found.voter_ids().collect::<Vec<_>>(), ids);

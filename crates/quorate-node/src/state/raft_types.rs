@@ -9,6 +9,7 @@ use quorate::{OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::state::command::{Answer, Command, Reply};
+use crate::state::entry::Entry;
 use crate::state::limits::Responder;
 use crate::state::settings::Settings;
 use crate::types::member::{Member, NodeId};
@@ -27,7 +28,7 @@ impl RaftTypeConfig for NodeConfig {
     type LeaderId = quorate::vote::leader_id_adv::LeaderId<u64, NodeId>;
     type Vote = quorate::Vote<Self::LeaderId>;
     type Payload = EntryPayload;
-    type Entry = alias::DefaultEntryOf<Self>;
+    type Entry = Entry<alias::CommittedLeaderIdOf<Self>>;
     type AsyncRuntime = quorate::impls::TokioRuntime;
     type ErrorSource = quorate::impls::BoxedErrorSource;
     type Responder<T>
@@ -49,7 +50,7 @@ pub trait NodeTypes:
         Node = Member,
         Term = u64,
         Payload = EntryPayload,
-        Entry = alias::DefaultEntryOf<Self>,
+        Entry = Entry<alias::CommittedLeaderIdOf<Self>>,
     >
 {
 }
@@ -62,7 +63,7 @@ impl<C> NodeTypes for C where
             Node = Member,
             Term = u64,
             Payload = EntryPayload,
-            Entry = alias::DefaultEntryOf<C>,
+            Entry = Entry<alias::CommittedLeaderIdOf<C>>,
         >
 {
 }

@@ -160,7 +160,7 @@ impl<C: NodeTypes> Shared<C> {
             &mut |index, command, is_awaited| Ok(self.application.apply(index, command, is_awaited)?);
         let reply = self.reply_to_entry(&entry, is_awaited, apply)?;
         self.position.write().unwrap_or_else(PoisonError::into_inner).advance(&entry);
-        self.notify(entry.log_id);
+        self.notify(entry.log_id.clone());
         Ok(reply)
     }
 
@@ -421,7 +421,7 @@ mod tests {
 
     fn entry(index: u64, payload: EntryPayload) -> Entry {
         let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
-        Entry { log_id: LogId::<NodeConfig> { leader_id, index }, payload }
+        quorate::entry::RaftEntry::new(LogId::<NodeConfig> { leader_id, index }, payload)
     }
 
     fn add(index: u64, number: u64) -> Entry {

@@ -256,7 +256,8 @@ async fn check<C: Types>(
     let vote = reader.read_vote().await?;
     let purged = log.get_log_state().await?.last_purged_log_id.next_index();
     let entries = reader.try_get_log_entries(purged..).await?;
-    let has: BTreeMap<_, _> = entries.into_iter().map(|entry| (entry.log_id.index, entry.log_id)).collect();
+    let has: BTreeMap<_, _> =
+        entries.into_iter().map(|entry| (entry.log_id.index, entry.log_id.clone())).collect();
     match watch.started(id, vote.as_ref(), &has, purged) {
         Some(lost) if lost.is_untold(damage) => {
             Err(std::io::Error::other(format!("{UNTOLD}: {}", lost.text)))

@@ -16,6 +16,7 @@ quorate::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = Member,
+        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
         AsyncRuntime = SimRuntime,
 );
 
@@ -26,6 +27,7 @@ quorate::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = Member,
+        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
         LeaderId = quorate::vote::leader_id_std::LeaderId<u64, u64>,
         AsyncRuntime = SimRuntime,
 );

@@ -280,7 +280,7 @@ impl Chaos {
                 Payload::Normal(Command::new(encode(&bytes).expect("bytes")))
             }
         };
-        Entry { log_id: log_id(self.term, index), payload }
+        quorate::entry::RaftEntry::new(log_id(self.term, index), payload)
     }
 
     fn append(&mut self, most: u64) -> io::Result<()> {

@@ -19,6 +19,7 @@ quorate::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = Member,
+        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
         AsyncRuntime = SimRuntime,
 );
 
