@@ -365,7 +365,8 @@ pub struct SnapshotReader<D: Directory> {
 
 impl<D: Directory> SnapshotReader<D> {
     /// Reads and verifies a whole snapshot file.
-    pub(crate) fn verified(file: D::File, name: String) -> Result<Self, LogError> {
+    #[doc(hidden)]
+    pub fn verified(file: D::File, name: String) -> Result<Self, LogError> {
         let mut block = vec![0u8; FILE_HEADER];
         let got = file.read_at(&mut block, 0).map_err(|error| LogError::io(READING, &name, &error))?;
         block.truncate(got);

@@ -49,6 +49,8 @@ const BATCH_KEEP_BYTES: usize = 1024 * 1024;
 pub struct LogStore<C: RaftTypeConfig, K = Postcard, D: Directory = DiskDirectory> {
     log: Log<D>,
     thread: Option<WriterThread<D>>,
+    /// Runs the writer in place of `thread`.
+    runner: Option<Box<dyn Send + Sync>>,
     directory: D,
     report: OpenReport,
     batch: EntryBatch,
@@ -99,7 +101,8 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> LogStore<C, K, D> {
             None => purged.clone(),
         };
         let (batch, blank, codec) = (EntryBatch::new(), Arc::default(), PhantomData);
-        let store = Self { log, thread: None, directory, report, batch, last, purged, blank, codec };
+        let store =
+            Self { log, thread: None, runner: None, directory, report, batch, last, purged, blank, codec };
         Ok((store, writer))
     }
 
@@ -134,10 +137,17 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> LogStore<C, K, D> {
         self.thread.take().map_or(Ok(()), WriterThread::close)
     }
 
+    /// Keeps what runs the writer of a [stepped](Self::stepped) store, and drops it with the store. Reads from the disk are then
+    /// blocking calls of the runtime.
+    #[doc(hidden)]
+    pub fn set_runner(&mut self, runner: Box<dyn Send + Sync>) {
+        self.runner = Some(runner);
+    }
+
     fn reader(&self) -> LogStoreReader<C, K, D> {
         LogStoreReader {
             log: self.log.clone(),
-            blocking_threads: self.thread.is_some(),
+            blocking_threads: self.thread.is_some() || self.runner.is_some(),
             blank: self.blank.clone(),
             types: PhantomData,
         }

@@ -3,9 +3,10 @@
 //! Text may be in UTF-8, UTF-16 or UTF-32, with or without a byte-order mark. Lines may end with LF, CR LF or CR. Everything
 //! has a limit, because a device can be endless. No error repeats the content, because any file may hold a secret.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
+
+use crate::site::fs::File;
 
 /// The byte-order mark, which is not part of a text.
 pub const MARK: char = '\u{feff}';

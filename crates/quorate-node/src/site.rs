@@ -1,39 +1,121 @@
 //! What a machine gives to a node: disk, network, calendar, random numbers and threads.
+//!
+//! All of it comes from the machine on which the calling code runs, as the time comes from the calling runtime. That is
+//! this machine, except in a process of a simulated world.
 
+mod directory;
 pub(crate) mod files;
+pub mod fs;
+mod host;
 pub(crate) mod listen;
 pub(crate) mod locked;
 pub(crate) mod place;
 pub(crate) mod probe;
+mod real;
 pub(crate) mod security;
+#[cfg(feature = "testing")]
+pub(crate) mod simulated;
 
-use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::SystemTime;
+use std::{fmt, io};
 
+use futures_util::stream::BoxStream;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_grpc::{Connector, Incoming};
 
-/// The machine of a node. The default is this machine. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Site {}
+pub use self::directory::SiteDirectory;
+use self::host::Host;
 
-#[allow(dead_code)]
+/// A machine. The default is the one on which the calling code runs. Cheap to clone.
+#[derive(Clone)]
+pub struct Site(Arc<dyn Host>);
+
+/// A port on which a [`Site`] accepts connections, until this is dropped.
+pub struct Listener {
+    /// The address that the system chose.
+    pub address: SocketAddr,
+    /// The connections, without TLS.
+    pub incoming: BoxStream<'static, io::Result<Incoming>>,
+}
+
+impl Default for Site {
+    fn default() -> Self {
+        #[cfg(feature = "testing")]
+        if let Some(process) = simulated::current() {
+            return Self(process);
+        }
+        Self(real::host())
+    }
+}
+
 impl Site {
     /// The time of the calendar. It may jump; measure durations with Tokio's clock.
-    pub(crate) fn now(&self) -> SystemTime {
-        SystemTime::now()
+    pub fn now(&self) -> SystemTime {
+        self.0.now()
     }
 
-    /// A random number.
-    pub(crate) fn random(&self) -> u64 {
-        rand::random()
+    /// A random number. Not for secrets: in a simulation, it follows from the seed.
+    pub fn random(&self) -> u64 {
+        self.0.random()
+    }
+
+    /// A random number that no other machine draws.
+    pub fn random_id(&self) -> u128 {
+        (u128::from(self.random()) << 64) | u128::from(self.random())
     }
 
     /// Runs work that waits for the disk, or takes long. Fails if the work panics.
-    pub(crate) async fn blocking<T: Send + 'static>(
+    pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         TokioRuntime::spawn_blocking(work).await
+    }
+
+    /// Whether this is a simulated machine, whose processes have one thread.
+    pub fn is_simulated(&self) -> bool {
+        self.0.is_simulated()
+    }
+
+    /// Fails if the calling code runs on another site, whose files [`fs`] would reach.
+    pub(crate) fn ensure_current(&self) -> io::Result<()> {
+        if Arc::ptr_eq(&self.0, &Self::default().0) {
+            Ok(())
+        } else {
+            Err(io::Error::other("it belongs to another process"))
+        }
+    }
+
+    /// Starts a thread. Fails on a simulated machine.
+    pub fn thread(&self, name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        if self.is_simulated() {
+            return Err(io::Error::other("a simulated process has no threads"));
+        }
+        std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+    }
+
+    /// Listens on `host:port`.
+    pub async fn listen(&self, addr: &str) -> io::Result<Listener> {
+        self.0.listen(addr.to_owned()).await
+    }
+
+    /// Makes connections, without TLS.
+    pub fn connector(&self) -> Arc<dyn Connector> {
+        self.0.connector()
+    }
+}
+
+impl fmt::Debug for Site {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Site").field("is_simulated", &self.is_simulated()).finish()
+    }
+}
+
+impl fmt::Debug for Listener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listener").field("address", &self.address).finish_non_exhaustive()
     }
 }

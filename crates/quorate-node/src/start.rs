@@ -11,7 +11,6 @@ use quorate::impls::TokioRuntime;
 use quorate::storage::RaftLogStorage as _;
 use quorate::{Config, SnapshotPolicy, StepDownPolicy, sessions};
 use quorate_grpc::{CallHandler, CallRefusal, Caller, Transport, TransportOptions};
-use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
@@ -32,6 +31,7 @@ use crate::peers::messages::{CALL_KIND, Call, Request};
 use crate::peers::roster::NodeRoster;
 use crate::peers::rounds::ReadRounds;
 use crate::peers::serve::RaftRequests;
+use crate::site::Listener;
 use crate::site::listen::listen;
 use crate::site::place;
 use crate::site::probe::Probes;
@@ -194,7 +194,7 @@ fn transport(
 }
 
 /// Starts the tasks of a node: one serves peers, one keeps disk space free, and one supervises the node.
-fn run(inner: Arc<Inner>, listener: TcpListener, log: LogReader) -> Running {
+fn run(inner: Arc<Inner>, listener: Listener, log: LogReader) -> Running {
     let (handles, last_handle) = watch::channel(());
     let (down, is_down) = watch::channel(false);
     let (stop_serving, stopped_serving) = oneshot::channel::<()>();

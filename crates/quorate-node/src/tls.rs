@@ -59,15 +59,18 @@ mod revocation;
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::crypto::CryptoProvider;
+use rustls::pki_types::UnixTime;
+use rustls::time_provider::TimeProvider;
 
 pub use self::authority::{Authority, Issued};
 pub use self::clients::{ClientTls, SecureStream, ServerTls};
 pub(crate) use self::files::Expiry;
 pub use self::files::{TlsError, TlsFiles};
 pub(crate) use self::peers::{PeerConnector, PeerTls};
+use crate::site::Site;
 
 /// Interval at which the files are read again, and time for requests to finish before their connection is closed.
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,6 +83,20 @@ pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 fn provider() -> Arc<CryptoProvider> {
     let installed = CryptoProvider::get_default().cloned();
     installed.unwrap_or_else(|| Arc::new(rustls::crypto::ring::default_provider()))
+}
+
+/// The calendar of the site, for rustls.
+#[derive(Debug)]
+struct Calendar;
+
+impl TimeProvider for Calendar {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(now())
+    }
+}
+
+fn now() -> UnixTime {
+    UnixTime::since_unix_epoch(Site::default().now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

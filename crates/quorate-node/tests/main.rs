@@ -18,5 +18,7 @@ mod on_disk;
 mod once;
 mod quorums;
 mod repair;
+mod simulated;
+mod simulated_site;
 mod space;
 mod tls;

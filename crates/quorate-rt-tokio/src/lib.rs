@@ -15,6 +15,7 @@
 #![forbid(unsafe_code)]
 
 use std::any::Any;
+use std::cell::Cell;
 use std::fmt::{Debug, Formatter};
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;
@@ -137,9 +138,24 @@ impl AsyncRuntime for TokioRuntime {
         T: Send + 'static,
     {
         // One type of task for all results, as in `spawn`.
-        let f: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(f()));
-        let result = task::spawn_blocking(f).await.map_err(io::Error::other)?;
+        let f: Work = Box::new(|| Box::new(f()));
+        let result = BLOCKING.get()(f).await.map_err(io::Error::other)?;
         result.downcast().map(|result| *result).map_err(|_| io::Error::other("the result has another type"))
+    }
+}
+
+type Work = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
+type SpawnWork = fn(Work) -> task::JoinHandle<Box<dyn Any + Send>>;
+
+thread_local! {
+    static BLOCKING: Cell<SpawnWork> = const { Cell::new(task::spawn_blocking) };
+}
+
+impl TokioRuntime {
+    /// Replaces how this thread starts blocking work, and returns the previous way. For simulators, which have one thread.
+    #[doc(hidden)]
+    pub fn replace_spawn_blocking(spawn: SpawnWork) -> SpawnWork {
+        BLOCKING.replace(spawn)
     }
 }
 

@@ -4,17 +4,17 @@
 //! from a data directory can be restored too.
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_log::{DiskDirectory, LogError, SnapshotExport, SnapshotReader, snapshot_head};
+use quorate_log::{LogError, SnapshotExport, SnapshotReader, StoredFile as _, snapshot_head};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::site::SiteDirectory;
 use crate::site::files::{sync_parent, unfinished_name};
+use crate::site::fs::{self, File, OpenOptions};
 use crate::site::locked::Locked;
 use crate::state::header::read_header;
 use crate::state::raft_types::{NodeConfig, Position};
@@ -94,14 +94,14 @@ pub struct Backup {
 
 #[derive(Debug)]
 enum Source {
-    File(SnapshotExport<DiskDirectory>),
+    File(SnapshotExport<SiteDirectory>),
     /// The beginning of the file, its data, and how much of that was read.
     Stream(io::Cursor<Vec<u8>>, Arc<Stream>, u64),
 }
 
 impl Backup {
     pub(crate) fn of(
-        written: &Written<NodeConfig, DiskDirectory>,
+        written: &Written<NodeConfig, SiteDirectory>,
         cluster_id: ClusterId,
     ) -> Result<Self, BackupError> {
         let unusable = |error: io::Error| StartError::Storage { cause: error.to_string() };
@@ -173,19 +173,17 @@ impl BackupInfo {
     }
 }
 
-type Opened = (SnapshotReader<DiskDirectory>, Position, BackupInfo);
+type Opened = (SnapshotReader<SiteDirectory>, Position, BackupInfo);
 
 /// Verifies a backup. Returns its content after the header of this crate, the log position of the content, and a
 /// description.
 pub(crate) fn open(file: &Path) -> Result<Opened, BackupError> {
-    describe(file, SnapshotReader::open_file(file))
+    describe(file, File::open(file).map_err(|error| BackupError::io("read", file, &error.kind().into()))?)
 }
 
 /// Describes a backup that was verified.
-fn describe(
-    file: &Path,
-    verified: Result<SnapshotReader<DiskDirectory>, LogError>,
-) -> Result<Opened, BackupError> {
+fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
+    let verified = SnapshotReader::verified(opened, file.display().to_string());
     let damaged = |cause: String| BackupError::Damaged { file: file.to_owned(), cause };
     let mut reader = verified.map_err(|error| match error {
         LogError::SnapshotCorrupt { what, .. } => damaged(what),
@@ -201,7 +199,7 @@ fn describe(
     };
     let position: Position = read_header(&mut reader).map_err(|error| damaged(error.to_string()))?;
     reader.rewind();
-    let bytes = fs::metadata(file).map_err(|error| BackupError::io("read", file, &error))?.len();
+    let bytes = fs::metadata(file).map_err(|error| BackupError::io("read", file, &error))?.len;
     let info = BackupInfo::of(&position, meta.map(|meta| meta.cluster_id), bytes);
     Ok((reader, position, info))
 }
@@ -234,15 +232,12 @@ impl BackupFile {
         })?;
         let io = |error: io::Error| BackupError::io("write", &unfinished, &error);
         loop {
-            let mut options = OpenOptions::new();
-            let opened =
-                options.create(true).truncate(false).read(true).write(true).mode(0o600).open(&unfinished);
+            let opened = OpenOptions::new().create(true).read(true).write(true).mode(0o600).open(&unfinished);
             let Ok(file) = opened.and_then(Locked::try_new).map_err(io)? else {
                 return Err(BackupError::InUse { file: unfinished });
             };
             // The previous owner of the lock may have renamed or removed the file since it was opened.
-            let inode = file.metadata().map_err(io)?.ino();
-            if fs::metadata(&unfinished).is_ok_and(|named| named.ino() == inode) {
+            if file.has_name(&unfinished).map_err(io)? {
                 file.set_len(0).map_err(io)?;
                 return Ok(Self { path, unfinished, file, unsynced: 0, is_complete: false });
             }
@@ -258,9 +253,7 @@ impl BackupFile {
         let io = |error: io::Error| BackupError::io("write", &self.path, &error);
         self.file.sync_all().map_err(io)?;
         // On a network share (SMB), a locked file can only be read where it was opened.
-        let same = self.file.try_clone().map_err(io)?;
-        let name = self.unfinished.display().to_string();
-        let (_, _, info) = describe(&self.unfinished, SnapshotReader::from_file(same, name))?;
+        let (_, _, info) = describe(&self.unfinished, File::clone(&self.file))?;
         fs::rename(&self.unfinished, &self.path).map_err(io)?;
         self.is_complete = true;
         sync_parent(&self.path).map_err(|error| BackupError::io("write", &self.path, &error))?;
@@ -271,7 +264,7 @@ impl BackupFile {
 /// The file that a name refers to. Renaming a backup to the name itself would replace a link, or even a device.
 fn target(path: &Path) -> io::Result<PathBuf> {
     match fs::metadata(path) {
-        Ok(found) if found.is_file() => fs::canonicalize(path),
+        Ok(found) if found.is_file => fs::canonicalize(path),
         Ok(_) => Err(io::Error::other("it exists, and is not a regular file")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(path.to_owned()),
         Err(error) => Err(error),

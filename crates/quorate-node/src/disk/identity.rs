@@ -7,9 +7,7 @@
 //! Format 2 is written only for a node that skips log entries, so that older versions can start with all other directories.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt as _;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
@@ -21,9 +19,11 @@ use crate::disk::repair;
 use crate::disk::repair::create_first_log;
 use crate::disk::replace::{self, Part, Recovery};
 use crate::disk::states::StateFolders;
+use crate::site::Site;
 use crate::site::files::{
     create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
 };
+use crate::site::fs::{self, File};
 use crate::site::locked::Locked;
 use crate::types::error::StartError;
 use crate::types::member::{ClusterId, EntryId, NodeId, Uid};
@@ -100,7 +100,8 @@ pub fn id_on_machine(machine: u64, data_dir: impl AsRef<Path>) -> NodeId {
     let (dir, first) = (data_dir.as_ref(), machine.saturating_mul(MACHINE_IDS));
     let new_id = |old: NodeId| {
         let mut ids =
-            std::iter::repeat_with(|| first.saturating_add(rand::random_range(1..MACHINE_IDS))).take(8);
+            std::iter::repeat_with(|| first.saturating_add(1 + Site::default().random() % (MACHINE_IDS - 1)))
+                .take(8);
         ids.find(|id| *id != old).unwrap_or(old)
     };
     match load_either(dir).map(|found| found.map(|body| body.node_id)) {
@@ -120,7 +121,7 @@ pub(crate) fn is_same_machine(one: NodeId, other: NodeId) -> bool {
 impl Identity {
     /// Whether the directory was formatted before. Changes nothing.
     pub(crate) fn exists(dir: &Path) -> bool {
-        dir.join(FILE).exists()
+        fs::exists(dir.join(FILE))
     }
 
     /// Locks the directory, formats it if `format` allows and it is empty, and counts this start as an incarnation. If
@@ -303,7 +304,7 @@ impl Identity {
         // A change of the identity is in progress. The next check is soon.
         let (dir, locked) = self.file.try_lock().ok().map(|file| (file.dir.clone(), file.locked()))?;
         let is_missing = |part: &PathBuf| {
-            part.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+            fs::symlink_metadata(part).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
         let parts = [dir.join(LOCK_FILE), dir.join(parts::LOG)];
         if is_missing(&dir) || is_covered(&dir, locked) {
@@ -347,7 +348,7 @@ impl Identity {
 impl Body {
     /// The identity of a new directory.
     fn new(node_id: NodeId) -> Self {
-        let uid = Uid(rand::random());
+        let uid = Uid(Site::default().random_id());
         let (settled, skipped) = (Vec::new(), Vec::new());
         Self { node_id, uid, incarnation: 0, cluster_id: None, founder: false, settled, skipped }
     }
@@ -561,7 +562,7 @@ type Inode = (u64, u64);
 
 /// Whether the name of a directory leads to another data directory than the locked one.
 fn is_covered(dir: &Path, locked: Option<Inode>) -> bool {
-    let found = fs::metadata(dir.join(LOCK_FILE)).ok().map(|found| (found.dev(), found.ino()));
+    let found = fs::metadata(dir.join(LOCK_FILE)).ok().map(|found| (found.device, found.inode));
     found.zip(locked).is_some_and(|(found, locked)| found != locked)
 }
 
@@ -569,28 +570,21 @@ impl DirLock {
     fn acquire(dir: &Path) -> Result<Self, StartError> {
         let path = dir.join(LOCK_FILE);
         let failed = |error: io::Error| StartError::io("lock", &path, &error);
-        let opened = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path);
-        let mut file = opened.and_then(Locked::try_new).map_err(failed)?.map_err(|held| {
-            let mut pid = String::new();
-            let read = held.take(20).read_to_string(&mut pid);
-            let pid = read.ok().and_then(|_| pid.trim().parse().ok());
-            StartError::DataDirLocked { dir: dir.to_owned(), pid }
-        })?;
-        // The process id, for the error message of a second process. Ignore errors, such as a full disk.
-        let owner = format!("{}\n", std::process::id());
-        let _ = file.write_all(owner.as_bytes()).and_then(|()| file.set_len(owner.len() as u64));
+        let locked = Locked::for_process(&path, 0o666).map_err(failed)?;
+        let file = locked.map_err(|pid| StartError::DataDirLocked { dir: dir.to_owned(), pid })?;
         let metadata = file.metadata().map_err(failed)?;
-        Ok(Self { _file: file, inode: (metadata.dev(), metadata.ino()) })
+        Ok(Self { _file: file, inode: (metadata.device, metadata.inode) })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_log::{DiskDirectory, golden};
+    use quorate_log::golden;
 
     use super::*;
     use crate::disk::log::create_log;
     use crate::golden_tests;
+    use crate::site::SiteDirectory;
 
     fn dir() -> tempfile::TempDir {
         tempfile::tempdir().unwrap()
@@ -599,7 +593,7 @@ mod tests {
     /// What a start creates after the identity.
     fn create_parts(dir: &Path) {
         fs::create_dir(dir.join(parts::SNAPSHOTS)).unwrap();
-        create_log(DiskDirectory::open(dir.join(parts::LOG)).unwrap(), None).unwrap();
+        create_log(SiteDirectory::open(dir.join(parts::LOG)).unwrap(), None).unwrap();
     }
 
     #[test]

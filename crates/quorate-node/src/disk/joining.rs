@@ -11,6 +11,7 @@ use std::io;
 use std::path::Path;
 
 use crate::site::files::{read_text, remove_file, replace_file, sync};
+use crate::site::fs;
 use crate::types::member::NodeId;
 
 const JOINING: &str = "joining";
@@ -18,7 +19,7 @@ const REPLACED: &str = "replaced";
 
 /// Whether the node wants to become a voter, and is not known to be one.
 pub(crate) fn is_joining(dir: &Path) -> io::Result<bool> {
-    dir.join(JOINING).try_exists()
+    fs::try_exists(dir.join(JOINING))
 }
 
 /// Stores whether the node [is joining](is_joining).

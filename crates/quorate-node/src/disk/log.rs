@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use futures_util::FutureExt as _;
 use quorate::vote::RaftVote as _;
-use quorate_log::{Codec, Directory as _, DiskDirectory, LogError, LogStore, Options, Postcard};
+use quorate_log::{Codec, Directory as _, LogError, LogStore, Options, Postcard};
 
+use crate::site::SiteDirectory;
 use crate::state::header::Frozen;
 use crate::state::raft_types::{LogId, NodeConfig, Vote};
 use crate::state::snapshots::Snapshots;
@@ -17,7 +18,7 @@ const SEGMENTS_MIN: u64 = 16;
 
 /// The log is purged in whole segments, and always has two. So a small disk needs small segments, but each must hold
 /// any command.
-pub(crate) fn log_options(directory: &DiskDirectory, command_max: u64) -> Options {
+pub(crate) fn log_options(directory: &SiteDirectory, command_max: u64) -> Options {
     let options = Options::default();
     let free = directory.free().unwrap_or(u64::MAX);
     let least = command_max.saturating_mul(2).min(options.segment_bytes);
@@ -51,10 +52,10 @@ pub(crate) fn refusal(error: LogError, dir: &Path) -> StartError {
 }
 
 /// Creates an empty log with this vote. Blocks.
-pub(crate) fn create_log(directory: DiskDirectory, vote: Option<&[u8]>) -> io::Result<()> {
+pub(crate) fn create_log(directory: SiteDirectory, vote: Option<&[u8]>) -> io::Result<()> {
     // Larger commands get a larger segment when they come.
     let options = log_options(&directory, 0);
-    let (log, mut writer) = <LogStore<NodeConfig>>::stepped(directory, options)?;
+    let (log, mut writer) = <LogStore<NodeConfig, Postcard, _>>::stepped(directory, options)?;
     if let Some(vote) = vote {
         log.log().save_vote(vote, Box::new(drop))?;
     }
@@ -71,7 +72,7 @@ pub(crate) fn encoded_vote(last: LogId) -> io::Result<Vec<u8>> {
 
 /// Writes a snapshot to this directory.
 pub(crate) fn write_snapshot(dir: &Path, state: Frozen) -> io::Result<()> {
-    let snapshots = <Snapshots>::open(DiskDirectory::open(dir)?)?;
+    let snapshots = <Snapshots>::open(SiteDirectory::open(dir)?)?;
     let (mut writer, position) = (snapshots.begin()?, state.position.clone());
     state.write(&mut writer)?;
     snapshots.publish(writer, &position).map(drop)

@@ -10,6 +10,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 
 use crate::site::files::{create_private_dir, remove_all, replace_file};
+use crate::site::fs;
 use crate::state::disk_state_machine::io_error;
 use crate::state::on_disk::Machines;
 use crate::types::builder::Builder;
@@ -75,7 +76,7 @@ pub(crate) fn refuse(dir: &Path) -> Result<(), StartError> {
 
 /// Whether a directory is that of a log-only node.
 pub(crate) fn is_log_only(dir: &Path) -> io::Result<bool> {
-    dir.join(FILE).try_exists()
+    fs::try_exists(dir.join(FILE))
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@
 //! Versions without these files leave them as they are, and count their own starts in the identity only. After such a
 //! start, the files are outdated. They are then written again, without a comparison.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -23,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::repair;
 use crate::disk::states::{self, STATE};
 use crate::site::files::{read_small, remove_file, replace_file, sync};
+use crate::site::fs;
 use crate::types::error::StartError;
 use crate::types::member::{NodeId, Uid};
 
@@ -106,7 +106,7 @@ fn check_log(log: &Path, last: &Owner, found: Option<&Found>) -> Result<(), Star
         Some(Owner { start, .. }) if found.is_some_and(|found| start < found.log) => {
             Err(missing(log, format!("is an older copy, from start {start} of {}", last.start)))
         }
-        None if found.is_some() && !owner_file.exists() => {
+        None if found.is_some() && !fs::exists(&owner_file) => {
             Err(missing(log, format!("is another one: it has no file {OWNER_FILE}")))
         }
         _ => Ok(()),
@@ -162,8 +162,7 @@ pub(crate) fn forget_snapshots(dir: &Path) -> io::Result<()> {
 /// Removes all snapshots.
 pub(crate) fn remove_snapshots(dir: &Path) -> io::Result<()> {
     let snapshots = dir.join(SNAPSHOTS);
-    for entry in fs::read_dir(&snapshots)? {
-        let path = entry?.path();
+    for fs::Entry { path, .. } in fs::list(&snapshots)? {
         if path.extension().is_some_and(|extension| extension == "snap") {
             remove_file(&path)?;
         }
@@ -184,7 +183,7 @@ pub(crate) fn mark_log(log: &Path, owner: &Owner) -> io::Result<()> {
 /// The part of a directory that holds data although there is no identity.
 pub(crate) fn orphaned(dir: &Path) -> Option<&'static str> {
     let has_data = |part: &&str| holds(&dir.join(part), |name| name != LOST_AND_FOUND).unwrap_or(false);
-    let was_used = || dir.join(FOUND_FILE).exists().then_some(FOUND_FILE);
+    let was_used = || fs::exists(dir.join(FOUND_FILE)).then_some(FOUND_FILE);
     [LOG, SNAPSHOTS].into_iter().find(has_data).or_else(was_used)
 }
 
@@ -196,7 +195,7 @@ pub(crate) fn holds_snapshot(dir: &Path) -> Result<bool, StartError> {
 /// Whether there is a folder with this name. It is an error if there is something else.
 fn exists(folder: &Path) -> Result<bool, StartError> {
     let cause = match (fs::metadata(folder), fs::read_link(folder)) {
-        (Ok(metadata), _) if metadata.is_dir() => return Ok(true),
+        (Ok(metadata), _) if metadata.is_dir => return Ok(true),
         (Ok(_), _) => "is not a directory".to_owned(),
         (Err(error), Ok(target)) if error.kind() == io::ErrorKind::NotFound => {
             format!("is a link to {}, which does not exist", target.display())
@@ -209,13 +208,10 @@ fn exists(folder: &Path) -> Result<bool, StartError> {
 
 /// Whether a folder has an entry with such a name.
 fn holds(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<bool, StartError> {
-    let failed = |error: io::Error| StartError::io("read", folder, &error);
-    for entry in fs::read_dir(folder).map_err(failed)? {
-        if entry.map_err(failed)?.file_name().to_str().is_none_or(&is_wanted) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let entries = fs::list(folder).map_err(|error| StartError::io("read", folder, &error))?;
+    Ok(entries
+        .iter()
+        .any(|entry| entry.path.file_name().and_then(|name| name.to_str()).is_none_or(&is_wanted)))
 }
 
 /// Reads a small file. `None` if it does not exist or is damaged: then nothing can be compared.

@@ -21,13 +21,11 @@
 //! snapshots, and accepts one only when voters with a state [hold](crate::tasks::repair) those entries that are a quorum without
 //! it.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use quorate_log::DiskDirectory;
 use tokio::sync::oneshot;
 
 use crate::disk::log::create_log;
@@ -35,9 +33,11 @@ use crate::disk::log_only;
 use crate::disk::parts::{self, LOG, Owner, SNAPSHOTS};
 use crate::disk::states::StateFolders;
 use crate::disk::{replace, vote};
+use crate::site::SiteDirectory;
 use crate::site::files::{
     create_private_dir, create_whole, read_text, remove_all, remove_file, replace_file, sync,
 };
+use crate::site::fs;
 use crate::state::raft_types::Position;
 use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
 use crate::types::error::StartError;
@@ -108,14 +108,14 @@ impl Repair {
 
 /// Whether the data in a directory was damaged, and is not repaired yet.
 pub(crate) fn is_running(data_dir: &Path) -> bool {
-    data_dir.join(REPAIR_FILE).exists()
+    fs::exists(data_dir.join(REPAIR_FILE))
 }
 
 /// Completes a repair that an older version began, and that a crash interrupted. Blocks.
 pub(crate) fn resume(data_dir: &Path) -> io::Result<()> {
     let (log, new) = (data_dir.join(LOG), data_dir.join(LOG_NEW_DIR));
-    let is_moved = data_dir.join(DAMAGED_DIR).join(LOG).exists() && fs::symlink_metadata(&log).is_err();
-    if !is_moved || !new.exists() {
+    let is_moved = fs::exists(data_dir.join(DAMAGED_DIR).join(LOG)) && fs::symlink_metadata(&log).is_err();
+    if !is_moved || !fs::exists(&new) {
         return remove_all(&new);
     }
     // The damaged log was moved away, so the new one was complete.
@@ -175,7 +175,7 @@ pub(crate) fn begin_without(removed: &[&'static str], dir: &Path, last: &Owner) 
         return Ok(());
     }
     create_whole(&dir.join(LOG), |log| {
-        let created = vote.and_then(|vote| create_log(DiskDirectory::open(log)?, vote.as_deref()));
+        let created = vote.and_then(|vote| create_log(SiteDirectory::open(log)?, vote.as_deref()));
         created.and_then(|()| parts::mark_log(log, last)).map_err(failed)
     })
 }
@@ -189,7 +189,7 @@ pub(crate) fn create_first_log(dir: &Path, last: &Owner) -> Result<(), StartErro
     }
     let failed = |error: io::Error| StartError::io("create", &log, &error);
     let Ok(true) = parts::holds_snapshot(dir) else { return Ok(()) };
-    let directory = DiskDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
+    let directory = SiteDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
     let newest = <Snapshots>::open(directory).map_err(failed)?.newest();
     // A node that runs tells the others its command version, and takes no snapshot at the first membership.
     let is_created = newest.is_some_and(|Stored { position: Position { applied, members }, .. }| {
@@ -200,7 +200,7 @@ pub(crate) fn create_first_log(dir: &Path, last: &Owner) -> Result<(), StartErro
     if !is_created {
         return Ok(());
     }
-    DiskDirectory::open(&log).and_then(|log| create_log(log, None)).map_err(failed)
+    SiteDirectory::open(&log).and_then(|log| create_log(log, None)).map_err(failed)
 }
 
 #[cfg(test)]
@@ -225,7 +225,7 @@ mod tests {
         let dir = created.join("node-1");
         parts::forget(&dir).unwrap();
         fs::write(dir.join(REPAIR_FILE), "a bad sector\n").unwrap();
-        create_log(DiskDirectory::open(dir.join(LOG_NEW_DIR)).unwrap(), None).unwrap();
+        create_log(SiteDirectory::open(dir.join(LOG_NEW_DIR)).unwrap(), None).unwrap();
         fs::create_dir(dir.join(DAMAGED_DIR)).unwrap();
         fs::rename(dir.join(LOG), dir.join(DAMAGED_DIR).join(LOG)).unwrap();
         drop(Identity::reopen(&dir).unwrap());
@@ -242,7 +242,7 @@ mod tests {
         let last = quorate::vote::leader_id_adv::LeaderId { term: 9, node_id: 2 };
         let vote = encoded_vote(quorate::LogId::new(last, 5)).unwrap();
         fs::remove_dir_all(dir.join(LOG)).unwrap();
-        create_log(DiskDirectory::open(dir.join(LOG)).unwrap(), Some(&vote)).unwrap();
+        create_log(SiteDirectory::open(dir.join(LOG)).unwrap(), Some(&vote)).unwrap();
         fs::write(dir.join(VOTERS_FILE), "2\n").unwrap();
         // Its log was replaced by one without a mark, as older versions write it.
         parts::forget(&dir).unwrap();

@@ -11,7 +11,6 @@
 //!
 //! Files only move within a part, because a part may be a mount or a link. No step needs space on the disk.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -19,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::site::files::{read_small, remove_all, remove_file, replace_file, sync};
+use crate::site::fs;
 use crate::types::error::StartError;
 use crate::types::member::{ClusterId, NodeId};
 use crate::types::status::LogPosition;
@@ -119,14 +119,14 @@ fn advance(dir: &Path, change: &Change) -> Result<bool, StartError> {
         let folder = part.folder(dir);
         let [next, ready, old] = [NEXT, READY, OLD].map(|name| folder.join(name));
         let failed = |error: io::Error| StartError::io("change", &folder, &error);
-        if next.exists() {
+        if fs::exists(&next) {
             if !set_aside_one(&folder, &old).map_err(failed)? {
                 let renamed = sync(&folder).and_then(|()| fs::rename(&next, &ready));
                 renamed.and_then(|()| sync(&folder)).map_err(failed)?;
             }
             return Ok(true);
         }
-        if !ready.exists() {
+        if !fs::exists(&ready) {
             let cause = "does not have the new files of an interrupted change".to_owned();
             return Err(StartError::PartMissing { part: folder, cause });
         }
@@ -191,7 +191,7 @@ fn set_aside_one(folder: &Path, old: &Path) -> io::Result<bool> {
     let Some(file) = first_file(folder)? else { return Ok(false) };
     fs::create_dir_all(old)?;
     let target = old.join(file.file_name().unwrap_or_default());
-    if target.exists() {
+    if fs::exists(&target) {
         fs::remove_file(file)?
     } else {
         fs::rename(file, target)?
@@ -200,13 +200,7 @@ fn set_aside_one(folder: &Path, old: &Path) -> io::Result<bool> {
 }
 
 fn first_file(folder: &Path) -> io::Result<Option<PathBuf>> {
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if !entry.file_type()?.is_dir() {
-            return Ok(Some(entry.path()));
-        }
-    }
-    Ok(None)
+    Ok(fs::list(folder)?.into_iter().find(|entry| !entry.is_dir).map(|entry| entry.path))
 }
 
 /// Copies a directory as a crash would leave it before a change is decided, and after each step of it.
@@ -235,6 +229,7 @@ pub(crate) fn interrupted(
 
 #[cfg(test)]
 fn copy_all(from: &Path, to: &Path) {
+    use std::fs;
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let target = to.join(entry.file_name());

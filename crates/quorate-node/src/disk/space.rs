@@ -1,20 +1,18 @@
 //! Disk space: how much there is, and which writes to accept.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fs, thread};
 
 use quorate::metrics::Latencies;
 use quorate::raft::AppendEntriesRequest;
-use quorate_log::{Directory as _, DiskDirectory, Log};
+use quorate_log::{Directory as _, Log};
 use tokio::time::{sleep, timeout};
 
+use crate::site::SiteDirectory;
 use crate::state::apply::entry_size;
 use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::Snapshots;
-use crate::state::stream::Spawn;
 use crate::types::error::NotAccepted;
 
 /// Interval between checks whether there is room for a waiting write.
@@ -42,20 +40,20 @@ const UNSTORED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The folders of a node. Each may be on a disk of its own.
 pub(crate) struct Folders {
-    pub(crate) log: DiskDirectory,
-    pub(crate) snapshots: DiskDirectory,
+    pub(crate) log: SiteDirectory,
+    pub(crate) snapshots: SiteDirectory,
     /// `None` if the state is in memory.
-    pub(crate) states: Option<DiskDirectory>,
+    pub(crate) states: Option<SiteDirectory>,
 }
 
 /// The disk space of a node.
 pub(crate) struct Space {
-    log: Log<DiskDirectory>,
+    log: Log<SiteDirectory>,
     snapshots: Arc<Snapshots>,
     /// Where the state is stored: in an engine, or as snapshots.
-    directory: DiskDirectory,
+    directory: SiteDirectory,
     /// The folder of the log, if it is on another disk.
-    log_apart: Option<DiskDirectory>,
+    log_apart: Option<SiteDirectory>,
     log_bytes_min: u64,
     /// Bytes of entries from the leader that were admitted, but are not in the log yet.
     arriving: AtomicU64,
@@ -131,16 +129,15 @@ impl Usage {
 impl Space {
     /// Also returns the snapshots, which then know where the state is.
     pub(crate) fn new(
-        log: Log<DiskDirectory>,
+        log: Log<SiteDirectory>,
         folders: Folders,
         snapshots: Snapshots,
         log_bytes_min: u64,
     ) -> (Self, Arc<Snapshots>) {
-        let spawn: Spawn = |run| thread::Builder::new().name("quorate-view".into()).spawn(run).map(drop);
-        let states_apart = folders.states.clone().filter(|states| are_apart(states, &folders.snapshots));
-        let snapshots = Arc::new(snapshots.with_streams(spawn, states_apart));
+        let states_apart = folders.states.clone().filter(|states| states.is_apart_from(&folders.snapshots));
+        let snapshots = Arc::new(snapshots.with_streams(states_apart));
         let directory = folders.states.unwrap_or(folders.snapshots);
-        let log_apart = Some(folders.log).filter(|log| are_apart(log, &directory));
+        let log_apart = Some(folders.log).filter(|log| log.is_apart_from(&directory));
         if log_apart.is_none() {
             // Snapshots of a state on disk refer to the log.
             let needed = Arc::downgrade(&snapshots);
@@ -294,12 +291,6 @@ impl Space {
         self.arriving.fetch_add(bytes, Ordering::Relaxed);
         Arriving { space: self.clone(), bytes }
     }
-}
-
-/// Whether two folders are on different disks.
-fn are_apart(one: &DiskDirectory, other: &DiskDirectory) -> bool {
-    let [one, other] = [one, other].map(|folder| fs::metadata(folder.path()).ok().map(|folder| folder.dev()));
-    one.zip(other).is_some_and(|(one, other)| one != other)
 }
 
 /// Entries from the leader that were admitted, but are not in the log yet.

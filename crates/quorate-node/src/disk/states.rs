@@ -4,13 +4,13 @@
 //! entry it is durable. The greatest number with such a file is the state. All other folders are left over from a crash, or
 //! were replaced.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::disk::parts;
 use crate::site::files::{create_private_dir, remove_all, remove_file, replace_file, sync};
+use crate::site::{Site, fs};
 use crate::state::notes::decode_row;
 use crate::state::on_disk::Folders;
 use crate::state::raft_types::Position;
@@ -28,6 +28,7 @@ const DAMAGED: &str = "damaged";
 /// The states in a data directory.
 #[derive(Debug)]
 pub(crate) struct StateFolders {
+    site: Site,
     dir: PathBuf,
     /// The greatest number that was used when the directory was opened. It is not used again: a process that is ending may
     /// still close a state in such a folder, and its engine would remove files of the new one.
@@ -36,7 +37,7 @@ pub(crate) struct StateFolders {
 
 impl StateFolders {
     pub(crate) fn of(data_dir: &Path) -> Self {
-        Self { dir: data_dir.join(STATE), used: AtomicU64::new(0) }
+        Self { site: Site::default(), dir: data_dir.join(STATE), used: AtomicU64::new(0) }
     }
 
     /// Moves the present state out of the way. It is kept until it is [forgotten](Self::forget_damaged). Blocks.
@@ -93,10 +94,8 @@ impl StateFolders {
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
-        match fs::read_dir(&self.dir) {
-            Ok(entries) => {
-                entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-            }
+        match fs::list(&self.dir) {
+            Ok(entries) => Ok(entries.iter().map(fs::Entry::name).collect()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -121,7 +120,7 @@ impl Folders for StateFolders {
             }
         }
         let folder = newest.map(|number| self.folder_of(number));
-        match folder.filter(|folder| !folder.is_dir()) {
+        match folder.filter(|folder| !fs::is_dir(folder)) {
             Some(lost) => {
                 let cause = format!("{} is missing", lost.display());
                 Err(io::Error::new(io::ErrorKind::InvalidData, cause))
@@ -148,6 +147,8 @@ impl Folders for StateFolders {
     }
 
     fn remove(&self, folder: &Path) -> io::Result<()> {
+        // Destructors call this, and a simulated node may be dropped outside of its process.
+        self.site.ensure_current()?;
         // Without its mark, the next start removes what is left.
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         for ending in [WHOLE, RECOVERED] {
@@ -157,13 +158,12 @@ impl Folders for StateFolders {
     }
 
     fn size(&self, folder: &Path) -> u64 {
-        let Ok(entries) = fs::read_dir(folder) else { return 0 };
-        let size = |entry: fs::DirEntry| match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => self.size(&entry.path()),
+        let size = |entry: fs::Entry| match entry.is_dir {
+            true => self.size(&entry.path),
             // An engine may remove a file at any time.
-            metadata => metadata.map_or(0, |metadata| metadata.len()),
+            false => fs::symlink_metadata(&entry.path).map_or(0, |metadata| metadata.len),
         };
-        entries.flatten().map(size).fold(0, u64::saturating_add)
+        fs::list(folder).into_iter().flatten().map(size).fold(0, u64::saturating_add)
     }
 }
 
@@ -174,12 +174,7 @@ fn number_of(name: &str) -> Option<u64> {
 
 /// Makes the names in a folder and in those below it durable.
 fn sync_folders(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            sync_folders(&entry.path())?;
-        }
-    }
+    fs::list(folder)?.iter().filter(|entry| entry.is_dir).try_for_each(|entry| sync_folders(&entry.path))?;
     sync(folder)
 }
 
@@ -193,7 +188,7 @@ pub(crate) fn exists(data_dir: &Path) -> io::Result<bool> {
 /// For programs that can start a node with either kind of state.
 pub fn has_state_on_disk(data_dir: impl AsRef<Path>) -> bool {
     let data_dir = data_dir.as_ref();
-    data_dir.join(STATE).is_dir() || parts::had_state(data_dir)
+    fs::is_dir(data_dir.join(STATE)) || parts::had_state(data_dir)
 }
 
 /// Fails if the state of a node is on disk, and must not be ignored. A node whose state is lost stays on disk too.

@@ -9,7 +9,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::sessions::Sessions;
 use quorate::storage::RaftLogStorage as _;
-use quorate_log::{DiskDirectory, LogError, LogStore, read_vote};
+use quorate_log::{LogError, LogStore, read_vote};
 
 use crate::disk::identity::Identity;
 use crate::disk::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
@@ -21,6 +21,7 @@ use crate::disk::replace::{self, Part};
 use crate::disk::space::{Folders, Space};
 use crate::disk::states::{self, STATE, StateFolders};
 use crate::disk::vote;
+use crate::site::SiteDirectory;
 use crate::site::files::replace_file;
 use crate::state::old_formats::EntryCodec;
 use crate::state::on_disk::{Engines, Machines, Place, Prepared};
@@ -34,7 +35,7 @@ use crate::types::error::{StartError, is_lack_of_space};
 pub(crate) struct Storage {
     /// Holds nothing yet, unless it is on disk.
     pub(crate) shared: Arc<Shared>,
-    pub(crate) log: LogStore<NodeConfig, EntryCodec>,
+    pub(crate) log: LogStore<NodeConfig, EntryCodec, SiteDirectory>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) space: Arc<Space>,
     /// Whether no other voter was known when the node ran last.
@@ -106,7 +107,7 @@ impl Storage {
 
     fn open_parts(options: &Builder, identity: &Identity, machines: &Machines) -> Result<Self, Fault> {
         let open = |dir: &Path| {
-            DiskDirectory::open(dir).map_err(|error| Fault::other(StartError::io("open", dir, &error)))
+            SiteDirectory::open(dir).map_err(|error| Fault::other(StartError::io("open", dir, &error)))
         };
         let snapshot_dir = options.data_dir.join(SNAPSHOTS);
         let directory = open(&snapshot_dir)?;
@@ -115,8 +116,13 @@ impl Storage {
             Err(error) => Fault::other(unusable(&error)),
         })?;
         let log_dir = options.data_dir.join(LOG);
-        let log_options = log_options(&open(&log_dir)?, options.command_bytes_max as u64);
-        let mut log = LogStore::open(&log_dir, log_options).map_err(|error| Fault::of(error, &log_dir))?;
+        let log_folder = open(&log_dir)?;
+        let log_options = log_options(&log_folder, options.command_bytes_max as u64);
+        let opened = LogStore::stepped(log_folder.clone(), log_options);
+        let (mut log, writer) = opened.map_err(|error| Fault::of(error, &log_dir))?;
+        log.set_runner(
+            log_folder.run(writer).map_err(|error| Fault::other(StartError::io("open", &log_dir, &error)))?,
+        );
         if let Some(cut) = &log.report().cut {
             tracing::warn!(
                 ?cut,
@@ -149,7 +155,7 @@ impl Storage {
         };
         let states = shared.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
         let snapshots = snapshots.of(&shared, directory.clone(), reaches);
-        let folders = Folders { log: open(&log_dir)?, snapshots: directory, states };
+        let folders = Folders { log: log_folder, snapshots: directory, states };
         let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
         let is_only_voter = repair::others(&options.data_dir).is_some_and(|others| others.is_empty());
         Ok(Self { shared, log, snapshots, space: Arc::new(space), is_only_voter })
@@ -246,12 +252,12 @@ pub(crate) fn prepare(
     cause: &str,
     are_damaged: bool,
 ) -> io::Result<Vec<Part>> {
-    let vote = read_vote(&DiskDirectory::open(data_dir.join(LOG))?);
+    let vote = read_vote(&SiteDirectory::open(data_dir.join(LOG))?);
     let vote = vote.or_else(|error| vote::read(data_dir, &identity.owner()).map_err(|_| error))?;
     // From now on, a crash leaves a node that does not vote.
     replace_file(data_dir, REPAIR_FILE, format!("{cause}\n").as_bytes())?;
     let next = Part::Log.next(data_dir)?;
-    create_log(DiskDirectory::open(&next)?, vote.as_deref())?;
+    create_log(SiteDirectory::open(&next)?, vote.as_deref())?;
     parts::mark_log(&next, &identity.owner())?;
     if !are_damaged {
         return Ok(vec![Part::Log]);

@@ -7,16 +7,16 @@
 //! Older versions do not write the copy, and a change of the log by [`replace`](crate::disk::replace) does not either. So
 //! the copy names the start that wrote it, and is valid only if no later start has marked the log.
 
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use quorate_log::{DiskDirectory, Log};
+use quorate_log::{Log, StoredFile as _};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::parts::{self, Owner};
+use crate::site::SiteDirectory;
 use crate::site::files::{read_text, remove_file, sync, sync_parent, with_checksum, without_checksum};
+use crate::site::fs::{File, OpenOptions};
 
 const FILE: &str = "vote";
 
@@ -33,9 +33,9 @@ struct Copy {
 /// # Errors
 ///
 /// An outdated copy cannot be removed. A full disk is no error.
-pub(crate) fn keep(dir: &Path, owner: &Owner, log: &Log<DiskDirectory>) -> io::Result<()> {
+pub(crate) fn keep(dir: &Path, owner: &Owner, log: &Log<SiteDirectory>) -> io::Result<()> {
     let path = dir.join(FILE);
-    let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
+    let opened = OpenOptions::new().create(true).write(true).open(&path);
     let file = match opened.and_then(|file| sync(dir).map(|()| file)) {
         Ok(file) => file,
         Err(error) => return give_up(&path, &error),
@@ -53,7 +53,7 @@ pub(crate) fn keep(dir: &Path, owner: &Owner, log: &Log<DiskDirectory>) -> io::R
 /// Overwrites the file in place, which works on a full disk too.
 fn write(file: &File, copy: Copy) -> io::Result<()> {
     let line = serde_json::to_string(&copy).map_err(io::Error::other)? + "\n";
-    file.write_all_at(with_checksum(&line).as_bytes(), 0)?;
+    file.write_at(with_checksum(&line).as_bytes(), 0)?;
     file.sync_data()
 }
 

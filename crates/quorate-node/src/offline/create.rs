@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use quorate::vote::leader_id_adv::LeaderId;
 use quorate::{LogId, Membership};
-use quorate_log::DiskDirectory;
 
 use crate::disk::identity::Identity;
 use crate::disk::log::{create_log, write_snapshot};
 use crate::disk::parts::{LOG, SNAPSHOTS};
+use crate::site::SiteDirectory;
 use crate::site::files::create_whole;
 use crate::state::application::{Application as _, State};
 use crate::state::header::Frozen;
@@ -94,7 +94,7 @@ fn create_in<S: StateMachine>(
         let dir = member_dir(dir, identity.node_id());
         let state = Frozen::new(position.clone(), state.freeze());
         let written = write_snapshot(&dir.join(SNAPSHOTS), state)
-            .and_then(|()| create_log(DiskDirectory::open(dir.join(LOG))?, None))
+            .and_then(|()| create_log(SiteDirectory::open(dir.join(LOG))?, None))
             .and_then(|()| identity.mark_parts())
             .and_then(|()| identity.adopt(cluster, false));
         written.map_err(|error| StartError::io("write", &dir, &error))?;

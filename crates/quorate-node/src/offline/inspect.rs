@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use quorate::storage::{RaftLogReader as _, RaftLogStorage as _};
-use quorate_log::{DiskDirectory, LogStore, Options, Writer};
+use quorate_log::{LogStore, Options, Writer};
 use serde::Serialize;
 
 use crate::disk::identity::Identity;
@@ -13,6 +13,7 @@ use crate::disk::log::{at_once, refusal, unusable};
 use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::disk::repair;
 use crate::disk::states::StateFolders;
+use crate::site::SiteDirectory;
 use crate::state::old_formats::EntryCodec;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig, StoredMembership};
 use crate::state::snapshots::Snapshots;
@@ -59,8 +60,8 @@ pub fn inspect(dir: impl AsRef<Path>) -> Result<Survivor, StartError> {
 pub(crate) struct Stopped {
     pub(crate) identity: Identity,
     pub(crate) snapshots: Snapshots,
-    pub(crate) log: LogStore<NodeConfig, EntryCodec>,
-    pub(crate) writer: Writer<DiskDirectory>,
+    pub(crate) log: LogStore<NodeConfig, EntryCodec, SiteDirectory>,
+    pub(crate) writer: Writer<SiteDirectory>,
     pub(crate) membership: StoredMembership,
     pub(crate) survivor: Survivor,
 }
@@ -68,10 +69,10 @@ pub(crate) struct Stopped {
 impl Stopped {
     pub(crate) fn open(dir: &Path) -> Result<Self, StartError> {
         let identity = Identity::reopen(dir)?;
-        let open = |dir: &Path| DiskDirectory::open(dir).map_err(|error| StartError::io("open", dir, &error));
+        let open = |dir: &Path| SiteDirectory::open(dir).map_err(|error| StartError::io("open", dir, &error));
         let (log_dir, snapshot_dir) = (dir.join(LOG), dir.join(SNAPSHOTS));
         let snapshots = <Snapshots>::open(open(&snapshot_dir)?).map_err(|error| unusable(&error))?;
-        let opened = <LogStore<NodeConfig, EntryCodec>>::stepped(open(&log_dir)?, Options::default());
+        let opened = <LogStore<NodeConfig, EntryCodec, _>>::stepped(open(&log_dir)?, Options::default());
         let (mut log, writer) = opened.map_err(|error| refusal(error, &log_dir))?;
         log.read_as_blank(identity.skipped_checksums());
         let read = (|| {

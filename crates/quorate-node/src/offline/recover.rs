@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate::sessions::Sessions;
-use quorate_log::DiskDirectory;
 use thiserror::Error;
 
 use crate::disk::identity::Identity;
@@ -16,6 +15,7 @@ use crate::disk::replace::{self, Part, Recovered, Recovery};
 use crate::disk::states::{self, StateFolders};
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::restore::{begin_anew, position_beyond};
+use crate::site::{Site, SiteDirectory};
 use crate::state::application::State;
 use crate::state::apply::BATCH_ENTRIES_MAX;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
@@ -290,7 +290,8 @@ impl Plan {
     /// The recovery whose log begins after `last`.
     fn recovery(self, last: LogId) -> Recovery {
         let Self { id, from, last_log, unconfirmed, lost, .. } = self;
-        let result = Recovered { id, cluster_id: ClusterId(rand::random()), last_log, unconfirmed, lost };
+        let result =
+            Recovered { id, cluster_id: ClusterId(Site::default().random_id()), last_log, unconfirmed, lost };
         Recovery { from, begins: last.index, result }
     }
 }
@@ -305,7 +306,7 @@ fn close(stopped: Stopped) -> io::Result<Identity> {
 
 fn write_log(dir: &Path, last: LogId, identity: &Identity) -> io::Result<()> {
     let log = Part::Log.next(dir)?;
-    create_log(DiskDirectory::open(&log)?, Some(&encoded_vote(last)?))?;
+    create_log(SiteDirectory::open(&log)?, Some(&encoded_vote(last)?))?;
     parts::mark_log(&log, &identity.owner())
 }
 

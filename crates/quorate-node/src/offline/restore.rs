@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use quorate::vote::leader_id_adv::LeaderId;
 use quorate::{LogId as RawLogId, Membership};
-use quorate_log::DiskDirectory;
 
 use crate::disk::backup::{BackupError, BackupInfo, open};
 use crate::disk::identity::Identity;
@@ -19,6 +18,7 @@ use crate::disk::log::{create_log, encoded_vote, write_snapshot};
 use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::disk::states::StateFolders;
 use crate::site::files::create_whole;
+use crate::site::{Site, SiteDirectory};
 use crate::state::application::State;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;
@@ -92,7 +92,7 @@ pub fn restore<S: StateMachine>(
         // The node announces its address when it starts.
         let member = Member::new(identity.uid(), "");
         let last = begin_anew(&state, &shared, id, member, last)?;
-        let log = DiskDirectory::open(dir.join(LOG)).map_err(failed)?;
+        let log = SiteDirectory::open(dir.join(LOG)).map_err(failed)?;
         // The node leads in a later term than this one.
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
         write_snapshot(&dir.join(SNAPSHOTS), shared.freeze()).map_err(failed)?;
@@ -177,9 +177,9 @@ fn restore_state(
             failed(error)
         })?;
         state.keep().map_err(failed)?;
-        let log = DiskDirectory::open(dir.join(LOG)).map_err(failed)?;
+        let log = SiteDirectory::open(dir.join(LOG)).map_err(failed)?;
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
-        DiskDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
+        SiteDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.founding_cluster_id(), false).map_err(failed)
     });
@@ -226,7 +226,7 @@ pub(crate) fn position_beyond(
     let beyond = |number: u64| {
         let cause =
             || StartError::Storage { cause: format!("there is no room after index or term {number}") };
-        let gap = GAP_MIN.saturating_add(rand::random_range(0..GAP_RANDOM));
+        let gap = GAP_MIN.saturating_add(Site::default().random() % GAP_RANDOM);
         number.checked_add(gap).filter(|number| *number < u64::MAX / 2).ok_or_else(cause)
     };
     let leader_id = LeaderId { term: beyond(last.0)?, node_id: id };

@@ -1,12 +1,12 @@
 //! Files and directories that are complete, or not there.
 
 use std::ffi::OsStr;
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::input;
+pub(crate) use crate::site::fs::sync;
+use crate::site::fs::{self, Entry, File, OpenOptions};
 use crate::site::locked::Locked;
 use crate::site::place::write_in_place;
 use crate::types::error::StartError;
@@ -59,12 +59,12 @@ pub(crate) fn unfinished_name(path: &Path) -> Option<PathBuf> {
 
 /// Whether a directory does not exist, or can be replaced because it is empty.
 fn is_free(dir: &Path) -> io::Result<bool> {
-    let device = |dir: &Path| fs::metadata(dir).map(|metadata| metadata.dev());
-    let mut entries = match fs::read_dir(dir) {
+    let device = |dir: &Path| fs::metadata(dir).map(|metadata| metadata.device);
+    let entries = match fs::list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
         entries => entries?,
     };
-    if entries.next().is_some() {
+    if !entries.is_empty() {
         return Ok(false);
     }
     if device(dir)? != device(parent(dir))? {
@@ -84,11 +84,9 @@ fn open_unfinished(dir: &Path) -> Result<Locked, StartError> {
             return Err(StartError::DataDirLocked { dir: dir.to_owned(), pid: None });
         };
         // The previous owner of the lock may have renamed or removed the directory since it was opened.
-        let inode = lock.metadata().map_err(failed)?.ino();
-        if fs::metadata(dir).is_ok_and(|named| named.ino() == inode) {
-            for entry in fs::read_dir(dir).map_err(failed)? {
-                let path = entry.map_err(failed)?.path();
-                let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        if lock.has_name(dir).map_err(failed)? {
+            for Entry { path, is_dir, .. } in fs::list(dir).map_err(failed)? {
+                let removed = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
                 removed.map_err(failed)?;
             }
             return Ok(lock);
@@ -144,15 +142,10 @@ pub(crate) fn without_checksum(text: &str) -> Option<&str> {
 
 /// Writes a file durably. If the file exists, its space is reused.
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().create(true).truncate(false).write(true).open(path)?;
+    let mut file = OpenOptions::new().create(true).write(true).open(path)?;
     file.write_all(content)?;
     file.set_len(content.len() as u64)?;
     file.sync_all()
-}
-
-/// Makes the names in a directory durable.
-pub(crate) fn sync(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
@@ -170,12 +163,7 @@ pub(crate) fn remove_file(file: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn create_private_dir(dir: &Path) -> Result<(), StartError> {
-    use std::os::unix::fs::DirBuilderExt;
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .map_err(|error| StartError::io("create", dir, &error))?;
+    fs::create_private_dir_all(dir).map_err(|error| StartError::io("create", dir, &error))?;
     write_in_place(dir);
     Ok(())
 }

@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use tokio::net::TcpListener;
 use tokio::time::Instant;
 
+use crate::site::Listener;
 use crate::site::security::Security;
 use crate::types::builder::Builder;
 use crate::types::error::StartError;
@@ -19,17 +19,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 ///
 /// Without TLS, the address must be a loopback one. This is checked on the address that the system chose, because the given
 /// one may be a name.
-pub(crate) async fn listen(
-    options: &Builder,
-    security: &Security,
-) -> Result<(TcpListener, String), StartError> {
+pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Listener, String), StartError> {
     let addr = &options.listen_addr;
     let deadline = Instant::now() + options.bind_timeout;
     let mut pause = PAUSE_MIN;
     let mut attempts: u32 = 0;
     let listener = loop {
         attempts = attempts.saturating_add(1);
-        let error = match TcpListener::bind(addr).await {
+        let error = match options.site.listen(addr).await {
             Ok(listener) => break listener,
             Err(error) => error,
         };
@@ -41,11 +38,7 @@ pub(crate) async fn listen(
         tokio::time::sleep(pause.min(deadline.saturating_duration_since(now))).await;
         pause = pause.saturating_mul(2).min(PAUSE_MAX);
     };
-    let bound = listener.local_addr().map_err(|error| StartError::Bind {
-        addr: addr.clone(),
-        attempts,
-        cause: error.to_string(),
-    })?;
+    let bound = listener.address;
     if matches!(security, Security::Plain) && !options.insecure_peers && !bound.ip().is_loopback() {
         return Err(StartError::Insecure { addr: addr.clone() });
     }
@@ -59,6 +52,8 @@ pub(crate) async fn listen(
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
 
     fn builder(addr: &str) -> Builder {
@@ -100,7 +95,7 @@ mod tests {
     async fn the_port_that_the_system_chose_is_advertised() {
         let plain = &Security::Plain;
         let (listener, advertised) = listen(&builder("localhost:0"), plain).await.unwrap();
-        assert_eq!(advertised, format!("localhost:{}", listener.local_addr().unwrap().port()));
+        assert_eq!(advertised, format!("localhost:{}", listener.address.port()));
         let named = builder("127.0.0.1:0").advertise_addr("node1:7001");
         let (_, advertised) = listen(&named, plain).await.unwrap();
         assert_eq!(advertised, "node1:7001");

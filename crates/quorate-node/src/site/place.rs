@@ -1,7 +1,10 @@
 //! The place of a data directory: its file system, and its permissions.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+
+#[cfg(target_os = "linux")]
+use super::Site;
+use super::fs;
 
 /// The permission bits for users other than the owner.
 const MODE_OF_OTHERS: u32 = 0o077;
@@ -19,7 +22,7 @@ pub(crate) fn warn_of(dir: &Path) {
             "the data directory is {hazard}"
         );
     }
-    if let Ok(mode) = std::fs::metadata(dir).map(|metadata| metadata.permissions().mode())
+    if let Ok(mode) = fs::metadata(dir).map(|metadata| metadata.mode)
         && mode & MODE_OF_OTHERS != 0
     {
         tracing::warn!(
@@ -34,8 +37,7 @@ pub(crate) fn warn_of(dir: &Path) {
 /// the disk is full. Later files and folders inherit this.
 #[cfg(target_os = "linux")]
 pub(crate) fn write_in_place(dir: &Path) {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let folders = entries.map(|entry| entry.path()).filter(|path| path.is_dir());
+    let folders = fs::list(dir).into_iter().flatten().map(|entry| entry.path).filter(|path| fs::is_dir(path));
     for folder in std::iter::once(dir.to_owned()).chain(folders) {
         if kind(&folder) == Some(BTRFS)
             && let Err(error) = switch_off_copying(&folder)
@@ -59,9 +61,12 @@ fn switch_off_copying(dir: &Path) -> rustix::io::Result<()> {
     if flags.contains(IFlags::NOCOW) { Ok(()) } else { ioctl_setflags(&dir, flags | IFlags::NOCOW) }
 }
 
-/// The type of the file system of a directory, as a magic number of `statfs(2)`.
+/// The type of the file system of a directory, as a magic number of `statfs(2)`. A simulated disk has none.
 #[cfg(target_os = "linux")]
 fn kind(dir: &Path) -> Option<u32> {
+    if Site::default().is_simulated() {
+        return None;
+    }
     // The type of the number differs between architectures, but the lower 32 bits do not.
     rustix::fs::statfs(dir).ok().map(|found| found.f_type as u32)
 }

@@ -3,18 +3,20 @@
 //! Each folder of a data directory may be on a disk of its own. So each has a thread that overwrites a byte of a file
 //! without a name, and syncs it.
 
-use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use quorate_log::StoredFile as _;
+
+use super::Site;
+use super::fs::{self, File};
 use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::disk::states::STATE;
 
 /// Pause between two syncs in a folder.
-const INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum duration of a sync at which a disk counts as hanging. A busy disk can take a second.
 const STALL_MIN: Duration = Duration::from_secs(2);
 /// The name of a probe's file while it is opened.
@@ -30,6 +32,7 @@ const FOLDERS: [Folder; 4] = [
 
 /// The probes of a data directory.
 pub(crate) struct Probes {
+    site: Site,
     folders: Mutex<Vec<(Folder, Arc<Mutex<Syncs>>)>>,
     stall_max: Duration,
 }
@@ -44,33 +47,38 @@ pub(crate) struct Folder {
     pub(crate) is_for_votes: bool,
 }
 
+/// The probe of one folder. Its site calls [`begin`](Self::begin) and [`sync`](Self::sync) after each [`INTERVAL`].
+pub(super) struct Probe {
+    site: Site,
+    file: File,
+    syncs: Weak<Mutex<Syncs>>,
+}
+
 /// The latest syncs of a probe.
 #[derive(Debug, Default)]
 struct Syncs {
-    running_since: Option<Instant>,
+    /// The uptime of the site at the begin of the running sync.
+    running_since: Option<Duration>,
     last: Duration,
 }
 
 impl Probes {
     /// Starts a thread for each folder that exists. A disk hangs if a sync takes `stall_max`. Blocks.
     pub(crate) fn start(dir: &Path, stall_max: Duration) -> io::Result<Self> {
-        let mut folders = Vec::new();
+        let (site, mut folders) = (Site::default(), Vec::new());
         for folder in FOLDERS {
-            let Some(file) = open(&dir.join(folder.path)) else { continue };
+            let path = dir.join(folder.path);
+            let Some(file) = open(&path) else { continue };
             let syncs = Arc::new(Mutex::default());
-            let shared = Arc::downgrade(&syncs);
-            // Not a blocking task: a runtime waits for those when it shuts down.
-            std::thread::Builder::new()
-                .name("quorate-probe".to_owned())
-                .spawn(move || probe(&file, &shared))?;
+            site.0.run_probe(&path, Probe { site: site.clone(), file, syncs: Arc::downgrade(&syncs) })?;
             folders.push((folder, syncs));
         }
-        Ok(Self { folders: Mutex::new(folders), stall_max: stall_max.max(STALL_MIN) })
+        Ok(Self { site, folders: Mutex::new(folders), stall_max: stall_max.max(STALL_MIN) })
     }
 
     /// The folders whose disks hang.
     pub(crate) fn hanging(&self) -> Vec<Folder> {
-        let (folders, now) = (lock(&self.folders), Instant::now());
+        let (folders, now) = (lock(&self.folders), self.site.0.uptime());
         let hanging = folders.iter().filter(|(_, syncs)| lock(syncs).duration(now) >= self.stall_max);
         hanging.map(|(folder, _)| *folder).collect()
     }
@@ -83,8 +91,8 @@ impl Probes {
 
 impl Syncs {
     /// The duration of the last sync or of the running one. So a disk whose syncs are all slow hangs between them too.
-    fn duration(&self, now: Instant) -> Duration {
-        self.running_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since)).max(self.last)
+    fn duration(&self, now: Duration) -> Duration {
+        self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since)).max(self.last)
     }
 }
 
@@ -95,15 +103,21 @@ fn open(folder: &Path) -> Option<File> {
     unnamed.or_else(|_| File::open(folder)).ok()
 }
 
-fn probe(file: &File, syncs: &Weak<Mutex<Syncs>>) {
-    loop {
-        std::thread::sleep(INTERVAL);
-        let Some(syncs) = syncs.upgrade() else { return };
-        let begun = Instant::now();
-        lock(&syncs).running_since = Some(begun);
+impl Probe {
+    /// Notes that a sync begins. Returns `false` if the probes have stopped.
+    pub(super) fn begin(&self) -> bool {
+        self.syncs.upgrade().inspect(|syncs| lock(syncs).running_since = Some(self.site.0.uptime())).is_some()
+    }
+
+    pub(super) fn sync(&self) {
         // A disk that fails does not hang. Its errors are reported where they affect data.
-        let _ = (file.write_at(&[0], 0), file.sync_data());
-        *lock(&syncs) = Syncs { running_since: None, last: begun.elapsed() };
+        let _ = (self.file.write_at(&[0], 0), self.file.sync_data());
+        let Some(syncs) = self.syncs.upgrade() else { return };
+        let mut syncs = lock(&syncs);
+        syncs.last = syncs
+            .running_since
+            .take()
+            .map_or(Duration::ZERO, |since| self.site.0.uptime().saturating_sub(since));
     }
 }
 
@@ -117,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_slow_sync_counts_while_it_runs_and_until_the_next_one_ends() {
-        let (begun, seconds) = (Instant::now(), Duration::from_secs);
+        let (begun, seconds) = (Duration::from_secs(100), Duration::from_secs);
         let running = |last| Syncs { running_since: Some(begun), last };
         assert_eq!(running(seconds(0)).duration(begun + seconds(3)), seconds(3));
         assert_eq!(running(seconds(3)).duration(begun + seconds(1)), seconds(3));
@@ -134,7 +148,7 @@ mod tests {
             lock(&probes.folders).iter().map(|(folder, _)| folder.path).collect::<Vec<_>>(),
             ["", LOG]
         );
-        let count = |path: &Path| fs::read_dir(path).unwrap().count();
+        let count = |path: &Path| fs::list(path).unwrap().len();
         assert_eq!([count(dir.path()), count(&dir.path().join(LOG))], [1, 0]);
     }
 }

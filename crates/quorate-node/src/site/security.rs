@@ -3,11 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use quorate_grpc::{Connector, Incoming, TcpConnector, tcp_incoming};
-use tokio::net::TcpListener;
+use quorate_grpc::{Connector, Incoming};
 
+use crate::site::{Listener, Site};
 use crate::types::builder::Builder;
 use crate::types::error::StartError;
 use crate::types::metrics::CertificateStatus;
@@ -48,17 +47,17 @@ impl Security {
 
     pub(crate) fn connector(&self) -> Arc<dyn Connector> {
         match self {
-            Self::Plain => Arc::new(TcpConnector),
+            Self::Plain => Site::default().connector(),
             #[cfg(feature = "tls")]
-            Self::Tls(tls) => Arc::new(PeerConnector(tls.clone())),
+            Self::Tls(tls) => Arc::new(PeerConnector(tls.clone(), Site::default().connector())),
         }
     }
 
-    pub(crate) fn incoming(&self, listener: TcpListener) -> BoxStream<'static, io::Result<Incoming>> {
+    pub(crate) fn incoming(&self, listener: Listener) -> BoxStream<'static, io::Result<Incoming>> {
         match self {
-            Self::Plain => tcp_incoming(listener).boxed(),
+            Self::Plain => listener.incoming,
             #[cfg(feature = "tls")]
-            Self::Tls(tls) => tls.clone().secure(tcp_incoming(listener)).boxed(),
+            Self::Tls(tls) => Box::pin(tls.clone().secure(listener.incoming)),
         }
     }
 

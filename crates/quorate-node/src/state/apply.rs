@@ -7,8 +7,9 @@ use futures_util::{Stream, StreamExt as _};
 use quorate::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
-use quorate_log::{Directory, DiskDirectory, LogStoreReader};
+use quorate_log::{Directory, LogStoreReader};
 
+use crate::site::SiteDirectory;
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::Frozen;
@@ -23,7 +24,7 @@ use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
 use crate::state::transfers::Written;
 
 pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::Machine>;
-pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, DiskDirectory>;
+pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, SiteDirectory>;
 
 /// Maximum number of entries in one transaction of a state on disk.
 pub(crate) const BATCH_ENTRIES_MAX: usize = 1024;
@@ -34,7 +35,7 @@ const BATCH_BYTES: u64 = 4 * 1024 * 1024;
 const ENTRY_OVERHEAD: u64 = 100;
 
 /// Applies entries to the shared state, and keeps its snapshots in files.
-pub struct Machine<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
+pub struct Machine<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
     shared: Arc<Shared<C>>,
     snapshots: Arc<Snapshots<C, D>>,
     read_ahead: ReadAhead,
@@ -244,7 +245,7 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
 }
 
 /// Writes one frozen state to a snapshot file, or makes a state on disk durable.
-pub struct Builder<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
+pub struct Builder<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
     source: Mutex<Option<Source<C>>>,
     snapshots: Arc<Snapshots<C, D>>,
 }

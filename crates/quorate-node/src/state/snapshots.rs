@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource};
 use quorate_log::{
-    Directory, DiskDirectory, LogError, NewestSnapshot, SnapshotExport, SnapshotReader, SnapshotSizes,
-    SnapshotStore, SnapshotWriter,
+    Directory, LogError, NewestSnapshot, SnapshotExport, SnapshotReader, SnapshotSizes, SnapshotStore,
+    SnapshotWriter,
 };
 
+use crate::site::SiteDirectory;
 use crate::state::application::{Application, WriteSnapshot};
 use crate::state::command::invalid;
 use crate::state::header::{Frozen, check_format, read_header};
 use crate::state::on_disk::{OnDisk, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, NodeTypes, Position};
 use crate::state::replicated::Shared;
-use crate::state::stream::{Spawn, Stream};
+use crate::state::stream::Stream;
 use crate::state::transfers::{Failure, Views, Written};
 use crate::types::error::is_lack_of_space;
 
@@ -36,7 +37,7 @@ const WORTHWHILE_PART: u64 = 4;
 const LOG_ROOM_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The snapshots of a node, in a directory of their own.
-pub struct Snapshots<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
+pub struct Snapshots<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
     store: SnapshotStore<D>,
     /// The newest snapshot. The lock is held while a snapshot is published. So a snapshot that took long to write
     /// cannot replace a later one, whose log entries are purged already.
@@ -60,7 +61,7 @@ struct EngineFiles<C: NodeTypes, D: Directory> {
     apart: Option<D>,
     views: Views<C, D>,
     /// `None` in the simulator, which has no threads.
-    spawn: Option<Spawn>,
+    streams: bool,
 }
 
 /// Bytes of the log that were applied since the newest snapshot.
@@ -77,14 +78,14 @@ struct Growth {
 
 /// A durable snapshot, and its log position.
 #[derive(Clone)]
-pub struct Stored<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
+pub struct Stored<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
     /// The log position and the members of the snapshot.
     pub position: Position<C>,
     reader: Arc<SnapshotReader<D>>,
 }
 
 /// The content of a snapshot, as the library passes it on.
-pub enum SnapshotFile<C: NodeTypes = NodeConfig, D: Directory = DiskDirectory> {
+pub enum SnapshotFile<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
     /// A durable file, whose checksum was verified.
     Stored(Stored<C, D>),
     /// A completely received file. It has no effect until the library accepts it.
@@ -130,13 +131,13 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         let headers_only = !shared.application.holds_state();
         let (application, views) = (shared.application.clone(), Views::new(reaches));
         let files =
-            |on_disk| EngineFiles { on_disk, application, directory, apart: None, views, spawn: None };
+            |on_disk| EngineFiles { on_disk, application, directory, apart: None, views, streams: false };
         Self { headers_only, engine: shared.on_disk.clone().map(files), ..self }
     }
 
     /// Lets a state on disk be sent without a file, on threads. `apart` is the folder of the states, if it is on another disk.
-    pub(crate) fn with_streams(self, spawn: Spawn, apart: Option<D>) -> Self {
-        Self { engine: self.engine.map(|engine| EngineFiles { apart, spawn: Some(spawn), ..engine }), ..self }
+    pub(crate) fn with_streams(self, apart: Option<D>) -> Self {
+        Self { engine: self.engine.map(|engine| EngineFiles { apart, streams: true, ..engine }), ..self }
     }
 
     /// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
@@ -315,8 +316,8 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     pub(crate) fn write_view(&self, view: Frozen<C>) -> io::Result<Written<C, D>> {
         let (position, mut write) = (view.position.clone(), self.writer(view));
         match (self.write_file(&mut write), &self.engine) {
-            (Err(error), Some(EngineFiles { spawn: Some(spawn), views, .. })) if is_lack_of_space(&error) => {
-                let stream = Arc::new(Stream::new(write, *spawn)?);
+            (Err(error), Some(EngineFiles { streams: true, views, .. })) if is_lack_of_space(&error) => {
+                let stream = Arc::new(Stream::new(write)?);
                 views.add(&stream);
                 Ok(Written::Stream(position, stream))
             }
@@ -590,7 +591,7 @@ mod tests {
         Position { applied: Some(LogId::<NodeConfig> { leader_id, index }), members: Arc::default() }
     }
 
-    fn written(snapshots: &Snapshots, index: u64) -> SnapshotWriter<DiskDirectory> {
+    fn written(snapshots: &Snapshots, index: u64) -> SnapshotWriter<SiteDirectory> {
         let header = encode(&position(index)).unwrap();
         let mut writer = snapshots.begin().unwrap();
         writer.write_all(&1u32.to_le_bytes()).unwrap();
@@ -600,7 +601,7 @@ mod tests {
     }
 
     fn newest_on_disk(dir: &std::path::Path) -> Option<Position> {
-        let snapshots = <Snapshots>::open(DiskDirectory::open(dir).unwrap()).unwrap();
+        let snapshots = <Snapshots>::open(SiteDirectory::open(dir).unwrap()).unwrap();
         snapshots.newest().map(|stored| stored.position)
     }
 
@@ -683,7 +684,7 @@ mod tests {
     #[test]
     fn a_snapshot_long_in_the_making_does_not_take_the_place_of_a_later_one() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(DiskDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
         assert!(snapshots.newest().is_none());
         let slow = written(&snapshots, 100);
         let received = SnapshotFile::Received(Box::new(written(&snapshots, 200)));
@@ -695,7 +696,7 @@ mod tests {
     #[test]
     fn a_received_snapshot_counts_for_nothing_until_it_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(DiskDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
         snapshots.publish(written(&snapshots, 100), &position(100)).unwrap();
         drop(<SnapshotFile>::Received(Box::new(written(&snapshots, 50))));
         assert_eq!(snapshots.newest().map(|stored| stored.position), Some(position(100)));
@@ -705,7 +706,7 @@ mod tests {
     #[test]
     fn a_snapshot_is_read_at_any_place_and_not_beyond_its_end() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(DiskDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
         let mut writer = written(&snapshots, 7);
         writer.write_all(b"content").unwrap();
         let stored = snapshots.publish(writer, &position(7)).unwrap();
@@ -720,7 +721,7 @@ mod tests {
     #[test]
     fn a_log_that_begins_after_the_newest_intact_snapshot_is_refused_with_the_damaged_one() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(DiskDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
         for index in [100, 200] {
             snapshots.publish(written(&snapshots, index), &position(index)).unwrap();
         }
@@ -733,7 +734,7 @@ mod tests {
         let mut bytes = std::fs::read(&newest).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&newest, bytes).unwrap();
-        let snapshots = <Snapshots>::open(DiskDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
         assert!(snapshots.check_reach(None).is_ok() && snapshots.check_reach(purged(100).as_ref()).is_ok());
         let damaged = snapshots.check_reach(purged(150).as_ref()).unwrap_err();
         assert!(damaged.to_string().contains("snapshot-0000000000000002.snap"), "{damaged}");
@@ -742,7 +743,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_changed_since_it_was_checked_is_neither_read_nor_passed_on() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(DiskDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
         let mut writer = written(&snapshots, 7);
         writer.write_all(b"content").unwrap();
         let stored = snapshots.publish(writer, &position(7)).unwrap();

@@ -5,11 +5,12 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufWriter, Write};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, SendError, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, mem};
 
+use crate::site::Site;
 use crate::state::application::WriteSnapshot;
 use crate::state::command::unpanicked;
 
@@ -23,17 +24,17 @@ const PIECES_AHEAD_MAX: usize = 4;
 /// it stopped. To go back further, the view is written again from its beginning.
 const PIECES_BEHIND_MAX: usize = 64;
 
-/// Starts a thread.
-pub(crate) type Spawn = fn(Box<dyn FnOnce() + Send>) -> io::Result<()>;
-
 type Piece = io::Result<Vec<u8>>;
+
+/// Writes the view again, and returns its pieces. `None` if that is not possible any more.
+type Request = Box<dyn FnMut() -> Option<Receiver<Piece>> + Send>;
 
 /// The bytes of a view, for one reader at a time.
 pub struct Stream {
     length: u64,
     checksum: u32,
-    /// Asks the thread to write the view again. `None` once the stream is closed.
-    requests: Mutex<Option<Sender<SyncSender<Piece>>>>,
+    /// `None` once the stream is closed.
+    requests: Mutex<Option<Request>>,
     pass: Mutex<Option<Pass>>,
     /// Time since the last read.
     idle: Mutex<Duration>,
@@ -50,22 +51,15 @@ struct Pass {
 
 impl Stream {
     /// Writes a view once, to count it. `write` must give the same bytes each time. Blocks.
-    pub(crate) fn new(mut write: WriteSnapshot, spawn: Spawn) -> io::Result<Self> {
+    pub(crate) fn new(mut write: WriteSnapshot) -> io::Result<Self> {
         let (mut length, mut checksum) = (0_u64, 0);
         write_pieces(&mut write, |piece| {
             length = length.saturating_add(piece.len() as u64);
             checksum = crc32c::crc32c_append(checksum, piece);
             Ok(())
         })?;
-        let (requests, requested) = channel::<SyncSender<Piece>>();
-        spawn(Box::new(move || {
-            for pieces in requested {
-                let send = |piece| pieces.send(piece).map_err(|_| io::Error::other("nobody reads the view"));
-                if let Err(error) = write_pieces(&mut write, |piece| send(Ok(piece.to_vec()))) {
-                    drop(send(Err(error)));
-                }
-            }
-        }))?;
+        let site = Site::default();
+        let requests = if site.is_simulated() { in_place(write) } else { on_thread(&site, write)? };
         let (pass, idle) = Default::default();
         Ok(Self { length, checksum, requests: Mutex::new(Some(requests)), pass, idle })
     }
@@ -111,8 +105,7 @@ impl Stream {
     }
 
     fn begin_pass(&self) -> io::Result<Pass> {
-        let (pieces, ahead) = sync_channel(PIECES_AHEAD_MAX);
-        lock(&self.requests).as_ref().and_then(|requests| requests.send(pieces).ok()).ok_or_else(closed)?;
+        let ahead = lock(&self.requests).as_mut().and_then(|request| request()).ok_or_else(closed)?;
         Ok(Pass { ahead, behind: VecDeque::new(), end: 0 })
     }
 
@@ -134,6 +127,34 @@ impl Stream {
 
     pub(crate) fn is_closed(&self) -> bool {
         lock(&self.requests).is_none()
+    }
+}
+
+/// Writes a view as fast as it is read.
+fn on_thread(site: &Site, mut write: WriteSnapshot) -> io::Result<Request> {
+    let (requests, requested) = channel::<SyncSender<Piece>>();
+    site.thread("quorate-view", move || {
+        requested.into_iter().for_each(|pieces| send_pieces(&mut write, |piece| pieces.send(piece)));
+    })?;
+    Ok(Box::new(move || {
+        let (pieces, ahead) = sync_channel(PIECES_AHEAD_MAX);
+        requests.send(pieces).ok().map(|()| ahead)
+    }))
+}
+
+/// Writes a whole view to memory, for a site without threads.
+fn in_place(mut write: WriteSnapshot) -> Request {
+    Box::new(move || {
+        let (pieces, ahead) = channel();
+        send_pieces(&mut write, |piece| pieces.send(piece));
+        Some(ahead)
+    })
+}
+
+fn send_pieces(write: &mut WriteSnapshot, send: impl Fn(Piece) -> Result<(), SendError<Piece>>) {
+    let send = |piece| send(piece).map_err(|_| io::Error::other("nobody reads the view"));
+    if let Err(error) = write_pieces(write, |piece| send(Ok(piece.to_vec()))) {
+        drop(send(Err(error)));
     }
 }
 
@@ -207,7 +228,7 @@ mod tests {
             begun.send(()).unwrap();
             out.write_all(&bytes)
         });
-        (Stream::new(write, |run| std::thread::Builder::new().spawn(run).map(drop)).unwrap(), passes)
+        (Stream::new(write).unwrap(), passes)
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! A certificate authority for the nodes of a cluster.
 
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use quorate_grpc::{certificate_name, machine_name};
 use rcgen::{
@@ -142,7 +142,7 @@ impl Authority {
     }
 
     fn list(&self, serials: Vec<SerialNumber>) -> Result<String, String> {
-        let now = now();
+        let now = Duration::from_secs(super::now().as_secs());
         let revoked = serials.into_iter().map(|serial_number| RevokedCertParams {
             serial_number,
             revocation_time: date_time_ymd(1970, 1, 1) + now,
@@ -185,12 +185,8 @@ fn serial(content: &[u8]) -> Result<SerialNumber, String> {
     Ok(SerialNumber::from_slice(first.ok_or("the certificate is damaged")?.serial()))
 }
 
-fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
-}
-
 /// The start and the end of a period from now on, since 1970. It begins a day earlier, because clocks differ.
 fn period(days: u32) -> [Duration; 2] {
-    let now = now();
+    let now = Duration::from_secs(super::now().as_secs());
     [now.saturating_sub(DAY), now.saturating_add(DAY.saturating_mul(days))]
 }

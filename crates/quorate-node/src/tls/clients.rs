@@ -62,7 +62,7 @@ impl ServerTls {
             let failed = |error| TlsError::new(&key, describe(&error));
             let chain = decode_chain(&cert, content(0))?;
             let expiry = Expiry::of(&chain);
-            let config = ServerConfig::builder_with_provider(provider())
+            let config = ServerConfig::builder_with_details(provider(), Arc::new(super::Calendar))
                 .with_protocol_versions(VERSIONS)
                 .map_err(failed)?
                 .with_no_client_auth()
@@ -121,7 +121,7 @@ impl ClientTls {
             for ca in decode_chain(&file, content)? {
                 roots.add(ca).map_err(|error| TlsError::new(&file, error))?;
             }
-            let config = ClientConfig::builder_with_provider(provider())
+            let config = ClientConfig::builder_with_details(provider(), Arc::new(super::Calendar))
                 .with_protocol_versions(VERSIONS)
                 .map_err(|error| TlsError::new(&file, error))?
                 .with_root_certificates(roots)

@@ -204,16 +204,16 @@ impl Expiry {
 
     /// Whole days until the certificate expires.
     pub(crate) fn days_left(self) -> u64 {
-        self.end.saturating_sub(UnixTime::now().as_secs()) / (24 * 3600)
+        self.end.saturating_sub(super::now().as_secs()) / (24 * 3600)
     }
 
     /// Returns whether the certificate has expired.
     pub(crate) fn is_over(self) -> bool {
-        UnixTime::now().as_secs() > self.end
+        super::now().as_secs() > self.end
     }
 
     /// Returns whether the operator should replace the certificate.
     pub(super) fn is_due(self) -> bool {
-        UnixTime::now().as_secs() >= self.due
+        super::now().as_secs() >= self.due
     }
 }

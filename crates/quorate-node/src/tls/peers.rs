@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
-use quorate_grpc::{
-    Certificate, Connection, Connector, Incoming, TcpConnector, certificate_name, hang_up, machine_name,
-};
+use quorate_grpc::{Certificate, Connection, Connector, Incoming, certificate_name, hang_up, machine_name};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
@@ -120,12 +118,12 @@ impl PeerTls {
 }
 
 /// Connects with TLS over TCP.
-pub(crate) struct PeerConnector(pub(crate) Arc<PeerTls>);
+pub(crate) struct PeerConnector(pub(crate) Arc<PeerTls>, pub(crate) Arc<dyn Connector>);
 
 impl Connector for PeerConnector {
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>> {
-        let tls = self.0.clone();
-        Box::pin(async move { tls.connect(TcpConnector.connect(address).await?).await })
+        let (tls, plain) = (self.0.clone(), self.1.connect(address));
+        Box::pin(async move { tls.connect(plain.await?).await })
     }
 }
 
@@ -161,7 +159,7 @@ impl Configs {
 
         let key_error = |error| TlsError::new(&files.key, describe(&error));
         let versions = &[&rustls::version::TLS13];
-        let mut server = ServerConfig::builder_with_provider(provider.clone())
+        let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(super::Calendar))
             .with_protocol_versions(versions)
             .map_err(key_error)?
             .with_client_cert_verifier(verifier.clone())
@@ -170,7 +168,7 @@ impl Configs {
         // A resumed session is not verified again, so a revoked certificate would remain usable.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let mut client = ClientConfig::builder_with_provider(provider)
+        let mut client = ClientConfig::builder_with_details(provider, Arc::new(super::Calendar))
             .with_protocol_versions(versions)
             .map_err(key_error)?
             .with_webpki_verifier(of_servers)
@@ -188,7 +186,7 @@ impl Configs {
             names: names(own).map_err(invalid)?,
             cluster: self.cluster.clone(),
             chain: chain.iter().map(|der| der.to_vec()).collect(),
-            verified_at: UnixTime::now().as_secs(),
+            verified_at: super::now().as_secs(),
         })
     }
 }
@@ -208,7 +206,7 @@ fn check(
         let found = if names.is_empty() { "no name".to_owned() } else { names.join(", ") };
         format!("node {id} needs a certificate for {wanted}, and this one is for {found}")
     })?;
-    let now = UnixTime::now();
+    let now = super::now();
     let wrong = |error| format!("other nodes would reject it: {}", describe(&error));
     of_clients.verify_client_cert(own, more, now).map_err(wrong)?;
     let any_node = ServerName::try_from(ANY_NODE).map_err(|error| error.to_string())?;

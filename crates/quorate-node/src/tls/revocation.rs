@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rustls::pki_types::{CertificateRevocationListDer, UnixTime};
+use rustls::pki_types::CertificateRevocationListDer;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, BERReaderSeq};
 
@@ -23,7 +23,7 @@ impl ListExpiry {
     }
 
     pub(super) fn alarm(&self) -> Option<String> {
-        (UnixTime::now().as_secs().cast_signed() >= self.end).then(|| {
+        (super::now().as_secs().cast_signed() >= self.end).then(|| {
             format!(
                 "a revocation list in {} has expired; it stays in force, but may lack certificates that were revoked since: get a \
                  new one from its authority",

@@ -27,7 +27,6 @@ pub(crate) enum Fresh {
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder {
-    #[allow(dead_code)]
     pub(crate) site: Site,
     pub(crate) id: NodeId,
     pub(crate) data_dir: PathBuf,

@@ -1,0 +1,106 @@
+//! A folder of a site, for a log or for snapshots.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_log::{Directory, LockFailure, Writer};
+
+use super::Site;
+use super::files::sync_parent;
+use super::fs::{self, File, OpenOptions};
+use super::locked::Locked;
+
+/// Locks the whole folder. It has the same name in a [`DiskDirectory`](quorate_log::DiskDirectory).
+const LOCK_FILE: &str = "LOCK";
+
+/// A folder of a site, with the files of a log or with snapshots.
+#[derive(Debug, Clone)]
+pub struct SiteDirectory {
+    site: Site,
+    path: Arc<Path>,
+    /// Kept open, so that syncing a new name never fails for lack of a file descriptor.
+    handle: File,
+}
+
+impl SiteDirectory {
+    /// Opens a folder. Creates it and its parents if needed.
+    pub(crate) fn open(path: impl AsRef<Path>) -> io::Result<Self> {
+        let path = path.as_ref();
+        if !fs::is_dir(path) {
+            fs::create_private_dir_all(path)?;
+            sync_parent(path)?;
+        }
+        Ok(Self { site: Site::default(), path: path.into(), handle: File::open(path)? })
+    }
+
+    /// Whether another folder is on another disk.
+    pub(crate) fn is_apart_from(&self, other: &Self) -> bool {
+        let [one, other] = [self, other].map(|folder| Some(folder.handle.metadata().ok()?.device));
+        one.zip(other).is_some_and(|(one, other)| one != other)
+    }
+
+    /// Runs the writer of the log in this folder. Dropping the result makes all writes durable, and closes the log.
+    pub(crate) fn run(&self, writer: Writer<Self>) -> io::Result<Box<dyn Send + Sync>> {
+        self.site.0.run_writer(&self.path, writer)
+    }
+
+    fn file(&self, name: &str, create_new: bool) -> io::Result<File> {
+        let options = OpenOptions::new().read(true).write(true).create_new(create_new).mode(0o600);
+        self.site.0.open(&self.path.join(name), &options).map(File)
+    }
+}
+
+impl Directory for SiteDirectory {
+    type File = File;
+    type Lock = Locked;
+
+    fn create(&self, name: &str) -> io::Result<File> {
+        self.file(name, true)
+    }
+
+    fn open(&self, name: &str) -> io::Result<File> {
+        self.file(name, false)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.site.0.rename(&self.path.join(from), &self.path.join(to))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.site.0.remove_file(&self.path.join(name))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        let entries = self.site.0.list(&self.path)?;
+        let mut names: Vec<_> = entries.iter().filter(|entry| entry.is_file).map(fs::Entry::name).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.handle.sync_all()
+    }
+
+    fn free(&self) -> io::Result<u64> {
+        self.handle.free()
+    }
+
+    fn lock(&self) -> Result<Locked, LockFailure> {
+        let locked = Locked::for_process(&self.path.join(LOCK_FILE), 0o600).map_err(LockFailure::Io)?;
+        locked.map_err(|pid| LockFailure::Held { pid })
+    }
+
+    fn new_id(&self) -> u128 {
+        self.site.random_id()
+    }
+
+    fn location(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    fn now(&self) -> Duration {
+        self.site.0.uptime()
+    }
+}

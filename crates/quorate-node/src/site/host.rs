@@ -1,0 +1,57 @@
+//! The system calls of a site. This machine answers them, or a simulated one.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::BoxFuture;
+use quorate_grpc::Connector;
+use quorate_log::{StoredFile, Writer};
+
+use super::fs::{Entry, Metadata, OpenOptions};
+use super::probe::Probe;
+use super::{Listener, SiteDirectory};
+
+/// An operating system. Methods without a description are those of [`Site`](super::Site) and [`fs`](super::fs).
+pub(super) trait Host: Send + Sync {
+    fn is_simulated(&self) -> bool;
+    fn now(&self) -> SystemTime;
+    /// Time since a fixed moment. It never goes back, and is the same on all threads.
+    fn uptime(&self) -> Duration;
+    fn random(&self) -> u64;
+    fn process_id(&self) -> u32;
+
+    fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
+    fn connector(&self) -> Arc<dyn Connector>;
+
+    fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<Arc<dyn Handle>>;
+    fn metadata(&self, path: &Path, follows_link: bool) -> io::Result<Metadata>;
+    fn read_link(&self, path: &Path) -> io::Result<PathBuf>;
+    fn canonicalize(&self, path: &Path) -> io::Result<PathBuf>;
+    fn list(&self, dir: &Path) -> io::Result<Vec<Entry>>;
+    /// With `all`, the folder may exist, and its parents need not.
+    fn create_dir(&self, dir: &Path, all: bool, mode: u32) -> io::Result<()>;
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn remove_file(&self, file: &Path) -> io::Result<()>;
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
+
+    /// Runs the writer of the log in a folder in the background. Dropping the result makes all writes durable, and closes the log.
+    fn run_writer(&self, folder: &Path, writer: Writer<SiteDirectory>) -> io::Result<Box<dyn Send + Sync>>;
+    /// Runs the probe of a folder in the background, until it ends.
+    fn run_probe(&self, folder: &Path, probe: Probe) -> io::Result<()>;
+}
+
+/// An open file or folder. See [`File`](super::fs::File).
+pub(super) trait Handle: StoredFile {
+    fn read(&self, buffer: &mut [u8]) -> io::Result<usize>;
+    fn write(&self, bytes: &[u8]) -> io::Result<usize>;
+    fn sync_all(&self) -> io::Result<()>;
+    fn set_len(&self, len: u64) -> io::Result<()>;
+    fn metadata(&self) -> io::Result<Metadata>;
+    fn free(&self) -> io::Result<u64>;
+    /// Takes an exclusive lock. Returns `false` if it is taken.
+    fn try_lock(&self) -> io::Result<bool>;
+    fn unlock(&self);
+}
