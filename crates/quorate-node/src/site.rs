@@ -24,7 +24,9 @@ use std::{fmt, io};
 use futures_util::stream::BoxStream;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+pub use quorate_grpc::Duplex;
 use quorate_grpc::{Connector, Incoming};
+pub use quorate_log::StoredFile;
 
 pub use self::directory::SiteDirectory;
 use self::host::Host;

@@ -7,7 +7,7 @@ use quorate_node::site::fs;
 use quorate_node::testing::{Process, SimulatedMachine, World};
 use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, MemberKind, Node, NodeId, inspect, restore};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::common::Words;
 
@@ -79,7 +79,7 @@ fn purged_leader(world: &World, with: fn(Builder) -> Builder) -> Running {
     }
     first.call(world, |node| async move {
         while node.status().purged < Some(5) {
-            sleep(Duration::from_millis(10)).await;
+            World::pass(Duration::from_millis(10)).await;
         }
     });
     first
@@ -123,7 +123,7 @@ fn others_go_on_while_the_leader_is_halted_cut_off_or_has_a_hanging_disk() {
         set(true);
         second.call(&world, |node| async move {
             while node.status().leader.is_none_or(|leader| leader == 1) {
-                sleep(Duration::from_millis(100)).await;
+                World::pass(Duration::from_millis(100)).await;
             }
         });
         assert_eq!(second.write(&world, "without"), Some(13));
@@ -167,7 +167,7 @@ fn a_join_survives_a_power_failure_at_each_change_of_its_disk() {
                 .iter()
                 .any(|member| member.id == 2 && member.kind == MemberKind::Voter)
             {
-                sleep(Duration::from_millis(50)).await;
+                World::pass(Duration::from_millis(50)).await;
             }
         });
         assert_eq!(first.write(&world, "both"), Some(13), "after {changes} changes");

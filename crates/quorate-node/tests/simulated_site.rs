@@ -10,7 +10,7 @@ use quorate_node::site::Site;
 use quorate_node::site::fs::{self, OpenOptions};
 use quorate_node::testing::{Process, World};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 const SERVER: [u8; 4] = [10, 0, 0, 1];
 const DRIVER: [u8; 4] = [127, 0, 0, 1];
@@ -88,6 +88,25 @@ fn a_power_failure_loses_what_is_not_synced_as_the_seed_says() {
 }
 
 #[test]
+fn a_mounted_disk_has_its_own_files_and_its_own_size() {
+    let world = World::new(1);
+    let machine = world.machine(SERVER);
+    machine.mount("/log").unwrap();
+    machine.disk("/log").set_capacity(Some(3));
+    let written =
+        machine.with(|| [fs::write("/log/a", "123"), fs::write("/log/b", "4"), fs::write("/c", "4")]);
+    assert_eq!(
+        written.map(|written| written.err().map(|error| error.kind())),
+        [None, Some(ErrorKind::StorageFull), None]
+    );
+    machine.unmount("/log");
+    machine.fail_power();
+    assert!(machine.with(|| fs::list("/log")).unwrap().is_empty());
+    machine.mount("/log").unwrap();
+    assert_eq!(machine.with(|| fs::read("/log/a")).unwrap(), b"123");
+}
+
+#[test]
 fn a_killed_process_changes_nothing_in_its_destructors() {
     struct Remover;
     impl Drop for Remover {
@@ -100,9 +119,9 @@ fn a_killed_process_changes_nothing_in_its_destructors() {
     machine.with(|| fs::write("/kept", "")).unwrap();
     let task = process.run(async {
         let _remover = Remover;
-        sleep(MINUTE).await;
+        World::pass(MINUTE).await;
     });
-    world.block_on(async { sleep(MINUTE / 2).await });
+    world.block_on(World::pass(MINUTE / 2));
     process.kill();
     assert_eq!((world.block_on(task), machine.with(|| fs::exists("/kept"))), (None, true));
 }
@@ -113,12 +132,12 @@ fn a_halted_process_and_a_slow_sync_take_their_time() {
     let (machine, process) = (world.machine(SERVER), world.machine(SERVER).start());
     let waited = process.run(async {
         let begun = Instant::now();
-        sleep(Duration::from_secs(2)).await;
+        World::pass(Duration::from_secs(2)).await;
         begun.elapsed().as_secs()
     });
-    world.block_on(async { sleep(Duration::from_secs(1)).await });
+    world.block_on(World::pass(Duration::from_secs(1)));
     process.halt();
-    world.block_on(async { sleep(Duration::from_secs(9)).await });
+    world.block_on(World::pass(Duration::from_secs(9)));
     process.resume();
     assert_eq!(world.block_on(waited), Some(10));
     machine.set_sync_time("/", Duration::from_secs(5));

@@ -55,7 +55,12 @@ const WALL_CLOCK: &[&str] = &["std::time::SystemTime", "std::time::UNIX_EPOCH", 
 /// Files that may read the wall clock, to display it, to create unique names, or for the times of files and certificates.
 const WALL_CLOCK_READERS: &[&str] = &[
     "crates/quorate/src/metrics/instant.rs",
-    "crates/quorate-node/src/tls/authority.rs",
+    "crates/quorate-node/src/site.rs",
+    "crates/quorate-node/src/site/host.rs",
+    "crates/quorate-node/src/site/real.rs",
+    "crates/quorate-node/src/site/simulated/machine.rs",
+    "crates/quorate-node/src/site/simulated/process.rs",
+    "crates/quorate-node/src/tls.rs",
     "crates/quorate-server/src/backups.rs",
     "crates/quorate-server/src/cli/traces.rs",
     "openraft/quorate-legacy/src/network_v1/sender.rs",

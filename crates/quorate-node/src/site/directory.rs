@@ -104,3 +104,40 @@ impl Directory for SiteDirectory {
         self.site.0.uptime()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_log::{EntryBatch, Opened, Options};
+
+    use super::*;
+    use crate::testing::World;
+
+    #[test]
+    fn a_log_asks_for_free_space_after_some_time_or_some_bytes_and_always_when_it_is_short() {
+        let world = World::new(1);
+        let disk = world.machine([127, 0, 0, 1]).disk("/");
+        let set_mib = |mib: u64| disk.set_capacity(Some(mib << 20));
+        world.block_on(async {
+            World::pass(Duration::from_secs(1)).await;
+            set_mib(1000);
+            let options = Options { segment_bytes: 1 << 20, ..Options::default() };
+            let Opened { log, mut writer, .. } =
+                quorate_log::open(SiteDirectory::open("/log").unwrap(), options).unwrap();
+            let mut index = 0;
+            let mut room_after = |mib, bytes| {
+                set_mib(mib);
+                let mut batch = EntryBatch::new();
+                index += 1;
+                batch.push(index, 1, &vec![7; bytes]);
+                log.append(&batch, Box::new(drop)).unwrap();
+                writer.step().unwrap();
+                log.room() >> 20
+            };
+            assert!(room_after(500, 100) > 500);
+            assert!(room_after(500, 128 * 1024) < 500);
+            World::pass(Duration::from_millis(120)).await;
+            assert!(room_after(50, 100) < 50);
+            assert!(room_after(5, 100) < 5);
+        });
+    }
+}

@@ -143,6 +143,15 @@ impl World {
         }
     }
 
+    /// Lets virtual time pass for the caller: the future of [`block_on`](Self::block_on), or a task of a process.
+    ///
+    /// # Panics
+    /// Outside of a world.
+    pub async fn pass(time: Duration) {
+        assert!(current().is_some(), "only code in a world has virtual time");
+        tokio::time::sleep(time).await;
+    }
+
     fn finish_round(&self, start: Duration, end: Duration) {
         let mut processes = self.processes.borrow_mut();
         processes.append(&mut mem::take(&mut self.state.lock().started));

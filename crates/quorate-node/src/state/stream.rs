@@ -218,6 +218,7 @@ impl fmt::Debug for Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::World;
 
     const LENGTH: usize = (PIECES_BEHIND_MAX + 9) * PIECE_BYTES + 5;
 
@@ -233,6 +234,11 @@ mod tests {
 
     #[test]
     fn a_view_is_read_at_any_place_and_written_again_only_to_go_far_back() {
+        read_at_any_place();
+        World::new(1).machine([10, 0, 0, 1]).with(read_at_any_place);
+    }
+
+    fn read_at_any_place() {
         let bytes = (0..251).collect::<Vec<u8>>().repeat(LENGTH / 251);
         let (stream, passes) = stream(bytes.clone());
         assert_eq!((stream.length(), stream.checksum()), (bytes.len() as u64, crc32c::crc32c(&bytes)));

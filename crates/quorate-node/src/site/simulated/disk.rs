@@ -26,6 +26,7 @@ const ROOT: u64 = 0;
 pub(super) struct Disks {
     root: Volume,
     mounts: BTreeMap<PathBuf, Volume>,
+    unmounted: BTreeMap<PathBuf, Volume>,
     sync_times: BTreeMap<PathBuf, Duration>,
     /// The process that has locked a file, by device and inode.
     locks: BTreeMap<(u64, u64), u32>,
@@ -53,8 +54,8 @@ pub(super) struct OpenFile {
 
 impl Disks {
     pub(super) fn new(seed: u64) -> Self {
-        let (mounts, sync_times, locks) = Default::default();
-        Self { root: Volume::new(seed, 0), mounts, sync_times, locks }
+        let (mounts, unmounted, sync_times, locks) = Default::default();
+        Self { root: Volume::new(seed, 0), mounts, unmounted, sync_times, locks }
     }
 
     pub(super) fn disk(&mut self, path: &Path) -> SimDisk {
@@ -64,18 +65,20 @@ impl Disks {
     pub(super) fn mount(&mut self, folder: &Path, seed: u64) -> io::Result<()> {
         self.create_dir(folder, true)?;
         self.disk(folder).sync()?;
-        self.mounts.insert(absolute(folder), Volume::new(seed, seed | 1));
+        let folder = absolute(folder);
+        let volume = self.unmounted.remove(&folder).unwrap_or_else(|| Volume::new(seed, seed | 1));
+        self.mounts.entry(folder).or_insert(volume);
         Ok(())
     }
 
+    pub(super) fn unmount(&mut self, folder: &Path) {
+        let Some((folder, volume)) = self.mounts.remove_entry(&absolute(folder)) else { return };
+        volume.sync_all();
+        self.unmounted.insert(folder, volume);
+    }
+
     pub(super) fn sync_all(&self) {
-        for disk in self.all() {
-            // Only injected faults make this fail.
-            for name in disk.list().unwrap_or_default() {
-                let _ = disk.open(&name).and_then(|file| file.sync_data());
-            }
-            let _ = disk.sync();
-        }
+        self.all().for_each(Volume::sync_all);
     }
 
     /// `choice` is a random number.
@@ -85,7 +88,7 @@ impl Disks {
             1 => PowerCut::Tear { sector: 512, left: Left::Old },
             _ => PowerCut::Tear { sector: 4096, left: Left::Zeroes },
         };
-        self.all().for_each(|disk| disk.restart(cut));
+        self.all().for_each(|volume| volume.disk.restart(cut));
     }
 
     pub(super) fn set_sync_time(&mut self, path: &Path, time: Duration) {
@@ -192,8 +195,8 @@ impl Disks {
         (volume, path.strip_prefix(mount).unwrap_or(&path).to_owned())
     }
 
-    fn all(&self) -> impl Iterator<Item = &SimDisk> {
-        self.mounts.values().chain([&self.root]).map(|volume| &volume.disk)
+    fn all(&self) -> impl Iterator<Item = &Volume> {
+        self.mounts.values().chain([&self.root])
     }
 }
 
@@ -202,6 +205,14 @@ impl Volume {
         let disk = SimDisk::new(seed);
         disk.set_capacity(Some(CAPACITY));
         Self { disk, device, folders: BTreeSet::new() }
+    }
+
+    /// Only injected faults make this fail.
+    fn sync_all(&self) {
+        for name in self.disk.list().unwrap_or_default() {
+            let _ = self.disk.open(&name).and_then(|file| file.sync_data());
+        }
+        let _ = self.disk.sync();
     }
 
     /// The name on the disk of a path whose folder exists.

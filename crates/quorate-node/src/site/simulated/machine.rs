@@ -92,13 +92,18 @@ impl Machine {
         self.hardware(|hardware| hardware.disks.disk(path.as_ref()))
     }
 
-    /// Mounts a new disk on a folder, which is created if needed.
+    /// Mounts a disk on a folder, which is created if needed: the one that was there before, or a new one.
     ///
     /// # Errors
     /// The path is that of a file.
     pub fn mount(&self, folder: impl AsRef<Path>) -> io::Result<()> {
         let seed = self.state.lock().random.random();
         self.hardware(|hardware| hardware.disks.mount(folder.as_ref(), seed))
+    }
+
+    /// Syncs the disk of a folder, and unmounts it. Open files stay usable.
+    pub fn unmount(&self, folder: impl AsRef<Path>) {
+        self.hardware(|hardware| hardware.disks.unmount(folder.as_ref()));
     }
 
     /// Makes all files and names durable.
