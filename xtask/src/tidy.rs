@@ -10,6 +10,7 @@ mod files;
 mod limits;
 mod links;
 mod names;
+mod rooms;
 mod walls;
 mod words;
 
@@ -32,6 +33,7 @@ const TABLES: &[&[Rule]] = &[
     crates::RULES,
     core::RULES,
     walls::RULES,
+    rooms::RULES,
     determinism::RULES,
     limits::RULES,
 ];

@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::disk::identity;
-use crate::peers::messages::{Call, Response};
+use crate::group::wire::{Call, Response};
 use crate::state::application::State;
 use crate::state::command::{Command, decode, encode};
 use crate::state::header::read_header;

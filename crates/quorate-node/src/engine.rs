@@ -11,14 +11,14 @@ use futures_util::future::BoxFuture;
 use quorate::sessions::RequestId;
 
 use crate::disk::backup::{Backup, BackupError};
-use crate::inner::Inner;
-use crate::leader::many::Checked;
-use crate::observe::ready::NotReady;
-use crate::peers::messages::{Change, Request};
+use crate::group::Group;
+use crate::group::proposals::Checked;
+use crate::observe::ready::{NotReady, ready};
 use crate::start::{Running, start};
 use crate::state::command::Command;
 use crate::state::on_disk::Machines;
 use crate::types::builder::Builder;
+use crate::types::change::Change;
 use crate::types::error::{BootstrapError, JoinError, MembershipError, ProposeError, ReadError, StartError};
 use crate::types::leadership::Leader;
 use crate::types::member::{Member, NodeId};
@@ -26,12 +26,12 @@ use crate::types::status::Members;
 
 /// A running node without the types of its application.
 #[derive(Clone)]
-pub(crate) struct Engine(pub(crate) Arc<Inner>);
+pub(crate) struct Engine(pub(super) Arc<Group>);
 
 impl Deref for Engine {
-    type Target = Arc<Inner>;
+    type Target = Arc<Group>;
 
-    fn deref(&self) -> &Arc<Inner> {
+    fn deref(&self) -> &Arc<Group> {
         &self.0
     }
 }
@@ -50,7 +50,7 @@ impl Engine {
         id: Option<RequestId>,
         within: Duration,
     ) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
-        Box::pin(self.0.propose(command, id, within))
+        Box::pin(self.0.proposals().propose(command, id, within))
     }
 
     pub(crate) fn propose_many(
@@ -58,7 +58,7 @@ impl Engine {
         commands: Vec<(Option<RequestId>, Checked)>,
         within: Duration,
     ) -> BoxFuture<'_, Vec<Result<Bytes, ProposeError>>> {
-        Box::pin(self.0.propose_many(commands, within))
+        Box::pin(self.0.proposals().propose_many(commands, within))
     }
 
     pub(crate) fn propose_as<'a>(
@@ -67,19 +67,19 @@ impl Engine {
         command: Command,
         within: Duration,
     ) -> BoxFuture<'a, Result<Bytes, ProposeError>> {
-        Box::pin(self.0.propose_as(leader, command, within))
+        Box::pin(self.0.proposals().propose_as(leader, command, within))
     }
 
     pub(crate) fn wait_linearizable(&self, within: Duration) -> BoxFuture<'_, Result<(), ReadError>> {
-        Box::pin(self.0.wait_linearizable(within))
+        Box::pin(self.0.reads().wait_linearizable(within))
     }
 
     pub(crate) fn fetch_members(&self, within: Duration) -> BoxFuture<'_, Result<Members, ReadError>> {
-        Box::pin(async move { Ok(self.0.call_leader(Request::Members, within).await?) })
+        Box::pin(async move { Ok(self.0.members().list(within).await?) })
     }
 
     pub(crate) fn bootstrap(&self, within: Duration) -> BoxFuture<'_, Result<(), BootstrapError>> {
-        Box::pin(self.0.bootstrap(within))
+        Box::pin(self.0.joining().bootstrap(within))
     }
 
     pub(crate) fn join<'a>(
@@ -87,19 +87,27 @@ impl Engine {
         members: &'a [String],
         within: Duration,
     ) -> BoxFuture<'a, Result<(), JoinError>> {
-        Box::pin(self.0.join(members, within))
+        Box::pin(self.0.joining().join(members, within))
     }
 
     pub(crate) fn vote_when_ready(&self, within: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.vote_when_ready(within))
+        Box::pin(self.0.joining().vote_when_ready(within))
     }
 
     pub(crate) fn change(
         &self,
-        request: Request,
+        change: Change,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.change(request, within))
+        Box::pin(self.0.members().change(change, within))
+    }
+
+    pub(crate) fn transfer_leader(
+        &self,
+        to: NodeId,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.0.members().transfer_leader(to, within))
     }
 
     pub(crate) fn change_when_ready(
@@ -108,7 +116,7 @@ impl Engine {
         patience: Duration,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.change_when_ready(change, patience, within))
+        Box::pin(self.0.members().change_when_ready(change, patience, within))
     }
 
     pub(crate) fn replace(
@@ -118,26 +126,26 @@ impl Engine {
         member: Option<Member>,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.replace(old, new, member, within))
+        Box::pin(self.0.members().replace(old, new, member, within))
     }
 
     pub(crate) fn snapshot(&self, within: Duration) -> BoxFuture<'_, Result<u64, ReadError>> {
-        Box::pin(self.0.snapshot(within))
+        Box::pin(self.0.backups().snapshot(within))
     }
 
     pub(crate) fn backup(&self, within: Duration) -> BoxFuture<'_, Result<Backup, BackupError>> {
-        Box::pin(self.0.backup(within))
+        Box::pin(self.0.backups().backup(within))
     }
 
     pub(crate) fn ask_voters(&self, question: Bytes, within: Duration) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.0.ask_voters(question, within))
+        Box::pin(self.0.questions().ask_voters(question, within))
     }
 
     pub(crate) fn ready(&self, within: Duration) -> BoxFuture<'_, Result<(), NotReady>> {
-        Box::pin(self.0.ready(within))
+        Box::pin(ready(&self.0, within))
     }
 
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.prepare_stop())
+        Box::pin(self.0.hand_over().prepare_stop())
     }
 }

@@ -15,12 +15,14 @@ use quorate_log::golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::peers::messages::{CALL_KIND, Call, Change, Objection, Outcome, Request, Response};
+use crate::group::messages::Objection;
+use crate::group::wire::{CALL_KIND, Call, Outcome, Request, Response};
 use crate::state::command::{Command, ENVELOPE, Format, Request as Once, decode, encode};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
 use crate::state::settings::Settings;
 use crate::types::attributes::{Attributes, AttributesChange, QuorumRule};
+use crate::types::change::Change;
 use crate::types::error::{MembershipError, NotAccepted, OutcomeUnknown, ProposeError, StopReason};
 use crate::types::member::{ClusterId, EntryId, Member, Uid};
 use crate::types::status::{MemberKind, MemberStatus, Members, Tombstone};

@@ -2,21 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::AsyncRuntime as _;
-use quorate::impls::TokioRuntime;
 use quorate::sessions::RequestId;
 use tokio::sync::watch;
 
 use crate::disk::backup::{Backup, BackupError, BackupInfo};
 use crate::engine::Engine;
-use crate::observe::prometheus;
 use crate::observe::ready::NotReady;
-use crate::observe::survey::ClusterStatus;
-use crate::peers::messages::{Change, Request};
+use crate::observe::survey::{ClusterStatus, survey};
+use crate::observe::{prometheus, quorum, status};
+use crate::site::Site;
 use crate::start::Running;
 use crate::state::application::State;
 use crate::state::command::Command;
@@ -26,6 +24,7 @@ use crate::state::state_machine::StateMachine;
 use crate::types::alarm::AlarmKind;
 use crate::types::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::types::builder::Builder;
+use crate::types::change::Change;
 use crate::types::error::{
     BootstrapError, JoinError, MembershipError, NotAccepted, ProposeError, ReadError, StartError, StopReason,
 };
@@ -57,8 +56,8 @@ impl Node<()> {
 
 impl<S: StateMachine> Node<S> {
     pub(crate) fn new(running: Running, state: Arc<State<S>>) -> Self {
-        let Running { inner, handles, down } = running;
-        Self { engine: Engine(inner), state, _handles: Arc::new(handles), down, timeout: Duration::MAX }
+        let Running { group, handles, down } = running;
+        Self { engine: Engine(group), state, _handles: Arc::new(handles), down, timeout: Duration::MAX }
     }
 
     /// Returns a handle of the same node whose requests take at most `timeout`, and never longer than the builder's
@@ -80,12 +79,12 @@ impl<S: StateMachine> Node<S> {
     }
 
     fn request_timeout(&self) -> Duration {
-        self.timeout.min(self.engine.options.request_timeout)
+        self.timeout.min(self.engine.replica().timeouts().request)
     }
 
     /// The uid of this node and the addresses that it advertises, with the actual port.
     pub fn member(&self) -> &Member {
-        &self.engine.member
+        self.engine.replica().member()
     }
 
     /// Proposes a command, and returns the response of the state machine. By then, a quorum has stored the command on
@@ -229,7 +228,9 @@ impl<S: StateMachine> Node<S> {
         self.engine.wait_linearizable(within).await?;
         match self.state.read_whole() {
             Some(state) => Ok(read(&state)),
-            None => Err(ReadError::Stopped(self.engine.cause_of_stop("the state machine panicked"))),
+            None => {
+                Err(ReadError::Stopped(self.engine.replica().cause_of_stop("the state machine panicked")))
+            }
         }
     }
 
@@ -242,7 +243,7 @@ impl<S: StateMachine> Node<S> {
 
     /// The status of this node.
     pub fn status(&self) -> Status {
-        self.engine.status()
+        status::status(&self.engine)
     }
 
     /// Waits until this node does its part: it has caught up with a leader, and none of its disks hangs. For readiness
@@ -257,17 +258,17 @@ impl<S: StateMachine> Node<S> {
 
     /// The cluster of this node, if it belongs to one.
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.engine.cluster_id()
+        self.engine.replica().cluster_id()
     }
 
     /// What this node does in its cluster now.
     pub fn role(&self) -> Role {
-        self.engine.role(&self.engine.metrics())
+        self.engine.leadership().role(&self.engine.replica().metrics())
     }
 
     /// Whether this node is [log-only](Builder::log_only): it votes, but holds no state.
     pub fn is_log_only(&self) -> bool {
-        self.engine.is_log_only()
+        self.engine.replica().is_log_only()
     }
 
     /// Asks the other voters with a state, the leader first, until one [answers](Self::answer_with). Each has `within`
@@ -283,39 +284,39 @@ impl<S: StateMachine> Node<S> {
     ///
     /// `answer` must not block. It must not own a handle of this node, which would then never be dropped.
     pub fn answer_with(&self, answer: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
-        *self.engine.answers.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(answer));
+        self.engine.questions().answer_with(Arc::new(answer));
     }
 
     /// The index of the last log entry that is applied here.
     pub fn applied(&self) -> Option<u64> {
-        self.engine.shared.applied()
+        self.engine.replica().state().applied()
     }
 
     /// Why this node has stopped, if it has. [`stopped`](Self::stopped) waits for it.
     pub fn stop_reason(&self) -> Option<StopReason> {
-        self.engine.stop_reason()
+        self.engine.replica().life().stop_reason()
     }
 
     /// Raises an alarm of the application while `check` returns a text for it: what is wrong, and what to do.
     ///
     /// `check` is called whenever the [status](Self::status) is read, so it must not block.
     pub fn raise_while(&self, kind: AlarmKind, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
-        self.engine.checks.add(kind, Arc::new(check));
+        self.engine.checks().add(kind, Arc::new(check));
     }
 
     /// Counters of this node's connections to other nodes.
     pub fn peer_counters(&self) -> PeerCounters {
-        PeerCounters::from(self.engine.transport.metrics().as_ref())
+        PeerCounters::from(self.engine.peers().transport().metrics().as_ref())
     }
 
     /// Latencies and counts of this node's operations.
     pub fn metrics(&self) -> Metrics {
-        self.engine.operations()
+        status::operations(&self.engine)
     }
 
     /// The membership as known to this node. Only the leader knows the progress of each member.
     pub fn members(&self) -> Members {
-        self.engine.members()
+        self.engine.leadership().members()
     }
 
     /// The membership as known to the leader, with the progress of each member.
@@ -347,19 +348,19 @@ impl<S: StateMachine> Node<S> {
 
     /// As [`cluster_status`](Self::cluster_status), together with the quorums as the leader sees them.
     pub async fn survey(&self) -> (ClusterStatus, QuorumStatus) {
-        self.engine.survey().await
+        survey(&self.engine).await
     }
 
     /// Which voters must agree, as known to this node. Only the leader knows whether enough of them respond.
     pub fn quorum(&self) -> QuorumStatus {
-        self.engine.quorum_status(&self.engine.metrics())
+        quorum::status(&self.engine, &self.engine.replica().metrics())
     }
 
     /// Says in sentences which losses of nodes and zones the present voters survive.
     ///
     /// Tries all combinations of up to 16 voters, so call it where blocking is allowed.
     pub fn explain_quorum(&self) -> Vec<String> {
-        self.engine.explain_quorum()
+        quorum::explained(&self.engine)
     }
 
     /// The leader, if this node had contact with it within an election timeout.
@@ -367,13 +368,13 @@ impl<S: StateMachine> Node<S> {
     /// Send clients only to this one. [`leadership`](Self::leadership) keeps the last leader until there is another one, and at
     /// its address there may be a node of another cluster by then.
     pub fn leader(&self) -> Option<Leader> {
-        let leader = self.engine.confirmed_leader(&self.engine.metrics())?;
+        let leader = self.engine.leadership().confirmed(&self.engine.replica().metrics())?;
         self.leadership().current().filter(|known| known.id == leader)
     }
 
     /// Watches which node leads. Each leader has a fencing token.
     pub fn leadership(&self) -> LeadershipWatch {
-        LeadershipWatch::new(self.engine.leader.subscribe(), self.engine.stopped.subscribe())
+        LeadershipWatch::new(self.engine.leadership().watch(), self.engine.replica().life().watch())
     }
 
     /// Runs a task on the leader only: starts `task` each time this node becomes the leader, and drops it when this
@@ -400,7 +401,7 @@ impl<S: StateMachine> Node<S> {
     /// If the files cannot be used. The node then continues with the old ones.
     #[cfg(feature = "tls")]
     pub async fn reload_tls(&self) -> Result<(), crate::tls::TlsError> {
-        self.engine.reload_tls().await
+        self.engine.fitness().certificates().reload().await
     }
 
     /// Creates a cluster with this node as its only member, and returns when it leads.
@@ -436,12 +437,14 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`JoinError`].
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
-        self.engine.set_joining(true).await.map_err(|error| match self.engine.stop_reason() {
-            Some(reason) => JoinError::Stopped(reason),
-            None => JoinError::Io { cause: error.to_string() },
+        self.engine.joining().set_joining(true).await.map_err(|error| {
+            match self.engine.replica().life().stop_reason() {
+                Some(reason) => JoinError::Stopped(reason),
+                None => JoinError::Io { cause: error.to_string() },
+            }
         })?;
         self.join_as_learner(members).await?;
-        self.engine.vote_when_ready(self.timeout.min(self.engine.options.join_timeout)).await;
+        self.engine.vote_when_ready(self.timeout.min(self.engine.replica().timeouts().join)).await;
         Ok(())
     }
 
@@ -463,7 +466,7 @@ impl<S: StateMachine> Node<S> {
     /// [`AddressInUse`](MembershipError::AddressInUse), [`Invalid`](MembershipError::Invalid),
     /// [`ChangeInProgress`](MembershipError::ChangeInProgress).
     pub async fn add_learner(&self, id: NodeId, member: Member) -> Result<(), MembershipError> {
-        self.engine.change(Request::Change(Change::AddLearner { id, member }), self.request_timeout()).await
+        self.engine.change(Change::AddLearner { id, member }, self.request_timeout()).await
     }
 
     /// Makes a learner a voter, if it has caught up. Works on any node; the leader decides. Idempotent.
@@ -473,7 +476,7 @@ impl<S: StateMachine> Node<S> {
     /// [`MembershipError::LearnerNotReady`], [`UnknownNode`](MembershipError::UnknownNode),
     /// [`ChangeInProgress`](MembershipError::ChangeInProgress).
     pub async fn promote(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.engine.change(Request::Change(Change::Promote { id }), self.request_timeout()).await
+        self.engine.change(Change::Promote { id }, self.request_timeout()).await
     }
 
     /// As [`promote`](Self::promote), but waits for the learner to catch up. Fails if the learner makes no progress
@@ -494,7 +497,7 @@ impl<S: StateMachine> Node<S> {
     /// [`MembershipError::EmptyVoters`], [`WouldLoseQuorum`](MembershipError::WouldLoseQuorum),
     /// [`UnknownNode`](MembershipError::UnknownNode), [`ChangeInProgress`](MembershipError::ChangeInProgress).
     pub async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.engine.change(Request::Change(Change::Remove { id }), self.request_timeout()).await
+        self.engine.change(Change::Remove { id }, self.request_timeout()).await
     }
 
     /// Replaces member `old`, dead or alive, with member `new`: waits until `new` has caught up, and swaps the two in
@@ -532,12 +535,12 @@ impl<S: StateMachine> Node<S> {
     ///
     /// Those of [`promote`](Self::promote) and [`remove`](Self::remove).
     pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
-        self.engine.change(Request::Change(Change::SetVoters { voters }), self.request_timeout()).await
+        self.engine.change(Change::SetVoters { voters }, self.request_timeout()).await
     }
 
     /// The attributes of each member, as known to this node. Members with default attributes are missing.
     pub fn attributes(&self) -> BTreeMap<NodeId, Attributes> {
-        self.engine.shared.members().settings.members.clone()
+        self.engine.replica().state().members().settings.members.clone()
     }
 
     /// Changes attributes of a member, such as its zone. Works on any node; the leader decides. Idempotent.
@@ -556,9 +559,7 @@ impl<S: StateMachine> Node<S> {
             let cause = "a node is log-only from its first start; let a new one join, started with log_only";
             return Err(MembershipError::Invalid { cause: cause.to_owned() });
         }
-        self.engine
-            .change(Request::Change(Change::SetAttributes(id, attributes)), self.request_timeout())
-            .await
+        self.engine.change(Change::SetAttributes(id, attributes), self.request_timeout()).await
     }
 
     /// Sets which voters must agree. Works on any node; the leader decides. Idempotent.
@@ -571,7 +572,7 @@ impl<S: StateMachine> Node<S> {
     /// [`MembershipError::RuleMismatch`], [`NoQuorum`](MembershipError::NoQuorum),
     /// [`ChangeInProgress`](MembershipError::ChangeInProgress), [`Invalid`](MembershipError::Invalid).
     pub async fn set_quorum_rule(&self, rule: QuorumRule) -> Result<(), MembershipError> {
-        self.engine.change(Request::Change(Change::SetRule(rule)), self.request_timeout()).await
+        self.engine.change(Change::SetRule(rule), self.request_timeout()).await
     }
 
     /// Transfers leadership to a voter, and returns when that voter leads. Works on any node.
@@ -582,7 +583,7 @@ impl<S: StateMachine> Node<S> {
     /// [`Invalid`](MembershipError::Invalid) if the voter cannot lead, for example because its disk hangs, and
     /// [`NotTakenOver`](MembershipError::NotTakenOver) if the voter did not take over in time.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), MembershipError> {
-        self.engine.change(Request::TransferLeader { to }, self.request_timeout()).await
+        self.engine.transfer_leader(to, self.request_timeout()).await
     }
 
     /// Takes a snapshot on this node. Returns the log index that it covers, once the snapshot is durable.
@@ -619,13 +620,13 @@ impl<S: StateMachine> Node<S> {
     /// [`BackupError`]. An older file with this name is unchanged.
     pub async fn backup_to(&self, file: impl Into<PathBuf>) -> Result<BackupInfo, BackupError> {
         let (file, backup) = (file.into(), self.backup().await?);
-        let written = TokioRuntime::spawn_blocking(move || backup.write_to(file)).await;
+        let written = Site::default().blocking(move || backup.write_to(file)).await;
         written.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()))
     }
 
     /// Waits until the node has stopped, and returns the reason. Cancellation safe.
     pub async fn stopped(&self) -> StopReason {
-        let reason = self.engine.stopping().await;
+        let reason = self.engine.replica().life().stopping().await;
         self.wait_down().await;
         reason
     }
@@ -641,7 +642,7 @@ impl<S: StateMachine> Node<S> {
     /// Stops the node at once, as a crash would, without handing leadership over. Returns when its files and its port
     /// are released. Idempotent.
     pub async fn abort(&self) {
-        self.engine.stop(StopReason::Shutdown);
+        self.engine.replica().life().stop(StopReason::Shutdown);
         self.wait_down().await;
     }
 
@@ -665,7 +666,7 @@ impl<S> Clone for Node<S> {
 
 impl<S> std::fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("id", &self.engine.options.id).finish_non_exhaustive()
+        f.debug_struct("Node").field("id", &self.engine.replica().id()).finish_non_exhaustive()
     }
 }
 

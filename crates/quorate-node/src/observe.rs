@@ -1,9 +1,9 @@
-//! What a node tells its operator: status, alarms, and metrics.
+//! What a node tells its operator: status, alarms, and metrics. All are plain functions of what the rooms report.
 
-pub(crate) mod alarms;
+mod alarms;
 pub(crate) mod explain;
 pub(crate) mod prometheus;
-mod quorum;
+pub(crate) mod quorum;
 pub(crate) mod ready;
 pub(crate) mod status;
 pub(crate) mod survey;

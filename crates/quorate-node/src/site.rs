@@ -3,10 +3,13 @@
 //! All of it comes from the machine on which the calling code runs, as the time comes from the calling runtime. That is
 //! this machine, except in a process of a simulated world.
 
+#[cfg_attr(not(feature = "tls"), path = "site/no_certificates.rs")]
+pub(crate) mod certificates;
 mod directory;
 pub(crate) mod files;
 pub mod fs;
 mod host;
+pub(crate) mod life;
 pub(crate) mod listen;
 pub(crate) mod locked;
 pub(crate) mod place;

@@ -3,6 +3,7 @@
 pub(crate) mod alarm;
 pub(crate) mod attributes;
 pub(crate) mod builder;
+pub(crate) mod change;
 pub(crate) mod error;
 pub(crate) mod leadership;
 pub(crate) mod member;

@@ -28,7 +28,8 @@ fn read_rot(node: &OnDisk) {
 
 async fn replaced(node: &OnDisk) {
     until(|| !node.read_stale(|book| book.is_rotten.load(Ordering::Relaxed))).await;
-    assert_eq!((alarm(node), node.stop_reason()), (None, None));
+    until(|| alarm(node).is_none()).await;
+    assert_eq!(node.stop_reason(), None);
 }
 
 async fn lead(node: &OnDisk, id: u64) {

@@ -356,7 +356,7 @@ mod tests {
             assert_eq!(names(path, text), ["std::thread::spawn"], "{path}");
         }
         for path in
-            ["crates/quorate-node/src/peers/listen.rs", "crates/quorate/tests/a.rs", "xtask/src/main.rs"]
+            ["crates/quorate-node/src/site/listen.rs", "crates/quorate/tests/a.rs", "xtask/src/main.rs"]
         {
             assert!(names(path, text).is_empty(), "{path}");
         }
@@ -367,7 +367,7 @@ mod tests {
     fn nothing_of_the_product_reads_the_wall_clock() {
         let text = "let now = std::time::SystemTime::now();";
         let found = |path| findings("no-wall-clock", &[(path, text)]).len();
-        for path in ["crates/quorate-node/src/inner.rs", "crates/quorate-grpc/src/server.rs", FILE] {
+        for path in ["crates/quorate-node/src/start.rs", "crates/quorate-grpc/src/server.rs", FILE] {
             assert_eq!(found(path), 1, "{path}");
         }
         for path in
@@ -376,7 +376,7 @@ mod tests {
             assert_eq!(found(path), 0, "{path}");
         }
         let monotonic = "let now = std::time::Instant::now();";
-        assert!(findings("no-wall-clock", &[("crates/quorate-node/src/inner.rs", monotonic)]).is_empty());
+        assert!(findings("no-wall-clock", &[("crates/quorate-node/src/start.rs", monotonic)]).is_empty());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::{Findings, Rule};
 use crate::repo::Repo;
 
-/// The order of the folders of a crate.
+/// The order of the folders of a crate, or of one of its folders.
 struct House {
     src: &'static str,
     /// From the bottom up. Each floor lists its folders, and the names that the crate's root exports from them.
@@ -17,16 +17,26 @@ const HOUSES: &[House] = &[
         floors: &[
             &["tls"],
             &["types"],
+            &["site"],
             &["state"],
             &["disk"],
             &["offline"],
-            &["peers"],
-            &["inner"],
-            &["leader"],
-            &["forward"],
-            &["tasks"],
+            &["group"],
             &["observe"],
             &["start", "engine", "node", "Node"],
+        ],
+    },
+    House {
+        src: "crates/quorate-node/src/group/",
+        floors: &[
+            &["replica", "messages", "wire", "roster"],
+            &["leadership", "strangers", "space", "clocks"],
+            &["fitness", "reads", "held", "questions"],
+            &["hand_over", "proposals", "backups"],
+            &["members", "damage"],
+            &["joining", "repair"],
+            &["serve"],
+            &["answers", "Group"],
         ],
     },
 ];
@@ -35,11 +45,10 @@ pub(super) const RULES: &[Rule] =
     &[Rule { name: "walls", why: "a folder must not depend on those above it", check: walls }];
 
 fn walls(repo: &Repo, findings: &mut Findings) {
-    for (path, source) in &repo.sources {
-        let inside = |house: &House| path.strip_prefix(house.src);
-        let Some((house, rest)) = HOUSES.iter().find_map(|house| Some((house, inside(house)?))) else {
-            continue;
-        };
+    let pairs = repo.sources.iter().flat_map(|file| HOUSES.iter().map(move |house| (file, house)));
+    for ((path, source), house) in pairs {
+        let Some(rest) = path.strip_prefix(house.src) else { continue };
+        let module = house.src.split_once("/src/").map_or("", |(_, folder)| folder).replace('/', "::");
         let part = rest.split(['/', '.']).next().unwrap_or_default();
         let Some(floor) = house.floors.iter().position(|floor| floor.contains(&part)) else { continue };
         let above: Vec<String> = house
@@ -48,7 +57,7 @@ fn walls(repo: &Repo, findings: &mut Findings) {
             .skip(floor + 1)
             .copied()
             .flatten()
-            .map(|part| format!("crate::{part}"))
+            .map(|part| format!("crate::{module}{part}"))
             .collect();
         for named in source.paths.iter().filter(|named| !source.is_test(named.line)) {
             if above.iter().any(|name| named.is_below(name)) {
@@ -75,7 +84,9 @@ mod tests {
             ("crates/quorate/src/types.rs", "fn f(raft: &crate::Raft) {}"),
             ("crates/quorate/src/engine/host.rs", "use crate::raft::leader::Leader;"),
             ("crates/quorate-node/src/disk/identity.rs", "use crate::offline::create::create_cluster;"),
-            ("crates/quorate-node/src/inner.rs", "use crate::tasks::clocks::Clocks;"),
+            ("crates/quorate-node/src/site/life.rs", "use crate::state::apply::Raft;"),
+            ("crates/quorate-node/src/group/reads.rs", "use crate::group::Group;"),
+            ("crates/quorate-node/src/group/leadership/ask.rs", "use crate::group::reads::Reads;"),
         ] {
             assert_eq!(found(path, text), 1, "{path}: {text}");
         }
@@ -84,7 +95,7 @@ mod tests {
             ("crates/quorate/src/engine/host.rs", "use crate::types::entry::Entry;"),
             ("crates/quorate/src/engine/host.rs", "#[cfg(test)]\nmod tests {\n    use crate::Raft;\n}\n"),
             ("crates/quorate/src/types_of_old.rs", "use crate::raft::Raft;"),
-            ("crates/quorate-node/src/leader/change.rs", "use crate::inner::Inner;"),
+            ("crates/quorate-node/src/group/members/leader.rs", "use crate::group::reads::Reads;"),
             ("crates/quorate-node/src/lib.rs", "pub use node::Node;"),
         ] {
             assert_eq!(found(path, text), 0, "{path}: {text}");

@@ -11,22 +11,19 @@
 //! the answer. A later one has `e` too, or it was not committed; then only new acknowledgements count. As long as the
 //! node does not vote, any quorum of an election consists of nodes whose logs are intact.
 //!
-//! A state on disk that can be opened needs none of this: it is [replaced](crate::tasks::damage) while the node keeps its log.
+//! A state on disk that can be opened needs none of this: it is [replaced](crate::group::damage) while the node keeps its log.
 //!
 //! A vote cannot be fetched from others, so a [copy](crate::disk::vote) of it is kept outside of the log. If that is lost
 //! too, the member has to be replaced.
 //!
 //! The snapshots of a [log-only](crate::disk::log_only) node hold no state. If it kept them, or accepted one from the leader, it
 //! would acknowledge entries again that it has lost. The leader may be the only other node that has them. So it begins without
-//! snapshots, and accepts one only when voters with a state [hold](crate::tasks::repair) those entries that are a quorum without
+//! snapshots, and accepts one only when voters with a state [hold](crate::group::held) those entries that are a quorum without
 //! it.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
-
-use tokio::sync::oneshot;
 
 use crate::disk::log::create_log;
 use crate::disk::log_only;
@@ -39,7 +36,7 @@ use crate::site::files::{
 };
 use crate::site::fs;
 use crate::state::raft_types::Position;
-use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
+use crate::state::snapshots::{Snapshots, Stored};
 use crate::types::error::StartError;
 use crate::types::member::NodeId;
 
@@ -58,28 +55,13 @@ const LOG_NEW_DIR: &str = "log.new";
 pub(crate) struct Repair {
     data_dir: PathBuf,
     is_running: AtomicBool,
-    /// Takes the state that this node has [asked for](crate::tasks::damage), because its own is damaged.
-    expected: Mutex<Option<oneshot::Sender<SnapshotFile>>>,
 }
 
 impl Repair {
     /// Reads the state of a data directory whose storage is open.
     pub(crate) fn of(data_dir: &Path) -> Self {
         let is_running = AtomicBool::new(is_running(data_dir));
-        Self { data_dir: data_dir.to_owned(), is_running, expected: Mutex::default() }
-    }
-
-    /// Returns where the next state arrives that a member sends on request.
-    pub(crate) fn expect_state(&self) -> oneshot::Receiver<SnapshotFile> {
-        let (sender, receiver) = oneshot::channel();
-        *self.expected.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
-        receiver
-    }
-
-    /// Passes on a state that a member has sent on request. Removes it if it is not expected any more.
-    pub(crate) fn receive_state(&self, state: SnapshotFile) {
-        let expected = self.expected.lock().unwrap_or_else(PoisonError::into_inner).take();
-        drop(expected.map(|expected| expected.send(state)));
+        Self { data_dir: data_dir.to_owned(), is_running }
     }
 
     /// Whether the node must not vote, because it may lack entries that it has acknowledged.

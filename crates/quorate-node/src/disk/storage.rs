@@ -117,7 +117,7 @@ impl Storage {
         })?;
         let log_dir = options.data_dir.join(LOG);
         let log_folder = open(&log_dir)?;
-        let log_options = log_options(&log_folder, options.command_bytes_max as u64);
+        let log_options = log_options(&log_folder, options.limits.command_bytes as u64);
         let opened = LogStore::stepped(log_folder.clone(), log_options);
         let (mut log, writer) = opened.map_err(|error| Fault::of(error, &log_dir))?;
         log.set_runner(

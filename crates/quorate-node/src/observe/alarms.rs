@@ -3,161 +3,162 @@
 //! They are computed whenever the status is read, and never stored. So an alarm ends with its cause.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 
 use quorate::RaftMetrics;
 
-use crate::inner::Inner;
-use crate::peers::fitness::{Flaw, Flaws};
+use crate::group::Group;
+use crate::group::fitness::{Flaw, Flaws};
+use crate::observe::quorum::{can_commit, has_successor};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 use crate::types::alarm::{Alarm, AlarmKind};
 
-impl Inner {
-    /// The present alarms, the most urgent first.
-    pub(crate) fn alarms(&self, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
-        let mut alarms = Vec::new();
-        let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });
-        let hanging: Vec<&str> = self.fitness.probes.hanging().iter().map(|folder| folder.name).collect();
-        if !hanging.is_empty() {
-            let text = format!(
-                "the disk hangs: a sync takes seconds for {}; repair or replace the disk",
-                hanging.join(", ")
-            );
-            raise(AlarmKind::DiskHangs, text);
-        }
-        let is_cut_off = self.stop_reason().is_none() && self.confirmed_leader(metrics).is_none();
-        if is_cut_off && metrics.state.is_leader() {
-            let advice = self.advice("start them, or check the network");
-            raise(AlarmKind::LostMajority, format!("too few voters respond to this leader: {advice}"));
-        } else if is_cut_off && self.cluster_id().is_some() {
-            let advice = self.advice("check that a quorum of the voters runs, and the network between them");
-            raise(AlarmKind::NoLeader, format!("no leader responds: {advice}"));
-        }
-        for (addr, cluster) in self.strangers_at_members() {
-            let text = format!(
-                "the node at {addr} belongs to another cluster, {cluster}. If that cluster was restored or recovered from \
-                 this one, stop this node, keep its data until nothing is missed, and join with an empty directory. Else \
-                 stop that node"
-            );
-            raise(AlarmKind::OtherCluster, text);
-        }
-        if metrics.state.is_leader() {
-            self.leader_alarms(metrics, &mut raise);
-        }
-        if self.space.is_full() {
-            raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
-        }
-        if self.repair.is_running() {
-            let text = match self.is_log_only() {
-                true => {
-                    "the log was damaged; this node does not vote until enough other voters hold what it had: start those that are down"
-                }
-                false => "the data was damaged; this node does not vote until it has fetched it again",
-            };
-            raise(AlarmKind::Repairing, text.to_owned());
-        }
-        if let Some(damage) = self.shared.damage() {
-            raise(AlarmKind::DamagedState, damage.advice());
-        }
-        if let Some(cause) = self.snapshots.failure() {
-            let text = format!("the last snapshot failed ({cause}); until one succeeds, the log grows");
-            raise(AlarmKind::SnapshotFailed, text);
-        }
-        if let Some(text) = self.snapshots.transfer_failure() {
-            raise(AlarmKind::SnapshotFailed, text);
-        }
-        for text in self.security.alarms(&self.options) {
-            raise(AlarmKind::Certificate, text);
-        }
-        self.membership_alarms(metrics, &mut raise);
-        alarms.extend(self.checks.alarms());
-        alarms
+/// The present alarms, the most urgent first.
+pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });
+    let hanging: Vec<&str> = group.fitness().probes().hanging().iter().map(|folder| folder.name).collect();
+    if !hanging.is_empty() {
+        let text = format!(
+            "the disk hangs: a sync takes seconds for {}; repair or replace the disk",
+            hanging.join(", ")
+        );
+        raise(AlarmKind::DiskHangs, text);
     }
-
-    /// The alarms about changes of the members that are not complete.
-    fn membership_alarms(
-        &self,
-        metrics: &RaftMetrics<NodeConfig>,
-        raise: &mut impl FnMut(AlarmKind, String),
-    ) {
-        let membership = &metrics.membership_config;
-        let versions: BTreeSet<Option<u32>> =
-            membership.nodes().map(|(_, member)| member.command_version).collect();
-        if versions.len() > 1 {
-            let text = "the members run different versions; complete the upgrade".to_owned();
-            raise(AlarmKind::MixedVersions, text);
-        }
-        if membership.get_joint_config().len() > 1 {
-            let text =
-                "a membership change is in progress; it needs quorums of the old and of the new voters";
-            raise(AlarmKind::MembershipChange, text.to_owned());
-        }
-        if let Some(error) = &*self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner) {
-            raise(
-                AlarmKind::MembershipChange,
-                format!("this node has joined, but does not vote yet ({error})"),
-            );
-        }
+    let is_cut_off =
+        group.replica().life().stop_reason().is_none() && group.leadership().confirmed(metrics).is_none();
+    if is_cut_off && metrics.state.is_leader() {
+        let advice = advice(group, "start them, or check the network");
+        raise(AlarmKind::LostMajority, format!("too few voters respond to this leader: {advice}"));
+    } else if is_cut_off && group.replica().cluster_id().is_some() {
+        let advice = advice(group, "check that a quorum of the voters runs, and the network between them");
+        raise(AlarmKind::NoLeader, format!("no leader responds: {advice}"));
     }
-
-    /// What to do about members that do not respond. They are not at fault if they refuse this node.
-    fn advice(&self, usual: &'static str) -> &'static str {
-        match self.security.has_expired() {
-            true => "the certificate of this node has expired, so issue a new one first",
-            false => usual,
-        }
+    for (addr, cluster) in group.strangers().at_members() {
+        let text = format!(
+            "the node at {addr} belongs to another cluster, {cluster}. If that cluster was restored or recovered from \
+             this one, stop this node, keep its data until nothing is missed, and join with an empty directory. Else \
+             stop that node"
+        );
+        raise(AlarmKind::OtherCluster, text);
     }
+    if metrics.state.is_leader() {
+        leader_alarms(group, metrics, &mut raise);
+    }
+    if group.space().disk().is_full() {
+        raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
+    }
+    if group.repair().is_running() {
+        let text = match group.replica().is_log_only() {
+            true => {
+                "the log was damaged; this node does not vote until enough other voters hold what it had: start those that are down"
+            }
+            false => "the data was damaged; this node does not vote until it has fetched it again",
+        };
+        raise(AlarmKind::Repairing, text.to_owned());
+    }
+    if let Some(damage) = group.replica().state().damage() {
+        raise(AlarmKind::DamagedState, damage.advice());
+    }
+    if let Some(cause) = group.backups().snapshots().failure() {
+        let text = format!("the last snapshot failed ({cause}); until one succeeds, the log grows");
+        raise(AlarmKind::SnapshotFailed, text);
+    }
+    if let Some(text) = group.backups().snapshots().transfer_failure() {
+        raise(AlarmKind::SnapshotFailed, text);
+    }
+    for text in group.fitness().certificates().alarms() {
+        raise(AlarmKind::Certificate, text);
+    }
+    membership_alarms(group, metrics, &mut raise);
+    alarms.extend(group.checks().alarms());
+    alarms
+}
 
-    /// The alarms about other members. Only the leader hears from all of them.
-    fn leader_alarms(&self, metrics: &RaftMetrics<NodeConfig>, raise: &mut impl FnMut(AlarmKind, String)) {
-        let silent = self.silent(metrics);
-        for id in &silent {
-            let advice = self.advice(match self.flaws_of(*id).has(Flaw::CertificateExpired) {
+/// The alarms about changes of the members that are not complete.
+fn membership_alarms(
+    group: &Group,
+    metrics: &RaftMetrics<NodeConfig>,
+    raise: &mut impl FnMut(AlarmKind, String),
+) {
+    let membership = &metrics.membership_config;
+    let versions: BTreeSet<Option<u32>> =
+        membership.nodes().map(|(_, member)| member.command_version).collect();
+    if versions.len() > 1 {
+        let text = "the members run different versions; complete the upgrade".to_owned();
+        raise(AlarmKind::MixedVersions, text);
+    }
+    if membership.get_joint_config().len() > 1 {
+        let text = "a membership change is in progress; it needs quorums of the old and of the new voters";
+        raise(AlarmKind::MembershipChange, text.to_owned());
+    }
+    if let Some(error) = group.joining().promotion_refusal() {
+        raise(AlarmKind::MembershipChange, format!("this node has joined, but does not vote yet ({error})"));
+    }
+}
+
+/// What to do about members that do not respond. They are not at fault if they refuse this node.
+fn advice(group: &Group, usual: &'static str) -> &'static str {
+    match group.fitness().certificates().has_expired() {
+        true => "the certificate of this node has expired, so issue a new one first",
+        false => usual,
+    }
+}
+
+/// The alarms about other members. Only the leader hears from all of them.
+fn leader_alarms(
+    group: &Group,
+    metrics: &RaftMetrics<NodeConfig>,
+    raise: &mut impl FnMut(AlarmKind, String),
+) {
+    let silent = group.leadership().silent(metrics);
+    for id in &silent {
+        let advice = advice(
+            group,
+            match group.fitness().flaws_of(*id).has(Flaw::CertificateExpired) {
                 true => "its certificate has expired: issue a new one",
                 false => "start it again, or replace it",
-            });
-            raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));
+            },
+        );
+        raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));
+    }
+    let quorums = Quorums::of(metrics.membership_config.membership());
+    let unfit = |is_named: fn(&Flaws) -> bool| -> Vec<String> {
+        let voters = quorums.voters().into_iter().filter(|id| !silent.contains(id));
+        let named = voters.map(|id| (id, group.fitness().flaws_of(id))).filter(|(_, flaws)| is_named(flaws));
+        named.map(|(id, flaws)| format!("node {id}: {flaws}")).collect()
+    };
+    if quorums.can_commit(|id| !silent.contains(id)) && !can_commit(group, &quorums, &silent) {
+        let causes = unfit(|flaws| !flaws.stores()).join("; ");
+        let text = format!("nothing can be committed ({causes}): repair or replace these disks");
+        raise(AlarmKind::LostMajority, text);
+    }
+    // One or two voters never have a successor. That is the operator's choice.
+    let is_possible = quorums.can_elect(|id| *id != group.replica().id());
+    if is_possible && !has_successor(group, &quorums, &silent) {
+        let mut causes =
+            unfit(|flaws| !flaws.votes() || flaws.has(Flaw::StateHangs) || flaws.has(Flaw::StateHalted));
+        if !silent.is_empty() {
+            causes.push(advice(group, "start or replace the voters that do not respond").to_owned());
         }
-        let quorums = Quorums::of(metrics.membership_config.membership());
-        let unfit = |is_named: fn(&Flaws) -> bool| -> Vec<String> {
-            let voters = quorums.voters().into_iter().filter(|id| !silent.contains(id));
-            let named = voters.map(|id| (id, self.flaws_of(id))).filter(|(_, flaws)| is_named(flaws));
-            named.map(|(id, flaws)| format!("node {id}: {flaws}")).collect()
-        };
-        if quorums.can_commit(|id| !silent.contains(id)) && !self.can_commit(&quorums, &silent) {
-            let causes = unfit(|flaws| !flaws.stores()).join("; ");
-            let text = format!("nothing can be committed ({causes}): repair or replace these disks");
-            raise(AlarmKind::LostMajority, text);
-        }
-        // One or two voters never have a successor. That is the operator's choice.
-        let is_possible = quorums.can_elect(|id| *id != self.options.id);
-        if is_possible && !self.has_successor(&quorums, &silent) {
-            let mut causes =
-                unfit(|flaws| !flaws.votes() || flaws.has(Flaw::StateHangs) || flaws.has(Flaw::StateHalted));
-            if !silent.is_empty() {
-                causes.push(self.advice("start or replace the voters that do not respond").to_owned());
-            }
-            let text = format!("if this leader fails, no other node can be elected: {}", causes.join("; "));
-            raise(AlarmKind::NoSuccessor, text);
-        }
-        if let Some(error) = &*self.rule_refusal.lock().unwrap_or_else(PoisonError::into_inner) {
-            let rule = &self.shared.members().settings.rule;
-            let text = format!("the quorum rule {rule} was set, but is not in force yet ({error})");
-            raise(AlarmKind::MembershipChange, text);
-        }
-        for (id, ahead) in self.clocks.wrong() {
-            let text = format!(
-                "the clock of node {id} differs from the leader's by {ahead:+.1} %; with 5 %, leases are not safe: \
-                 correct the clock of its machine"
-            );
-            raise(AlarmKind::ClockDrift, text);
-        }
-        if self.space.is_quorum_full() {
-            let text =
-                "too few voters have disk space for a commit: make space on their disks, or delete data"
-                    .to_owned();
-            raise(AlarmKind::NoSpace, text);
-        }
+        let text = format!("if this leader fails, no other node can be elected: {}", causes.join("; "));
+        raise(AlarmKind::NoSuccessor, text);
+    }
+    if let Some(error) = group.members().rule_refusal() {
+        let rule = &group.replica().state().members().settings.rule;
+        let text = format!("the quorum rule {rule} was set, but is not in force yet ({error})");
+        raise(AlarmKind::MembershipChange, text);
+    }
+    for (id, ahead) in group.clocks().wrong() {
+        let text = format!(
+            "the clock of node {id} differs from the leader's by {ahead:+.1} %; with 5 %, leases are not safe: \
+             correct the clock of its machine"
+        );
+        raise(AlarmKind::ClockDrift, text);
+    }
+    if group.space().disk().is_quorum_full() {
+        let text = "too few voters have disk space for a commit: make space on their disks, or delete data"
+            .to_owned();
+        raise(AlarmKind::NoSpace, text);
     }
 }

@@ -3,22 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate::metrics::Latencies;
 use serde::{Deserialize, Serialize};
 
-use crate::inner::Inner;
-use crate::observe::quorum::could_elect;
-use crate::peers::fitness::{Flaw, Flaws};
+use crate::group::Group;
+use crate::group::fitness::{Flaw, Flaws};
+use crate::group::messages::Topic;
+use crate::observe::quorum::{self, could_elect};
+use crate::observe::status::{operations, status};
 use crate::state::quorums::Quorums;
-use crate::state::raft_types::NodeConfig;
 use crate::types::alarm::AlarmKind;
-use crate::types::member::{Member, NodeId};
+use crate::types::member::NodeId;
 use crate::types::status::{Members, QuorumStatus, Role, Status};
-
-/// The transport's kind of call for a [`Report`]. The response is JSON, which nodes of other versions can read.
-pub(crate) const REPORT_KIND: u32 = 100;
 
 /// Maximum time that a member has to respond.
 const REPORT_MAX: Duration = Duration::from_millis(500);
@@ -67,47 +64,43 @@ impl Report {
     }
 }
 
-impl Inner {
-    /// The status of all members, and of their quorums.
-    pub(crate) async fn survey(&self) -> (ClusterStatus, QuorumStatus) {
-        let own = self.report();
-        let others = own.members.members.iter().filter(|member| member.id != self.options.id);
-        let reports = join_all(others.map(|other| self.ask_for_report(other.id, &other.member))).await;
-        let reports: Vec<Report> = reports.into_iter().flatten().collect();
-        let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);
-        let flaws: BTreeMap<NodeId, Flaws> =
-            followers.map(|report| (report.node.status.id, report.flaws())).collect();
-        let (status, mut quorum) = gather(own, reports.into_iter());
-        let has_leader =
-            quorum.can_commit.is_some() || status.nodes.iter().any(|node| node.status.role == Role::Leader);
-        if !has_leader {
-            quorum.can_commit = Some(false);
-        }
-        // The leader may not know of these flaws yet, or run an earlier version.
-        if !has_leader || quorum.could_elect == Some(true) && !flaws.values().all(Flaws::votes) {
-            let quorums = Quorums::of(self.metrics().membership_config.membership());
-            quorum.could_elect = Some(could_elect(&quorums, |id| flaws.get(&id).cloned()));
-        }
-        (status, quorum)
+/// The status of all members, and of their quorums.
+pub(crate) async fn survey(group: &Group) -> (ClusterStatus, QuorumStatus) {
+    let own = report(group);
+    let others = own.members.members.iter().filter(|member| member.id != group.replica().id());
+    let reports = join_all(
+        others.map(|other| group.peers().ask_about((other.id, &other.member), Topic::Report, REPORT_MAX)),
+    )
+    .await;
+    let reports: Vec<Report> = reports.into_iter().flatten().collect();
+    let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);
+    let flaws: BTreeMap<NodeId, Flaws> =
+        followers.map(|report| (report.node.status.id, report.flaws())).collect();
+    let (status, mut quorum) = gather(own, reports.into_iter());
+    let has_leader =
+        quorum.can_commit.is_some() || status.nodes.iter().any(|node| node.status.role == Role::Leader);
+    if !has_leader {
+        quorum.can_commit = Some(false);
     }
+    // The leader may not know of these flaws yet, or run an earlier version.
+    if !has_leader || quorum.could_elect == Some(true) && !flaws.values().all(Flaws::votes) {
+        let quorums = Quorums::of(group.replica().metrics().membership_config.membership());
+        quorum.could_elect = Some(could_elect(&quorums, |id| flaws.get(&id).cloned()));
+    }
+    (status, quorum)
+}
 
-    /// The response to a member that asks how this node is.
-    pub(crate) fn encoded_report(&self) -> Result<Bytes, String> {
-        serde_json::to_vec(&self.report()).map(Bytes::from).map_err(|error| error.to_string())
-    }
+/// The response to a member that asks how this node is.
+pub(crate) fn encoded_report(group: &Group) -> serde_json::Result<Vec<u8>> {
+    serde_json::to_vec(&report(group))
+}
 
-    fn report(&self) -> Report {
-        let metrics = self.operations();
-        let (writes, reads) = (buckets(&metrics.writes), buckets(&metrics.reads));
-        let quorum = self.quorum_status(&self.metrics());
-        let node = NodeReport { status: self.status(), writes, reads };
-        Report { node, members: self.members(), quorum, flaws: Some(self.fitness.own()) }
-    }
-
-    async fn ask_for_report(&self, id: NodeId, member: &Member) -> Option<Report> {
-        let call = self.transport.call::<NodeConfig>(&id, member, REPORT_KIND, Bytes::new(), REPORT_MAX);
-        serde_json::from_slice(&call.await.ok()?).ok()
-    }
+fn report(group: &Group) -> Report {
+    let metrics = operations(group);
+    let (writes, reads) = (buckets(&metrics.writes), buckets(&metrics.reads));
+    let quorum = quorum::status(group, &group.replica().metrics());
+    let node = NodeReport { status: status(group), writes, reads };
+    Report { node, members: group.leadership().members(), quorum, flaws: Some(group.fitness().own()) }
 }
 
 fn buckets(latencies: &Latencies) -> Buckets {

@@ -7,14 +7,10 @@ use futures_util::stream::BoxStream;
 use quorate_grpc::{Connector, Incoming};
 
 use crate::site::{Listener, Site};
+#[cfg(feature = "tls")]
+use crate::tls::{PeerConnector, PeerTls};
 use crate::types::builder::Builder;
 use crate::types::error::StartError;
-use crate::types::metrics::CertificateStatus;
-#[cfg(feature = "tls")]
-use crate::{
-    tls::{Expiry, PeerConnector, PeerTls, ServerTls},
-    types::metrics::CertificateUsage,
-};
 
 /// Security of the connections between members.
 #[derive(Clone)]
@@ -38,7 +34,7 @@ impl Security {
     }
 
     #[cfg(feature = "tls")]
-    fn tls(&self) -> Option<&PeerTls> {
+    pub(super) fn tls(&self) -> Option<&Arc<PeerTls>> {
         match self {
             Self::Plain => None,
             Self::Tls(tls) => Some(tls),
@@ -58,47 +54,6 @@ impl Security {
             Self::Plain => listener.incoming,
             #[cfg(feature = "tls")]
             Self::Tls(tls) => Box::pin(tls.clone().secure(listener.incoming)),
-        }
-    }
-
-    /// Whether the certificate of this node has expired, so that the other members refuse new connections.
-    pub(crate) fn has_expired(&self) -> bool {
-        match self {
-            Self::Plain => false,
-            #[cfg(feature = "tls")]
-            Self::Tls(tls) => tls.expiry().is_some_and(Expiry::is_over),
-        }
-    }
-
-    /// The certificates of a node with these options.
-    pub(crate) fn certificates(&self, options: &Builder) -> Vec<CertificateStatus> {
-        #[cfg(feature = "tls")]
-        {
-            let status = |usage, expiry: Option<Expiry>| {
-                expiry.map(|expiry| CertificateStatus { usage, days_left: expiry.days_left() })
-            };
-            let members = status(CertificateUsage::Members, self.tls().and_then(PeerTls::expiry));
-            let clients = options.client_tls.as_ref().and_then(ServerTls::expiry);
-            members.into_iter().chain(status(CertificateUsage::Clients, clients)).collect()
-        }
-        #[cfg(not(feature = "tls"))]
-        {
-            let _ = options;
-            Vec::new()
-        }
-    }
-
-    /// What the operator should know about these certificates.
-    pub(crate) fn alarms(&self, options: &Builder) -> Vec<String> {
-        #[cfg(feature = "tls")]
-        {
-            let of_clients = options.client_tls.as_ref().and_then(ServerTls::alarm);
-            self.tls().into_iter().flat_map(PeerTls::alarms).chain(of_clients).collect()
-        }
-        #[cfg(not(feature = "tls"))]
-        {
-            let _ = options;
-            Vec::new()
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Damage that is found in a state on disk while it is open.
 //!
 //! The log is intact, so the node goes on: it stores entries, votes, and serves what it can read. It
-//! [fetches](crate::tasks::damage) another state, and keeps the damaged one until that is complete.
+//! [fetches](crate::group::damage) another state, and keeps the damaged one until that is complete.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -510,8 +510,9 @@ impl OnDisk {
         let present = present.as_mut().ok_or_else(stopped)?;
         prepared.keep()?;
         let Prepared { held, noted: Noted { position, sessions, rows } } = prepared;
-        held.engine.show();
         self.bytes.store(self.place.folders.size(&held.folder.path), Ordering::Relaxed);
+        // In this order, an alarm about damage ends only after readers have the intact state.
+        held.engine.show();
         let replaced = std::mem::replace(
             &mut *self.held.write().unwrap_or_else(PoisonError::into_inner),
             Arc::new(held),

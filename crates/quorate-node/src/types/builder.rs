@@ -40,25 +40,37 @@ pub struct Builder {
     pub(crate) members: Vec<String>,
     /// Whether the node becomes a voter once it has caught up.
     pub(crate) votes: bool,
-    pub(crate) heartbeat: Duration,
-    pub(crate) election_min: Duration,
-    pub(crate) election_max: Duration,
-    pub(crate) request_timeout: Duration,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) limits: Limits,
     pub(crate) bind_timeout: Duration,
-    pub(crate) join_timeout: Duration,
     pub(crate) snapshot_every: u64,
     pub(crate) snapshot_keep: u64,
     pub(crate) log_bytes_min: u64,
-    pub(crate) command_bytes_max: usize,
-    pub(crate) in_flight_max: usize,
-    pub(crate) in_flight_bytes_max: usize,
-    pub(crate) learner_lag_max: u64,
     pub(crate) skipped: Vec<EntryId>,
     pub(crate) insecure_peers: bool,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
     #[cfg(feature = "tls")]
     pub(crate) client_tls: Option<crate::tls::ServerTls>,
+}
+
+/// The times of a group. The methods of [`Builder`] explain them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Timeouts {
+    pub(crate) heartbeat: Duration,
+    pub(crate) election_min: Duration,
+    pub(crate) election_max: Duration,
+    pub(crate) request: Duration,
+    pub(crate) join: Duration,
+}
+
+/// The limits of a group. The methods of [`Builder`] explain them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    pub(crate) command_bytes: usize,
+    pub(crate) in_flight: usize,
+    pub(crate) in_flight_bytes: usize,
+    pub(crate) learner_lag: u64,
 }
 
 impl Builder {
@@ -74,19 +86,23 @@ impl Builder {
             fresh: Fresh::Refuse,
             members: Vec::new(),
             votes: false,
-            heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(500),
-            election_max: Duration::from_millis(1000),
-            request_timeout: Duration::from_secs(10),
+            timeouts: Timeouts {
+                heartbeat: Duration::from_millis(100),
+                election_min: Duration::from_millis(500),
+                election_max: Duration::from_millis(1000),
+                request: Duration::from_secs(10),
+                join: Duration::from_secs(30),
+            },
+            limits: Limits {
+                command_bytes: 2 * 1024 * 1024,
+                in_flight: 16_384,
+                in_flight_bytes: 64 * 1024 * 1024,
+                learner_lag: 1_000,
+            },
             bind_timeout: Duration::from_secs(10),
-            join_timeout: Duration::from_secs(30),
             snapshot_every: 100_000,
             snapshot_keep: 10_000,
             log_bytes_min: 64 * 1024 * 1024,
-            command_bytes_max: 2 * 1024 * 1024,
-            in_flight_max: 16_384,
-            in_flight_bytes_max: 64 * 1024 * 1024,
-            learner_lag_max: 1_000,
             skipped: Vec::new(),
             insecure_peers: false,
             #[cfg(feature = "tls")]
@@ -220,21 +236,21 @@ impl Builder {
 
     /// Interval between the heartbeats of a leader. 100 ms by default.
     pub fn heartbeat(mut self, interval: Duration) -> Self {
-        self.heartbeat = interval;
+        self.timeouts.heartbeat = interval;
         self
     }
 
     /// Time that a follower waits for its leader before it starts an election: random, between `min` and `max`. 500 to
     /// 1000 ms by default. `min` must be at least five heartbeats. `max` is also the length of a leader's lease.
     pub fn election_timeout(mut self, min: Duration, max: Duration) -> Self {
-        self.election_min = min;
-        self.election_max = max;
+        self.timeouts.election_min = min;
+        self.timeouts.election_max = max;
         self
     }
 
     /// Maximum duration of a proposal, a read or a membership change, including retries. 10 s by default.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.request_timeout = timeout;
+        self.timeouts.request = timeout;
         self
     }
 
@@ -248,7 +264,7 @@ impl Builder {
 
     /// Maximum time to retry joining or bootstrapping a cluster. 30 s by default.
     pub fn join_timeout(mut self, timeout: Duration) -> Self {
-        self.join_timeout = timeout;
+        self.timeouts.join = timeout;
         self
     }
 
@@ -278,21 +294,21 @@ impl Builder {
 
     /// Maximum size of an encoded command in bytes. Must be the same on every node. 2 MiB by default.
     pub fn command_bytes_max(mut self, bytes: usize) -> Self {
-        self.command_bytes_max = bytes;
+        self.limits.command_bytes = bytes;
         self
     }
 
     /// Maximum number and total bytes of proposals in flight, from local and forwarded callers. Further proposals are
     /// rejected with [`ProposeError::Overloaded`](crate::ProposeError::Overloaded). 16,384 and 64 MiB by default.
     pub fn in_flight_max(mut self, proposals: usize, bytes: usize) -> Self {
-        self.in_flight_max = proposals;
-        self.in_flight_bytes_max = bytes;
+        self.limits.in_flight = proposals;
+        self.limits.in_flight_bytes = bytes;
         self
     }
 
     /// Maximum number of entries that a learner may lack when it is promoted. 1,000 by default.
     pub fn learner_lag_max(mut self, entries: u64) -> Self {
-        self.learner_lag_max = entries;
+        self.limits.learner_lag = entries;
         self
     }
 
@@ -321,31 +337,34 @@ impl Builder {
     /// The first violated rule, with the values that violate it.
     pub fn check(&self) -> Result<(), ConfigError> {
         for (name, value) in [
-            ("heartbeat (ms)", self.heartbeat),
-            ("election_timeout min (ms)", self.election_min),
-            ("election_timeout max (ms)", self.election_max),
-            ("request_timeout (ms)", self.request_timeout),
+            ("heartbeat (ms)", self.timeouts.heartbeat),
+            ("election_timeout min (ms)", self.timeouts.election_min),
+            ("election_timeout max (ms)", self.timeouts.election_max),
+            ("request_timeout (ms)", self.timeouts.request),
         ] {
             in_range(name, millis(value), 1, millis(DURATION_MAX))?;
         }
-        if self.election_max <= self.election_min {
-            return Err(ConfigError::ElectionRange { min: self.election_min, max: self.election_max });
+        if self.timeouts.election_max <= self.timeouts.election_min {
+            return Err(ConfigError::ElectionRange {
+                min: self.timeouts.election_min,
+                max: self.timeouts.election_max,
+            });
         }
-        if self.election_min < self.heartbeat.saturating_mul(ELECTION_HEARTBEATS_MIN) {
+        if self.timeouts.election_min < self.timeouts.heartbeat.saturating_mul(ELECTION_HEARTBEATS_MIN) {
             return Err(ConfigError::ElectionTooShort {
-                election: self.election_min,
-                heartbeat: self.heartbeat,
+                election: self.timeouts.election_min,
+                heartbeat: self.timeouts.heartbeat,
                 min_ratio: ELECTION_HEARTBEATS_MIN,
             });
         }
         in_range("id", self.id, 1, u64::MAX)?;
         in_range("snapshot_every", self.snapshot_every, 1, u64::MAX)?;
-        in_range("command_bytes_max", self.command_bytes_max as u64, 1, 4 * 1024 * 1024)?;
-        in_range("in_flight_max (proposals)", self.in_flight_max as u64, 1, 1 << 24)?;
+        in_range("command_bytes_max", self.limits.command_bytes as u64, 1, 4 * 1024 * 1024)?;
+        in_range("in_flight_max (proposals)", self.limits.in_flight as u64, 1, 1 << 24)?;
         in_range(
             "in_flight_max (bytes)",
-            self.in_flight_bytes_max as u64,
-            self.command_bytes_max as u64,
+            self.limits.in_flight_bytes as u64,
+            self.limits.command_bytes as u64,
             1 << 32,
         )?;
         self.attributes.check()?;

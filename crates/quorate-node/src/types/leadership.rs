@@ -115,17 +115,6 @@ pub(crate) async fn stopping(stopped: &mut watch::Receiver<Option<StopReason>>) 
     reason.unwrap_or(StopReason::Shutdown)
 }
 
-/// Sets the reason why a node stops. Only the first reason counts.
-pub(crate) fn stop(stopped: &watch::Sender<Option<StopReason>>, reason: StopReason) {
-    stopped.send_if_modified(|stopped| {
-        let first = stopped.is_none();
-        if first {
-            *stopped = Some(reason);
-        }
-        first
-    });
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Mutex;

@@ -1,6 +1,5 @@
 //! Latencies and counts of a node's operations.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -55,16 +54,6 @@ pub enum CertificateUsage {
     Members,
     /// Those of the application's clients.
     Clients,
-}
-
-/// The recorders behind [`Metrics`], as far as this crate has them.
-#[derive(Debug, Default)]
-pub(crate) struct Meters {
-    pub(crate) writes: Meter,
-    pub(crate) reads: Meter,
-    pub(crate) retries: AtomicU64,
-    /// The term of the first leader that this node knew.
-    pub(crate) first_term: OnceLock<u64>,
 }
 
 /// Latencies of one kind of operation, and the number of those that failed.

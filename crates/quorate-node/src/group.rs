@@ -1,0 +1,291 @@
+//! What is replicated. Each subject is one room, with its data, what callers ask of it, what the leader answers, and what runs
+//! in the background. A room gets only the rooms below it that it uses; this file builds them, and starts and ends their work.
+
+mod answers;
+pub(crate) mod backups;
+pub(crate) mod clocks;
+mod damage;
+pub(crate) mod fitness;
+pub(crate) mod hand_over;
+mod held;
+pub(crate) mod joining;
+pub(crate) mod leadership;
+pub(crate) mod members;
+pub(crate) mod messages;
+pub(crate) mod proposals;
+pub(crate) mod questions;
+pub(crate) mod reads;
+pub(crate) mod repair;
+pub(crate) mod replica;
+pub(crate) mod roster;
+mod serve;
+pub(crate) mod space;
+pub(crate) mod strangers;
+pub(crate) mod wire;
+
+use std::io;
+use std::sync::Arc;
+
+use futures_util::stream::BoxStream;
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate_grpc::{Incoming, Transport};
+use tokio::sync::{oneshot, watch};
+
+use self::answers::{Answers, Reporter};
+use self::backups::Backups;
+use self::clocks::Clocks;
+use self::damage::StateRepair;
+use self::fitness::Fitness;
+use self::hand_over::HandOver;
+use self::held::Copies;
+use self::joining::Joining;
+use self::leadership::Leadership;
+use self::members::Changes;
+use self::messages::Peers;
+use self::proposals::Proposals;
+use self::questions::Questions;
+use self::reads::Reads;
+use self::repair::Repairs;
+use self::replica::Replica;
+use self::roster::Reports;
+use self::serve::RaftRequests;
+use self::space::SpaceKeeper;
+use self::strangers::Strangers;
+use crate::disk::repair::Repair;
+use crate::disk::space::Space;
+use crate::site::certificates::Certificates;
+use crate::site::probe::Probes;
+use crate::state::apply::LogReader;
+use crate::state::raft_types::NodeConfig;
+use crate::state::snapshots::Snapshots;
+use crate::types::alarm::Checks;
+use crate::types::attributes::AttributesChange;
+use crate::types::builder::Builder;
+use crate::types::error::StopReason;
+
+/// What a start has opened for a group. The library does not run yet.
+pub(crate) struct Parts {
+    pub(crate) replica: Replica,
+    pub(crate) log: LogReader,
+    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) space: Arc<Space>,
+    pub(crate) repair: Arc<Repair>,
+    pub(crate) probes: Probes,
+    pub(crate) transport: Transport,
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) certificates: Arc<Certificates>,
+}
+
+/// The rooms of one group.
+pub(crate) struct Group {
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    leadership: Arc<Leadership>,
+    strangers: Arc<Strangers>,
+    fitness: Arc<Fitness>,
+    hand_over: Arc<HandOver>,
+    reads: Arc<Reads>,
+    proposals: Proposals,
+    members: Arc<Changes>,
+    joining: Arc<Joining>,
+    backups: Arc<Backups>,
+    space: SpaceKeeper,
+    copies: Arc<Copies>,
+    repair: Arc<Repairs>,
+    damage: Arc<StateRepair>,
+    clocks: Clocks,
+    questions: Questions,
+    checks: Checks,
+}
+
+/// Lets callers and observers reach rooms.
+macro_rules! doors {
+    ($($room:ident: $type:ty),* $(,)?) => {
+        $(pub(crate) fn $room(&self) -> &$type {
+            &self.$room
+        })*
+    };
+}
+
+impl Group {
+    /// Builds the rooms, and starts the library.
+    pub(crate) fn new(parts: Parts, options: &Builder) -> Arc<Self> {
+        let Parts { replica, log, snapshots, space, repair, probes, transport, reports, certificates } =
+            parts;
+        let (replica, limits, dir) = (Arc::new(replica), options.limits, &options.data_dir);
+        let given =
+            || options.members.iter().filter(|addr| **addr != replica.member().peer_addr).cloned().collect();
+
+        let peers = Arc::new(Peers::new(transport, replica.timeouts().election_max));
+        let leadership = Arc::new(Leadership::new(replica.clone(), limits.learner_lag));
+        let (me, leader, others) = (|| replica.clone(), || leadership.clone(), || peers.clone());
+        let strangers = Arc::new(Strangers::new(me(), others(), reports, given()));
+        let fitness = Arc::new(Fitness::new(
+            me(),
+            leader(),
+            others(),
+            probes,
+            space.clone(),
+            repair.clone(),
+            certificates,
+        ));
+        let hand_over = Arc::new(HandOver::new(me(), leader(), others(), fitness.clone()));
+        let reads = Arc::new(Reads::new(me(), leader(), others()));
+        let proposals = Proposals::new(me(), leader(), others(), reads.clone(), space.clone(), limits);
+        let members = Arc::new(Changes::new(
+            me(),
+            leader(),
+            others(),
+            fitness.clone(),
+            hand_over.clone(),
+            reads.clone(),
+        ));
+        let joining =
+            Joining::new(me(), leader(), others(), members.clone(), strangers.clone(), dir.clone(), given());
+        let backups = Arc::new(Backups::new(me(), reads.clone(), snapshots.clone(), dir.clone()));
+        let copies = Arc::new(Copies::new(me(), leader(), others()));
+        let damage = StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
+
+        // The library must know before whether this node is log-only.
+        fitness.tell_standings();
+        replica.raft().run();
+        Arc::new(Self {
+            joining: Arc::new(joining),
+            space: SpaceKeeper::new(me(), others(), space, snapshots),
+            damage: Arc::new(damage),
+            clocks: Clocks::new(me(), others()),
+            questions: Questions::new(me(), leader(), others(), repair.clone()),
+            repair: Arc::new(Repairs::new(me(), leader(), members.clone(), copies.clone(), repair)),
+            checks: Checks::default(),
+            replica,
+            peers,
+            leadership,
+            strangers,
+            fitness,
+            hand_over,
+            reads,
+            proposals,
+            members,
+            backups,
+            copies,
+        })
+    }
+
+    doors! {
+        replica: Replica,
+        peers: Peers,
+        leadership: Leadership,
+        strangers: Strangers,
+        fitness: Fitness,
+        hand_over: HandOver,
+        reads: Reads,
+        proposals: Proposals,
+        members: Changes,
+        joining: Arc<Joining>,
+        backups: Backups,
+        space: SpaceKeeper,
+        repair: Repairs,
+        clocks: Clocks,
+        questions: Questions,
+        checks: Checks,
+    }
+
+    /// Serves other nodes until this one stops, or the sender of `handles` is dropped. The result turns true when all is closed.
+    pub(crate) fn serve(
+        self: &Arc<Self>,
+        incoming: BoxStream<'static, io::Result<Incoming>>,
+        handles: watch::Receiver<()>,
+        report: Reporter,
+    ) -> watch::Receiver<bool> {
+        let (stop_serving, stopped_serving) = oneshot::channel::<()>();
+        let raft = Arc::new(RaftRequests::new(
+            self.replica.clone(),
+            self.leadership.clone(),
+            self.fitness.clone(),
+            self.repair.clone(),
+            self.damage.clone(),
+            self.space.disk().clone(),
+        ));
+        let (transport, snapshots) = (self.peers.transport().clone(), self.backups.snapshots().clone());
+        let answers = Arc::new(Answers::new(Arc::downgrade(self), report));
+        let serving = TokioRuntime::spawn(async move {
+            let stop = async move { drop(stopped_serving.await) };
+            transport.serve::<NodeConfig, _, _, _>(incoming, raft, snapshots, answers, stop).await
+        });
+        let (group, (down, is_down)) = (self.clone(), watch::channel(false));
+        TokioRuntime::spawn(async move {
+            group.supervise(handles).await;
+            group.take_down().await;
+            drop(stop_serving);
+            match serving.await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%error, "the server for peers failed while stopping"),
+                Err(error) => tracing::warn!(%error, "the server for peers failed while stopping"),
+            }
+            group.joining.note_replacement().await;
+            group.replica.close().await;
+            down.send_replace(true);
+        });
+        is_down
+    }
+
+    /// Starts the work that begins before the node has entered its cluster.
+    pub(crate) fn start_work(self: &Arc<Self>) {
+        self.spawn(|group| async move { group.space.keep_space().await });
+        self.spawn(|group| async move { group.fitness.certificates().keep_current().await });
+        self.spawn(|group| async move { group.clocks.compare().await });
+        self.spawn(|group| async move { group.fitness.keep_current().await });
+        self.spawn(|group| async move { group.hand_over.keep_leader_fit().await });
+        self.spawn(|group| async move { group.members.keep_rule().await });
+        self.spawn(|group| async move { group.copies.keep_current().await });
+        self.spawn(|group| async move { group.joining.greet_members().await });
+        if self.repair.is_running() {
+            self.spawn(|group| async move { group.repair.finish().await });
+        }
+        if self.replica.state().on_disk.is_some() {
+            self.spawn(|group| async move { group.damage.keep_state_intact().await });
+        }
+    }
+
+    /// Starts the work of a node that has entered its cluster, or waits to be added. It was started with these attributes.
+    pub(crate) fn start_work_of_member(self: &Arc<Self>, attributes: AttributesChange) {
+        self.spawn(|group| async move { group.joining.announce().await });
+        self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });
+        self.spawn(|group| async move { group.repair.keep_voters().await });
+    }
+
+    fn spawn<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) {
+        self.replica.life().spawn(work(self.clone()));
+    }
+
+    /// Publishes the leader until there is a reason to stop.
+    async fn supervise(&self, mut handles: watch::Receiver<()>) {
+        let life = self.replica.life();
+        life.stop(tokio::select! {
+            reason = life.stopping() => reason,
+            // Nothing is ever sent. The channel closes when the last handle is dropped.
+            _ = handles.changed() => StopReason::Shutdown,
+            reason = self.replica.death() => reason,
+            reason = self.strangers.until_left_behind() => reason,
+            never = self.leadership.follow() => match never {},
+        });
+    }
+
+    /// Shuts down the library and all connections.
+    async fn take_down(&self) {
+        if let Some(reason) =
+            self.replica.life().stop_reason().filter(|reason| *reason != StopReason::Shutdown)
+        {
+            tracing::error!(%reason, "stopping the node");
+        }
+        self.backups.snapshots().close_views();
+        if let Err(error) = self.replica.raft().shutdown().await {
+            tracing::warn!(%error, "the Raft library failed while stopping");
+        }
+        self.leadership.close();
+        self.fitness.probes().stop();
+        self.proposals.close();
+        self.peers.transport().close();
+    }
+}

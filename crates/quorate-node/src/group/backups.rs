@@ -1,0 +1,103 @@
+//! Snapshots and backups of this node, when its callers ask for them.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::metrics::WaitError;
+
+use crate::disk::backup::{Backup, BackupError};
+use crate::group::reads::Reads;
+use crate::group::replica::Replica;
+use crate::site::Site;
+use crate::state::damage::is_damage;
+use crate::state::snapshots::{Snapshots, Stored};
+use crate::state::transfers::Written;
+use crate::types::error::{ReadError, StopReason};
+use crate::types::member::ClusterId;
+
+/// Takes snapshots and backups.
+pub(crate) struct Backups {
+    replica: Arc<Replica>,
+    reads: Arc<Reads>,
+    snapshots: Arc<Snapshots>,
+    data_dir: PathBuf,
+}
+
+impl Backups {
+    pub(super) fn new(
+        replica: Arc<Replica>,
+        reads: Arc<Reads>,
+        snapshots: Arc<Snapshots>,
+        data_dir: PathBuf,
+    ) -> Self {
+        Self { replica, reads, snapshots, data_dir }
+    }
+
+    /// The stored snapshots.
+    pub(crate) fn snapshots(&self) -> &Arc<Snapshots> {
+        &self.snapshots
+    }
+
+    /// Takes a snapshot that holds every command acknowledged before this call, unless there is one already.
+    pub(crate) async fn backup(&self, within: Duration) -> Result<Backup, BackupError> {
+        self.reads.wait_linearizable(within).await?;
+        let (Some(cluster_id), Some(wanted)) = (self.replica.cluster_id(), self.replica.state().applied())
+        else {
+            return Err(ReadError::Uninitialized.into());
+        };
+        if self.replica.state().on_disk.is_some() {
+            return self.backup_from_disk(cluster_id).await;
+        }
+        loop {
+            let newest = self.snapshots.newest();
+            let covers = |stored: &Stored| stored.position.applied.is_some_and(|last| last.index >= wanted);
+            if let Some(stored) = newest.filter(covers) {
+                return Backup::of(&Written::File(stored), cluster_id);
+            }
+            match self.snapshot(within).await {
+                // A large state takes longer.
+                Err(ReadError::SnapshotUnfinished { .. }) if self.snapshots.is_building() => {}
+                taken => drop(taken?),
+            }
+        }
+    }
+
+    /// Takes a view of a state on disk, and writes it.
+    async fn backup_from_disk(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
+        let view = self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.view() })).await;
+        let view =
+            view.map_err(|error| ReadError::Stopped(self.replica.cause_of_stop(&error.to_string())))?;
+        let snapshots = self.snapshots.clone();
+        let written = Site::default().blocking(move || snapshots.write_view(view)).await;
+        let failed = |error: io::Error| match is_damage(&error) {
+            true => BackupError::unreadable(&error),
+            false => BackupError::io("write a copy of the state in", &self.data_dir, &error),
+        };
+        Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id)
+    }
+
+    /// Takes a snapshot on this node, and returns the index that it covers.
+    pub(crate) async fn snapshot(&self, waited: Duration) -> Result<u64, ReadError> {
+        let stopped = |cause: String| {
+            ReadError::Stopped(self.replica.life().stop_reason().unwrap_or(StopReason::Fatal { cause }))
+        };
+        let Some(wanted) = self.replica.state().applied() else { return Err(ReadError::Uninitialized) };
+        self.snapshots.request();
+        self.replica.raft().trigger().snapshot().await.map_err(|error| stopped(error.to_string()))?;
+        let wait = self.replica.raft().wait(Some(waited));
+        let taken = wait.metrics(
+            |metrics| metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index >= wanted),
+            "the snapshot is taken",
+        );
+        match taken.await {
+            Ok(metrics) => Ok(metrics.snapshot.map_or(wanted, |snapshot| snapshot.index)),
+            Err(WaitError::Timeout(..)) => Err(match self.snapshots.failure() {
+                Some(cause) if !self.snapshots.is_building() => ReadError::SnapshotFailed { cause },
+                _ => ReadError::SnapshotUnfinished { waited },
+            }),
+            Err(WaitError::ShuttingDown) => Err(stopped("it is shutting down".to_owned())),
+        }
+    }
+}

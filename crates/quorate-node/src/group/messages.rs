@@ -1,0 +1,356 @@
+//! Asks other nodes, beyond the requests of Raft. Each question is a function with a plain result; only this room and the
+//! [answers](super::answers) know how they look on the [wire](super::wire).
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::type_config::alias::LeaderIdOf;
+use quorate_grpc::{CallError, CallRefusal, HandshakeError, Transport, TransportError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::group::wire::{CALL_KIND, Call, Request, Response};
+use crate::state::command::{Command, decode, encode};
+use crate::state::raft_types::{LogId, NodeConfig};
+use crate::types::change::Change;
+use crate::types::error::{MembershipError, ProposeError};
+use crate::types::member::{ClusterId, Member, NodeId};
+use crate::types::status::Members;
+
+/// The error for a response that does not match its request.
+pub(super) const UNEXPECTED_RESPONSE: &str =
+    "the response does not match the request; do the nodes run the same version?";
+/// Maximum number of commands in one request, and of results in its response.
+pub(super) const BATCH_MAX: usize = 512;
+/// Size in bytes at which a request with several commands is full.
+pub(super) const BATCH_BYTES_MAX: usize = 1024 * 1024;
+/// Fraction of the caller's timeout that the leader gets.
+const ANSWERED_WITHIN: f64 = 0.8;
+
+/// The result of a change of the members or of the leader.
+pub(super) type Changed = Result<(), MembershipError>;
+/// The cluster that a node has become a member of.
+pub(super) type Joined = Result<ClusterId, MembershipError>;
+/// The encoded response to a command.
+pub(crate) type Proposed = Result<Bytes, ProposeError>;
+/// The result of each of several commands, in order.
+pub(super) type Outcomes = Vec<Result<Proposed, Elsewhere>>;
+/// The entries that members hold, as the leader with a vote says.
+pub(super) type Held = quorate::raft::Held<LeaderIdOf<NodeConfig>>;
+/// The member that is asked.
+pub(super) type To<'a> = (NodeId, &'a Member);
+
+/// Questions with a kind of call of their own. Their answers are JSON, which other versions can read and extend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Topic {
+    /// How a node is.
+    Report = 100,
+    /// Its flaws.
+    Fitness = 101,
+    /// A question of the application. Both directions are its own bytes.
+    Application = 102,
+    /// The ids of the voters that a node reaches and that would vote.
+    Reach = 103,
+}
+
+/// Where to send a request that a node did not handle, and never will: it does not lead, or cannot act as the leader now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Elsewhere {
+    /// The leader, if it is known.
+    pub(super) leader: Option<Box<(NodeId, Member)>>,
+    pub(super) cause: String,
+}
+
+/// Why another node must not bootstrap a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Objection {
+    /// This node is bootstrapping a cluster itself.
+    Bootstrapping,
+    /// This node belongs to a cluster.
+    Member(ClusterId),
+}
+
+/// Why a question has no answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Miss {
+    Elsewhere(Elsewhere),
+    /// The node has not got it.
+    Undelivered(String),
+    /// The node has refused the connection.
+    Refused(Box<HandshakeError>, String),
+    /// The node cannot read it, because it runs an earlier version.
+    Unknown(String),
+    /// The node may have handled it, or may still do so.
+    Unanswered(String),
+    /// The response does not match.
+    Unexpected,
+}
+
+/// The connections to other nodes.
+pub(crate) struct Peers {
+    transport: Transport,
+    /// Maximum time for which a leader may be silent. It may have been replaced.
+    silence_max: Duration,
+    listening_since: Instant,
+}
+
+impl Peers {
+    /// For a node that begins to accept connections now.
+    pub(super) fn new(transport: Transport, election_max: Duration) -> Self {
+        Self { transport, silence_max: election_max.saturating_mul(2), listening_since: Instant::now() }
+    }
+
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.transport
+    }
+
+    /// When this node began to accept connections of members.
+    pub(super) fn listening_since(&self) -> Instant {
+        self.listening_since
+    }
+
+    /// The entry that must be applied before a linearizable read.
+    pub(super) async fn read_index(&self, leader: To<'_>, within: Duration) -> Result<LogId, Miss> {
+        match self.ask_leader(leader, Request::ReadIndex, within).await? {
+            Response::ReadIndex(entry) => Ok(entry),
+            _ => Err(Miss::Unexpected),
+        }
+    }
+
+    pub(super) async fn members(&self, leader: To<'_>, within: Duration) -> Result<Members, Miss> {
+        match self.ask_leader(leader, Request::Members, within).await? {
+            Response::Members(members) => Ok(members),
+            _ => Err(Miss::Unexpected),
+        }
+    }
+
+    pub(super) async fn change(
+        &self,
+        leader: To<'_>,
+        change: Change,
+        within: Duration,
+    ) -> Result<Changed, Miss> {
+        changed(self.ask_leader(leader, Request::Change(change), within).await?)
+    }
+
+    pub(super) async fn transfer(
+        &self,
+        leader: To<'_>,
+        to: NodeId,
+        within: Duration,
+    ) -> Result<Changed, Miss> {
+        changed(self.ask_leader(leader, Request::TransferLeader { to }, within).await?)
+    }
+
+    /// Asks the leader to add this node as a learner, or to confirm that it is a member.
+    pub(super) async fn join(
+        &self,
+        leader: To<'_>,
+        (id, member): To<'_>,
+        within: Duration,
+    ) -> Result<Joined, Miss> {
+        joined(self.ask_leader(leader, Request::Join { id, member: member.clone() }, within).await?)
+    }
+
+    /// The same of the node at an address.
+    pub(super) async fn join_at(
+        &self,
+        addr: &str,
+        (id, member): To<'_>,
+        within: Duration,
+    ) -> Result<Joined, Miss> {
+        joined(self.ask_at(addr, Request::Join { id, member: member.clone() }, within).await?)
+    }
+
+    /// Asks whether this node, which has no cluster, may bootstrap one.
+    pub(super) async fn may_bootstrap(
+        &self,
+        addr: &str,
+        id: NodeId,
+        within: Duration,
+    ) -> Result<Result<(), Objection>, Miss> {
+        match self.ask_at(addr, Request::Bootstrap { id }, within).await? {
+            Response::MayBootstrap(answer) => Ok(answer),
+            _ => Err(Miss::Unexpected),
+        }
+    }
+
+    /// Proposes commands, in order. Does not give up early: if the leader is only slow, a repetition would make it slower.
+    pub(super) async fn propose(
+        &self,
+        leader: To<'_>,
+        commands: Vec<Command>,
+        within: Duration,
+    ) -> Result<Outcomes, Miss> {
+        let number = commands.len();
+        match self.ask(leader, Request::ProposeMany(commands), within).await {
+            Ok(Response::Many(outcomes)) if outcomes.len() == number => {
+                Ok(outcomes.into_iter().map(Into::into).collect())
+            }
+            Ok(_) | Err(Miss::Elsewhere(_)) => Err(Miss::Unanswered(UNEXPECTED_RESPONSE.to_owned())),
+            Err(miss) => Err(miss),
+        }
+    }
+
+    /// Whether the disk of a member has room for commands; `None` if it does not say.
+    pub(super) async fn has_room(&self, to: To<'_>, within: Duration) -> Option<bool> {
+        match self.ask(to, Request::HasRoom, within).await {
+            Ok(Response::HasRoom(has_room)) => Some(has_room),
+            _ => None,
+        }
+    }
+
+    /// The time since a member was started, on its clock; `None` if it does not say.
+    pub(super) async fn clock(&self, to: To<'_>, within: Duration) -> Option<Duration> {
+        match self.ask(to, Request::Clock, within).await {
+            Ok(Response::Clock(there)) => Some(there),
+            _ => None,
+        }
+    }
+
+    /// Whether a member understands settings of the cluster, and these say what it is.
+    pub(super) async fn reads_settings(&self, to: To<'_>, within: Duration) -> Result<Changed, Miss> {
+        changed(self.ask(to, Request::ReadsSettings, within).await?)
+    }
+
+    /// The entries that all members with a state hold.
+    pub(super) async fn held(&self, leader: To<'_>, within: Duration) -> Result<Held, Miss> {
+        held(self.ask(leader, Request::Held, within).await?)
+    }
+
+    /// The entries that members with a state hold that are a quorum without any other.
+    pub(super) async fn held_by_quorum(&self, leader: To<'_>, within: Duration) -> Result<Held, Miss> {
+        held(self.ask(leader, Request::HeldByQuorum, within).await?)
+    }
+
+    /// Whether a member says that it has an intact state.
+    pub(super) async fn holds_state(&self, to: To<'_>, within: Duration) -> bool {
+        self.ask(to, Request::HoldsState, within).await.and_then(changed) == Ok(Ok(()))
+    }
+
+    /// Lets a member send its state to node `to`, once it has applied this index. Returns after the transfer.
+    pub(super) async fn send_state(
+        &self,
+        from: To<'_>,
+        to: NodeId,
+        applied: u64,
+        within: Duration,
+    ) -> Result<(), Miss> {
+        changed(self.ask(from, Request::SendState { to, applied }, within).await?)?
+            .map_err(|_| Miss::Unexpected)
+    }
+
+    /// Asks about a topic, and reads the answer.
+    pub(crate) async fn ask_about<T: DeserializeOwned>(
+        &self,
+        to: To<'_>,
+        topic: Topic,
+        within: Duration,
+    ) -> Result<T, Miss> {
+        let answer = self.call(to, topic as u32, Bytes::new(), within).await?;
+        serde_json::from_slice(&answer).map_err(|error| Miss::Unanswered(error.to_string()))
+    }
+
+    pub(super) async fn ask_application(
+        &self,
+        to: To<'_>,
+        question: Bytes,
+        within: Duration,
+    ) -> Result<Bytes, Miss> {
+        self.call(to, Topic::Application as u32, question, within).await
+    }
+
+    /// The leader gives up before its caller does. So the caller learns the reason, and the outcome is known.
+    async fn ask_leader(&self, leader: To<'_>, request: Request, within: Duration) -> Result<Response, Miss> {
+        let within = within.min(self.silence_max);
+        let body = body(request, within.mul_f64(ANSWERED_WITHIN))?;
+        response(&self.call(leader, CALL_KIND, body, within).await?)
+    }
+
+    async fn ask(&self, to: To<'_>, request: Request, within: Duration) -> Result<Response, Miss> {
+        response(&self.call(to, CALL_KIND, body(request, within)?, within).await?)
+    }
+
+    async fn ask_at(&self, addr: &str, request: Request, within: Duration) -> Result<Response, Miss> {
+        response(&self.transport.call_address(addr, CALL_KIND, body(request, within)?, within).await?)
+    }
+
+    async fn call(
+        &self,
+        (id, member): To<'_>,
+        kind: u32,
+        body: Bytes,
+        within: Duration,
+    ) -> Result<Bytes, Miss> {
+        Ok(self.transport.call::<NodeConfig>(&id, member, kind, body, within).await?)
+    }
+}
+
+fn body(request: Request, within: Duration) -> Result<Bytes, Miss> {
+    encode(&Call { within, request }).map_err(Miss::Undelivered)
+}
+
+fn response(bytes: &[u8]) -> Result<Response, Miss> {
+    match decode(bytes).map_err(Miss::Unanswered)? {
+        Response::Elsewhere { leader, cause } => {
+            Err(Elsewhere { leader: leader.map(Box::new), cause }.into())
+        }
+        response => Ok(response),
+    }
+}
+
+fn changed(response: Response) -> Result<Changed, Miss> {
+    if let Response::Changed(changed) = response { Ok(changed) } else { Err(Miss::Unexpected) }
+}
+
+fn joined(response: Response) -> Result<Joined, Miss> {
+    match response {
+        Response::Joined(cluster) => Ok(Ok(cluster)),
+        Response::Changed(Err(error)) => Ok(Err(error)),
+        _ => Err(Miss::Unexpected),
+    }
+}
+
+fn held(response: Response) -> Result<Held, Miss> {
+    if let Response::Held { vote, end } = response { Ok(Held { vote, end }) } else { Err(Miss::Unexpected) }
+}
+
+impl Miss {
+    /// Whether the node may have handled the question, or may still do so.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::Unanswered(_))
+    }
+}
+
+impl From<Elsewhere> for Miss {
+    fn from(elsewhere: Elsewhere) -> Self {
+        Self::Elsewhere(elsewhere)
+    }
+}
+
+impl From<CallError> for Miss {
+    fn from(error: CallError) -> Self {
+        let cause = error.reason().to_string();
+        match error.reason() {
+            _ if matches!(error, CallError::OutcomeUnknown(_)) => Self::Unanswered(cause),
+            TransportError::Handshake(refusal) => Self::Refused(Box::new(refusal.clone()), cause),
+            TransportError::Refused(CallRefusal::UnknownKind { .. }) => Self::Unknown(cause),
+            _ => Self::Undelivered(cause),
+        }
+    }
+}
+
+impl fmt::Display for Miss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Elsewhere(Elsewhere { cause, .. })
+            | Self::Undelivered(cause)
+            | Self::Refused(_, cause)
+            | Self::Unknown(cause)
+            | Self::Unanswered(cause) => cause,
+            Self::Unexpected => UNEXPECTED_RESPONSE,
+        })
+    }
+}

@@ -1,0 +1,169 @@
+//! The leader's side of proposals: writes commands to the log, and waits until they are applied.
+
+use std::time::Duration;
+
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::errors::ClientWriteError;
+use quorate::vote::leader_id_adv;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tracing::debug_span;
+
+use crate::group::leadership::forward_to;
+use crate::group::messages::{Elsewhere, Proposed};
+use crate::group::proposals::Proposals;
+use crate::state::command::{Command, Reply};
+use crate::state::limits::{Admitted, Responder};
+use crate::state::raft_types::NodeConfig;
+use crate::types::error::{NotAccepted, OutcomeUnknown, ProposeError};
+use crate::types::member::{Member, NodeId};
+
+pub(super) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
+
+/// Minimum size of a command that takes a slow link noticeable time, in bytes.
+const LARGE_BYTES: usize = 16 * 1024;
+
+/// The result of a command in the log.
+pub(super) type Written = Result<Reply, ClientWriteError<NodeConfig>>;
+
+impl Proposals {
+    /// Checks a command of a peer again, because an entry that cannot be read would stop every member.
+    pub(super) fn check_of_peer(&self, command: &Command) -> Result<(), ProposeError> {
+        self.check_size(command)?;
+        self.check_readers(command.version, [])?;
+        self.replica.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
+    }
+
+    /// Writes a command to the log of this node, and waits until it is applied. Fails if this node does not lead, or
+    /// does not lead as `leader`, if that is given.
+    pub(super) async fn propose_here(
+        &self,
+        command: Command,
+        leader: Option<LeaderId>,
+        within: Duration,
+    ) -> Result<Proposed, Elsewhere> {
+        if self.is_repeated(&command) {
+            return Ok(self.result_of_first(&command, within).await);
+        }
+        let (responder, answered) = match self.admit_here(&command)? {
+            Ok(place) => Responder::new(place),
+            Err(error) => return Ok(Err(error)),
+        };
+        let started = Instant::now();
+        let frees_space = || self.replica.state().application.frees_space(&command);
+        if let Err(full) = self.space.admit(|| self.proposed_bytes(), frees_space, within).await
+            && self.replica.raft().is_leader()
+        {
+            return Ok(Err(full.into()));
+        }
+        let proposed = match leader {
+            None => self.replica.raft().client_write_ff(command, Some(responder)).await,
+            Some(leader) => self.replica.raft().write(command).responder(responder).with_leader(leader).await,
+        };
+        proposed.map_err(|stopped| self.leadership.elsewhere(stopped.to_string()))?;
+        let written = async { Ok(answered.await?.map(|written| written.data)) };
+        self.applied(written, started, within).await
+    }
+
+    /// Whether this leader has written a copy of the command to its log, which is not applied yet, or a large one was
+    /// applied.
+    ///
+    /// Callers that waited for a while propose their command again, often through another node. On a slow link, each copy
+    /// in the log would delay all commands behind it, whose callers then do the same.
+    pub(super) fn is_repeated(&self, command: &Command) -> bool {
+        let Some(request) = &command.request else { return false };
+        self.proposed.contains(&request.id) && self.replica.raft().is_leader()
+            || self.known_result(command).is_some()
+    }
+
+    /// The result of a large command that was applied before. It is cheaper to write a small one again.
+    pub(super) fn known_result(&self, command: &Command) -> Option<Proposed> {
+        if command.payload.len() < LARGE_BYTES {
+            return None;
+        }
+        Some(self.replica.state().reply_to(command)?.into_result())
+    }
+
+    /// Waits for the result of the first copy of a command.
+    pub(super) async fn result_of_first(&self, command: &Command, within: Duration) -> Proposed {
+        if let Some(request) = &command.request
+            && timeout(within, self.proposed.end_of(&request.id)).await.is_err()
+        {
+            return Err(OutcomeUnknown::Timeout { waited: within }.into());
+        }
+        let reply = self.replica.state().reply_to(command);
+        reply.map_or(Err(OutcomeUnknown::LeaderChanged.into()), |reply| reply.into_result())
+    }
+
+    /// Admits a command to the log of this node, if every member can read it.
+    pub(super) fn admit_here(&self, command: &Command) -> Result<Result<Admitted, ProposeError>, Elsewhere> {
+        if self.replica.state().is_halted() {
+            return Err(self.leadership.elsewhere("its state is damaged, and it applies no commands"));
+        }
+        if command.version > 0 {
+            let server = self.replica.raft().server_metrics().borrow_watched().clone();
+            // Only the leader knows which command version each member reads.
+            if !server.state.is_leader() {
+                return Err(self.leadership.elsewhere("this node does not lead"));
+            }
+            if let Err(error) = self.check_readers(command.version, server.membership_config.nodes()) {
+                return Ok(Err(error));
+            }
+        }
+        let place = self.proposed.admit(command.payload.len());
+        Ok(match &command.request {
+            Some(request) => {
+                let span = debug_span!(parent: None, "replicate", request = %request.id);
+                place.map(|place| place.traced(span).for_request(request.id))
+            }
+            None => place,
+        })
+    }
+
+    /// The bytes of all proposals in the log of this node that are not applied yet.
+    pub(super) fn proposed_bytes(&self) -> u64 {
+        self.proposed.usage().1 as u64
+    }
+
+    /// Waits until a command that was proposed at `started` is applied.
+    pub(super) async fn applied(
+        &self,
+        written: impl Future<Output = Result<Written, oneshot::error::RecvError>>,
+        started: Instant,
+        within: Duration,
+    ) -> Result<Proposed, Elsewhere> {
+        let stopped = |cause: String| OutcomeUnknown::Stopped(self.replica.cause_of_stop(&cause));
+        let unknown = match timeout(within.saturating_sub(started.elapsed()), written).await {
+            Ok(Ok(Ok(reply))) => return Ok(reply.into_result()),
+            Ok(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) => return Err(forward_to(forward)),
+            Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) => OutcomeUnknown::LeaderChanged,
+            Ok(Ok(Err(error))) => stopped(error.to_string()),
+            Ok(Err(_)) => stopped("the node is stopping".to_owned()),
+            Err(_) => OutcomeUnknown::Timeout { waited: within },
+        };
+        Ok(Err(unknown.into()))
+    }
+
+    pub(super) fn check_size(&self, command: &Command) -> Result<(), ProposeError> {
+        let (size, max) = (command.payload.len(), self.command_bytes_max);
+        if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
+    }
+
+    /// Rejects a command that this node or one of these members cannot read.
+    fn check_readers<'a>(
+        &self,
+        version: u32,
+        members: impl IntoIterator<Item = (&'a NodeId, &'a Member)>,
+    ) -> Result<(), ProposeError> {
+        let own = self.replica.id();
+        let others = members.into_iter().filter(|(id, _)| **id != own);
+        let readers = others.filter_map(|(id, member)| Some((*id, member.command_version?)));
+        match readers
+            .chain([(own, self.replica.state().application.command_version())])
+            .min_by_key(|(_, reads)| *reads)
+        {
+            Some((member, reads)) if reads < version => Err(ProposeError::TooNew { version, member, reads }),
+            _ => Ok(()),
+        }
+    }
+}

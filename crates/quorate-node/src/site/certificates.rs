@@ -1,0 +1,80 @@
+//! The certificates of a running node: reads new ones, and tells when they expire.
+
+use std::sync::Arc;
+
+use quorate_grpc::Transport;
+
+use crate::site::Site;
+use crate::site::security::Security;
+use crate::tls::{Expiry, PeerTls, RELOAD_INTERVAL, ServerTls, TlsError};
+use crate::types::builder::Builder;
+use crate::types::metrics::{CertificateStatus, CertificateUsage};
+
+/// The certificates for members and for clients, as far as the node has them.
+pub(crate) struct Certificates {
+    of_members: Option<Arc<PeerTls>>,
+    of_clients: Option<ServerTls>,
+    transport: Transport,
+}
+
+impl Certificates {
+    pub(crate) fn new(options: &Builder, security: &Security, transport: Transport) -> Self {
+        Self { of_members: security.tls().cloned(), of_clients: options.client_tls.clone(), transport }
+    }
+
+    /// Whether the certificate of this node has expired, so that the other members refuse new connections.
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expiry().is_some_and(Expiry::is_over)
+    }
+
+    fn expiry(&self) -> Option<Expiry> {
+        self.of_members.as_ref()?.expiry()
+    }
+
+    pub(crate) fn statuses(&self) -> Vec<CertificateStatus> {
+        let of_clients = self.of_clients.as_ref().and_then(ServerTls::expiry);
+        let all = [(CertificateUsage::Members, self.expiry()), (CertificateUsage::Clients, of_clients)];
+        let status = |(usage, expiry): (_, Option<Expiry>)| {
+            Some(CertificateStatus { usage, days_left: expiry?.days_left() })
+        };
+        all.into_iter().filter_map(status).collect()
+    }
+
+    /// What the operator should know about them.
+    pub(crate) fn alarms(&self) -> Vec<String> {
+        let of_clients = self.of_clients.as_ref().and_then(ServerTls::alarm);
+        self.of_members.iter().flat_map(|tls| tls.alarms()).chain(of_clients).collect()
+    }
+
+    /// Reads the files again from time to time.
+    pub(crate) async fn keep_current(&self) {
+        while self.of_members.is_some() || self.of_clients.is_some() {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            // An error is logged, and raises an alarm.
+            drop(self.reload().await);
+        }
+    }
+
+    /// Reads the TLS files again. If they changed, replaces the connections to other members.
+    ///
+    /// Old connections that are no longer trusted are closed some seconds later, so that requests in flight can finish.
+    /// Otherwise a change of the CA would break forwarded writes, whose outcome would then be unknown.
+    pub(crate) async fn reload(&self) -> Result<(), TlsError> {
+        let of_clients = match &self.of_clients {
+            Some(tls) => tls.reload().await,
+            None => Ok(()),
+        };
+        let Some(tls) = &self.of_members else { return of_clients };
+        let reloading = tls.clone();
+        // An error of the task means that the runtime is shutting down.
+        let reloaded = Site::default().blocking(move || reloading.reload()).await.unwrap_or(Ok(false));
+        if matches!(reloaded, Ok(true)) {
+            tracing::info!("using new certificates");
+            self.transport.renew_connections().await;
+        } else if tls.is_settled() {
+            // Also if the files are unusable now: an earlier change may have revoked a certificate.
+            self.transport.close_untrusted(|certificate| tls.trusts(certificate));
+        }
+        reloaded.and(of_clients)
+    }
+}
