@@ -317,12 +317,23 @@ async fn certificates_show_when_they_expire() {
     let rounded = |days: u64| (days + 5) / 10 * 10;
     let days_left =
         || node.metrics().certificates.iter().map(|status| rounded(status.days_left)).collect::<Vec<_>>();
-    let alarms = || node.status().alarms.iter().map(|alarm| alarm.text.clone()).collect::<Vec<_>>();
+    let alarms = || {
+        let alarms = node
+            .status()
+            .alarms
+            .into_iter()
+            .filter(|alarm| alarm.kind == quorate_node::AlarmKind::Certificate);
+        alarms.map(|alarm| alarm.text).collect::<Vec<_>>()
+    };
     assert_eq!((days_left(), alarms()), (vec![30, 0], vec![]));
 
     issue(0);
     node.reload_tls().await.unwrap();
-    assert_eq!(alarms(), ["the HTTPS certificate expires in 0 days; issue a new one"]);
+    // It is valid only until the end of this second.
+    let texts = ["expires in 0 days", "has expired, so new connections fail"];
+    let (texts, seen) =
+        (texts.map(|text| format!("the HTTPS certificate {text}; issue a new one")), alarms());
+    assert!(texts.iter().any(|text| seen == [text.as_str()]), "{seen:?}");
     issue(100);
     node.reload_tls().await.unwrap();
     assert_eq!((days_left(), alarms()), (vec![30, 100], vec![]));

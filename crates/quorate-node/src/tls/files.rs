@@ -52,6 +52,8 @@ pub(crate) struct Reloaded<T> {
     files: Vec<PathBuf>,
     make: Make<T>,
     made: Mutex<Made<T>>,
+    /// Held while the files are read, so that an earlier reading never replaces a later one.
+    reading: Mutex<()>,
 }
 
 struct Made<T> {
@@ -74,7 +76,7 @@ impl<T> Reloaded<T> {
         let contents = read(&files)?;
         let (value, now) = (Arc::new(make(&contents)?), Instant::now());
         let made = Made { value, contents, problem: None, changed_at: now, read_at: now };
-        Ok(Self { files, make: Box::new(make), made: Mutex::new(made) })
+        Ok(Self { files, make: Box::new(make), made: Mutex::new(made), reading: Mutex::default() })
     }
 
     pub(crate) fn current(&self) -> Arc<T> {
@@ -127,6 +129,7 @@ impl<T> Reloaded<T> {
     /// Files that cannot be used are tried again each time: a certificate may only become valid later, and two files are
     /// never replaced at the same moment. Each problem is logged once.
     pub(crate) fn reload(&self) -> Result<bool, TlsError> {
+        let _turn = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let made = read(&self.files).and_then(|contents| {
             if self.made().contents == contents {
                 return Ok(None);
