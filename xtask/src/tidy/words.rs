@@ -24,6 +24,11 @@ pub(super) const RULES: &[Rule] = &[
     },
     Rule { name: "ignored-test", why: "a test that never runs protects nothing", check: ignored_test },
     Rule {
+        name: "ignored-example",
+        why: "an example that is not compiled goes out of date; hide its setup, or mark it `no_run`",
+        check: ignored_example,
+    },
+    Rule {
         name: "sleeping-test",
         why: "sleeps make tests slow and flaky; wait for the event",
         check: sleeping_test,
@@ -57,6 +62,17 @@ fn ignored_test(repo: &Repo, findings: &mut Findings) {
             let text = text.trim_start();
             if text.starts_with("#[") && has_word(text, "ignore") {
                 findings.add(path, line, "`#[ignore]`".to_owned());
+            }
+        }
+    }
+}
+
+fn ignored_example(repo: &Repo, findings: &mut Findings) {
+    for (path, text) in &repo.texts {
+        for (line, text) in text.lines().enumerate() {
+            let marks = text.trim_start_matches([' ', '/', '!']).strip_prefix("```");
+            if marks.is_some_and(|marks| has_word(marks, "ignore")) {
+                findings.add(path, line, "an example marked `ignore`".to_owned());
             }
         }
     }
@@ -137,6 +153,13 @@ mod tests {
         for text in ["// #[ignore]", "fn ignore() {}", "#[ignored_any]"] {
             assert!(findings("ignored-test", &[("a.rs", text)]).is_empty(), "{text}");
         }
+    }
+
+    #[test]
+    fn ignored_examples_are_found_in_pages_and_comments() {
+        let found = findings("ignored-example", &[("a.md", "```rust,ignore"), ("b.rs", "    /// ```ignore")]);
+        assert_eq!(found, ["a.md:1: an example marked `ignore`", "b.rs:1: an example marked `ignore`"]);
+        assert!(findings("ignored-example", &[("a.md", "```rust,no_run\nignore this\n```")]).is_empty());
     }
 
     #[test]
