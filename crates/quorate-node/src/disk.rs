@@ -1,4 +1,18 @@
 //! The data directory: identity, log and snapshots, their repair, and backup files.
+//!
+//! | name | holds |
+//! |---|---|
+//! | `identity`, `lock` | who the node is; locked while a process uses the directory |
+//! | `log/`, `snapshots/`, `state/` | the log, snapshot files, and a state on disk. Each may be on a disk of its own |
+//! | `parts`, `log/owner` | what the last start found, and to which directory the log belongs |
+//! | `vote` | a copy of the vote in the log |
+//! | `voters`, `starts` | the other voters; the latest start of each other member |
+//! | `log-only` | exists if the node holds no state |
+//! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
+//! | `repair`, `retired` | why a repair runs; why the directory must not be started again |
+//! | `change`, `recovered` | a decided change of the directory; the result of a recovery |
+//!
+//! Of these small files, only `identity` is binary. Versions that do not know one of the others ignore it.
 
 pub(crate) mod backup;
 pub(crate) mod check;

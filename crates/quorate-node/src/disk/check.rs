@@ -26,11 +26,12 @@ use crate::types::member::Uid;
 /// commands, a batch fails in one of the copies, its process seems to be killed, and it is sent to another member. Both must
 /// be equal after that. So pass commands that use every part of the state.
 ///
-/// ```ignore
-/// #[test]
-/// fn the_bank_can_be_replicated() {
-///     quorate_node::check_disk_state_machine(Bank::open, [("ann", 5), ("bob", 7), ("ann", -2)]).unwrap();
-/// }
+/// ```
+/// # use quorate_node::{DiskStateMachine, Failed};
+/// # fn test<Bank: DiskStateMachine<Command = (String, i64)>>(open_bank: fn(&std::path::Path) -> Result<Bank, Failed>) {
+/// let commands = [("ann", 5), ("bob", 7), ("ann", -2)].map(|(name, cents)| (name.to_owned(), cents));
+/// quorate_node::check_disk_state_machine(open_bank, commands).unwrap();
+/// # }
 /// ```
 ///
 /// # Errors

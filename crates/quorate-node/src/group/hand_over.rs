@@ -1,4 +1,6 @@
 //! Hands leadership over: to the voter that an operator names, or to the best one that takes it.
+//!
+//! A leader hands over before it is removed: afterwards, the members refuse its connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

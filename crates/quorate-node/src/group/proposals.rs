@@ -2,6 +2,8 @@
 //!
 //! All copies of a command have the same request id, so only the first one is applied, and each is answered with the same
 //! response.
+//!
+//! Remote clients of the server bring their own ids, because they may ask several nodes.
 
 mod batches;
 mod leader;

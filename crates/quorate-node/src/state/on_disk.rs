@@ -2,6 +2,9 @@
 //!
 //! A state is filled in a new folder, beside the one in use. It counts when its folder is marked as whole, after everything
 //! in it is durable. So a crash at any point leaves the old state or the new one.
+//!
+//! The engine itself is the snapshot: to take one is to sync it. The position of a state is what its own notes say, never what a file
+//! beside it says.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};

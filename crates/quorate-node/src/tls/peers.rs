@@ -1,4 +1,7 @@
 //! Mutual TLS between members.
+//!
+//! It wraps the streams that the transport gets, because the TLS of the gRPC library cannot replace certificates while it runs. All
+//! files become one value, which is replaced as a whole, and each handshake uses the current one.
 
 use std::io;
 use std::path::PathBuf;
