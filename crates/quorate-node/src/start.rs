@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::disk::identity::Identity;
+use crate::disk::parts::FOLDERS;
 use crate::disk::repair::Repair;
 use crate::disk::skip::skip;
 use crate::disk::starts::Starts;
@@ -137,7 +138,7 @@ async fn as_before(
 /// Begins to watch the disks. They hang after the time at which the library lets a leader step down.
 async fn probe(options: &Builder) -> Result<Probes, StartError> {
     let (dir, stall_max) = (options.data_dir.clone(), options.timeouts.election_max.saturating_mul(2));
-    let started = Site::default().blocking(move || Probes::start(&dir, stall_max)).await;
+    let started = Site::default().blocking(move || Probes::start(&dir, &FOLDERS, stall_max)).await;
     started.and_then(|started| started).map_err(|error| StartError::io("watch", &options.data_dir, &error))
 }
 

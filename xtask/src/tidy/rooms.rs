@@ -20,6 +20,11 @@ const OF_THE_MACHINE: &[&str] = &[
     "rustix",
 ];
 
+/// Other code that runs on a site.
+const ON_A_SITE: &[&str] = &["disk/", "offline/", "tls/", "start.rs", "node.rs"];
+/// Checks the engine of an application, which has real files.
+const ON_THIS_MACHINE: &str = "disk/check.rs";
+
 /// The rooms that know how questions look on the wire.
 const WIRE_ROOMS: &[&str] = &["messages", "answers"];
 
@@ -82,21 +87,25 @@ fn closed(repo: &Repo, findings: &mut Findings) {
 }
 
 fn no_machine(repo: &Repo, findings: &mut Findings) {
-    forbid(repo, findings, OF_THE_MACHINE, &[]);
+    let is_on_a_site =
+        |file: &str| ON_A_SITE.iter().any(|start| file.starts_with(start)) && file != ON_THIS_MACHINE;
+    forbid(repo, findings, OF_THE_MACHINE, |path| {
+        room(path).is_some() || path.strip_prefix(NODE).is_some_and(is_on_a_site)
+    });
 }
 
 fn no_wire(repo: &Repo, findings: &mut Findings) {
-    forbid(repo, findings, &["crate::group::wire"], WIRE_ROOMS);
+    forbid(repo, findings, &["crate::group::wire"], |path| {
+        room(path).is_some_and(|room| !WIRE_ROOMS.contains(&room))
+    });
 }
 
-/// Finds these names in all rooms but some.
-fn forbid(repo: &Repo, findings: &mut Findings, names: &[&str], but: &[&str]) {
-    for (path, source) in
-        repo.sources.iter().filter(|(path, _)| room(path).is_some_and(|room| !but.contains(&room)))
-    {
+/// Finds these names in some files.
+fn forbid(repo: &Repo, findings: &mut Findings, names: &[&str], is_checked: impl Fn(&str) -> bool) {
+    for (path, source) in repo.sources.iter().filter(|(path, _)| is_checked(path)) {
         let named = source.paths.iter().filter(|named| !source.is_test(named.line));
         for named in named.filter(|named| names.iter().any(|name| named.is_below(name))) {
-            findings.add(path, named.line, format!("`{}` in a room", named.parts.join("::")));
+            findings.add(path, named.line, format!("`{}` is not allowed here", named.parts.join("::")));
         }
     }
 }
@@ -128,6 +137,7 @@ mod tests {
     fn a_room_names_neither_machine_nor_wire() {
         assert_eq!(found("rooms-no-machine", "group/space.rs", "use std::fs::File;"), 1);
         assert_eq!(found("rooms-no-machine", "group.rs", "fn f() { rand::random() }"), 1);
+        assert_eq!(found("rooms-no-machine", "disk/vote.rs", "use std::fs::File;"), 1);
         assert_eq!(found("rooms-no-machine", "site/files.rs", "use std::fs::File;"), 0);
         let wire = "use crate::group::wire::Request;";
         assert_eq!(found("rooms-no-wire", "group/members/leader.rs", wire), 1);

@@ -15,9 +15,7 @@ const HOUSES: &[House] = &[
     House {
         src: "crates/quorate-node/src/",
         floors: &[
-            &["tls"],
-            &["types"],
-            &["site"],
+            &["tls", "types", "site"],
             &["state"],
             &["disk"],
             &["offline"],

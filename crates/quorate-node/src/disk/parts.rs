@@ -23,6 +23,7 @@ use crate::disk::repair;
 use crate::disk::states::{self, STATE};
 use crate::site::files::{read_small, remove_file, replace_file, sync};
 use crate::site::fs;
+use crate::site::probe::Folder;
 use crate::types::error::StartError;
 use crate::types::member::{NodeId, Uid};
 
@@ -30,6 +31,15 @@ use crate::types::member::{NodeId, Uid};
 pub(crate) const LOG: &str = "log";
 /// The folder of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
+
+/// The folders of a data directory. The directory itself has a copy of the vote.
+pub(crate) const FOLDERS: [Folder; 4] = [
+    Folder { path: "", name: "the data directory", is_for_votes: true },
+    Folder { path: LOG, name: "the log", is_for_votes: true },
+    Folder { path: SNAPSHOTS, name: "the snapshots", is_for_votes: false },
+    Folder { path: STATE, name: "the state", is_for_votes: false },
+];
+
 /// The file in the log's folder that names its owner.
 const OWNER_FILE: &str = "owner";
 /// The file that says what the last start found.

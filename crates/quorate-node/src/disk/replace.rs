@@ -99,7 +99,7 @@ pub(crate) fn decide(dir: &Path, parts: Vec<Part>, recovery: Option<Recovery>) -
     for part in &parts {
         let folder = part.folder(dir);
         remove_all(&folder.join(READY))?;
-        sync(&folder.join(NEXT))?;
+        sync(folder.join(NEXT))?;
         sync(&folder)?;
     }
     let change = serde_json::to_vec(&Change { parts, recovery }).map_err(io::Error::other)?;

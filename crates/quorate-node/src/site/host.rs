@@ -1,6 +1,7 @@
 //! The system calls of a site. This machine answers them, or a simulated one.
 
 use std::io;
+use std::panic::RefUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -14,7 +15,7 @@ use super::probe::Probe;
 use super::{Listener, SiteDirectory};
 
 /// An operating system. Methods without a description are those of [`Site`](super::Site) and [`fs`](super::fs).
-pub(super) trait Host: Send + Sync {
+pub(super) trait Host: Send + Sync + RefUnwindSafe {
     fn is_simulated(&self) -> bool;
     fn now(&self) -> SystemTime;
     /// Time since a fixed moment. It never goes back, and is the same on all threads.
@@ -44,7 +45,7 @@ pub(super) trait Host: Send + Sync {
 }
 
 /// An open file or folder. See [`File`](super::fs::File).
-pub(super) trait Handle: StoredFile {
+pub(super) trait Handle: StoredFile + RefUnwindSafe {
     fn read(&self, buffer: &mut [u8]) -> io::Result<usize>;
     fn write(&self, bytes: &[u8]) -> io::Result<usize>;
     fn sync_all(&self) -> io::Result<()>;

@@ -12,8 +12,6 @@ use quorate_log::StoredFile as _;
 
 use super::Site;
 use super::fs::{self, File};
-use crate::disk::parts::{LOG, SNAPSHOTS};
-use crate::disk::states::STATE;
 
 /// Pause between two syncs in a folder.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
@@ -21,14 +19,6 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 const STALL_MIN: Duration = Duration::from_secs(2);
 /// The name of a probe's file while it is opened.
 const FILE: &str = "probe";
-
-/// The folders of a data directory. The directory itself has a copy of the vote.
-const FOLDERS: [Folder; 4] = [
-    Folder { path: "", name: "the data directory", is_for_votes: true },
-    Folder { path: LOG, name: "the log", is_for_votes: true },
-    Folder { path: SNAPSHOTS, name: "the snapshots", is_for_votes: false },
-    Folder { path: STATE, name: "the state", is_for_votes: false },
-];
 
 /// The probes of a data directory.
 pub(crate) struct Probes {
@@ -40,7 +30,7 @@ pub(crate) struct Probes {
 /// A folder of the data directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Folder {
-    path: &'static str,
+    pub(crate) path: &'static str,
     /// What an alarm calls it.
     pub(crate) name: &'static str,
     /// Whether votes and acknowledgements of entries wait for it.
@@ -64,9 +54,9 @@ struct Syncs {
 
 impl Probes {
     /// Starts a thread for each folder that exists. A disk hangs if a sync takes `stall_max`. Blocks.
-    pub(crate) fn start(dir: &Path, stall_max: Duration) -> io::Result<Self> {
+    pub(crate) fn start(dir: &Path, wanted: &[Folder], stall_max: Duration) -> io::Result<Self> {
         let (site, mut folders) = (Site::default(), Vec::new());
-        for folder in FOLDERS {
+        for &folder in wanted {
             let path = dir.join(folder.path);
             let Some(file) = open(&path) else { continue };
             let syncs = Arc::new(Mutex::default());
@@ -128,6 +118,7 @@ fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::parts::{FOLDERS, LOG};
 
     #[test]
     fn a_slow_sync_counts_while_it_runs_and_until_the_next_one_ends() {
@@ -143,7 +134,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(LOG)).unwrap();
         fs::write(dir.path().join(LOG).join(FILE), "left by a crash").unwrap();
-        let probes = Probes::start(dir.path(), Duration::ZERO).unwrap();
+        let probes = Probes::start(dir.path(), &FOLDERS, Duration::ZERO).unwrap();
         assert_eq!(
             lock(&probes.folders).iter().map(|(folder, _)| folder.path).collect::<Vec<_>>(),
             ["", LOG]

@@ -4,7 +4,7 @@
 //! change. As on ext4, names become durable in order, and syncing one folder syncs those of the whole disk. There are no links and
 //! no permissions, and the working directory is the root.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -327,8 +327,8 @@ impl Handle for OpenFile {
 
     fn try_lock(&self) -> io::Result<bool> {
         self.kernel.look(|disks| {
-            if !disks.locks.contains_key(&self.key()) {
-                disks.locks.insert(self.key(), self.kernel.id);
+            if let btree_map::Entry::Vacant(lock) = disks.locks.entry(self.key()) {
+                lock.insert(self.kernel.id);
                 self.is_locked.store(true, Ordering::Relaxed);
             }
             Ok(self.is_locked.load(Ordering::Relaxed))
