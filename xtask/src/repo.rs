@@ -7,12 +7,8 @@ use std::process::Command;
 use crate::source::Source;
 
 /// Starts of paths that the rules leave alone: programs outside the workspace, and generated code.
-pub(crate) const OUTSIDE: &[&str] = &[
-    "bench/",
-    "crates/quorate-grpc/proto/quorate.peer.v1.rs",
-    "examples/raft-kv-memstore-grpc/proto/kv.rs",
-    "proof/quorate-fuzz/fuzzer/",
-];
+pub(crate) const OUTSIDE: &[&str] =
+    &["bench/", "crates/quorate-grpc/proto/quorate.peer.v1.rs", "proof/quorate-fuzz/fuzzer/"];
 
 /// Endings of text files.
 const TEXT_ENDINGS: &[&str] =

@@ -120,13 +120,3 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(self.lock().snapshot.clone())
     }
 }
-
-/// Receives the chunks of a snapshot; needed by version 1 networks only.
-#[cfg(feature = "network-v1")]
-impl openraft_legacy::network_v1::SnapshotReceiverFactory<TypeConfig> for StateMachine {
-    type SnapshotReceiver = Cursor<Vec<u8>>;
-
-    async fn begin_receiving_snapshot(&mut self) -> Result<Cursor<Vec<u8>>, io::Error> {
-        Ok(Cursor::new(Vec::new()))
-    }
-}

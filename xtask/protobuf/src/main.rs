@@ -6,10 +6,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 /// Protobuf files, without their ending, and the generated files.
-const SOURCES: &[(&str, &str)] = &[
-    ("crates/quorate-grpc/proto/peer", "crates/quorate-grpc/proto/quorate.peer.v1.rs"),
-    ("examples/raft-kv-memstore-grpc/proto/kv", "examples/raft-kv-memstore-grpc/proto/kv.rs"),
-];
+const SOURCES: &[(&str, &str)] =
+    &[("crates/quorate-grpc/proto/peer", "crates/quorate-grpc/proto/quorate.peer.v1.rs")];
 
 /// Exits with 1 if a file was outdated.
 fn main() -> Result<ExitCode, Box<dyn Error>> {
