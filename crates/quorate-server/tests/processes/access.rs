@@ -11,13 +11,11 @@ use quorate_server::secret::Secret;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, PROGRAM, Server, quorate, stderr};
+use crate::cluster::{Cluster, Server, output, quorate, stderr};
 
 /// Runs a command with a token in its environment.
 async fn with_token(server: &Server, token: &str, args: &[&str]) -> Output {
-    let mut command = Command::new(PROGRAM);
-    command.args(["--server", &server.client_addr]).args(args).env("QUORATE_TOKEN", token);
-    command.output().await.unwrap()
+    output(server.command(args).env("QUORATE_TOKEN", token)).await
 }
 
 /// Restarts a server that creates an admin token, and waits until it works.
@@ -217,8 +215,7 @@ async fn a_token_whose_secret_cannot_be_written_does_not_exist() {
     // The reader of the pipe has gone.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let mut command = Command::new(PROGRAM);
-    command.args(["token", "create", "--role", "admin", "--server", &server.client_addr]);
+    let mut command = server.command(&["token", "create", "--role", "admin"]);
     let output = command.stdout(Stdio::from(writer)).stderr(Stdio::piped()).spawn().unwrap();
     let output = output.wait_with_output().await.unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));

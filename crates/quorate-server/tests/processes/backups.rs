@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_node::BackupInfo;
 
-use crate::cluster::{Cluster, PROGRAM, Server, free_address, quorate, stderr};
+use crate::cluster::{Cluster, PROGRAM, Server, fetch, free_address, quorate, stderr, until};
 
 fn backups(dir: &Path) -> BTreeSet<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return BTreeSet::new() };
@@ -15,8 +15,7 @@ fn backups(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 async fn metric(server: &Server, name: &str) -> Option<u64> {
-    let url = format!("http://{}/metrics", server.client_addr);
-    let text = reqwest::get(url).await.unwrap().text().await.unwrap();
+    let (_, text) = fetch(server, "/metrics").await;
     let line = text.lines().find(|line| line.starts_with(&format!("{name} ")))?;
     line.rsplit_once(' ')?.1.parse().ok()
 }
@@ -43,8 +42,8 @@ async fn scheduled_backups_replace_older_ones_and_report_failures() {
     let moved = place.path().join("moved");
     fs::rename(&dir, &moved).unwrap();
     fs::write(&dir, "").unwrap();
-    while metric(server, "quorate_backup_failures_total").await == Some(0) {}
-    assert!(server.ok(&["status"]).await.contains("the last scheduled backup failed"));
+    until("a failure", async || metric(server, "quorate_backup_failures_total").await > Some(0)).await;
+    server.says("the last scheduled backup failed").await;
     let newest = backups(&moved).pop_last().unwrap();
     assert!(BackupInfo::read(newest).unwrap().index > 0);
 }
@@ -58,7 +57,7 @@ async fn a_backup_that_never_succeeded_raises_an_alarm() {
     let flags = ["--backup-every", "1h", "--backup-to", dir.to_str().unwrap()];
     let cluster = Cluster::with(1, PROGRAM.into(), &flags).await;
     let server = &cluster.servers[0];
-    while metric(server, "quorate_alarm{kind=\"backup\"}").await == Some(0) {}
+    until("an alarm", async || metric(server, "quorate_alarm{kind=\"backup\"}").await == Some(1)).await;
     assert_eq!(metric(server, "quorate_backup_timestamp_seconds").await, Some(0));
     let status = server.ok(&["status"]).await;
     assert!(status.contains("the last scheduled backup failed") && status.contains("backups"), "{status}");

@@ -123,6 +123,19 @@ impl Cluster {
         }
     }
 
+    /// Waits for another leader than `old`. The node that is asked may hear of it later than others.
+    pub(crate) async fn leader_after(&self, old: u64) -> u64 {
+        let other = async {
+            loop {
+                match self.leader().await {
+                    leader if leader != old => break leader,
+                    _ => {}
+                }
+            }
+        };
+        tokio::time::timeout(LONG, other).await.expect("the leader stays")
+    }
+
     /// Waits until the last contact of the leader with a member is older than any election timeout.
     pub(crate) async fn silent(&self, id: u64) {
         loop {
@@ -179,7 +192,7 @@ impl Server {
         Self::new(self.id, to.to_owned())
     }
 
-    fn command(&self) -> Command {
+    fn serve(&self) -> Command {
         let mut command = Command::new("sh");
         let limit = self.descriptors.map_or(String::new(), |limit| format!("ulimit -n {limit}; "));
         command
@@ -196,12 +209,12 @@ impl Server {
 
     pub(crate) fn start(&mut self) {
         assert!(self.child.is_none(), "node {} is already running", self.id);
-        self.child = Some(self.command().stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap());
+        self.child = Some(self.serve().stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap());
     }
 
     /// Starts the process, and returns the lines of its standard error.
     pub(crate) fn start_listening(&mut self) -> tokio::io::Lines<BufReader<ChildStderr>> {
-        let mut child = self.command().stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = self.serve().stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stderr.take().unwrap()).lines();
         self.child = Some(child);
         lines
@@ -209,8 +222,7 @@ impl Server {
 
     /// Runs the process until it ends, which must be soon.
     pub(crate) async fn run(&self) -> Output {
-        let run = self.command().stdin(Stdio::null()).output();
-        tokio::time::timeout(LONG, run).await.expect("the process does not end").unwrap()
+        output(&mut self.serve()).await
     }
 
     /// Waits until the process ends by itself, and returns its exit code.
@@ -234,9 +246,7 @@ impl Server {
 
     /// Sends a signal by its name.
     pub(crate) async fn signal(&self, name: &str) {
-        let pid = self.child.as_ref().unwrap().id().unwrap();
-        let sent = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status().await.unwrap();
-        assert!(sent.success());
+        signal(self.child.as_ref().unwrap(), name).await;
     }
 
     /// Returns a client for this node only.
@@ -256,9 +266,20 @@ impl Server {
         }
     }
 
+    /// A command against this node, not started yet.
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
+        program(&[&["--server", &self.client_addr], args].concat())
+    }
+
     /// Runs a command against this node.
     pub(crate) async fn quorate(&self, args: &[&str]) -> Output {
-        quorate(&[&["--server", &self.client_addr], args].concat()).await
+        output(&mut self.command(args)).await
+    }
+
+    /// Waits until `status` of this node shows this text.
+    pub(crate) async fn says(&self, text: &str) {
+        let status = async || String::from_utf8(self.quorate(&["status"]).await.stdout).unwrap();
+        until(text, async || status().await.contains(text)).await;
     }
 
     /// Runs a command that must succeed, and returns its output.
@@ -332,9 +353,26 @@ impl Writer {
 
 /// Runs `quorate` until it ends.
 pub(crate) async fn quorate(args: &[&str]) -> Output {
+    output(&mut program(args)).await
+}
+
+/// The command `quorate` with these arguments and no input. Its process is killed when it is dropped.
+pub(crate) fn program(args: &[&str]) -> Command {
     let mut command = Command::new(PROGRAM);
-    let run = command.args(args).stdin(Stdio::null()).kill_on_drop(true).output();
-    tokio::time::timeout(LONG, run).await.expect("the command does not end").unwrap()
+    command.args(args).stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// Runs a command until it ends, which must be soon.
+pub(crate) async fn output(command: &mut Command) -> Output {
+    let run = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    tokio::time::timeout(LONG, run).await.unwrap_or_else(|_| panic!("{command:?} does not end")).unwrap()
+}
+
+/// Sends a signal by its name.
+pub(crate) async fn signal(child: &Child, name: &str) {
+    let line = format!("kill -{name} {}", child.id().unwrap());
+    assert!(Command::new("sh").args(["-c", &line]).status().await.unwrap().success());
 }
 
 /// Repeats a check until it holds.

@@ -10,9 +10,8 @@ use tokio::process::Command;
 use crate::cluster::{Cluster, LONG, Server, free_address, quorate, stderr, until};
 
 fn command(server: &Server, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(["--server", &server.client_addr]).args(args);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut command = server.command(args);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 

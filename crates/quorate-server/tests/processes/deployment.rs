@@ -5,18 +5,17 @@ use std::process::Stdio;
 use quorate_node::{MemberKind, NodeId};
 use quorate_server::client::{Client, Consistency};
 use tempfile::TempDir;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
-use crate::cluster::{LONG, PROGRAM, free_address, quorate, stderr};
+use crate::cluster::{LONG, free_address, program, quorate, signal, stderr};
 
 const COMPOSE: &str = include_str!("../../../../deploy/compose.yaml");
 const KUBERNETES: &str = include_str!("../../../../deploy/kubernetes.yaml");
 const SYSTEMD: &str = include_str!("../../../../deploy/systemd/quorate.toml");
 
 fn start(arguments: &str) -> Child {
-    let mut command = Command::new(PROGRAM);
-    command.args(arguments.split_whitespace()).env("QUORATE_LOG", "warn").kill_on_drop(true);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap()
+    let arguments: Vec<&str> = arguments.split_whitespace().collect();
+    program(&arguments).env("QUORATE_LOG", "warn").stdout(Stdio::null()).spawn().unwrap()
 }
 
 async fn voters(client: &Client) -> Vec<NodeId> {
@@ -71,8 +70,7 @@ impl Place {
         while voters(&client).await.len() < 3 {}
         client.put("k", "v".into()).await.unwrap();
 
-        let pid = nodes[0].id().unwrap().to_string();
-        assert!(Command::new("kill").args(["-TERM", &pid]).status().await.unwrap().success());
+        signal(&nodes[0], "TERM").await;
         assert!(tokio::time::timeout(LONG, nodes[0].wait()).await.unwrap().unwrap().success());
         nodes[0] = start(1);
         let first = Client::new([self.clients[0].clone()], LONG).pinned(&self.clients[0]);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quorate_node::AlarmKind;
 
-use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, free_address, quorate, stderr};
+use crate::cluster::{Cluster, PROGRAM, Server, Writer, free_address, output, quorate, stderr};
 
 /// A short log, so that members that lag receive the whole state.
 const SHORT_LOG: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
@@ -59,9 +59,8 @@ async fn a_node_without_a_working_directory_says_so() {
         .args(["-c", r#"mkdir gone && cd gone && rmdir ../gone && exec "$0" "$@""#, PROGRAM])
         .args(["serve", "--id", "1", "--state", "disk", "--listen", &free_address()])
         .args(["--peer-listen", &free_address(), "--data"])
-        .arg(place.path().join("data"))
-        .kill_on_drop(true);
-    let error = stderr(&tokio::time::timeout(LONG, shell.output()).await.unwrap().unwrap());
+        .arg(place.path().join("data"));
+    let error = stderr(&output(&mut shell).await);
     assert!(error.contains("start the node from a directory that exists"), "{error}");
     assert!(!error.contains("panicked"), "{error}");
 }

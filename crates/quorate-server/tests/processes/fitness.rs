@@ -65,11 +65,6 @@ fn hang(server: &Server, part: &str) {
     fs::write(server.data.with_extension("hangs"), part).unwrap();
 }
 
-async fn says(server: &Server, text: &str) {
-    let status = async || String::from_utf8(server.quorate(&["status"]).await.stdout).unwrap();
-    until(text, async || status().await.contains(text)).await;
-}
-
 async fn alarms(server: &Server) -> Vec<AlarmKind> {
     server.status().await.node.alarms.iter().map(|alarm| alarm.kind).collect()
 }
@@ -87,7 +82,7 @@ async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
         .await;
     assert_eq!(fetch(second, "/readyz").await.0, 503);
     assert!(fetch(second, "/metrics").await.1.contains("quorate_alarm{kind=\"disk_hangs\"} 1"));
-    says(first, "the cluster can commit; if the leader fails, no other voter can take over").await;
+    first.says("the cluster can commit; if the leader fails, no other voter can take over").await;
     until("an alarm of the leader", async || alarms(first).await.contains(&AlarmKind::NoSuccessor)).await;
     let refused = first.quorate(&["transfer-leader", "2"]).await;
     assert!(!refused.status.success(), "{}", stderr(&refused));
@@ -95,12 +90,12 @@ async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
     assert!(!refused.status.success(), "nothing could be committed after that");
 
     hang(third, "/log/");
-    says(first, "the cluster cannot commit").await;
+    first.says("the cluster cannot commit").await;
     until("an alarm of the leader", async || alarms(first).await.contains(&AlarmKind::LostMajority)).await;
 
     hang(second, "");
     hang(third, "");
-    says(first, "the cluster can commit; if the leader fails, another voter can take over").await;
+    first.says("the cluster can commit; if the leader fails, another voter can take over").await;
     until("ready", async || fetch(second, "/readyz").await == (200, "ok\n".to_owned())).await;
 }
 
@@ -157,11 +152,10 @@ async fn an_expired_leader_stays_until_a_voter_is_back_that_only_its_successor_r
     cluster.server(2).kill().await;
     cluster.silent(2).await;
     expire(&cluster);
-    says(
-        cluster.server(1),
-        "node 2 does not respond to the leader; the certificate of this node has expired",
-    )
-    .await;
+    cluster
+        .server(1)
+        .says("node 2 does not respond to the leader; the certificate of this node has expired")
+        .await;
     cluster.server(1).ok(&["put", "key", "before"]).await;
 
     let second = cluster.server(2);

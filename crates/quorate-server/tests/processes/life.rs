@@ -42,8 +42,7 @@ async fn nothing_acknowledged_is_lost_when_the_leader_is_killed() {
     let leader = cluster.leader().await;
     cluster.server(leader).kill().await;
     cluster.put("without", "2").await;
-    let heir = cluster.leader().await;
-    assert_ne!(heir, leader);
+    cluster.leader_after(leader).await;
     cluster.server(leader).start();
     cluster.server(leader).caught_up().await;
     writer.check(cluster.server(leader)).await;
@@ -67,6 +66,16 @@ async fn everything_is_there_after_all_nodes_were_killed() {
     assert_eq!(cluster.servers[2].ok(&["range", "k/"]).await.lines().count(), 50);
 }
 
+/// Checks that a leader has handed over before it ended, and returns the next one. Only that one must know it by now.
+async fn heir_of(cluster: &Cluster, old: u64) -> u64 {
+    let mut named = Vec::new();
+    for server in cluster.servers.iter().filter(|server| server.id != old) {
+        named.push(server.status().await.node.leader);
+    }
+    assert_ne!(named, [Some(old); 2]);
+    cluster.leader_after(old).await
+}
+
 /// On SIGTERM, the leader transfers leadership, so that the others do not have to wait for an election.
 #[tokio::test]
 async fn a_leader_that_is_told_to_end_hands_over() {
@@ -74,8 +83,7 @@ async fn a_leader_that_is_told_to_end_hands_over() {
     let writer = Writer::start(&cluster);
     let leader = cluster.leader().await;
     assert_eq!(cluster.server(leader).terminate().await, Some(0));
-    let heir = cluster.leader().await;
-    assert_ne!(heir, leader);
+    let heir = heir_of(&cluster, leader).await;
     cluster.put("after", "1").await;
     assert_eq!(cluster.get("after").await.as_deref(), Some("1"));
     writer.check(cluster.server(heir)).await;
@@ -126,7 +134,7 @@ async fn leadership_is_handed_over_on_demand() {
     let leader = cluster.leader().await;
     let target = leader % 3 + 1;
     cluster.servers[0].ok(&["transfer-leader", &target.to_string()]).await;
-    assert_eq!(cluster.leader().await, target);
+    assert_eq!(cluster.leader_after(leader).await, target);
 }
 
 /// Grows from one node to five and shrinks back to one during writes.
@@ -173,7 +181,7 @@ async fn a_leader_removes_itself() {
     let leader = cluster.leader().await;
     let _: Done = cluster.client.admin("remove", &MemberId { id: leader }).await.unwrap();
     assert_eq!(cluster.server(leader).ended().await, Some(8), "it is no longer a member");
-    assert_ne!(cluster.leader().await, leader);
+    heir_of(&cluster, leader).await;
     cluster.put("after", "1").await;
 }
 

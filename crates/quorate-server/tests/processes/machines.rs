@@ -65,6 +65,7 @@ async fn a_machine_whose_disk_was_mounted_late_joins_again_with_its_data() {
         fs::rename(disk, &third.data).unwrap();
         third.start();
         let id = third_voter(&first, &ids).await;
+        first.caught_up().await;
         let members = first.status().await.members.members;
         assert_eq!((members[2].id, members[2].member.uid.to_string()), (id, uid), "{flags:?}");
 
@@ -94,5 +95,6 @@ async fn a_machine_that_an_operator_removed_stays_out() {
         let output = third.run().await;
         assert_eq!(output.status.code(), Some(8), "{}", stderr(&output));
     }
+    first.caught_up().await;
     assert_eq!(first.status().await.members.members.len(), 2);
 }

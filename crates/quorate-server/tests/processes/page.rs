@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::browser::Browser;
-use crate::cluster::{Cluster, LONG, PROGRAM, Writer, stderr};
+use crate::cluster::{Cluster, LONG, Writer, program, signal, stderr};
 
 /// Width of the picture, in pixels of the page.
 const PICTURE_WIDTH: u32 = 1000;
@@ -100,11 +100,9 @@ async fn a_token_that_cannot_be_sent_is_rejected_at_its_field() {
 #[tokio::test]
 async fn the_demo_can_be_watched() {
     let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/data/sample.csv");
-    let mut demo = Command::new(PROGRAM)
-        .args(["demo", "--keep", "--load", sample, "--clients", "8"])
+    let mut demo = program(&["demo", "--keep", "--load", sample, "--clients", "8"])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
-        .kill_on_drop(true)
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(demo.stderr.take().unwrap()).lines();
@@ -120,8 +118,7 @@ async fn the_demo_can_be_watched() {
     if std::env::var_os("PICTURE").is_some() {
         take_picture(page).await;
     }
-    let id = demo.id().unwrap();
-    assert!(Command::new("kill").args(["-INT", &id.to_string()]).status().await.unwrap().success());
+    signal(&demo, "INT").await;
     let ended = tokio::time::timeout(LONG, demo.wait()).await.expect("the demo does not end");
     assert!(ended.unwrap().success());
 }

@@ -17,17 +17,6 @@ async fn kill(cluster: &mut Cluster, ids: &[u64]) {
     }
 }
 
-/// Waits until `status` of a node shows this line.
-async fn shows(cluster: &mut Cluster, id: u64, line: &str) {
-    let server = cluster.server(id);
-    loop {
-        let output = server.quorate(&["status"]).await;
-        if String::from_utf8_lossy(&output.stdout).lines().any(|shown| shown.contains(line)) {
-            return;
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_in_three_zones_survives_the_loss_of_one() {
     let mut cluster = in_zones(&["a", "a", "b", "b", "c"]).await;
@@ -42,13 +31,13 @@ async fn a_cluster_in_three_zones_survives_the_loss_of_one() {
 
     kill(&mut cluster, &[1, 2]).await;
     cluster.put("kept", "1").await;
-    shows(&mut cluster, 4, "if the leader fails, no other voter can take over").await;
-    shows(&mut cluster, 4, "if this leader fails, no other node can be elected").await;
+    cluster.server(4).says("if the leader fails, no other voter can take over").await;
+    cluster.server(4).says("if this leader fails, no other node can be elected").await;
     let refused = cluster.server(4).fails(1, &["member", "rule", "copies=4"]).await;
     assert!(refused.contains("4 of (1, 2, 3, 4, 5), and only {3, 4, 5} would answer"), "{refused}");
 
     kill(&mut cluster, &[5]).await;
-    shows(&mut cluster, 4, "the cluster cannot commit").await;
+    cluster.server(4).says("the cluster cannot commit").await;
     cluster.server(4).fails(5, &["--timeout", "2", "put", "lost", "1"]).await;
     cluster.server(5).start();
     cluster.server(1).start();
@@ -60,7 +49,7 @@ async fn half_of_the_voters_commit_with_the_rule_even_as_long_as_they_have_the_l
     let mut cluster = in_zones(&["a", "a", "b", "b"]).await;
     cluster.server(1).ok(&["transfer-leader", "1"]).await;
     kill(&mut cluster, &[3, 4]).await;
-    shows(&mut cluster, 1, "the cluster cannot commit").await;
+    cluster.server(1).says("the cluster cannot commit").await;
     cluster.server(1).fails(5, &["--timeout", "2", "put", "lost", "1"]).await;
     cluster.server(3).start();
     cluster.server(4).start();
@@ -69,13 +58,13 @@ async fn half_of_the_voters_commit_with_the_rule_even_as_long_as_they_have_the_l
     cluster.server(1).ok(&["member", "rule", "even"]).await;
     cluster.server(1).ok(&["transfer-leader", "1"]).await;
     kill(&mut cluster, &[3, 4]).await;
-    shows(&mut cluster, 1, "if the leader fails, no other voter can take over").await;
+    cluster.server(1).says("if the leader fails, no other voter can take over").await;
     cluster.server(1).ok(&["put", "kept", "2"]).await;
 
     // Two of four commit, so three must elect: one of them has the last write.
     kill(&mut cluster, &[1]).await;
     cluster.server(3).start();
-    shows(&mut cluster, 3, "the voters that respond cannot elect a leader").await;
+    cluster.server(3).says("the voters that respond cannot elect a leader").await;
     cluster.server(4).start();
     assert_eq!(cluster.get("kept").await.as_deref(), Some("2"));
 }

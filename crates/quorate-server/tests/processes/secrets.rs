@@ -2,14 +2,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
 
 use quorate_node::tls::Authority;
 use quorate_server::access::TokenRole;
 use quorate_server::secret::Secret;
-use tokio::process::Command;
 
-use crate::cluster::{LONG, PROGRAM, Server};
+use crate::cluster::{LONG, Server, output};
 
 const PASSWORD: &str = "hunter2hunter2";
 
@@ -28,13 +26,12 @@ fn assert_hidden(secret: &str, text: &str, case: &str) {
 
 /// Runs a command that must fail, with `value` in place of `X`. Returns all that it prints.
 async fn refused(dir: &Path, server: &Server, line: &str, value: &str) -> String {
-    let mut command = Command::new(PROGRAM);
-    command.args(["--server", &server.client_addr]).args(line.split(' ').map(|arg| arg.replace('X', value)));
+    let mut command = server.command(&[]);
+    command.args(line.split(' ').map(|arg| arg.replace('X', value)));
     if line.starts_with("serve") {
         command.args(["--data", "data", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"]);
     }
-    let run = command.current_dir(dir).stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(LONG, run).await.expect(line).unwrap();
+    let output = output(command.current_dir(dir)).await;
     assert!(!output.status.success(), "{line} accepts {value}");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
