@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use quorate::base::BoxStream;
-use quorate::entry::{EntryPayload, RaftEntry};
+use quorate::entry::EntryPayload;
 use quorate::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use quorate::network::{
     NetAppend, NetSnapshot, NetStreamAppend, NetVote, RPCOption, RaftNetworkV2, stream_append_sequential,
@@ -18,9 +18,8 @@ use quorate::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
     VoteResponse,
 };
-use quorate::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, SnapshotMeta};
 use quorate::testing::network::{NetworkBuilder, Suite};
-use quorate::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
+use quorate::type_config::alias::{SnapshotOf, VoteOf};
 use quorate::{BasicNode, Config, Raft, RaftNetworkFactory};
 use quorate_grpc::{
     GrpcNetwork, GrpcNetworkFactory, HandshakeError, Identity, NoCalls, Roster, SnapshotFiles, SnapshotSink,
@@ -54,82 +53,45 @@ impl quorate_grpc::PeerAddress for Member {
 quorate::declare_raft_types!(Types: Node = Member);
 
 /// Counts the bytes of its entries. Its snapshots have that length.
-#[derive(Clone, Default)]
-struct Machine(Arc<Mutex<Content>>);
+type Machine = quorate_kit::Machine<Types>;
 
-#[derive(Clone, Default)]
-struct Content {
-    applied: Option<LogIdOf<Types>>,
-    membership: StoredMembershipOf<Types>,
-    bytes: usize,
-    snapshot: Option<SnapshotOf<Types, Vec<u8>>>,
-}
+impl quorate_kit::Kind for Types {
+    type Image = Vec<u8>;
 
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotData = Vec<u8>;
-    type SnapshotBuilder = Self;
-
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>), io::Error> {
-        let content = self.0.lock().unwrap();
-        Ok((content.applied, content.membership.clone()))
+    fn id(number: u64) -> u64 {
+        number
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
-    where
-        S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + Send,
-    {
-        while let Some(next) = entries.next().await {
-            let (entry, responder) = next?;
-            let mut content = self.0.lock().unwrap();
-            content.applied = Some(entry.log_id());
-            match &entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Normal(data) => content.bytes += data.len(),
-                EntryPayload::Membership(membership) => {
-                    content.membership =
-                        StoredMembershipOf::<Types>::new(Some(entry.log_id()), membership.clone());
-                }
-            }
-            if let Some(responder) = responder {
-                responder.send(String::new());
-            }
-        }
-        Ok(())
+    fn node(number: u64) -> Member {
+        Member(BasicNode::new(number))
     }
 
-    async fn get_snapshot_builder(&mut self) -> Self {
-        self.clone()
+    fn data(bytes: u64) -> String {
+        "x".repeat(bytes as usize)
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<Types>,
-        snapshot: Vec<u8>,
-    ) -> Result<(), io::Error> {
-        let mut content = self.0.lock().unwrap();
-        content.applied = meta.last_log_id;
-        content.membership = meta.last_membership.clone();
-        content.bytes = snapshot.len();
-        content.snapshot = Some(SnapshotOf::<Types, _> { meta: meta.clone(), snapshot });
-        Ok(())
+    fn answer(bytes: u64) -> String {
+        bytes.to_string()
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<Types, Vec<u8>>>, io::Error> {
-        Ok(self.0.lock().unwrap().snapshot.clone())
+    fn sum(answer: &String) -> u64 {
+        answer.parse().unwrap()
     }
-}
 
-impl RaftSnapshotBuilder<Types> for Machine {
-    type SnapshotData = Vec<u8>;
+    fn number(entry: &Self::Entry) -> u64 {
+        if let EntryPayload::Normal(data) = &entry.payload { data.len() as u64 } else { 0 }
+    }
 
-    async fn build_snapshot(&mut self) -> Result<SnapshotOf<Types, Vec<u8>>, io::Error> {
-        let mut content = self.0.lock().unwrap();
-        let meta = SnapshotMeta { last_log_id: content.applied, last_membership: content.membership.clone() };
-        let snapshot = SnapshotOf::<Types, _> { meta, snapshot: vec![7; content.bytes] };
-        content.snapshot = Some(snapshot.clone());
-        Ok(snapshot)
+    fn copy(entry: &Self::Entry) -> Self::Entry {
+        entry.clone()
+    }
+
+    fn image(bytes: u64) -> Vec<u8> {
+        vec![7; bytes as usize]
+    }
+
+    fn of_image(image: &Vec<u8>) -> u64 {
+        image.len() as u64
     }
 }
 

@@ -4,8 +4,6 @@
 
 #[path = "custom/life.rs"]
 mod life;
-#[path = "custom/world.rs"]
-mod world;
 
 use std::cell::Cell;
 use std::cell::RefCell;
@@ -15,10 +13,10 @@ use std::rc::Rc;
 
 use quorate::raft::responder::ProgressResponder;
 use quorate::{Entry, EntryPayload};
+use quorate_kit::{Cluster, Kind, soon};
 use tokio::task::LocalSet;
 
 use crate::life::{config, live};
-use crate::world::{Cluster, Kind, soon};
 
 /// A number that is shared within one thread.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,90 +1,19 @@
 //! Three nodes in one process, with these stores and an in-process network.
 
 use std::collections::BTreeMap;
-use std::io::Cursor;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{Fatal, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::type_config::alias::{SnapshotOf, VoteOf};
-use openraft::{Config, Raft, RaftNetworkFactory, RaftNetworkV2, SnapshotPolicy};
+use openraft::errors::Fatal;
+use openraft::{Config, Raft, SnapshotPolicy};
+use quorate_kit::PATIENCE;
 use quorate_memstore::{
     ClientRequest, ClientResponse, IntoMemClientRequest, MemLogStore, MemNodeId, MemStateMachine, TypeConfig,
     new_mem_store,
 };
 
 type Node = Raft<TypeConfig, Arc<MemStateMachine>>;
-
-/// A timeout that only a hang can exceed.
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(20));
-
-/// Reaches all nodes in the map.
-#[derive(Clone, Default)]
-struct Router {
-    nodes: Arc<Mutex<BTreeMap<MemNodeId, Node>>>,
-}
-
-impl Router {
-    fn client(&self, target: MemNodeId) -> Client {
-        Client { router: self.clone(), target }
-    }
-}
-
-impl RaftNetworkFactory<TypeConfig> for Router {
-    type Network = Client;
-
-    async fn new_client(&mut self, target: MemNodeId, _node: &()) -> Client {
-        self.client(target)
-    }
-}
-
-struct Client {
-    router: Router,
-    target: MemNodeId,
-}
-
-impl Client {
-    fn node(&self) -> Result<Node, Unreachable<TypeConfig>> {
-        let node = self.router.nodes.lock().unwrap().get(&self.target).cloned();
-        node.ok_or_else(|| Unreachable::from_string(format!("no node {}", self.target)))
-    }
-}
-
-impl RaftNetworkV2<TypeConfig> for Client {
-    type SnapshotData = Cursor<Vec<u8>>;
-
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.node()?.append_entries(rpc).await.map_err(|error| Unreachable::new(&error))?)
-    }
-
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.node()?.vote(rpc).await.map_err(|error| Unreachable::new(&error))?)
-    }
-
-    async fn full_snapshot(
-        &mut self,
-        vote: VoteOf<TypeConfig>,
-        snapshot: SnapshotOf<TypeConfig, Cursor<Vec<u8>>>,
-        _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
-        _option: RPCOption,
-    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let answer = self.node()?.install_full_snapshot(vote, snapshot).await;
-        Ok(answer.map_err(|error| Unreachable::new(&error))?)
-    }
-}
+type Router = quorate_kit::Router<TypeConfig, Arc<MemStateMachine>>;
 
 /// The stores that a restarted node finds.
 type Stores = (Arc<MemLogStore>, Arc<MemStateMachine>);

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use quorate::async_runtime::WatchReceiver;
 use quorate::vote::RaftLeaderId;
 use quorate::{Config, LogIdOptionExt, ReadPolicy, SnapshotPolicy};
-
-use crate::world::{Cluster, Kind, Node, PATIENCE, soon};
+use quorate_kit::{Cluster, Kind, Node, PATIENCE, soon};
 
 /// Takes snapshots only on request, and keeps no log entries that a snapshot covers.
 pub fn config() -> Config {

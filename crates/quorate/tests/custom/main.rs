@@ -5,10 +5,8 @@
 
 mod life;
 mod names;
-mod numbers;
 mod own;
 mod seats;
 mod seeds;
 mod thin;
 mod wakes;
-mod world;

@@ -5,10 +5,10 @@ use std::fmt;
 
 use quorate::impls::leader_id_std;
 use quorate::{Entry, EntryPayload};
+use quorate_kit::Kind;
 
 use crate::life::live;
 use crate::thin::Thin;
-use crate::world::Kind;
 
 /// The name of a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -132,7 +132,7 @@ async fn names_for_nodes_and_one_leader_a_term() {
 
 #[tokio::test(start_paused = true)]
 async fn where_a_term_has_one_leader_that_leader_has_a_term() {
-    let mut cluster = crate::world::Cluster::<OneATerm>::new(crate::life::config());
+    let mut cluster = quorate_kit::Cluster::<OneATerm>::new(crate::life::config());
     let leader = cluster.found([1, 2, 3]).await;
     let leads = leader.as_leader().unwrap();
     assert_eq!((leads.term(), leads.to_committed_leader_id().term), (1, 1));

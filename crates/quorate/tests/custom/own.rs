@@ -15,12 +15,12 @@ use quorate::raft::{AppendEntriesRequest, ChangeMembershipRequest, ClientWriteRe
 use quorate::type_config::alias::LogIdOf;
 use quorate::vote::{RaftLeaderId, RaftTerm, RaftVote};
 use quorate::{LogId, Membership, OptionalSend, RaftTypeConfig};
+use quorate_kit::{Cluster, Kind, Node, PATIENCE, soon};
 
 use crate::life::{config, live};
 use crate::names::{Answer, Place, Unique};
 use crate::seats::{Chair, Epoch, Reign, Seat};
 use crate::thin::Thin;
-use crate::world::{Cluster, Kind, Node, PATIENCE, soon};
 
 /// A vote with one variant for each of its two states.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,10 +6,10 @@ use std::fmt;
 use quorate::async_runtime::WatchReceiver;
 use quorate::vote::{RaftLeaderId, RaftTerm};
 use quorate::{Entry, EntryPayload};
+use quorate_kit::{Cluster, Kind};
 
 use crate::life::{config, live};
 use crate::thin::Thin;
-use crate::world::{Cluster, Kind};
 
 /// A node id with a rank: nodes with a higher rank are preferred as leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -196,7 +196,7 @@ async fn leaders_by_epoch_and_rank_take_turns() {
         let before = leader.metrics().borrow_watched().current_term;
         if cluster.number_of(&leader) != number {
             leader.trigger().transfer_leader(Seat::of(number)).await.unwrap();
-            let heir = cluster.nodes[&number].wait(crate::world::PATIENCE);
+            let heir = cluster.nodes[&number].wait(quorate_kit::PATIENCE);
             heir.state(quorate::ServerState::Leader, "leads").await.unwrap();
         }
         leader = cluster.leader().await;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use quorate::Config;
 use quorate::rt::deterministic_rng::DeterministicRng;
+use quorate_kit::Cluster;
 
 use crate::thin::Thin;
-use crate::world::Cluster;
 
 type Dice = DeterministicRng<Thin>;
 
 quorate::declare_raft_types!(pub Seeded: D = u64, R = u64, AsyncRuntime = Dice);
-crate::numbers::kind_of_numbers!(Seeded);
+quorate_kit::kind_of_numbers!(Seeded);
 
 /// Stops the first leader. Returns the next one, and how long its election took.
 async fn next_leader() -> (u64, Duration) {

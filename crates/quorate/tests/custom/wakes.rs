@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate::Config;
+use quorate_kit::{Cluster, soon};
 
 use crate::thin::Thin;
-use crate::world::{Cluster, soon};
 
 quorate::declare_raft_types!(pub Metered: D = u64, R = u64, AsyncRuntime = Thin);
 
-crate::numbers::kind_of_numbers!(Metered);
+quorate_kit::kind_of_numbers!(Metered);
 
 /// The polls of the two tasks that each node starts: its driver, and that of its state machine.
 #[derive(Debug, Clone, Copy, PartialEq)]
