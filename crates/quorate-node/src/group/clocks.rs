@@ -113,6 +113,7 @@ impl Clocks {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rig::{Rig, brings, run};
 
     #[test]
     fn a_clock_is_wrong_while_its_speed_differs() {
@@ -129,5 +130,17 @@ mod tests {
         assert_eq!(read(300, 1290), [-20.0]);
         assert!(read(400, 5).is_empty(), "a restart is not a difference");
         assert!(read(500, 105).is_empty());
+    }
+
+    #[test]
+    fn a_leader_compares_the_clocks_of_the_voters() {
+        run(async |_| {
+            let [leader, _second] = Rig::voters().await;
+            brings(leader.clocks.compare(), || {
+                leader.clocks.lock().get(&2).is_some_and(|clock| clock.ahead.is_some())
+            })
+            .await;
+            assert_eq!(leader.clocks.wrong(), []);
+        });
     }
 }

@@ -216,3 +216,24 @@ impl StateRepair {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::DiskStateMachine as _;
+    use crate::rig::{LONG, Rig, Sum, brings, builder, run};
+    use crate::state::on_disk::{Machines, Opener};
+
+    #[test]
+    fn a_damaged_state_is_replaced_by_that_of_another_member() {
+        run(async |_| {
+            let ([leader], sums) = (Rig::voters().await, Opener::new(Sum::open));
+            let second = Rig::with(builder(2), Machines::Disk(sums.clone())).await.joined().await;
+            leader.add(7).await;
+            second.reads.catch_up(LONG).await.unwrap();
+            let state = second.replica.state();
+            state.on_disk.as_ref().unwrap().damage().found("a rotten page".to_owned());
+            brings(second.damage.keep_state_intact(), || state.damage().is_none()).await;
+            assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);
+        });
+    }
+}

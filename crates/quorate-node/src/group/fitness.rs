@@ -187,3 +187,23 @@ impl Fitness {
 fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rig::{Rig, brings, run};
+
+    #[test]
+    fn a_leader_learns_the_flaws_of_the_others() {
+        run(async |_| {
+            let [leader, second] = Rig::voters().await;
+            for is_full in [true, false] {
+                second.fitness.mark(Flaw::DiskFull, is_full);
+                brings(leader.fitness.keep_current(), || {
+                    leader.fitness.flaws_of(2).has(Flaw::DiskFull) == is_full
+                })
+                .await;
+            }
+        });
+    }
+}

@@ -263,3 +263,80 @@ fn log(own: &Flaws) {
         _ => tracing::warn!(reason = %own, "this node is not fit to lead"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rig::{LONG, Rig, brings, run};
+    use crate::types::attributes::AttributesChange;
+    use crate::types::change::Change;
+
+    /// Voters, the leader first. Each is preferred to those after it.
+    async fn voters<const N: usize>() -> [Rig; N] {
+        let all = Rig::voters().await;
+        for (id, rig) in (1..).zip(&all) {
+            let priority = AttributesChange { priority: Some(9 - id), ..AttributesChange::default() };
+            rig.members.change(Change::SetAttributes(id.into(), priority), LONG).await.unwrap();
+        }
+        all
+    }
+
+    async fn next_leader(rig: &Rig, after: NodeId) -> NodeId {
+        rig.leadership.until(|leader| leader.id != after).await;
+        rig.leadership.watch().borrow().as_ref().unwrap().id
+    }
+
+    #[test]
+    fn a_leader_that_stops_passes_over_preferred_voters_that_are_unfit() {
+        run(async |_| {
+            let [first, second, third, fourth] = voters().await;
+            second.fitness.mark(Flaw::Stopping, true);
+            third.fitness.mark(Flaw::DiskFull, true);
+            first.hand_over.prepare_stop().await;
+            assert_eq!(next_leader(&fourth, 1).await, 4);
+        });
+    }
+
+    #[test]
+    fn the_next_voter_is_tried_if_one_begins_to_stop_during_the_handover() {
+        run(async |_| {
+            let [first, second, third] = voters().await;
+            second.fitness.mark(Flaw::Stopping, true);
+            // As if it had answered just before.
+            assert!(first.hand_over.try_in_turn(&[2, 3], "a test asks for it").await);
+            assert_eq!(next_leader(&third, 1).await, 3);
+        });
+    }
+
+    #[test]
+    fn a_priority_does_not_count_while_the_disk_is_full() {
+        run(async |_| {
+            let all @ [first, _, last] = &voters::<3>().await;
+            all.iter().for_each(|rig| rig.start_work());
+            first.fitness.mark(Flaw::DiskFull, true);
+            next_leader(last, 1).await;
+            last.members.transfer_leader(3, LONG).await.unwrap();
+            last.leadership.until(|leader| leader.id == 3).await;
+            assert_eq!(next_leader(last, 3).await, 2);
+        });
+    }
+
+    #[test]
+    fn an_unfit_leader_stays_until_another_voter_is_fitter_and_can_be_elected() {
+        run(async |_| {
+            let [first, second] = voters().await;
+            first.fitness.mark(Flaw::CertificateExpired, true);
+            assert_eq!(
+                first.hand_over.hand_over().await,
+                None,
+                "the other voter would need a new connection to it"
+            );
+            second.fitness.mark(Flaw::DiskFull, true);
+            first.fitness.mark(Flaw::DiskFull, true);
+            first.fitness.mark(Flaw::CertificateExpired, false);
+            assert_eq!(first.hand_over.hand_over().await, None);
+            second.fitness.mark(Flaw::DiskFull, false);
+            brings(first.hand_over.keep_leader_fit(), || second.leader() == Some(2)).await;
+        });
+    }
+}

@@ -80,3 +80,33 @@ impl Copies {
         Ok(Held { vote: metrics.vote, end: quorums.held(end) })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::rig::{LONG, Rig, brings, builder, run};
+
+    #[test]
+    fn a_log_only_node_purges_only_what_the_others_hold() {
+        run(async |_| {
+            let ([leader], options) = (Rig::voters().await, builder(2).log_only());
+            let small = Rig::open(options.clone()).await.joined().await;
+            small.joining.announce_attributes(options.attributes).await;
+            let small = small.promoted().await;
+            small.fitness.tell_standings();
+            leader.add(1).await;
+            small.reads.catch_up(LONG).await.unwrap();
+            let last = small.backups.snapshot(LONG).await.unwrap();
+            let purging = async {
+                loop {
+                    small.replica.raft().trigger().purge_log(last).await.unwrap();
+                    crate::testing::World::pass(super::INTERVAL).await;
+                }
+            };
+            let is_purged = || small.replica.metrics().purged.is_some_and(|purged| purged.index == last);
+            tokio::select! {
+                () = purging => {}
+                () = brings(small.copies.keep_current(), is_purged) => {}
+            }
+        });
+    }
+}

@@ -147,6 +147,8 @@ fn last_log(members: &Members) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::repair::others;
+    use crate::rig::{Rig, brings, builder, dir, run};
     use crate::state::application::State;
 
     fn leader(term: u64) -> Option<Leader> {
@@ -161,5 +163,22 @@ mod tests {
         let mut known = leaders.subscribe();
         leaders.send_replace(leader(2));
         assert!(!applies(&shared, 5, &mut known).await);
+    }
+
+    #[test]
+    fn a_node_that_knows_other_voters_repairs_itself() {
+        run(async |_| {
+            let [leader, second, _third] = Rig::voters().await;
+            brings(second.repair.keep_voters(), || {
+                others(&dir(2)).is_some_and(|others| others.lines().count() == 2)
+            })
+            .await;
+            second.close().await;
+            leader.add(1).await;
+            crate::site::fs::remove_dir_all(dir(2).join("log")).unwrap();
+            let second = Rig::open(builder(2)).await;
+            brings(second.repair.finish(), || !second.repair.is_running()).await;
+            assert_eq!(second.replica.state().applied(), leader.replica.state().applied());
+        });
     }
 }

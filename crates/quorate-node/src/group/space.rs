@@ -172,6 +172,7 @@ fn is_full(quorums: &Quorums, has_space: &BTreeMap<NodeId, bool>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rig::{Rig, brings, dir, run};
     use crate::state::quorums::Rule;
 
     #[test]
@@ -182,5 +183,26 @@ mod tests {
         assert!(is_full(&[(1, true), (2, false)]), "3 is down");
         assert!(!is_full(&[(1, true), (2, true), (3, false)]));
         assert!(!is_full(&[(1, true)]), "space is not what is missing");
+    }
+
+    #[test]
+    fn a_disk_counts_as_full_until_it_has_room_again() {
+        run(async |machine| {
+            let [only] = Rig::voters().await;
+            machine.disk(dir(1)).set_capacity(Some(0));
+            brings(only.space.keep_space(), || only.space.disk().is_full()).await;
+            machine.disk(dir(1)).set_capacity(None);
+            brings(only.space.keep_space(), || !only.space.disk().is_full()).await;
+        });
+    }
+
+    #[test]
+    fn a_node_stops_when_its_directory_is_gone() {
+        run(async |_| {
+            let [only] = Rig::voters().await;
+            crate::site::fs::rename(dir(1), dir(9)).unwrap();
+            let is_told = |reason: StopReason| reason.to_string().contains("was removed or moved");
+            brings(only.space.keep_space(), || only.replica.life().stop_reason().is_some_and(is_told)).await;
+        });
     }
 }

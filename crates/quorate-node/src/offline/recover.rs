@@ -362,14 +362,11 @@ fn replay(dir: &Path, stopped: &mut Stopped, shared: &Shared) -> Result<(), Reco
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::fs;
-    use std::io::{Read, Write};
-    use std::sync::Mutex;
 
     use super::*;
-    use crate::state::command::{decode, encode};
-    use crate::{Batch, create_cluster, inspect};
+    use crate::rig::Sum;
+    use crate::{create_cluster, inspect};
 
     /// The directories of two voters with the state 7, and one more directory.
     fn survivors(place: &Path) -> (PathBuf, Survivor, PathBuf) {
@@ -410,72 +407,6 @@ mod tests {
             assert_eq!(recover(state, &others, 0, 0u64).unwrap(), result, "{at}");
         }
         drop(identity);
-    }
-
-    /// A sum in a file, which each transaction replaces.
-    struct Sum {
-        file: PathBuf,
-        stored: Mutex<Stored>,
-    }
-
-    type Stored = (u64, BTreeMap<Vec<u8>, Vec<u8>>);
-
-    impl Sum {
-        fn open(folder: &Path) -> Result<Self, Failed> {
-            let file = folder.join("sum");
-            let stored = fs::read(&file).map_or(Ok(Stored::default()), |bytes| decode(&bytes))?;
-            Ok(Self { file, stored: Mutex::new(stored) })
-        }
-
-        fn store(&self, stored: Stored) -> Result<(), Failed> {
-            fs::write(&self.file, encode(&stored)?)?;
-            *self.stored.lock().unwrap() = stored;
-            Ok(())
-        }
-    }
-
-    impl DiskStateMachine for Sum {
-        type Command = u64;
-        type Response = u64;
-        type View = u64;
-
-        fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
-            let (mut sum, mut stored) = self.stored.lock().unwrap().clone();
-            let notes = batch.run(|_, add| {
-                sum += add;
-                Ok(sum)
-            })?;
-            for (key, value) in notes {
-                match value {
-                    Some(value) => stored.insert(key, value),
-                    None => stored.remove(&key),
-                };
-            }
-            self.store((sum, stored))
-        }
-
-        fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
-            Ok(self.stored.lock().unwrap().1.clone().into_iter().collect())
-        }
-
-        fn sync(&self) -> Result<(), Failed> {
-            Ok(())
-        }
-
-        fn view(&self) -> Result<u64, Failed> {
-            Ok(self.stored.lock().unwrap().0)
-        }
-
-        /// Like a `u64` in memory.
-        fn write_snapshot(sum: &u64, out: &mut dyn Write) -> Result<(), Failed> {
-            Ok(write!(out, "\u{2}{sum}")?)
-        }
-
-        fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
-            let mut text = String::new();
-            input.read_to_string(&mut text)?;
-            self.store((text[1..].parse()?, BTreeMap::new()))
-        }
     }
 
     /// The first directory has its state in a snapshot, and the second one on disk.

@@ -78,3 +78,27 @@ impl Certificates {
         reloaded.and(of_clients)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rig::{Rig, brings, builder, run};
+    use crate::site::fs;
+    use crate::tls::Authority;
+
+    #[test]
+    fn a_new_certificate_is_used_without_a_call() {
+        run(async |_| {
+            let issue = |days| {
+                let issued = Authority::create().unwrap().issue(1, "main", &[], days).unwrap();
+                fs::write("/cert", issued.certificate).and(fs::write("/key", issued.key)).unwrap();
+            };
+            issue(10);
+            let tls = ServerTls::open("/cert".as_ref(), "/key".as_ref()).unwrap();
+            let only = Rig::open(builder(1).client_tls(tls)).await;
+            let certificates = only.fitness().certificates();
+            issue(100);
+            brings(certificates.keep_current(), || certificates.statuses()[0].days_left > 10).await;
+        });
+    }
+}

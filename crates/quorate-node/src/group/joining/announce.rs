@@ -165,3 +165,31 @@ impl Joining {
         self.peers.clock((id, member), ATTEMPT_MAX).await.is_some()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::disk::starts::Starts;
+    use crate::rig::{Rig, brings, builder, dir, run};
+
+    #[test]
+    fn a_member_tells_the_leader_its_new_address() {
+        run(async |_| {
+            let [leader, second, _third] = Rig::voters().await;
+            second.close().await;
+            let second = Rig::open(builder(2).client_addr("127.0.0.1:80")).await;
+            let is_known =
+                || leader.replica.metrics().membership_config.get_node(&2) == Some(second.replica.member());
+            brings(second.joining.announce(), is_known).await;
+        });
+    }
+
+    #[test]
+    fn followers_learn_of_the_starts_of_each_other() {
+        run(async |_| {
+            let [_leader, second, third] = Rig::voters().await;
+            let is_known = || Starts::open(&dir(3)).latest(second.replica.member().uid).is_some();
+            brings(second.joining.greet_members(), is_known).await;
+            drop(third);
+        });
+    }
+}

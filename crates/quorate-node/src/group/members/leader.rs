@@ -310,3 +310,31 @@ fn stored(error: MembershipError) -> MembershipError {
     );
     MembershipError::Invalid { cause }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rig::{LONG, Rig, brings, builder, run, until};
+
+    #[test]
+    fn a_log_only_node_votes_only_once_the_leader_knows_what_it_is() {
+        run(async |_| {
+            let ([leader], options) = (Rig::voters().await, builder(2).log_only());
+            let second = Rig::open(options.clone()).await.joined().await;
+            until(|| second.replica.state().applied() == leader.replica.state().applied()).await;
+            let promoted = leader.members.change_here(Change::Promote { id: 2 }, LONG).await.unwrap();
+            assert!(matches!(promoted, Err(MembershipError::LearnerNotReady { id: 2, .. })), "{promoted:?}");
+            let is_known = || second.members.is_known_as_it_is().is_ok();
+            brings(second.joining.announce_attributes(options.attributes), is_known).await;
+            let _second = second.promoted().await;
+            assert!(
+                leader
+                    .leadership
+                    .members()
+                    .members
+                    .iter()
+                    .all(|member| member.kind == crate::MemberKind::Voter)
+            );
+        });
+    }
+}

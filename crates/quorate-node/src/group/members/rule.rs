@@ -75,3 +75,56 @@ impl Changes {
         *known = refusal;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::observe::quorum::explained;
+    use crate::observe::status::status;
+    use crate::rig::{LONG, Rig, brings, builder, run};
+    use crate::state::quorums::Rule;
+    use crate::state::settings::Settings;
+    use crate::types::change::Change;
+    use crate::{AlarmKind, AttributesChange};
+
+    /// Sets a rule as a leader does that dies before the voters have it.
+    async fn set(rig: &Rig, rule: &str) {
+        let settings = Settings { rule: rule.parse().unwrap(), ..Settings::default() };
+        rig.replica.raft().client_write(settings.to_command().unwrap()).await.unwrap();
+    }
+
+    fn rule(rig: &Rig) -> Option<Rule> {
+        rig.replica.metrics().membership_config.membership().rules().last()
+    }
+
+    #[test]
+    fn the_next_leader_completes_a_change_of_the_rule() {
+        run(async |_| {
+            let [first] = Rig::voters().await;
+            set(&first, "copies=1").await;
+            first.close().await;
+            let next = Rig::open(builder(1)).await;
+            brings(next.members.keep_rule(), || rule(&next) == Rule::copies(1, [1].into()).ok()).await;
+        });
+    }
+
+    #[test]
+    fn a_rule_that_does_not_fit_yet_waits_without_writing_anything() {
+        run(async |_| {
+            let [only] = Rig::voters().await;
+            set(&only, "zones=a").await;
+            let last = only.replica.state().applied();
+            let alarm =
+                || status(&only).alarms.into_iter().find(|alarm| alarm.kind == AlarmKind::MembershipChange);
+            brings(only.members.keep_rule(), || alarm().is_some()).await;
+            let text = alarm().unwrap().text;
+            assert!(text.contains("zones=a was set") && text.contains("voter 1 is in no zone"), "{text}");
+            assert!(explained(&only).join(" ").contains("zones=a was set, but is not in force yet"));
+            assert_eq!(only.replica.metrics().last_log_index, last);
+
+            let zone = AttributesChange { zone: Some("a".to_owned()), ..AttributesChange::default() };
+            assert_eq!(only.members.change_here(Change::SetAttributes(1, zone), LONG).await, Ok(Ok(())));
+            brings(only.members.keep_rule(), || alarm().is_none()).await;
+            assert_eq!((rule(&only), explained(&only).len()), (Rule::zones([[1].into()]).ok(), 3));
+        });
+    }
+}
