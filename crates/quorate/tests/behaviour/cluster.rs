@@ -29,6 +29,11 @@ pub fn config() -> Config {
     Config { enable_pre_vote: Some(true), ..Config::default() }
 }
 
+/// For tests on the real clock: no pause of a busy machine causes an election.
+pub fn steady() -> Config {
+    Config { election_timeout_min: 60_000, election_timeout_max: 120_000, ..config() }
+}
+
 /// Takes snapshots only on request, and keeps no log entries that a snapshot covers.
 pub fn by_hand() -> Config {
     Config { snapshot_policy: SnapshotPolicy::Never, max_in_snapshot_log_to_keep: 0, ..config() }

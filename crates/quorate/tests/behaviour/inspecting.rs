@@ -7,7 +7,7 @@ use quorate::errors::{Fatal, PreconditionFailed};
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::{Config, Precondition, ServerState, SnapshotPolicy, Vote};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn};
+use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn, steady};
 use crate::stores::Add;
 
 #[tokio::test(start_paused = true)]
@@ -92,7 +92,7 @@ async fn closures_run_in_the_order_of_their_calls() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn closures_of_many_callers_see_the_state_move_forward() {
-    let mut cluster = Cluster::new(config());
+    let mut cluster = Cluster::new(steady());
     let leader = cluster.found([1, 2, 3]).await;
     let seen = Arc::new(Mutex::new(Vec::new()));
     let callers = (0..8).map(|_| {
@@ -122,7 +122,7 @@ async fn closures_of_many_callers_see_the_state_move_forward() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closure_that_takes_long_or_panics_harms_its_caller_alone() {
-    let mut cluster = Cluster::new(config());
+    let mut cluster = Cluster::new(steady());
     let leader = cluster.found([1, 2, 3]).await;
     let (done, until_done) = std::sync::mpsc::channel::<()>();
     let (node, begun) = (leader.clone(), Arc::new(tokio::sync::Notify::new()));

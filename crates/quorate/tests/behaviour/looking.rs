@@ -9,7 +9,7 @@ use quorate::async_runtime::{Instant as _, WatchReceiver};
 use quorate::errors::{ForwardReason, ForwardToLeader};
 use quorate::metrics::WaitError;
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, soon, spawn, steady, term};
 use crate::stores::Add;
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +86,7 @@ async fn recovery_waits_until_all_that_is_committed_is_applied() {
 
 /// Holds borrowed values of all metrics while the cluster continues to work.
 async fn works_while_metrics_are_held() {
-    let mut cluster = Cluster::new(config());
+    let mut cluster = Cluster::new(steady());
     let leader = cluster.found([1, 2, 3]).await;
     let follower = cluster.nodes[&cluster.others(&leader)[0]].clone();
     for node in [&leader, &follower] {

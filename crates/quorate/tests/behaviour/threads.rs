@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::errors::Fatal;
 
-use crate::cluster::{Cluster, PATIENCE, config, soon, spawn};
+use crate::cluster::{Cluster, PATIENCE, soon, spawn, steady};
 use crate::network::Node;
 use crate::stores::{Add, Types};
 
@@ -28,7 +28,7 @@ async fn load(leader: &Node, clients: u64, writes: u64) -> Vec<Option<Fatal<Type
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn many_clients_are_answered_and_all_nodes_agree() {
     for pipelined in [false, true] {
-        let mut cluster = Cluster::new(config());
+        let mut cluster = Cluster::new(steady());
         if pipelined {
             cluster.router.pipeline();
         }
@@ -46,7 +46,7 @@ async fn many_clients_are_answered_and_all_nodes_agree() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_panic_of_the_state_machine_is_told_to_every_client() {
     for _ in 0..10 {
-        let mut cluster = Cluster::new(config());
+        let mut cluster = Cluster::new(steady());
         let leader = cluster.found([1]).await;
         cluster.disks[&1].machine.fail(|faults| faults.panic_at = Some(20));
         let told = load(&leader, 16, 50).await;
@@ -58,7 +58,7 @@ async fn a_panic_of_the_state_machine_is_told_to_every_client() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn shutdown_under_load_leaves_no_client_waiting() {
     for _ in 0..10 {
-        let mut cluster = Cluster::new(config());
+        let mut cluster = Cluster::new(steady());
         let leader = cluster.found([1, 2, 3]).await;
         let (victim, writer) = (leader.clone(), leader.clone());
         let clients = spawn(async move { load(&writer, 16, u64::MAX).await });
@@ -72,7 +72,7 @@ async fn shutdown_under_load_leaves_no_client_waiting() {
 #[test]
 fn the_end_of_the_runtime_is_no_panic() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let leader = runtime().block_on(async { Cluster::new(config()).found([1]).await });
+    let leader = runtime().block_on(async { Cluster::new(steady()).found([1]).await });
     let error = runtime().block_on(leader.client_write(Add(1))).unwrap_err();
     assert_eq!(error.fatal(), Some(&Fatal::Stopped));
 }
