@@ -55,7 +55,7 @@ echo '== add nodes 2 and 3 as learners, then make them voters'
 ask 1 add-learner "[2, \"$(addr 2)\"]" '"Ok"'
 ask 1 add-learner "[3, \"$(addr 3)\"]" '"Ok"'
 ask 1 change-membership '[1, 2, 3]' '"Ok"'
-ask 1 metrics '' '"configs":[[1,2,3]]'
+await 1 metrics '' '"configs":[[1,2,3]]'
 
 echo '== write on the leader, read on all nodes'
 ask 1 write '{"Set": {"key": "foo", "value": "bar"}}' '"value":"bar"'

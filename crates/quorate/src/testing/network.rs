@@ -35,8 +35,11 @@ use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::snapshot::ServerState;
 use crate::vote::{RaftLeaderId, RaftVote};
 
-/// Timeout that the suite passes to the network for each call.
+/// Timeout that the suite passes to the network for a call that may get no response.
 const TTL: Duration = Duration::from_millis(500);
+
+/// The same for a call that must succeed, also on a busy machine with a slow disk.
+const PATIENT_TTL: Duration = Duration::from_secs(20);
 
 /// Time after which a call counts as hanging.
 const HANG: Duration = Duration::from_secs(60);
@@ -222,11 +225,10 @@ where
 
     /// A call to a closed port fails soon.
     pub async fn closed_port_is_an_error(builder: &B) {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
-        let free = free.unwrap_or_else(|error| panic!("no free port: {error}"));
+        let (free, _holders) = closed_port().unwrap_or_else(|error| panic!("no free port: {error}"));
         let mut client = client_to(builder, 2, free).await;
         let vote = VoteRequest::new(vote_of::<C>(2, 1, false), None);
-        let answer = within::<C, _>("a vote on a closed port", client.vote(vote, option())).await;
+        let answer = within::<C, _>("a vote on a closed port", client.vote(vote, brief())).await;
         assert!(answer.is_err(), "nobody listens, but the answer was {:?}", answer.ok());
     }
 
@@ -268,7 +270,7 @@ where
         expect_ok("a vote", within::<C, _>("a vote", client.vote(granted(), option())).await);
         served.proxy.set(Fault::Hold);
         // This vote is granted again, but too late.
-        let given_up = C::timeout(TTL, client.vote(granted(), option())).await;
+        let given_up = C::timeout(TTL, client.vote(granted(), brief())).await;
         assert!(!matches!(given_up, Ok(Ok(_))), "no answer can come while bytes are held back");
         served.proxy.set(Fault::None);
         for _ in 0..20 {
@@ -335,7 +337,7 @@ where
         let (vote, snapshot) = snapshot_of(&source).await;
         let cancel = C::sleep(TTL).map(|()| ReplicationClosed::new("the suite cancels it"));
         let sent =
-            within::<C, _>("a cancelled snapshot", client.full_snapshot(vote, snapshot, cancel, option()))
+            within::<C, _>("a cancelled snapshot", client.full_snapshot(vote, snapshot, cancel, brief()))
                 .await;
         assert!(sent.is_err(), "a snapshot cannot arrive at a silent peer");
     }
@@ -353,7 +355,7 @@ where
         let (cancel, cancelled) = C::oneshot::<()>();
         let cancelled = cancelled.map(|_| ReplicationClosed::new("the suite cancels it"));
         let stuck = C::spawn(async move {
-            let _ = for_snapshots.full_snapshot(vote, snapshot, cancelled, option()).await;
+            let _ = for_snapshots.full_snapshot(vote, snapshot, cancelled, brief()).await;
         });
         C::sleep(TTL).await;
         served.proxy.set(Fault::None);
@@ -517,7 +519,18 @@ where
     written.await
 }
 
+/// Returns the port from which a connection comes. Nothing listens there, and no other test gets it while the sockets are kept.
+fn closed_port() -> Result<(SocketAddr, (TcpStream, TcpListener)), std::io::Error> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let stream = TcpStream::connect(listener.local_addr()?)?;
+    Ok((stream.local_addr()?, (stream, listener)))
+}
+
 fn option() -> RPCOption {
+    RPCOption::new(PATIENT_TTL)
+}
+
+fn brief() -> RPCOption {
     RPCOption::new(TTL)
 }
 
@@ -602,7 +615,7 @@ where
 {
     // A vote for term 0 is never granted.
     let request = VoteRequest::new(vote_of::<C>(0, 1, false), None);
-    let answer = C::timeout(TTL * 2, client.vote(request, option())).await;
+    let answer = C::timeout(TTL * 2, client.vote(request, brief())).await;
     answer.ok()?.ok().map(drop)
 }
 
