@@ -192,7 +192,7 @@ fn transport(id: u64) -> Transport {
     let options = TransportOptions {
         reconnect_delay_max: Duration::from_millis(100),
         keep_alive_interval: Duration::from_millis(200),
-        keep_alive_timeout: Duration::from_millis(300),
+
         ..Default::default()
     };
     Transport::new(identity, Arc::new(OneCluster), options)

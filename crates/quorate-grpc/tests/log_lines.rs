@@ -52,7 +52,7 @@ async fn a_peer_that_goes_and_comes_is_one_line_each() {
         .finish();
     tracing::subscriber::set_global_default(subscriber).unwrap();
     let a = Node::start(1, options()).await;
-    let address = unused_address().await;
+    let address = unused_address();
     let member = TestNode { address: address.clone(), uid: uid(2) };
     let mut network = a.network_to_member(2, &member).await;
     let mut dials = a.transport.metrics().dials.get();

@@ -213,7 +213,7 @@ async fn a_call_without_an_answer_in_time_has_an_unknown_outcome() {
     a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), PATIENCE).await.unwrap();
     let error = a.transport.call::<Types>(&b.id, &b.member, 3, Bytes::new(), short).await.unwrap_err();
     assert!(matches!(error, CallError::OutcomeUnknown(_)), "{error:?}");
-    let nobody = unused_address().await;
+    let nobody = unused_address();
     let error = a.transport.call_address(&nobody, 1, Bytes::new(), PATIENCE).await.unwrap_err();
     assert!(matches!(error, CallError::NotDelivered(TransportError::Connect { .. })), "{error:?}");
 }

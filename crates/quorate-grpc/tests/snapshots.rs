@@ -297,12 +297,12 @@ async fn a_cancelled_transfer_ends_and_can_go_on_later() {
     assert_eq!(b.transport.metrics().snapshots_resumed.get(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_slow_installation_is_waited_for_beyond_the_stall_timeout() {
     let stall = Duration::from_secs(1);
     let sender = TransportOptions { snapshot_stall_timeout: stall, ..pieces() };
-    let receiver = TransportOptions { installing_interval: Duration::from_millis(1), ..pieces() };
-    let (a, b) = (Node::start(1, sender).await, Node::start(2, receiver).await);
+    let receiver = TransportOptions { installing_interval: stall / 10, ..pieces() };
+    let (a, b) = Node::pair([sender, receiver], Meddler::new());
     b.raft.installs.forget_permits(Semaphore::MAX_PERMITS);
     let mut network = a.network_to(&b).await;
     let mut sending = Box::pin(network.full_snapshot(vote(), snapshot(9, None), pending(), ttl()));
@@ -355,18 +355,17 @@ async fn a_heartbeat_and_a_vote_pass_a_transfer_that_stands_still() {
     sending.await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_frozen_connection_is_given_up_and_replaced() {
     let brisk = TransportOptions {
         keep_alive_interval: Duration::from_millis(100),
         keep_alive_timeout: Duration::from_millis(100),
-        // Long enough for the first piece on a busy machine.
+
         snapshot_stall_timeout: Duration::from_secs(1),
         ..pieces()
     };
     let meddler = Meddler::new();
-    let a = Node::start_meddled(1, brisk, meddler.clone()).await;
-    let b = Node::start(2, pieces()).await;
+    let (a, b) = Node::pair([brisk, pieces()], meddler.clone());
     let (stored, mut progress) = mpsc::unbounded_channel();
     *b.snapshots.stored.lock().unwrap() = Some(stored);
     let mut network = a.network_to(&b).await;
@@ -380,11 +379,10 @@ async fn a_frozen_connection_is_given_up_and_replaced() {
     assert!(matches!(error, StreamingError::Timeout(_) | StreamingError::Network(_)), "{error:?}");
     meddler.set(Meddling::Nothing);
     while send(&a, &b, 9).await.is_err() {
-        tokio::task::yield_now().await;
+        tokio::time::advance(Duration::from_millis(1)).await;
     }
     assert_eq!(*b.raft.installed.lock().unwrap(), [content().to_vec()]);
-    // On a busy machine, a later connection may be given up too.
-    assert!(b.transport.metrics().snapshots_resumed.get() >= 1);
+    assert_eq!(b.transport.metrics().snapshots_resumed.get(), 1);
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use quorate::errors::Fatal;
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::raft::{
@@ -20,12 +20,12 @@ use quorate::raft::{
 use quorate::type_config::alias::{LogIdOf, SnapshotOf, VoteOf};
 use quorate::{Entry, EntryPayload, LogId, RaftNetworkFactory, Vote, declare_raft_types};
 use quorate_grpc::{
-    CallHandler, CallRefusal, Caller, Connection, Connector, GrpcNetwork, HandshakeError, Identity, Incoming,
-    PeerAddress, PeerService, Roster, SnapshotFiles, SnapshotSink, SnapshotSource, Standing, Transport,
-    TransportOptions, tcp_incoming,
+    CallHandler, CallRefusal, Caller, Connection, Connector, Duplex, GrpcNetwork, HandshakeError, Identity,
+    Incoming, PeerAddress, PeerService, Roster, SnapshotFiles, SnapshotSink, SnapshotSource, Standing,
+    TcpConnector, Transport, TransportOptions, tcp_incoming,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
@@ -337,13 +337,26 @@ impl Connector for Meddler {
         Box::pin(async move {
             let stream = TcpStream::connect(&address).await?;
             stream.set_nodelay(true)?;
-            Ok(Connection::unsecured(Meddled { stream, meddling, is_frozen: false }))
+            Ok(Connection::unsecured(Meddled { stream: Box::new(stream), meddling, is_frozen: false }))
         })
     }
 }
 
+/// Connects to one node in memory, and applies a [`Meddling`] to the connections.
+struct InMemory(Meddler, mpsc::UnboundedSender<io::Result<Incoming>>);
+
+impl Connector for InMemory {
+    fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>> {
+        let (near, far) = tokio::io::duplex(64 * 1024);
+        let connection = Box::pin(std::future::ready(Ok(Connection::unsecured(far))));
+        self.1.send(Ok(Incoming { connection, address })).unwrap();
+        let near = Meddled { stream: Box::new(near), meddling: Arc::clone(&self.0.0), is_frozen: false };
+        Box::pin(std::future::ready(Ok(Connection::unsecured(near))))
+    }
+}
+
 struct Meddled {
-    stream: TcpStream,
+    stream: Box<dyn Duplex>,
     meddling: Arc<Mutex<Meddling>>,
     is_frozen: bool,
 }
@@ -466,10 +479,16 @@ pub struct Node {
     serving: JoinHandle<io::Result<()>>,
 }
 
-/// An address without a listener.
-pub async fn unused_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string()
+/// An address without a listener. On Linux, no other test gets it, and this one can still listen there.
+pub fn unused_address() -> String {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    if cfg!(target_os = "linux") {
+        Box::leak(Box::new(socket));
+    }
+    address
 }
 
 /// Yields to other tasks until `condition` holds.
@@ -479,12 +498,17 @@ pub async fn until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Options with short delays, which keep tests fast.
+/// Options with short delays, which keep tests fast, and with timeouts that a busy machine does not reach.
 pub fn options() -> TransportOptions {
     TransportOptions {
         message_size_max: 1024 * 1024,
         reconnect_delay_min: Duration::from_millis(1),
         reconnect_delay_max: Duration::from_millis(2),
+        connect_timeout: PATIENCE,
+        handshake_timeout: PATIENCE,
+        append_stall_timeout: PATIENCE,
+        snapshot_stall_timeout: PATIENCE,
+        keep_alive_timeout: PATIENCE,
         ..Default::default()
     }
 }
@@ -524,6 +548,14 @@ impl Node {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         Self::start_over(id, &address, options, meddler, tcp_incoming(listener))
+    }
+
+    /// Starts the nodes 1 and 2 without sockets, for a paused clock. The first connects to the second through `meddler`.
+    pub fn pair([first, second]: [TransportOptions; 2], meddler: Meddler) -> (Self, Self) {
+        let (accepted, mut waiting) = mpsc::unbounded_channel();
+        let incoming = stream::poll_fn(move |cx| waiting.poll_recv(cx));
+        let near = Self::start_over(1, "a", first, InMemory(meddler, accepted), stream::pending());
+        (near, Self::start_over(2, "b", second, TcpConnector, incoming))
     }
 
     /// Starts a node that connects to others and accepts connections in any way.
