@@ -32,6 +32,8 @@ impl Cluster {
             let address = listener.local_addr().unwrap().to_string();
             let builder =
                 Node::builder(id, dir.path().join(id.to_string()), "127.0.0.1:0").client_addr(&address);
+            // A pause of a few seconds causes no election, which would leave writes in doubt.
+            let builder = builder.election_timeout(Duration::from_secs(3), Duration::from_secs(4));
             let builder = match &first {
                 None => builder.bootstrap(),
                 Some(first) => builder.join(first),

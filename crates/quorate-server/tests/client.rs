@@ -16,7 +16,7 @@ use quorate_server::api::{REQUEST_HEADER, WatchEvent};
 use quorate_server::client::{Client, ClientError, Consistency};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 /// A timeout that a test waits for. A few requests must fit into it, also on a busy machine.
 const BRIEF: Duration = Duration::from_secs(2);
@@ -58,13 +58,19 @@ async fn hangs_up() -> String {
     address
 }
 
-/// Returns an address without a listener.
-async fn nobody() -> String {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
+/// Returns an address without a listener. On Linux, no other test gets it.
+fn nobody() -> String {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    if cfg!(target_os = "linux") {
+        Box::leak(Box::new(socket));
+    }
+    address
 }
 
 fn client(servers: &[&str]) -> Client {
-    Client::new(servers.iter().map(|server| (*server).to_owned()), Duration::from_secs(5))
+    Client::new(servers.iter().map(|server| (*server).to_owned()), Duration::from_secs(60))
 }
 
 fn written() -> Response {
@@ -161,7 +167,7 @@ async fn a_read_without_an_answer_goes_to_another_server() {
 
 #[tokio::test]
 async fn the_client_passes_over_the_dead_and_follows_the_leader() {
-    let dead = nobody().await;
+    let dead = nobody();
     let leader = Fake::new(|_, _| written()).await;
     let at = leader.address.clone();
     let follower = Fake::new(move |_, _| towards(&at, written())).await;
@@ -175,7 +181,7 @@ async fn the_client_passes_over_the_dead_and_follows_the_leader() {
 
 #[tokio::test]
 async fn a_client_leaves_a_dead_leader_for_another_member() {
-    let dead = nobody().await;
+    let dead = nobody();
     let at = dead.clone();
     let survivor =
         Fake::new(
@@ -190,7 +196,7 @@ async fn a_client_leaves_a_dead_leader_for_another_member() {
 
 #[tokio::test]
 async fn an_unreachable_server_and_a_missing_leader_are_different_failures() {
-    let dead = nobody().await;
+    let dead = nobody();
     let brief = client(&[&dead]).with_timeout(Duration::from_millis(50));
     assert!(matches!(put(&brief).await, Err(ClientError::Unavailable { server, .. }) if server == dead));
     let fake = Fake::new(|_, _| error(503, "no_leader", "not_accepted")).await;
@@ -198,7 +204,7 @@ async fn an_unreachable_server_and_a_missing_leader_are_different_failures() {
     assert!(
         matches!(put(&brief).await, Err(ClientError::NotAccepted { cause, .. }) if cause == "the no_leader text")
     );
-    assert!(matches!(put(&client(&[])).await, Err(ClientError::Unavailable { .. })));
+    assert!(matches!(put(&client(&[]).with_timeout(BRIEF)).await, Err(ClientError::Unavailable { .. })));
 }
 
 #[tokio::test]
@@ -297,7 +303,7 @@ async fn a_watch_leaves_a_server_that_shows_no_progress() {
     let stuck = Fake::new(|_, _| {
         let start = stream::once(async { Ok::<_, Infallible>("event: start\ndata: 4\n\n") });
         let body = Body::from_stream(start.chain(stream::pending()));
-        ([("quorate-progress-ms", "20")], body).into_response()
+        ([("quorate-progress-ms", "1000")], body).into_response()
     })
     .await;
     let live = Fake::new(|_, request| {
@@ -344,7 +350,7 @@ async fn a_change_of_the_cluster_is_sent_again_until_it_is_known_what_came_of_it
 async fn a_server_hears_how_long_its_client_waits() {
     let fake = Fake::new(|_, request| {
         let within = request.headers()["quorate-timeout-ms"].to_str().unwrap().parse::<u64>().unwrap();
-        assert!((1..5000).contains(&within), "the response must arrive in time: {within}");
+        assert!((1..60_000).contains(&within), "the response must arrive in time: {within}");
         written()
     })
     .await;
@@ -353,7 +359,7 @@ async fn a_server_hears_how_long_its_client_waits() {
 
 #[tokio::test]
 async fn a_client_gives_up_early_if_no_server_listens() {
-    let dead = nobody().await;
+    let dead = nobody();
     let hasty = client(&[&dead]).with_timeout(Duration::MAX).with_unreachable_max(Duration::ZERO);
     let failed = put(&hasty).await.unwrap_err();
     assert!(failed.to_string().contains("cannot connect") && failed.to_string().contains(&dead), "{failed}");

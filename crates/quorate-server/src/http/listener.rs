@@ -579,8 +579,12 @@ mod tests {
             let mut silent = TcpStream::connect(address).await.unwrap();
             assert_eq!(silent.read(&mut [0; 64]).await.unwrap(), 0);
         }
-        let mut plain = TcpStream::connect(address).await.unwrap();
-        plain.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
+        // The server runs on this thread. So the request is there before its time begins.
+        let mut plain = std::net::TcpStream::connect(address).unwrap();
+        let request = b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+        std::io::Write::write_all(&mut plain, request).unwrap();
+        plain.set_nonblocking(true).unwrap();
+        let mut plain = TcpStream::from_std(plain).unwrap();
         let mut answer = Vec::new();
         plain.read_to_end(&mut answer).await.unwrap();
         let answer = String::from_utf8(answer).unwrap();

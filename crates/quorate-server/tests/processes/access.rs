@@ -1,6 +1,7 @@
 //! Access tokens as an operator uses them: files, the environment, a lost admin, and logs.
 
 use std::fs;
+use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -11,7 +12,7 @@ use quorate_server::secret::Secret;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Server, output, quorate, stderr};
+use crate::cluster::{Cluster, Server, output, quorate, stderr, until};
 
 /// Runs a command with a token in its environment.
 async fn with_token(server: &Server, token: &str, args: &[&str]) -> Output {
@@ -24,7 +25,7 @@ async fn restart(server: &mut Server, file: &Path) {
     server.flags = vec!["--admin-token".to_owned(), file.to_str().unwrap().to_owned()];
     server.start();
     // It has no token, but is answered once the node runs.
-    while server.client().status(false).await.is_ok() || !file.exists() {}
+    until("the token", async || server.client().status(false).await.is_err() && file.exists()).await;
 }
 
 #[tokio::test]
@@ -90,9 +91,7 @@ async fn no_secret_reaches_a_log() {
         log
     });
     server.ok(&["init"]).await;
-    while !file.exists() {
-        let _ = server.client().status(false).await;
-    }
+    until("the token", async || file.exists()).await;
     let admin = Secret::read(&file).unwrap();
     let client = server.client().with_token(&admin);
     let writer = client.create_token(TokenRole::Write, "a").await.unwrap();
@@ -141,7 +140,8 @@ async fn the_token_of_a_file_from_before_protects_a_new_cluster_on_every_node() 
     for server in &servers {
         assert_eq!(code_for_strangers(&server.client()).await, "unauthorized");
         // A node that has not joined yet has no cluster to write to.
-        while server.client().with_token(&secret).put("k", "1".into()).await.is_err() {}
+        until("a write", async || server.client().with_token(&secret).put("k", "1".into()).await.is_ok())
+            .await;
     }
     let admin = servers[0].client().with_token(&secret);
     assert_eq!(admin.tokens().await.unwrap().len(), 1);
@@ -162,9 +162,7 @@ async fn nodes_that_share_a_missing_file_write_a_token_that_works() {
     fs::write(dir.path().join("admin.token.pending"), secret.reveal()).unwrap();
     let servers = guarded(dir.path(), 3, &file);
     servers[0].ok(&["init"]).await;
-    while !file.exists() {
-        let _ = servers[0].client().status(false).await;
-    }
+    until("the token", async || file.exists()).await;
     assert_eq!(Secret::read(&file).unwrap(), secret);
     assert_eq!(code_for_strangers(&servers[0].client()).await, "unauthorized");
     servers[0].client().with_token(&secret).put("k", "1".into()).await.unwrap();
@@ -182,25 +180,14 @@ async fn a_node_serves_no_strangers_until_its_token_file_is_usable() {
         let server = guarded(dir.path(), 1, &file).remove(0);
         server.ok(&["init"]).await;
         for command in [&["put", "k", "1"][..], &["get", "k", "--stale"], &["token", "list"], &["dump"]] {
-            // On a busy machine, the first response may take longer than a short timeout.
-            let mut timeout: u32 = 1;
-            let refused = loop {
-                let answer = server.quorate(&[command, &["--timeout", &timeout.to_string()]].concat()).await;
-                match answer.status.code() {
-                    Some(5) => break stderr(&answer),
-                    code => assert!(matches!(code, Some(6 | 7)), "{}", stderr(&answer)),
-                }
-                timeout *= 2;
-            };
+            let refused = server.gives_up(command).await;
             assert!(refused.contains("--admin-token"), "{refused}");
         }
         // The operator removes it, and need not restart the node.
         let removed = if content.is_some() { fs::remove_file(&file) } else { fs::remove_dir(&file) };
         removed.unwrap();
         assert_eq!(code_for_strangers(&server.client()).await, "unauthorized");
-        while !file.exists() {
-            let _ = server.client().status(false).await;
-        }
+        until("the token", async || file.exists()).await;
         let admin = server.client().with_token(&Secret::read(&file).unwrap());
         assert_eq!(admin.get("k", Consistency::Linearizable).await.unwrap(), None);
     }
@@ -213,8 +200,10 @@ async fn a_token_whose_secret_cannot_be_written_does_not_exist() {
     let failed = server.fails(1, &["token", "create", "--role", "admin", "--to", "no/such/folder"]).await;
     assert!(failed.contains("no/such/folder"), "{failed}");
     // The reader of the pipe has gone.
-    let (reader, writer) = std::io::pipe().unwrap();
+    let (reader, mut writer) = std::io::pipe().unwrap();
     drop(reader);
+    // A child that another test is starting has a copy of the reader for a moment.
+    while writer.write_all(b"\n").is_ok() {}
     let mut command = server.command(&["token", "create", "--role", "admin"]);
     let output = command.stdout(Stdio::from(writer)).stderr(Stdio::piped()).spawn().unwrap();
     let output = output.wait_with_output().await.unwrap();
@@ -238,7 +227,7 @@ async fn a_file_that_never_responds_keeps_no_node_from_serving_or_ending() {
 
     server.flags = ["--cert", pipe, "--key", pipe].map(str::to_owned).to_vec();
     server.start();
-    while tokio::net::TcpStream::connect(&server.client_addr).await.is_err() {}
+    until("it listens", async || tokio::net::TcpStream::connect(&server.client_addr).await.is_ok()).await;
     assert_eq!(server.terminate().await, Some(0));
     assert_eq!(quorate(&["status", "--server", &server.client_addr]).await.status.code(), Some(7));
 }

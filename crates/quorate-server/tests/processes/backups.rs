@@ -41,7 +41,10 @@ async fn scheduled_backups_replace_older_ones_and_report_failures() {
     // The directory is gone, and cannot be created. The backups that were there are not touched.
     let moved = place.path().join("moved");
     fs::rename(&dir, &moved).unwrap();
-    fs::write(&dir, "").unwrap();
+    while fs::write(&dir, "").is_err() {
+        // The node has created it again.
+        let _ = fs::remove_dir_all(&dir);
+    }
     until("a failure", async || metric(server, "quorate_backup_failures_total").await > Some(0)).await;
     server.says("the last scheduled backup failed").await;
     let newest = backups(&moved).pop_last().unwrap();

@@ -75,7 +75,7 @@ async fn the_address_of_another_member() {
 /// Each of several concurrent changes is made or rejected, and none is left unfinished.
 #[tokio::test]
 async fn membership_changes_at_the_same_time() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::steady(3).await;
     for id in [4, 5] {
         cluster.fresh(id).await;
         cluster.join(id).await.unwrap();
@@ -156,7 +156,7 @@ async fn a_start_with_nothing() {
 /// The cluster refuses to lose its quorum or its last voter.
 #[tokio::test]
 async fn removals_that_would_leave_no_quorum() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::steady(3).await;
     let leader = cluster.leader().await;
     let (dead, alive) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.server(dead).kill().await;
@@ -186,7 +186,7 @@ async fn a_learner_that_is_not_there() {
 /// A removed node is told so and keeps its data. Its id cannot be used again.
 #[tokio::test]
 async fn a_removed_node_and_its_number() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::steady(3).await;
     let removed = cluster.leader().await % 3 + 1;
     cluster.server(removed).kill().await;
     let leader = cluster.leader().await;
@@ -238,7 +238,7 @@ async fn two_processes_on_one_directory() {
     };
     assert_eq!(probe("/healthz").await, (200, "starting\n".to_owned()));
     assert_eq!(probe("/readyz").await, (503, "starting\n".to_owned()));
-    let said = second.fails(5, &["put", "k", "w", "--timeout", "1"]).await;
+    let said = second.gives_up(&["put", "k", "w"]).await;
     assert!(said.contains("the node is starting"), "{said}");
     cluster.put("k", "x").await;
     assert_eq!(cluster.server(1).terminate().await, Some(0));

@@ -1,11 +1,11 @@
 //! Clusters of real processes, for tests that stop, kill and damage them.
 
-use std::collections::BTreeSet;
-use std::net::TcpListener;
+use std::cell::RefCell;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_server::api::{Done, JoinRequest, MemberId, StatusReply};
@@ -13,10 +13,21 @@ use quorate_server::client::{Client, ClientError, Consistency};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStderr, Command};
 
 /// Timeout for everything in these tests, so that a test that hangs fails.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
+
+/// Flags with which a pause of a few seconds causes no election, and makes no member silent and no disk hang.
+pub(crate) const STEADY: [&str; 6] =
+    ["--heartbeat-ms", "250", "--election-min-ms", "3000", "--election-max-ms", "4000"];
+
+/// Interval at which a condition is checked. Without it, the checks take the processor from the nodes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Ports for the nodes. Linux gives none of them to a connection, or to a program that asks for any port, as the demo does.
+const PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
 /// The server program that is tested.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
@@ -59,6 +70,11 @@ impl Cluster {
     /// Starts a cluster with this number of voters, with ids from 1.
     pub(crate) async fn of(nodes: u64) -> Self {
         Self::with(nodes, PROGRAM.into(), &[]).await
+    }
+
+    /// The same with [`STEADY`], for a test that relies on who leads or who responds.
+    pub(crate) async fn steady(nodes: u64) -> Self {
+        Self::with(nodes, PROGRAM.into(), &STEADY).await
     }
 
     /// The same with another program, and flags for `serve`.
@@ -125,27 +141,17 @@ impl Cluster {
 
     /// Waits for another leader than `old`. The node that is asked may hear of it later than others.
     pub(crate) async fn leader_after(&self, old: u64) -> u64 {
-        let other = async {
-            loop {
-                match self.leader().await {
-                    leader if leader != old => break leader,
-                    _ => {}
-                }
-            }
-        };
-        tokio::time::timeout(LONG, other).await.expect("the leader stays")
+        let other = async || Some(self.leader().await).filter(|leader| *leader != old);
+        found("another leader", other).await
     }
 
-    /// Waits until the last contact of the leader with a member is older than any election timeout.
+    /// Waits until the last contact of the leader with a member is older than the election timeouts of [`STEADY`].
     pub(crate) async fn silent(&self, id: u64) {
-        loop {
+        until("a silent member", async || {
             let members = self.client.status(true).await.unwrap().members.members;
-            let contact =
-                members.iter().find(|member| member.id == id).and_then(|member| member.last_contact_ms);
-            if contact.is_some_and(|ms| ms > 1500) {
-                break;
-            }
-        }
+            members.iter().any(|member| member.id == id && member.last_contact_ms > Some(4500))
+        })
+        .await;
     }
 
     pub(crate) async fn put(&self, key: &str, value: &str) {
@@ -276,6 +282,25 @@ impl Server {
         output(&mut self.command(args)).await
     }
 
+    /// Runs a command that the node cannot complete, with a short timeout. Doubles it if the node itself did not respond in time.
+    pub(crate) async fn briefly(&self, args: &[&str]) -> Output {
+        let silence = format!("outcome unknown: {}: ", self.client_addr);
+        for timeout in ["2", "4", "8", "16"] {
+            let output = self.quorate(&[args, &["--timeout", timeout]].concat()).await;
+            if output.status.code() != Some(7) && !stderr(&output).contains(&silence) {
+                return output;
+            }
+        }
+        panic!("node {} does not respond to {args:?}", self.id);
+    }
+
+    /// Runs a command that must not be accepted until its time is up, and returns its error output.
+    pub(crate) async fn gives_up(&self, args: &[&str]) -> String {
+        let output = self.briefly(args).await;
+        assert_eq!(output.status.code(), Some(5), "{args:?}: {}", stderr(&output));
+        stderr(&output)
+    }
+
     /// Waits until `status` of this node shows this text.
     pub(crate) async fn says(&self, text: &str) {
         let status = async || String::from_utf8(self.quorate(&["status"]).await.stdout).unwrap();
@@ -323,13 +348,8 @@ impl Writer {
 
     /// Checks that one node has everything that was acknowledged so far.
     pub(crate) async fn compare(&self, server: &Server) {
-        let first = async {
-            // The first write may have met a node that was just killed.
-            while self.acknowledged.load(Ordering::SeqCst) == 0 {
-                server.status().await;
-            }
-        };
-        tokio::time::timeout(LONG, first).await.expect("no write is acknowledged");
+        // The first write may have met a node that was just killed.
+        until("an acknowledged write", async || self.acknowledged.load(Ordering::SeqCst) > 0).await;
         let acknowledged = self.acknowledged.load(Ordering::SeqCst);
         let printed = server.ok(&["range", "w/"]).await;
         let found: Vec<&str> = printed.lines().collect();
@@ -377,7 +397,30 @@ pub(crate) async fn signal(child: &Child, name: &str) {
 
 /// Repeats a check until it holds.
 pub(crate) async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    tokio::time::timeout(LONG, async { while !holds().await {} }).await.expect(what);
+    found(what, async || holds().await.then_some(())).await;
+}
+
+/// Repeats a search until it finds something.
+pub(crate) async fn found<T>(what: &str, find: impl AsyncFn() -> Option<T>) -> T {
+    let mut checks = tokio::time::interval(CHECK_INTERVAL);
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let search = async {
+        loop {
+            checks.tick().await;
+            if let Some(value) = find().await {
+                break value;
+            }
+        }
+    };
+    tokio::time::timeout(LONG * 2, search).await.expect(what)
+}
+
+/// Writes a script through another process. If this one had it open, a child of another test could inherit it, and the script
+/// could not be run ("Text file busy").
+pub(crate) async fn write_script(file: &Path, text: &str) {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"printf %s "$1" >"$0" && chmod 0700 "$0""#]).arg(file).arg(text);
+    assert!(output(&mut shell).await.status.success());
 }
 
 /// The status code and the text at a path of a server.
@@ -394,14 +437,20 @@ fn client(server: &str) -> Client {
     Client::new([server.to_owned()], LONG)
 }
 
-/// Returns an address that is free, and that no other test of this process uses.
+/// Returns an address that is free, and that no other test uses.
 pub(crate) fn free_address() -> String {
-    static GIVEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    static GIVEN: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static HELD: RefCell<Vec<TcpSocket>> = RefCell::default());
     loop {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        if GIVEN.lock().unwrap().insert(address.clone()) {
-            return address;
+        let port = PORTS.clone().nth(GIVEN.fetch_add(1, Ordering::SeqCst)).expect("no port is free");
+        let socket = TcpSocket::new_v4().unwrap();
+        if socket.bind(([127, 0, 0, 1], port).into()).is_ok() {
+            // Until this test ends, other runs of the tests cannot bind the port. A node can, because it sets this option too.
+            socket.set_reuseaddr(true).unwrap();
+            if cfg!(target_os = "linux") {
+                HELD.with_borrow_mut(|held| held.push(socket));
+            }
+            return format!("127.0.0.1:{port}");
         }
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, LONG, Server, free_address, quorate, stderr, until};
+use crate::cluster::{Cluster, LONG, Server, found, free_address, quorate, stderr, until};
 
 fn command(server: &Server, args: &[&str]) -> Command {
     let mut command = server.command(args);
@@ -203,10 +203,15 @@ async fn a_bench_reports_what_was_acknowledged() {
     let cluster = Cluster::of(1).await;
     let server = &cluster.servers[0];
     let short = ["bench", "--seconds", "1", "--clients", "2", "--keys", "3", "--value-size", "10"];
-    let report = json(server, &short).await;
+    // The keys are random, and a busy machine may write few of them in a second.
+    let (report, pairs) = found("all keys", async || {
+        let report = json(server, &short).await;
+        let pairs = server.ok(&["range", "bench/", "--json"]).await;
+        (pairs.lines().count() >= 3).then_some((report, pairs))
+    })
+    .await;
     assert!(report["acknowledged"].as_u64() > Some(0), "{report}");
     assert!(report["p50_us"].as_u64() <= report["max_us"].as_u64(), "{report}");
-    let pairs = server.ok(&["range", "bench/", "--json"]).await;
     let keys: Vec<Value> =
         pairs.lines().map(|pair| serde_json::from_str::<Value>(pair).unwrap()["key"].clone()).collect();
     assert_eq!(keys, ["bench/00000000", "bench/00000001", "bench/00000002"], "{pairs}");

@@ -7,7 +7,7 @@ use quorate_server::client::{Client, Consistency};
 use tempfile::TempDir;
 use tokio::process::Child;
 
-use crate::cluster::{LONG, free_address, program, quorate, signal, stderr};
+use crate::cluster::{LONG, free_address, program, quorate, signal, stderr, until};
 
 const COMPOSE: &str = include_str!("../../../../deploy/compose.yaml");
 const KUBERNETES: &str = include_str!("../../../../deploy/kubernetes.yaml");
@@ -64,10 +64,11 @@ impl Place {
     async fn form(&self, arguments: impl Fn(usize) -> String) -> [Child; 3] {
         let start = |id| start(&arguments(id));
         let mut nodes = [1, 2, 3].map(start);
-        let output = quorate(&["init", "--server", &self.clients[0]]).await;
+        // Without a timeout, the command would give the node only two seconds to start.
+        let output = quorate(&["init", "--server", &self.clients[0], "--timeout", "60"]).await;
         assert!(output.status.success(), "{}", stderr(&output));
         let client = Client::new(self.clients.clone(), LONG);
-        while voters(&client).await.len() < 3 {}
+        until("three voters", async || voters(&client).await.len() >= 3).await;
         client.put("k", "v".into()).await.unwrap();
 
         signal(&nodes[0], "TERM").await;
@@ -111,7 +112,7 @@ async fn the_stateful_set_makes_a_cluster() {
     nodes[1] = start(&arguments(2));
     let is_replaced =
         |now: &[NodeId]| now.len() == 3 && now.iter().filter(|id| before.contains(id)).count() == 2;
-    while !is_replaced(&voters(&client).await) {}
+    until("a new voter", async || is_replaced(&voters(&client).await)).await;
 }
 
 #[tokio::test]

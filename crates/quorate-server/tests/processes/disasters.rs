@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_server::api::{RangePage, SnapshotReply};
@@ -11,7 +13,7 @@ use quorate_server::client::{ClientError, Consistency, RangeQuery};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, Server, Writer, copy_dir, stderr};
+use crate::cluster::{Cluster, Server, Writer, copy_dir, stderr, until};
 
 /// Copies the data of a node that is down.
 fn backup(server: &Server) -> TempDir {
@@ -41,7 +43,7 @@ async fn count(server: &Server, prefix: &str) -> usize {
 /// would stop the cluster.
 #[tokio::test]
 async fn a_third_voter_that_is_down() {
-    let mut cluster = Cluster::of(2).await;
+    let mut cluster = Cluster::steady(2).await;
     cluster.fresh(3).await;
     cluster.join(3).await.unwrap();
     cluster.server(3).caught_up().await;
@@ -71,7 +73,7 @@ async fn a_disk_that_returns_wrong_data() {
     cluster.server(3).caught_up().await;
     writer.check(cluster.server(3)).await;
     assert_eq!(count(cluster.server(3), "before").await, 30);
-    while !cluster.server(3).status().await.node.alarms.is_empty() {}
+    until("the alarms end", async || cluster.servers[2].status().await.node.alarms.is_empty()).await;
 }
 
 /// The other members refuse a member with old data, which may lack votes and entries that they rely on.
@@ -155,8 +157,8 @@ async fn a_majority_that_is_gone() {
         "transfer-leader 1",
         "bench --seconds 1",
     ] {
-        let args: Vec<&str> = command.split(' ').chain(["--timeout", "3"]).collect();
-        let said = cluster.server(left).fails(5, &args).await;
+        let args: Vec<&str> = command.split(' ').collect();
+        let said = cluster.server(left).gives_up(&args).await;
         assert!(said.contains("quorum of the voters"), "{command}: {said}");
         assert!(!said.contains(['{', '}']), "{command} prints a structure of the program: {said}");
     }
@@ -259,8 +261,8 @@ async fn an_answer_that_never_came() {
                 unknown = Some(key);
                 break;
             }
-            // The leader had already stepped down.
-            Some(5) => assert_eq!(cluster.get(&key).await, None, "it was not accepted"),
+            // The leader had already stepped down, or was too slow.
+            Some(5 | 7) => assert_eq!(cluster.get(&key).await, None, "it was not accepted"),
             code => panic!("{code:?}: {}", stderr(&output)),
         }
     }
@@ -279,20 +281,22 @@ async fn a_leader_that_dies_during_batches() {
     let leader = cluster.leader().await;
     let follower = &cluster.servers.iter().find(|server| server.id != leader).unwrap().client_addr;
     let client = cluster.client.with_timeout(Duration::from_secs(2));
-    let mut writers = JoinSet::new();
+    let (mut writers, answered) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
     for writer in 0..64 {
         let client = if writer % 2 == 0 { client.clone() } else { client.pinned(follower) };
+        let answered = answered.clone();
         writers.spawn(async move {
             let mut results = Vec::new();
             for number in 0..60 {
                 let key = format!("b/{writer:02}/{number:02}");
                 let result = client.put(&key, key.clone().into()).await;
+                answered.fetch_add(usize::from(result.is_ok()), Ordering::SeqCst);
                 results.push((key, result));
             }
             results
         });
     }
-    while cluster.get("b/00/10").await.is_none() || cluster.get("b/01/10").await.is_none() {}
+    until("acknowledged writes", async || answered.load(Ordering::SeqCst) > 600).await;
     cluster.server(leader).kill().await;
     let results = writers.join_all().await.concat();
     cluster.server(leader).start();

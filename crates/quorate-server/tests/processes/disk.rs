@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quorate_node::AlarmKind;
 
-use crate::cluster::{Cluster, PROGRAM, Server, Writer, free_address, output, quorate, stderr};
+use crate::cluster::{Cluster, PROGRAM, Server, Writer, free_address, output, quorate, stderr, until};
 
 /// A short log, so that members that lag receive the whole state.
 const SHORT_LOG: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
@@ -234,7 +234,7 @@ async fn a_write_of_a_damaged_key_does_not_wait_for_a_leader() {
         server.quorate(&["get", "a", "--stale"]).await;
     }
     // The node may be the next leader, and could apply nothing after this write.
-    let refusal = stderr(&server.quorate(&["put", "a", "new", "--timeout", "2"]).await);
+    let refusal = stderr(&server.briefly(&["put", "a", "new"]).await);
     assert!(refusal.contains("needs a damaged part"), "{refusal}");
 }
 
@@ -245,10 +245,10 @@ async fn a_node_that_is_alone_serves_all_but_its_damaged_key() {
     let server = cluster.server(1);
     for round in ["first", "second"] {
         for args in [&["get", "a"][..], &["put", "a", "new"]] {
-            let output = server.quorate(&[args, &["--timeout", "2"]].concat()).await;
+            let output = server.briefly(args).await;
             assert!(!output.status.success(), "{args:?}");
         }
-        assert!(is_damaged(server).await);
+        until("the alarm", async || is_damaged(server).await).await;
         let said = server.fails(1, &["backup", "--to", "-", "--timeout", "60"]).await;
         assert!(said.contains("cannot read its state"), "{said}");
         server.ok(&["put", "c", round]).await;

@@ -1,13 +1,13 @@
 //! Members that run and respond, but are not fit to lead: a disk hangs, or a certificate has expired.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+
 use std::path::{Path, PathBuf};
 
 use quorate_node::AlarmKind;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, PROGRAM, Server, fetch, quorate, stderr, until};
+use crate::cluster::{Cluster, PROGRAM, STEADY, Server, fetch, quorate, stderr, until, write_script};
 
 /// A library that changes two things for a server. Syncs wait while the file `$DATA.hangs` exists, if their path contains its
 /// text. The date is twenty days later while the file `$DATA.later` exists.
@@ -55,8 +55,7 @@ async fn with_mishaps(dir: &Path, arguments: &str) -> PathBuf {
     assert!(compiled.status.success(), "{}", stderr(&compiled));
     // The arguments are `serve --id ID --data DIR …`.
     let variables = format!(r#"HANGS="$5.hangs" LATER="$5.later" LD_PRELOAD={}"#, library.display());
-    fs::write(&program, format!("#!/bin/sh\n{variables} exec {PROGRAM} \"$@\" {arguments}\n")).unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
+    write_script(&program, &format!("#!/bin/sh\n{variables} exec {PROGRAM} \"$@\" {arguments}\n")).await;
     program
 }
 
@@ -73,7 +72,7 @@ async fn alarms(server: &Server) -> Vec<AlarmKind> {
 #[tokio::test]
 async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &[]).await;
+    let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &STEADY).await;
     let [first, second, third] = &cluster.servers[..] else { panic!() };
     first.ok(&["transfer-leader", "1"]).await;
 
@@ -124,7 +123,7 @@ async fn with_certificates(dir: &Path) -> Cluster {
         assert!(done.status.success(), "{}", stderr(&done));
     }
     let files = format!("--peer-cert {tls}/node-$3.pem --peer-key {tls}/node-$3.key --peer-ca {tls}/ca.pem");
-    let mut cluster = Cluster::with(3, with_mishaps(dir, &files).await, &[]).await;
+    let mut cluster = Cluster::with(3, with_mishaps(dir, &files).await, &STEADY).await;
     cluster.server(1).ok(&["transfer-leader", "1"]).await;
     cluster
 }
@@ -142,7 +141,10 @@ async fn a_leader_whose_certificate_has_expired_hands_over() {
     expire(&cluster);
     let third = &cluster.servers[2];
     until("another leader", async || third.status().await.node.leader.is_some_and(|id| id != 1)).await;
-    assert!(fetch(&cluster.servers[0], "/readyz").await.1.contains("certificate has expired"));
+    until("the alarm", async || {
+        fetch(&cluster.servers[0], "/readyz").await.1.contains("certificate has expired")
+    })
+    .await;
 }
 
 #[tokio::test]

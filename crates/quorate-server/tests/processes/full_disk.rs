@@ -163,7 +163,7 @@ async fn a_state_is_sent_and_backed_up_from_a_disk_without_space_for_a_copy() {
     };
     drop(tokio::join!(cluster.join(2), receive));
     assert_eq!(cluster.servers[1].status().await.keys, 48);
-    assert!(!has_alarm(&cluster.servers[1], "snapshot").await);
+    until("the alarm ends", async || !has_alarm(&cluster.servers[1], "snapshot").await).await;
 }
 
 #[tokio::test]

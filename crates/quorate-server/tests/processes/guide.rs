@@ -9,7 +9,7 @@ use quorate_server::client::{Client, Consistency, RangeQuery};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use crate::cluster::{LONG, PROGRAM, free_address};
+use crate::cluster::{LONG, PROGRAM, free_address, until};
 
 const PAGE: &str = include_str!("../../docs/trouble.md");
 
@@ -60,12 +60,11 @@ impl Session {
     async fn begin(&mut self) {
         self.follow("The cluster of this page").await;
         let client = self.client("127.0.0.1:7400");
-        loop {
+        until("three voters", async || {
             let members = client.status(true).await.unwrap().members.members;
-            if members.iter().filter(|member| member.kind == MemberKind::Voter).count() == 3 {
-                break;
-            }
-        }
+            members.iter().filter(|member| member.kind == MemberKind::Voter).count() == 3
+        })
+        .await;
     }
 
     async fn run(&mut self, line: &str) {
@@ -132,7 +131,7 @@ async fn write(client: &Client, numbers: std::ops::Range<u64>) -> u64 {
 /// Returns the numbered keys of one node, whose values must match.
 async fn read(client: &Client) -> Vec<u64> {
     // A new node may still be joining.
-    while client.status(false).await.unwrap().node.role == Role::Uninitialized {}
+    until("a member", async || client.status(false).await.unwrap().node.role != Role::Uninitialized).await;
     let (mut numbers, mut start) = (Vec::new(), None);
     loop {
         let query = RangeQuery { prefix: "k/".to_owned(), start, ..RangeQuery::default() };

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, LONG, Writer, quorate, stderr};
 
 #[tokio::test]
 async fn a_cluster_of_three_serves_every_command() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::steady(3).await;
     let [one, two, three] = &cluster.servers[..] else { panic!("three servers") };
     assert!(one.ok(&["put", "greeting", "hello"]).await.starts_with("revision "));
     assert_eq!(two.ok(&["get", "greeting"]).await, "hello");
@@ -79,7 +79,7 @@ async fn heir_of(cluster: &Cluster, old: u64) -> u64 {
 /// On SIGTERM, the leader transfers leadership, so that the others do not have to wait for an election.
 #[tokio::test]
 async fn a_leader_that_is_told_to_end_hands_over() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::steady(3).await;
     let writer = Writer::start(&cluster);
     let leader = cluster.leader().await;
     assert_eq!(cluster.server(leader).terminate().await, Some(0));
@@ -130,7 +130,7 @@ async fn a_watch_leaves_a_node_that_hangs() {
 
 #[tokio::test]
 async fn leadership_is_handed_over_on_demand() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::steady(3).await;
     let leader = cluster.leader().await;
     let target = leader % 3 + 1;
     cluster.servers[0].ok(&["transfer-leader", &target.to_string()]).await;
@@ -140,7 +140,7 @@ async fn leadership_is_handed_over_on_demand() {
 /// Grows from one node to five and shrinks back to one during writes.
 #[tokio::test]
 async fn a_cluster_grows_and_shrinks_while_it_is_written_to() {
-    let mut cluster = Cluster::of(1).await;
+    let mut cluster = Cluster::steady(1).await;
     let writer = Writer::start(&cluster);
     for id in 2..=5 {
         let address = cluster.fresh(id).await.client_addr.clone();
@@ -177,7 +177,7 @@ async fn a_dead_member_is_replaced() {
 /// A leader that removes itself transfers leadership first.
 #[tokio::test]
 async fn a_leader_removes_itself() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::steady(3).await;
     let leader = cluster.leader().await;
     let _: Done = cluster.client.admin("remove", &MemberId { id: leader }).await.unwrap();
     assert_eq!(cluster.server(leader).ended().await, Some(8), "it is no longer a member");

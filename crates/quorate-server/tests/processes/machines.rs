@@ -7,7 +7,7 @@ use quorate_node::MemberKind;
 use quorate_server::api::Done;
 use serde_json::json;
 
-use crate::cluster::{LONG, Server, stderr};
+use crate::cluster::{Server, found, stderr};
 
 /// Starts three machines. The third has these flags too.
 async fn start(dir: &Path, flags: &[&str]) -> [Server; 3] {
@@ -24,20 +24,13 @@ async fn start(dir: &Path, flags: &[&str]) -> [Server; 3] {
 
 /// Waits until each machine has one member, which votes, and that of the third is none of the `former`. Returns its id.
 async fn third_voter(first: &Server, former: &[u64]) -> u64 {
-    let found = async {
-        loop {
-            let Ok(status) = first.client().status(true).await else { continue };
-            let members = status.members.members;
-            if let [_, _, third] = &members[..]
-                && members.iter().all(|member| member.kind == MemberKind::Voter)
-                && !status.members.joint
-                && !former.contains(&third.id)
-            {
-                break third.id;
-            }
-        }
-    };
-    tokio::time::timeout(LONG, found).await.expect("the third machine has no new voter")
+    found("a new voter on the third machine", async || {
+        let listed = first.client().status(true).await.ok()?.members;
+        let [_, _, third] = &listed.members[..] else { return None };
+        let do_all_vote = listed.members.iter().all(|member| member.kind == MemberKind::Voter);
+        (do_all_vote && !listed.joint && !former.contains(&third.id)).then_some(third.id)
+    })
+    .await
 }
 
 #[tokio::test]

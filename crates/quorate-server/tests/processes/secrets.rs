@@ -7,7 +7,7 @@ use quorate_node::tls::Authority;
 use quorate_server::access::TokenRole;
 use quorate_server::secret::Secret;
 
-use crate::cluster::{LONG, Server, output};
+use crate::cluster::{Server, found, output};
 
 const PASSWORD: &str = "hunter2hunter2";
 
@@ -156,8 +156,11 @@ async fn a_running_node_shows_no_secret_and_tells_strangers_no_details() {
     };
     fs::write(file("node.key"), &spoiled(&key)[0]).unwrap();
     server.signal("HUP").await;
-    let open = tokio::time::timeout(LONG, alarms(None)).await.unwrap();
-    assert!(open.contains("node.key: it is cut off"), "{open}");
+    // The node may have read the file while it was still empty.
+    let open = found("the cause", async || {
+        Some(alarms(None).await).filter(|open| open.contains("node.key: it is cut off"))
+    })
+    .await;
     assert_hidden(&key, &open, "/readyz");
 
     server.client().add_token(&token, TokenRole::Admin, "").await.unwrap();

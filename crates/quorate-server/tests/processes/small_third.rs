@@ -1,6 +1,5 @@
 //! Two machines with all data, and a small third that only stores the log.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use quorate_server::api::{Done, MemberId};
 use quorate_server::client::{Client, Consistency};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, fetch, stderr, until};
+use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, fetch, stderr, until, write_script};
 
 /// Short logs, so that snapshots replace them all the time. The third must keep what one of the others lacks all the same.
 const SHORT_LOG: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
@@ -28,9 +27,11 @@ async fn start_with(program: PathBuf) -> Cluster {
     third.flags.extend(["--log-only".to_owned(), "--join".to_owned(), member]);
     third.start();
     // Repeated until the change is finished. While it is not, both machines are needed.
-    while cluster.voters().await != [1, 2, 3]
-        || cluster.client.admin::<Done>("promote", &MemberId { id: 3 }).await.is_err()
-    {}
+    until("three voters", async || {
+        cluster.voters().await == [1, 2, 3]
+            && cluster.client.admin::<Done>("promote", &MemberId { id: 3 }).await.is_ok()
+    })
+    .await;
     cluster.servers.push(third);
     cluster.client = Client::new(cluster.servers.iter().map(|server| server.client_addr.clone()), LONG);
     cluster
@@ -49,6 +50,8 @@ async fn each_of_two_machines_can_fail_beside_a_small_third() {
         cluster.server(id).caught_up().await;
         writer.compare(cluster.server(id)).await;
     }
+    // The number of writes so far depends on the machine.
+    until("a snapshot", async || snapshot_bytes(&cluster.servers[2]) > 0).await;
     cluster.server(3).kill().await;
     cluster.put("without", "3").await;
     // The directory remembers that the node is log-only.
@@ -58,13 +61,21 @@ async fn each_of_two_machines_can_fail_beside_a_small_third() {
     cluster.put("without", "1").await;
     writer.check(cluster.server(2)).await;
 
-    let status = cluster.server(2).ok(&["status"]).await;
-    assert!(status.lines().any(|line| line.trim_start().starts_with("3  follower")), "{status}");
+    until("the third follows", async || {
+        let status = cluster.servers[1].ok(&["status"]).await;
+        status.lines().any(|line| line.trim_start().starts_with("3  follower"))
+    })
+    .await;
     let (code, refused) = fetch(cluster.server(3), "/v1/kv/without").await;
     assert!(code == 503 && refused.contains("only stores the log"), "{refused}");
-    let third = std::fs::read_dir(cluster.server(3).data.join("snapshots")).unwrap();
-    let bytes = third.map(|file| file.unwrap().metadata().unwrap().len()).max();
-    assert!(bytes.is_some_and(|bytes| bytes < 16 * 1024), "it has a snapshot of {bytes:?} bytes");
+    let bytes = snapshot_bytes(cluster.server(3));
+    assert!(bytes < 16 * 1024, "it has a snapshot of {bytes} bytes");
+}
+
+/// The size of the largest snapshot of a node, which may be deleting others.
+fn snapshot_bytes(server: &Server) -> u64 {
+    let files = std::fs::read_dir(server.data.join("snapshots")).unwrap();
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).max().unwrap_or(0)
 }
 
 #[tokio::test]
@@ -100,7 +111,7 @@ async fn the_small_third_is_ready_names_the_leader_and_guards_its_metrics() {
 #[tokio::test]
 async fn the_last_writes_survive_on_the_small_third() {
     let mut cluster = start().await;
-    let leader = cluster.leader().await;
+    let leader = cluster.leader_after(3).await;
     let other = 3 - leader;
     cluster.server(other).kill().await;
     for number in 0..200 {
@@ -123,7 +134,7 @@ async fn the_last_writes_survive_on_the_small_third() {
 #[tokio::test]
 async fn the_small_third_is_replaced_only_when_both_machines_hold_all_writes() {
     let mut cluster = start().await;
-    let leader = cluster.leader().await;
+    let leader = cluster.leader_after(3).await;
     let other = 3 - leader;
     cluster.server(other).kill().await;
     for number in 0..120 {
@@ -132,6 +143,7 @@ async fn the_small_third_is_replaced_only_when_both_machines_hold_all_writes() {
     let mut new = Server::new(4, cluster.servers[0].data.with_file_name("fourth"));
     new.flags = vec!["--log-only".to_owned()];
     new.start();
+    new.status().await;
     let replace = ["member", "replace", "3", &new.client_addr];
     let refused = cluster.server(leader).quorate(&replace).await;
     assert!(stderr(&refused).contains(&format!("node {other} must come back")), "{}", stderr(&refused));
@@ -152,7 +164,7 @@ async fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
         return;
     };
     let mut cluster = start_with(program).await;
-    let leader = cluster.leader().await;
+    let leader = cluster.leader_after(3).await;
     cluster.server(3 - leader).kill().await;
     let hasty = cluster.client.with_timeout(Duration::from_secs(2));
     let mut written = 0;
@@ -165,14 +177,17 @@ async fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
         assert!(written < 500, "it has no room for that");
     }
     assert_eq!(cluster.get("large").await.map(|value| value.len()), Some(500_000));
-    let status = cluster.server(leader).ok(&["status"]).await;
-    assert!(status.contains("node 3: the disk is full"), "{status}");
+    cluster.server(leader).says("node 3: the disk is full").await;
 
     cluster.server(3 - leader).start();
     cluster.server(3 - leader).caught_up().await;
     cluster.put("after", "1").await;
     // The third deletes its log once both machines have it. Until then, it cannot replace one of them.
-    while cluster.server(leader).ok(&["status"]).await.contains("node 3: the disk is full") {}
+    until("room on the third", async || {
+        let alarms = cluster.servers[2].status().await.node.alarms;
+        !alarms.iter().any(|alarm| alarm.text.contains("the disk is full"))
+    })
+    .await;
     cluster.server(leader).kill().await;
     cluster.put("after", "2").await;
     assert_eq!(cluster.get("after").await.as_deref(), Some("2"));
@@ -192,7 +207,6 @@ async fn on_small_disk(dir: &Path) -> Option<PathBuf> {
 exec unshare -r -m sh -c 'mkdir -p "$5" && mount -t tmpfs -o size=64m tmpfs "$5" && exec "$0" "$@"' {PROGRAM} "$@"
 "#
     );
-    std::fs::write(&program, script).unwrap();
-    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700)).unwrap();
+    write_script(&program, &script).await;
     Some(program)
 }

@@ -9,7 +9,7 @@ use quorate_node::tls::ClientTls;
 use quorate_server::client::Consistency;
 
 use crate::browser::Browser;
-use crate::cluster::{Server, quorate, stderr};
+use crate::cluster::{Server, quorate, stderr, until};
 
 /// Runs a command that must succeed.
 async fn run(args: &[&str]) {
@@ -63,12 +63,11 @@ async fn a_cluster_with_certificates_takes_two_more_commands() {
     assert!(error.starts_with("error: this server needs HTTPS") && error.contains("--ca"), "{error}");
     let secure = |server: &Server, ca: &Path| server.client().with_tls(ClientTls::open(ca).unwrap());
     let client = secure(&servers[0], &ca);
-    loop {
+    until("three voters", async || {
         let members = client.status(true).await.unwrap().members.members;
-        if members.iter().filter(|member| member.kind == MemberKind::Voter).count() == 3 {
-            break;
-        }
-    }
+        members.iter().filter(|member| member.kind == MemberKind::Voter).count() == 3
+    })
+    .await;
     client.put("k", "v".into()).await.unwrap();
     let mut browser = Browser::start().await;
     if let Some(browser) = &mut browser {
@@ -86,10 +85,13 @@ async fn a_cluster_with_certificates_takes_two_more_commands() {
         std::fs::copy(new.join(format!("node-1.{kind}")), tls.join(format!("node-1.{kind}"))).unwrap();
     }
     servers[0].signal("HUP").await;
-    while client.status(false).await.is_err() {}
+    until("the new certificate", async || client.status(false).await.is_ok()).await;
     // The members do not trust it, so they keep the old certificate.
-    let status = client.status(false).await.unwrap();
-    assert!(status.node.alarms.iter().any(|alarm| alarm.text.contains("not in use")), "{status:?}");
+    until("the alarm", async || {
+        let alarms = client.status(false).await.unwrap().node.alarms;
+        alarms.iter().any(|alarm| alarm.text.contains("not in use"))
+    })
+    .await;
     let read = secure(&servers[2], &ca).get("k", Consistency::Linearizable).await.unwrap();
     assert_eq!(read.unwrap().bytes, "v");
     assert_eq!(servers[0].terminate().await, Some(0), "SIGHUP did not end it");

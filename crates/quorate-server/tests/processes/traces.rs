@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use crate::cluster::{Cluster, PROGRAM};
+use crate::cluster::{Cluster, PROGRAM, STEADY};
 
 /// A span, and the node that sent it.
 struct Span {
@@ -53,7 +53,8 @@ async fn collector() -> (String, mpsc::UnboundedReceiver<Span>) {
 #[tokio::test]
 async fn a_write_has_one_trace_through_all_members() {
     let (address, mut received) = collector().await;
-    let mut cluster = Cluster::with(3, PROGRAM.into(), &["--trace-to", &address]).await;
+    let mut cluster =
+        Cluster::with(3, PROGRAM.into(), &[&STEADY[..], &["--trace-to", &address]].concat()).await;
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
     cluster.server(follower).client().put("k", "v".into()).await.unwrap();

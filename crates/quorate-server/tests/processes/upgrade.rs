@@ -10,7 +10,7 @@ use quorate_server::client::{Consistency, RangeQuery};
 use quorate_server::machine::KeyValue;
 use quorate_server::secret::Secret;
 
-use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, copy_dir, quorate, stderr};
+use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, quorate, stderr, until};
 
 /// A data directory of each version, written by [`write_data`]. The zeroes at the end of the log are left out.
 ///
@@ -73,7 +73,7 @@ async fn shows_mixed_versions(server: &Server, is_expected: bool) {
         let alarms = server.status().await.node.alarms;
         alarms.iter().any(|alarm| alarm.kind == AlarmKind::MixedVersions)
     };
-    while is_raised().await != is_expected {}
+    until("the alarm about versions", async || is_raised().await == is_expected).await;
 }
 
 /// Stops a node until the others have purged what it lacks, and starts it with another program. Returns whether that
@@ -82,9 +82,9 @@ async fn replace(cluster: &mut Cluster, id: u64, program: &Path) -> bool {
     assert_eq!(cluster.server(id).terminate().await, Some(0));
     let others = [id % 3 + 1, (id + 1) % 3 + 1];
     for other in others {
-        let last = cluster.server(other).status().await.node.last_log;
-        let purged = async { while cluster.server(other).status().await.node.purged < last {} };
-        tokio::time::timeout(LONG, purged).await.expect("the log is not purged");
+        let other = cluster.server(other);
+        let last = other.status().await.node.last_log;
+        until("the log is purged", async || other.status().await.node.purged >= last).await;
     }
     let server = cluster.server(id);
     server.program = program.to_owned();
