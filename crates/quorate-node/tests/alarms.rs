@@ -1,27 +1,15 @@
 //! What an operator is told: alarms, and the status of all members.
 
-use std::time::Duration;
-
 use quorate_node::{AlarmKind, Member, Node, Role, Status, Uid};
 
-use crate::common::{Place, Words, add, leader_of, numbered, within, words};
+use crate::common::{Place, Words, add, leader_of, numbered, repeat, until, within, world};
 
 /// Waits until a node has exactly these alarms.
 async fn raised(node: &Node<Words>, expected: &[AlarmKind]) {
-    within(async {
-        loop {
-            let alarms = node.status().alarms;
-            let kinds: Vec<AlarmKind> = alarms.iter().map(|alarm| alarm.kind).collect();
-            if kinds == expected {
-                break;
-            }
-            words(node).await;
-        }
-    })
-    .await;
+    until(|| node.status().alarms.iter().map(|alarm| &alarm.kind).eq(expected)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_silent_member_leaves_no_successor_until_it_is_back() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -44,20 +32,14 @@ async fn a_silent_member_leaves_no_successor_until_it_is_back() {
 
 /// Waits until the status of a node is as expected. The node may have no leader.
 async fn becomes(node: &Node<Words>, is_expected: impl Fn(&Status) -> bool) {
-    within(async {
-        while !is_expected(&node.status()) {
-            // Fails after a while if there is no leader.
-            let _ = node.read_within(|_| (), Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+    until(|| is_expected(&node.status())).await;
 }
 
 fn has(status: &Status, kind: AlarmKind) -> bool {
     status.alarms.iter().any(|alarm| alarm.kind == kind)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_follower_that_is_left_alone_knows_no_leader() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -83,7 +65,7 @@ async fn a_follower_that_is_left_alone_knows_no_leader() {
     assert!(follower.status().leader.is_some());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_leader_without_a_majority_leads_no_longer() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -105,7 +87,7 @@ async fn a_leader_without_a_majority_leads_no_longer() {
     becomes(&leader, |status| !has(status, AlarmKind::LostMajority) && status.leader.is_some()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_new_member_lacks_the_whole_log() {
     let place = Place::new();
     let node = place.cluster(1).await.remove(0);
@@ -119,7 +101,7 @@ async fn a_new_member_lacks_the_whole_log() {
     becomes(&node, |status| !has(status, AlarmKind::SilentMember)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn every_member_can_tell_how_the_others_are() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -135,19 +117,8 @@ async fn every_member_can_tell_how_the_others_are() {
     let dead = nodes.iter().position(|node| node.status().id == first.id).unwrap();
     within(nodes.remove(dead).abort()).await;
     let next = leader_of(&nodes[0], |leader| leader.id != first.id).await;
-    within(async {
-        loop {
-            let seen = nodes[0].cluster_status().await;
-            // The new leader may still be telling the others.
-            if seen.members.from == next.id {
-                assert!(seen.nodes.len() == 2 && seen.nodes.iter().all(|node| node.status.id != first.id));
-                assert!(
-                    seen.members.members.iter().any(|member| member.id == first.id),
-                    "it is still a member"
-                );
-                break;
-            }
-        }
-    })
-    .await;
+    // The new leader may still be telling the others.
+    let seen = repeat(async || nodes[0].cluster_status().await, |seen| seen.members.from == next.id).await;
+    assert!(seen.nodes.len() == 2 && seen.nodes.iter().all(|node| node.status.id != first.id));
+    assert!(seen.members.members.iter().any(|member| member.id == first.id), "it is still a member");
 }

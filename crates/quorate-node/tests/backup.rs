@@ -1,19 +1,19 @@
 //! Backups, and clusters that continue after the loss of all nodes or of a majority.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_node::site::fs;
 use quorate_node::{
     BackupError, BackupFile, BackupInfo, Node, NodeId, ProposeError, RecoverError, StateMachine, inspect,
     recover, restore,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::common::{Place, Words, add, copy, numbered, within, words};
+use crate::common::{Place, Words, add, copy, numbered, within, words, world};
 
 fn file(place: &Place) -> PathBuf {
     place.dir(0).with_extension("backup")
@@ -32,7 +32,7 @@ async fn stop(nodes: &[Node<Words>]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_backup_of_any_member_begins_a_new_cluster() {
     let place = Place::new();
     let (nodes, file) = (place.cluster(3).await, file(&place));
@@ -42,7 +42,7 @@ async fn a_backup_of_any_member_begins_a_new_cluster() {
         let info = within(node.backup_to(&file)).await.unwrap();
         assert_eq!(info, BackupInfo::read(&file).unwrap());
         assert_eq!((info.cluster_id, info.members.len()), (node.status().cluster_id, 3));
-        assert_eq!(info.bytes, fs::metadata(&file).unwrap().len());
+        assert_eq!(info.bytes, fs::metadata(&file).unwrap().len);
     }
     assert_eq!(acknowledged.len(), 27);
     add(&nodes[0], numbered("later", 3)).await;
@@ -77,7 +77,7 @@ impl StateMachine for Counter {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_damaged_or_foreign_file_is_named_and_leaves_nothing_behind() {
     let place = Place::new();
     let (node, file, dir) = (place.cluster(1).await.remove(0), file(&place), place.dir(7));
@@ -97,14 +97,14 @@ async fn a_damaged_or_foreign_file_is_named_and_leaves_nothing_behind() {
         let error = restore(&file, &dir, 1, Words::default()).unwrap_err();
         assert!(matches!(error, BackupError::Damaged { .. }), "{error}");
         assert!(error.to_string().contains(file.to_str().unwrap()), "{error}");
-        assert!(!dir.exists());
+        assert!(!fs::exists(&dir));
     }
     fs::write(&file, &whole).unwrap();
     let foreign = restore(&file, &dir, 1, Counter::default()).unwrap_err();
     assert!(matches!(foreign, BackupError::Damaged { .. }), "{foreign}");
     let missing = restore(file.with_extension("missing"), &dir, 1, Words::default()).unwrap_err();
     assert!(missing.to_string().contains("missing"), "{missing}");
-    assert_eq!(fs::read_dir(dir.parent().unwrap()).unwrap().count(), 2, "node 1 and the backup");
+    assert_eq!(fs::list(dir.parent().unwrap()).unwrap().len(), 2, "node 1 and the backup");
 
     let taken = restore(&file, place.dir(1), 1, Words::default()).unwrap_err();
     assert!(taken.to_string().contains("give another directory"), "{taken}");
@@ -112,7 +112,7 @@ async fn a_damaged_or_foreign_file_is_named_and_leaves_nothing_behind() {
     fs::create_dir_all(dir.with_extension("unfinished").join("log")).unwrap();
     restore(&file, &dir, 1, Words::default()).unwrap();
     // So can a snapshot be restored that is all that is left of a node.
-    let snapshot = fs::read_dir(place.dir(1).join("snapshots")).unwrap().next().unwrap().unwrap().path();
+    let snapshot = fs::list(place.dir(1).join("snapshots")).unwrap().remove(0).path;
     restore(snapshot, place.dir(6), 1, Words::default()).unwrap();
 }
 
@@ -132,7 +132,7 @@ fn a_backup_replaces_files_and_neither_links_nor_pipes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_unfinished_backup_never_replaces_a_good_one() {
     let place = Place::new();
     let (node, file) = (place.cluster(1).await.remove(0), file(&place));
@@ -145,7 +145,7 @@ async fn an_unfinished_backup_never_replaces_a_good_one() {
     let error = unfinished.finish().unwrap_err();
     assert!(matches!(error, BackupError::Damaged { .. }), "{error}");
     assert_eq!(BackupInfo::read(&file).unwrap(), good);
-    assert_eq!(fs::read_dir(file.parent().unwrap()).unwrap().count(), 2, "node 1 and the backup");
+    assert_eq!(fs::list(file.parent().unwrap()).unwrap().len(), 2, "node 1 and the backup");
 }
 
 /// A cluster of three whose nodes 1 and 2 have a newer log than node 3. All are stopped.
@@ -161,7 +161,7 @@ async fn lost_majority(place: &Place) -> (BTreeSet<String>, BTreeSet<String>) {
     (early, all)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_newest_survivor_goes_on_without_the_majority() {
     let place = Place::new();
     let (early, all) = lost_majority(&place).await;
@@ -203,7 +203,7 @@ async fn the_newest_survivor_goes_on_without_the_majority() {
     assert_eq!(words(&other).await, all);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_recovery_says_why_it_cannot_use_a_directory() {
     /// Its command is a flag, which no word decodes to.
     #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -246,14 +246,14 @@ async fn a_recovery_says_why_it_cannot_use_a_directory() {
 
 /// The id of the cluster changes before the members do. So a node whose recovery was interrupted cannot lead, and can be
 /// recovered again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_interrupted_recovery_is_repeated() {
     let place = Place::new();
     let (_, all) = lost_majority(&place).await;
     let half = place.dir(6);
     copy(&place.dir(1), &half);
     recover(place.dir(1), &[], 0, Words::default()).unwrap();
-    fs::copy(place.dir(1).join("identity"), half.join("identity")).unwrap();
+    copy(&place.dir(1).join("identity"), &half.join("identity"));
     let node = place.start(Node::builder(1, &half, place.addr(6))).await;
     let error = within(node.propose_within("w".into(), Duration::from_secs(2))).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotAccepted(_)), "{error}");

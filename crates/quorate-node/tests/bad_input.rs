@@ -1,17 +1,20 @@
 //! Mistakes of operators, and the errors that they get.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::time::Duration;
 
+use quorate_node::site::fs;
+use quorate_node::testing::World;
 use quorate_node::{
     BootstrapError, JoinError, Member, MemberKind, MembershipError, Node, ProposeError, Role, StartError,
     StopReason, Uid,
 };
 
-use crate::common::{DEADLINE, Place, Words, add, copy, leader_of, numbered, refused, within, words};
+use crate::common::{
+    DEADLINE, Place, Words, add, copy, leader_of, numbered, refused, repeat, within, words, world,
+};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_second_node_with_the_same_id_is_refused_and_the_first_goes_on() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -23,7 +26,7 @@ async fn a_second_node_with_the_same_id_is_refused_and_the_first_goes_on() {
 }
 
 /// The files are still open, so writes would succeed, and the next start would find none of them.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_whose_data_directory_is_moved_stops_and_continues_when_it_is_back() {
     let place = Place::new();
     let node = place.start(place.builder(1).bootstrap()).await;
@@ -44,7 +47,7 @@ async fn a_node_whose_data_directory_is_moved_stops_and_continues_when_it_is_bac
     assert_eq!(words(&place.restart(1).await).await, BTreeSet::from(["kept".to_owned()]));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_copied_data_directory_is_fenced_off_wherever_it_is_started() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -73,7 +76,7 @@ async fn a_node_that_joins_itself_under_another_name_is_told_so() {
     assert_eq!(error, JoinError::SelfConnection { addr: alias });
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_address_where_another_node_answers_gets_no_raft_message() {
     let place = Place::new();
     let nodes = place.cluster(1).await;
@@ -85,7 +88,7 @@ async fn an_address_where_another_node_answers_gets_no_raft_message() {
     assert_eq!((stranger.status().cluster_id, stranger.status().term), (None, 0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn two_clusters_never_mix_and_the_error_names_both() {
     let place = Place::new();
     let ours = place.start(place.builder(1).bootstrap()).await;
@@ -101,7 +104,7 @@ async fn two_clusters_never_mix_and_the_error_names_both() {
     assert!(refusals.iter().any(|(reason, count)| *reason == "wrong_cluster" && *count > 0), "{refusals:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn founding_twice_is_a_success_and_founding_elsewhere_is_not() {
     let place = Place::new();
     let one = place.start(place.builder(1).uninitialized()).await;
@@ -116,7 +119,7 @@ async fn founding_twice_is_a_success_and_founding_elsewhere_is_not() {
     assert_eq!(one.status().cluster_id, Some(cluster));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_empty_directory_is_not_guessed_about() {
     let place = Place::new();
     let error = refused(place.builder(1)).await;
@@ -124,7 +127,7 @@ async fn an_empty_directory_is_not_guessed_about() {
     assert!(error.to_string().contains("(bootstrap)") && error.to_string().contains("(join)"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn members_that_a_quorum_needs_cannot_be_removed() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -140,7 +143,7 @@ async fn members_that_a_quorum_needs_cannot_be_removed() {
     assert_eq!(within(stays.fetch_members()).await.unwrap().members.len(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_last_voter_stays() {
     let place = Place::new();
     let one = place.cluster(1).await.remove(0);
@@ -148,7 +151,7 @@ async fn the_last_voter_stays() {
     assert_eq!(within(one.remove(1)).await, Err(MembershipError::EmptyVoters));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_that_cannot_be_reached_does_not_become_a_voter() {
     let place = Place::new();
     let nodes = place.cluster(1).await;
@@ -159,7 +162,7 @@ async fn a_node_that_cannot_be_reached_does_not_become_a_voter() {
     assert!(within(nodes[0].propose("unaffected".into())).await.is_ok());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn changes_at_the_same_time_take_turns_and_repeated_ones_are_successes() {
     let place = Place::new();
     let one = place.cluster(1).await.remove(0);
@@ -183,11 +186,11 @@ async fn changes_at_the_same_time_take_turns_and_repeated_ones_are_successes() {
     assert_eq!(within(two.remove(4)).await, Ok(()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_change_whose_leader_dies_half_way_is_ended_by_the_next_leader() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
-    let _fourth = place.start(place.builder(4).join(place.addr(1))).await;
+    let _fourth = place.start(place.builder(4).join_as_learner(place.addr(1))).await;
     let old = leader_of(&nodes[0], |_| true).await;
     let (leader, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| node.status().id == old.id);
     let leader = leader.into_iter().next().unwrap();
@@ -198,7 +201,7 @@ async fn a_change_whose_leader_dies_half_way_is_ended_by_the_next_leader() {
     });
     // The leader may die before, during or after the change. The checks below must hold in each case.
     while !leader.members().joint && !asked.is_finished() {
-        tokio::task::yield_now().await;
+        World::pass(Duration::from_millis(1)).await;
     }
     within(leader.abort()).await;
     asked.abort();
@@ -212,7 +215,7 @@ async fn a_change_whose_leader_dies_half_way_is_ended_by_the_next_leader() {
     assert!(within(others[1].propose("on".into())).await.is_ok());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_removed_node_that_comes_back_is_told_and_keeps_its_data() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -224,11 +227,11 @@ async fn a_removed_node_that_comes_back_is_told_and_keeps_its_data() {
     let index = within(nodes[0].fetch_members()).await.unwrap().tombstones[0].index;
     let back = place.restart(3).await;
     assert_eq!(within(back.stopped()).await, StopReason::Removed { index });
-    assert!(place.dir(3).join("identity").exists() && place.dir(3).join("log").exists());
+    assert!(fs::exists(place.dir(3).join("identity")) && fs::exists(place.dir(3).join("log")));
     assert_eq!(nodes[0].status().term, term, "it disturbed nobody");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_removed_id_is_never_accepted_again_also_after_snapshots_and_restarts() {
     let place = Place::new();
     let mut nodes = place.cluster(2).await;
@@ -251,7 +254,7 @@ async fn a_removed_id_is_never_accepted_again_also_after_snapshots_and_restarts(
     assert!(told, "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_voter_with_a_wiped_disk_is_turned_away_and_can_be_replaced() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -285,7 +288,7 @@ async fn one_directory_serves_one_node_at_a_time() {
     assert!(within(node.propose("unaffected".into())).await.is_ok());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_may_be_shut_down_in_any_phase_and_by_many_at_once() {
     let place = Place::new();
     let fresh = place.start(place.builder(2).uninitialized()).await;
@@ -302,7 +305,7 @@ async fn a_node_may_be_shut_down_in_any_phase_and_by_many_at_once() {
 /// The offset of the format version in every file of a log, a vote or a snapshot.
 const VERSION_AT: usize = 8;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn what_a_newer_version_wrote_is_refused_file_by_file_and_left_alone() {
     let place = Place::new();
     let node = place.cluster(1).await.remove(0);
@@ -310,8 +313,8 @@ async fn what_a_newer_version_wrote_is_refused_file_by_file_and_left_alone() {
     within(node.snapshot()).await.unwrap();
     within(node.shutdown()).await;
     let folders = ["log", "snapshots"].map(|folder| place.dir(1).join(folder));
-    let files = folders.iter().flat_map(|folder| fs::read_dir(folder).unwrap());
-    let files = files.map(|file| file.unwrap().path()).filter(|path| {
+    let files = folders.iter().flat_map(|folder| fs::list(folder).unwrap());
+    let files = files.map(|file| file.path).filter(|path| {
         let name = path.file_name().unwrap().to_str().unwrap();
         ["log-", "vote.", "snapshot-"].iter().any(|kind| name.starts_with(kind))
     });
@@ -332,7 +335,7 @@ async fn what_a_newer_version_wrote_is_refused_file_by_file_and_left_alone() {
     assert_eq!(words(&node).await, acknowledged);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_command_beyond_the_limit_is_refused_before_the_log() {
     let place = Place::new();
     let nodes = place.cluster_of(2, |builder| builder.command_bytes_max(1000)).await;
@@ -345,7 +348,7 @@ async fn a_command_beyond_the_limit_is_refused_before_the_log() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_leader_holds_others_to_its_limit() {
     let place = Place::new();
     let one = place.start(place.builder(1).command_bytes_max(1000).bootstrap()).await;
@@ -355,7 +358,7 @@ async fn the_leader_holds_others_to_its_limit() {
     drop(one);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_panic_of_the_state_machine_stops_the_node_and_names_the_index() {
     let place = Place::new();
     let node = place.cluster(1).await.remove(0);
@@ -369,7 +372,7 @@ async fn a_panic_of_the_state_machine_stops_the_node_and_names_the_index() {
     assert!(reason.to_string().contains(&format!("--skip-entry {entry}")), "{reason}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn more_proposals_than_allowed_are_refused_with_a_time_to_come_back() {
     let place = Place::new();
     let node = place.start(place.builder(1).in_flight_max(1, 64 * 1024 * 1024).bootstrap()).await;
@@ -393,7 +396,7 @@ async fn more_proposals_than_allowed_are_refused_with_a_time_to_come_back() {
     assert_eq!((node.status().in_flight, node.status().in_flight_bytes), (0, 0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn proposals_whose_callers_gave_up_count_until_they_are_applied() {
     let place = Place::new();
     let second = Duration::from_secs(1);
@@ -410,13 +413,7 @@ async fn proposals_whose_callers_gave_up_count_until_they_are_applied() {
     let error = within(nodes[0].propose("one too many".into())).await.unwrap_err();
     assert!(matches!(error, ProposeError::Overloaded { .. }), "{error}");
     let _back = place.start(with(place.builder(2))).await;
-    let answered = within(async {
-        loop {
-            match nodes[0].propose("room again".into()).await {
-                Err(ProposeError::Overloaded { .. }) => {}
-                answer => return answer,
-            }
-        }
-    });
+    let again = async || nodes[0].propose("room again".into()).await;
+    let answered = repeat(again, |answer| !matches!(answer, Err(ProposeError::Overloaded { .. })));
     assert_eq!(answered.await, Ok(5));
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_node::{MemberKind, Node, ProposeError, ReadError, Role, StopReason};
 
-use crate::common::{DEADLINE, Place, add, leader_of, numbered, within, words};
+use crate::common::{DEADLINE, Place, add, leader_of, numbered, until, within, words, world};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_form_a_cluster_and_each_takes_proposals_and_reads() {
@@ -20,11 +20,8 @@ async fn three_nodes_form_a_cluster_and_each_takes_proposals_and_reads() {
             assert_eq!(words(reader).await, expected, "a read sees what was acknowledged before it");
         }
     }
-    let members = within(nodes[2].fetch_members()).await.unwrap();
-    assert_eq!(members.members.len(), 3);
-    assert!(
-        members.members.iter().all(|member| member.kind == MemberKind::Voter && member.matched.is_some())
-    );
+    let members = within(nodes[2].fetch_members()).await.unwrap().members;
+    assert_eq!(members.iter().map(|member| member.kind).collect::<Vec<_>>(), [MemberKind::Voter; 3]);
     let clusters: BTreeSet<_> = nodes.iter().map(|node| node.status().cluster_id.unwrap()).collect();
     assert_eq!(clusters.len(), 1);
 }
@@ -41,11 +38,13 @@ async fn one_node_is_a_cluster_and_remembers() {
     assert_eq!(node.status().incarnation, 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_leader_that_dies_is_followed_by_another_and_nothing_acknowledged_is_lost() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
     let mut acknowledged = add(&nodes[1], numbered("before", 20)).await;
+    let members = within(nodes[2].fetch_members()).await.unwrap().members;
+    assert!(members.iter().all(|member| member.matched.is_some()), "the leader knows the progress");
     let old = leader_of(&nodes[0], |_| true).await;
     let dead = nodes.remove(nodes.iter().position(|node| node.status().id == old.id).unwrap());
     within(dead.abort()).await;
@@ -61,7 +60,7 @@ async fn a_leader_that_dies_is_followed_by_another_and_nothing_acknowledged_is_l
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn all_nodes_die_at_once_and_come_back_with_everything_that_was_acknowledged() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -76,7 +75,7 @@ async fn all_nodes_die_at_once_and_come_back_with_everything_that_was_acknowledg
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_that_was_away_catches_up_by_snapshot_while_writes_go_on() {
     let place = Place::new();
     let with = |builder: quorate_node::Builder| builder.snapshot_every(50).snapshot_keep(10);
@@ -93,20 +92,20 @@ async fn a_node_that_was_away_catches_up_by_snapshot_while_writes_go_on() {
     acknowledged.extend(add(&nodes[1], numbered("meanwhile", 30)).await);
     assert!(words(&back).await.is_superset(&acknowledged));
     assert_eq!(acknowledged.len(), 150);
-    let status = back.status();
-    assert!(status.snapshot >= Some(at + 100), "it must have come by snapshot: {status:?}");
+    // It must have come by snapshot.
+    until(|| back.status().snapshot >= Some(at + 100)).await;
     let newcomer = place.start(with(place.builder(4)).join(place.addr(2))).await;
     assert!(
         words(&newcomer).await.is_superset(&acknowledged),
         "one that was never there catches up likewise"
     );
-    assert!(newcomer.status().snapshot >= Some(at + 100), "{:?}", newcomer.status());
+    until(|| newcomer.status().snapshot >= Some(at + 100)).await;
     within(back.abort()).await;
     let again = place.start(with(place.builder(3))).await;
     assert!(words(&again).await.is_superset(&acknowledged), "and it stays on the disk");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn shutdown_hands_leadership_over_and_frees_everything() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -125,7 +124,7 @@ async fn shutdown_hands_leadership_over_and_frees_everything() {
     assert!(words(&back).await.contains("on"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_whose_last_handle_is_dropped_frees_its_directory() {
     let place = Place::new();
     let node = place.cluster(1).await.remove(0);
@@ -140,10 +139,11 @@ async fn a_node_whose_last_handle_is_dropped_frees_its_directory() {
     assert_eq!(words(&back).await.len(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_cluster_grows_from_one_to_five_and_shrinks_to_one_while_it_is_written_to() {
     let place = Place::new();
     let first = place.cluster(1).await.remove(0);
+    world::slow_down();
     let writer = tokio::spawn({
         let first = first.clone();
         async move {
@@ -151,8 +151,7 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_to_one_while_it_is_written
             let mut words = numbered("w", usize::MAX);
             while !first.read_stale(|words| words.0.contains("enough")) {
                 acknowledged.extend(add(&first, words.next()).await);
-                // A stopped node refuses at once. If the test fails, its runtime can still end this task.
-                tokio::task::yield_now().await;
+                world::pause().await;
             }
             acknowledged
         }
@@ -175,7 +174,7 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_to_one_while_it_is_written
     assert!(words(&first).await.is_superset(&acknowledged));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_dead_member_is_replaced_by_a_new_node() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -192,7 +191,7 @@ async fn a_dead_member_is_replaced_by_a_new_node() {
     assert_eq!(words(&fresh).await, acknowledged);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_that_comes_back_at_another_address_is_found_again() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -202,11 +201,12 @@ async fn a_node_that_comes_back_at_another_address_is_found_again() {
     let moved = place.start(moved).await;
     let acknowledged = add(&nodes[0], numbered("w", 5)).await;
     assert!(words(&moved).await.is_superset(&acknowledged));
+    until(|| moved.members().members[2].member.peer_addr == place.addr(6)).await;
     let members = within(moved.fetch_members()).await.unwrap();
     assert_eq!(members.members[2].member.peer_addr, place.addr(6));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn leadership_moves_where_it_is_told_to_go_from_any_node() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -216,7 +216,7 @@ async fn leadership_moves_where_it_is_told_to_go_from_any_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn without_a_majority_nothing_is_accepted_and_stale_reads_go_on() {
     let place = Place::new();
     let nodes = place.cluster(3).await;

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::common::{DEADLINE, Place, within};
+use crate::common::{DEADLINE, Place, repeat, until, within, world};
 
 /// The types of a program, and its behaviour.
 trait Program: Send + Sync + 'static {
@@ -104,7 +104,7 @@ impl Program for InPostcard {
     type Response = usize;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_command_that_would_not_read_back_is_refused_by_every_node_and_harms_none() {
     let place = Place::new();
     let nodes = pair::<InPostcard>(&place).await;
@@ -136,7 +136,7 @@ impl Program for InJson {
     const FORMAT: Format = Format::Json;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn in_json_such_commands_are_applied_as_they_are() {
     let place = Place::new();
     let nodes = pair::<InJson>(&place).await;
@@ -182,7 +182,7 @@ impl Program for Answering {
     type Response = Even;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_response_that_cannot_be_encoded_is_an_error_for_its_caller_alone() {
     let place = Place::new();
     let nodes = pair::<Answering>(&place).await;
@@ -229,7 +229,7 @@ impl Program for New {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_new_variant_waits_for_the_last_member_to_be_upgraded() {
     let place = Place::new();
     let [one, two] = pair::<Old>(&place).await;
@@ -249,16 +249,16 @@ async fn a_new_variant_waits_for_the_last_member_to_be_upgraded() {
     let two = start::<New>(place.builder(2)).await;
     // An upgraded member reports its version. Until then, the error may name that member itself. If the leader changes, the
     // outcome can remain unknown.
-    let refused = async || {
-        within(async {
-            loop {
-                match two.propose_within(NewCommand::Clear, Duration::from_secs(2)).await {
-                    Err(ProposeError::TooNew { member: 1 | 2, .. } | ProposeError::OutcomeUnknown(_)) => {}
-                    refused => return refused,
-                }
-            }
-        })
-        .await
+    let refused = || {
+        repeat(
+            async || two.propose_within(NewCommand::Clear, Duration::from_secs(2)).await,
+            |result| {
+                !matches!(
+                    result,
+                    Err(ProposeError::TooNew { member: 1 | 2, .. } | ProposeError::OutcomeUnknown(_))
+                )
+            },
+        )
     };
     assert_eq!(refused().await, too_new(3), "a learner applies commands too");
     // A member that is down may return with the old program. It must not lead: a command that was sent to it would be in
@@ -268,14 +268,8 @@ async fn a_new_variant_waits_for_the_last_member_to_be_upgraded() {
     assert_eq!(refused().await, too_new(3));
 
     let learner = start::<New>(place.builder(3)).await;
-    let accepted = within(async {
-        loop {
-            match learner.propose(NewCommand::Clear).await {
-                Err(ProposeError::TooNew { member: 3, .. }) => {}
-                accepted => return accepted,
-            }
-        }
-    });
+    let clear = async || learner.propose(NewCommand::Clear).await;
+    let accepted = repeat(clear, |result| !matches!(result, Err(ProposeError::TooNew { member: 3, .. })));
     assert_eq!(accepted.await, Ok(3));
     let commands = [NewCommand::Add(1), NewCommand::Add(2), NewCommand::Clear];
     for node in [&one, &two, &learner] {
@@ -283,7 +277,7 @@ async fn a_new_variant_waits_for_the_last_member_to_be_upgraded() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_with_an_older_program_is_told_so_when_it_joins() {
     let place = Place::new();
     let _one = start::<New>(place.builder(1).bootstrap()).await;
@@ -325,7 +319,7 @@ impl Program for TimedJobs {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_field_with_a_default_may_be_added_in_json() {
     let place = Place::new();
     let [one, two] = pair::<Jobs>(&place).await;
@@ -335,14 +329,8 @@ async fn a_field_with_a_default_may_be_added_in_json() {
     let start = |id| start::<TimedJobs>(place.builder(id));
     let (one, two) = tokio::join!(start(1), start(2));
     let new = TimedJob { name: "new".to_owned(), seconds: 5 };
-    let accepted = within(async {
-        loop {
-            match two.propose(new.clone()).await {
-                Err(ProposeError::TooNew { .. }) => {}
-                accepted => return accepted,
-            }
-        }
-    });
+    let propose = async || two.propose(new.clone()).await;
+    let accepted = repeat(propose, |result| !matches!(result, Err(ProposeError::TooNew { .. })));
     assert_eq!(accepted.await, Ok(2));
     for node in [&one, &two] {
         assert_eq!(kept(node).await, [TimedJob { name: "old".to_owned(), seconds: 0 }, new.clone()]);
@@ -370,23 +358,27 @@ impl Program for Mended {
 }
 
 /// Creates three voters that cannot continue: all have an entry that the leader could not apply. Returns the entry.
-async fn poisoned(place: &Place) -> EntryId {
+///
+/// A follower that proposes it may send it again to the next leader. The log then has a second entry with that command.
+async fn poisoned(place: &Place, is_forwarded: bool) -> EntryId {
     let [one, two] = pair::<Broken>(place).await;
     let three = start::<Broken>(place.builder(3).join(place.addr(1))).await;
     within(one.promote_within(3, DEADLINE)).await.unwrap();
     assert_eq!(within(one.propose("before".to_owned())).await, Ok(1));
-    let error = within(two.propose("poison".to_owned())).await.unwrap_err();
+    let error =
+        within(if is_forwarded { &two } else { &one }.propose("poison".to_owned())).await.unwrap_err();
     assert!(!error.is_safe_to_retry(), "{error}");
     let reason = within(one.stopped()).await;
     let StopReason::CannotApply { entry, .. } = reason else { panic!("{reason}") };
     // The others take over and stop too. The last one keeps running, because it has no majority.
+    until(|| two.stop_reason().or(three.stop_reason()).is_some()).await;
     for node in [two, three] {
         within(node.abort()).await;
     }
     entry
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_stops_at_the_same_entry_until_it_skips_it() {
     let place = Place::new();
     let node = start::<Broken>(place.builder(1).bootstrap()).await;
@@ -411,10 +403,10 @@ async fn a_node_stops_at_the_same_entry_until_it_skips_it() {
     assert_eq!(kept(&node).await, ["before", "after"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_entry_at_which_every_member_stopped_is_skipped_by_all() {
     let place = Place::new();
-    let entry = poisoned(&place).await;
+    let entry = poisoned(&place, false).await;
     let wrong = EntryId { index: entry.index - 1, ..entry };
     let refused = within(place.builder(1).skip_entry(wrong).start(Kept::<Broken>(Vec::new()))).await;
     assert!(matches!(refused, Err(StartError::OtherEntry { wanted, .. }) if wanted == wrong));
@@ -437,10 +429,10 @@ async fn an_entry_at_which_every_member_stopped_is_skipped_by_all() {
     assert_eq!(kept(&start(4).await).await, ["before", "after"], "the same options serve every node");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn members_that_skipped_an_entry_and_one_that_applied_it_never_mix() {
     let place = Place::new();
-    let entry = poisoned(&place).await;
+    let entry = poisoned(&place, false).await;
     let skips = |id| start::<Broken>(place.builder(id).skip_entry(entry));
     let (one, two, three) = tokio::join!(skips(1), skips(2), start::<Mended>(place.builder(3)));
     assert_eq!(within(one.propose("after".to_owned())).await, Ok(2));
@@ -450,10 +442,10 @@ async fn members_that_skipped_an_entry_and_one_that_applied_it_never_mix() {
     assert!(three.read_stale(|kept| !kept.0.contains(&"after".to_owned())), "it is sent nothing");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_program_that_applies_the_entry_needs_to_skip_nothing() {
     let place = Place::new();
-    poisoned(&place).await;
+    poisoned(&place, true).await;
     let start = |id| start::<Mended>(place.builder(id));
     let (one, two, three) = tokio::join!(start(1), start(2), start(3));
     assert_eq!(within(three.propose("after".to_owned())).await, Ok(3));

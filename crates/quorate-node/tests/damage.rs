@@ -1,14 +1,14 @@
 //! States on disk that are damaged while their nodes run.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_node::site::fs;
 use quorate_node::{AlarmKind, ProposeError};
 
 use crate::common::book::{OnDisk, add, cut_power, start, words};
-use crate::common::{DEADLINE, Place, numbered, until, within};
+use crate::common::{DEADLINE, Place, numbered, repeat, until, within, world};
 use crate::on_disk::{cluster, state_of, with_short_logs};
 
 fn alarm(node: &OnDisk) -> Option<String> {
@@ -33,10 +33,10 @@ async fn replaced(node: &OnDisk) {
 }
 
 async fn lead(node: &OnDisk, id: u64) {
-    while within(node.transfer_leader(id)).await.is_err() {}
+    repeat(async || node.transfer_leader(id).await, Result::is_ok).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_leader_replaces_its_state_wherever_it_finds_damage() {
     let place = Place::new();
     let nodes = cluster(&place, 3).await;
@@ -74,7 +74,7 @@ async fn a_leader_replaces_its_state_wherever_it_finds_damage() {
     assert_eq!(words(&start(place.builder(1), &Arc::default()).await).await, all);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_member_is_added_although_the_state_of_the_leader_cannot_be_sent() {
     let place = Place::new();
     let all = with_short_logs(&place).await;
@@ -89,7 +89,7 @@ async fn a_member_is_added_although_the_state_of_the_leader_cannot_be_sent() {
     assert_eq!(words(&first).await, all);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_damaged_majority_goes_on_and_is_repaired_when_an_intact_member_returns() {
     let place = Place::new();
     let nodes = cluster(&place, 3).await;
@@ -99,7 +99,7 @@ async fn a_damaged_majority_goes_on_and_is_repaired_when_an_intact_member_return
     all.append(&mut add(&nodes[0], numbered("damaged", 10)).await);
     for node in &nodes[..2] {
         assert_eq!(words(node).await, all);
-        assert!(alarm(node).is_some_and(|text| text.contains("a rotten page")));
+        until(|| alarm(node).is_some_and(|text| text.contains("a rotten page"))).await;
     }
     let _third = start(place.builder(3), &Arc::default()).await;
     for node in &nodes[..2] {
@@ -108,7 +108,7 @@ async fn a_damaged_majority_goes_on_and_is_repaired_when_an_intact_member_return
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_only_state_is_kept_and_stays_readable() {
     for has_log_only in [false, true] {
         let place = Place::new();
@@ -122,7 +122,7 @@ async fn the_only_state_is_kept_and_stays_readable() {
         read_rot(&node);
         let all = add(&node, numbered("w", 3)).await;
         assert_eq!(words(&node).await, all);
-        assert!(alarm(&node).is_some_and(|text| text.contains("restore a backup")));
+        until(|| alarm(&node).is_some_and(|text| text.contains("restore a backup"))).await;
 
         let is_stuck = |node: &OnDisk| alarm(node).is_some_and(|text| text.contains("--skip-entry"));
         tokio::select! {

@@ -11,13 +11,13 @@ use quorate_node::{
     ReadError, Role, Snapshot, StateMachine, StopReason, Uid,
 };
 
-use crate::common::{Place, within};
+use crate::common::{Place, repeat, until, within, world};
 
 fn member(place: &Place, id: u64) -> Member {
     Member::new(Uid(id.into()), place.addr(id))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn every_request_to_a_node_without_a_cluster_says_so() {
     let place = Place::new();
     let node = place.start(place.builder(1).uninitialized()).await;
@@ -39,7 +39,7 @@ async fn every_request_to_a_node_without_a_cluster_says_so() {
     assert!(node.read_stale(|words| words.0.is_empty()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn every_request_to_a_stopped_node_says_so() {
     let place = Place::new();
     let node = place.start(place.builder(1).bootstrap()).await;
@@ -57,11 +57,12 @@ async fn every_request_to_a_stopped_node_says_so() {
     assert!(node.read_stale(|words| words.0.contains("kept")), "what it held can still be looked at");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn leadership_goes_to_voters_alone() {
     let place = Place::new();
     let one = place.start(place.builder(1).bootstrap()).await;
     let two = place.start(place.builder(2).join_as_learner(place.addr(1))).await;
+    until(|| two.status().leader.is_some()).await;
     for node in [&one, &two] {
         assert_eq!(within(node.transfer_leader(9)).await, Err(MembershipError::UnknownNode { id: 9 }));
         assert_eq!(within(node.transfer_leader(2)).await, Err(MembershipError::NotVoter { id: 2 }));
@@ -118,7 +119,7 @@ impl Snapshot for Stubborn {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_snapshot_that_cannot_be_written_leaves_the_one_before_and_the_node_running() {
     let place = Place::new();
     let machine = Stubborn::default();
@@ -149,7 +150,7 @@ async fn a_snapshot_that_cannot_be_written_leaves_the_one_before_and_the_node_ru
 }
 
 /// A caller with a shorter timeout than the node learns the reason, and that nothing has changed.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn without_a_majority_every_request_says_so_in_the_time_of_its_caller() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -162,7 +163,8 @@ async fn without_a_majority_every_request_says_so_in_the_time_of_its_caller() {
     };
     // Entries that the leader accepted before it noticed the loss have an unknown outcome.
     let leader = nodes[0].with_timeout(Duration::from_secs(3));
-    while let Err(ProposeError::OutcomeUnknown(_)) = within(leader.propose("early".into())).await {}
+    let early = async || leader.propose("early".into()).await;
+    repeat(early, |result| !matches!(result, Err(ProposeError::OutcomeUnknown(_)))).await.unwrap_err();
     // Each waits for the whole timeout.
     let requests = async {
         tokio::join!(leader.propose("late".into()), leader.read(|_| ()), leader.remove(2), leader.promote(2))

@@ -1,16 +1,16 @@
 //! Members and strangers: nodes that lost their disk, run on an older copy of it, or moved.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_node::site::fs;
 use quorate_node::{
     BootstrapError, Builder, JoinError, MembershipError, Node, NodeId, ReadError, StartError, StopReason,
     create_cluster,
 };
 
-use crate::common::{Place, Words, add, copy, numbered, refused, within, words};
+use crate::common::{Place, Words, add, copy, numbered, refused, until, within, words, world};
 
 /// Node `id` with its own data, at the address of node `at`.
 fn moved(place: &Place, id: NodeId, at: NodeId) -> Builder {
@@ -24,7 +24,7 @@ fn put_back(copy_of: &Path, dir: &Path) {
     copy(copy_of, dir);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_founder_that_lost_its_disk_does_not_found_a_second_cluster() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -54,7 +54,7 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_cluster() {
     assert_eq!(words(&nodes[0]).await, acknowledged);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_same_call_on_every_node_founds_one_cluster() {
     let place = Place::new();
     let start = |id| {
@@ -71,7 +71,7 @@ async fn the_same_call_on_every_node_founds_one_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_founder_waits_for_the_others_to_answer() {
     let place = Place::new();
     let mut missing = [place.addr(2), place.addr(3)];
@@ -82,7 +82,7 @@ async fn a_founder_waits_for_the_others_to_answer() {
     assert_eq!(*addr, missing.join(", "));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_older_copy_of_a_data_directory_is_refused_by_the_other_members() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -102,7 +102,7 @@ async fn an_older_copy_of_a_data_directory_is_refused_by_the_other_members() {
     assert_eq!(words(&nodes[0]).await, acknowledged);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_that_contradicts_its_leader_stops_and_answers_no_linearizable_read() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -134,7 +134,7 @@ async fn a_node_that_contradicts_its_leader_stops_and_answers_no_linearizable_re
     assert!(add(&second, numbered("on", 1)).await.len() == 1, "the others go on");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_whose_cluster_went_on_without_it_says_so() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -151,7 +151,7 @@ async fn a_node_whose_cluster_went_on_without_it_says_so() {
     assert!(within(others[0].propose("on".into())).await.is_ok(), "they vouch for each other");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_lone_leader_that_moved_is_known_by_its_new_address() {
     let place = Place::new();
     let node = place.cluster(1).await.remove(0);
@@ -159,15 +159,12 @@ async fn a_lone_leader_that_moved_is_known_by_its_new_address() {
     let node = place.start(moved(&place, 1, 6)).await;
     // A node that joins through the new address learns the leader's address from the membership.
     let joined = place.start(place.builder(2).join(place.addr(6))).await;
-    within(async {
-        while joined.members().members.first().is_none_or(|first| first.member.peer_addr != place.addr(6)) {
-            within(node.propose("on".into())).await.unwrap();
-        }
-    })
-    .await;
+    until(|| joined.members().members.first().is_some_and(|first| first.member.peer_addr == place.addr(6)))
+        .await;
+    within(node.propose("on".into())).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn members_that_all_moved_at_once_find_each_other_from_one_address() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -180,19 +177,15 @@ async fn members_that_all_moved_at_once_find_each_other_from_one_address() {
     for node in [&one, &two, &three] {
         assert_eq!(words(node).await, acknowledged);
     }
-    within(async {
-        let new = BTreeSet::from([4, 5, 6].map(|at| place.addr(at)));
-        let known = |node: &Node<Words>| -> BTreeSet<String> {
-            node.members().members.iter().map(|member| member.member.peer_addr.clone()).collect()
-        };
-        while [&one, &two, &three].iter().any(|node| known(node) != new) {
-            within(one.propose("on".into())).await.unwrap();
-        }
-    })
-    .await;
+    let new = BTreeSet::from([4, 5, 6].map(|at| place.addr(at)));
+    let known = |node: &Node<Words>| -> BTreeSet<String> {
+        node.members().members.iter().map(|member| member.member.peer_addr.clone()).collect()
+    };
+    until(|| [&one, &two, &three].iter().all(|node| known(node) == new)).await;
+    within(one.propose("on".into())).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_dead_member_is_replaced_by_a_new_node_at_its_address() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -205,7 +198,7 @@ async fn a_dead_member_is_replaced_by_a_new_node_at_its_address() {
     assert_eq!(words(&fresh).await, acknowledged);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_cluster_is_created_with_a_state() {
     let place = Place::new();
     let addrs: BTreeMap<NodeId, String> = (1..=3).map(|id| (id, place.addr(id))).collect();

@@ -1,19 +1,19 @@
 //! The life of a data directory: its folders may be on other disks, and operators make mistakes.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use quorate_node::site::fs;
 use quorate_node::{EntryId, StartError, StopReason, create_cluster};
 
-use crate::common::{Place, Words, add, copy, leader_of, numbered, refused, within, words};
+use crate::common::{Place, Words, add, copy, leader_of, numbered, refused, until, within, words, world};
 
 /// The files of a directory with their content, without locks.
 fn content(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     let mut found = BTreeMap::new();
-    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        if path.is_dir() {
+    for path in fs::list(dir).unwrap().into_iter().map(|entry| entry.path) {
+        if fs::is_dir(&path) {
             found.extend(content(&path));
             found.insert(path, None);
         } else if !path.ends_with("lock") && !path.ends_with("LOCK") {
@@ -66,7 +66,7 @@ async fn a_folder_whose_disk_is_not_mounted_is_never_created_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_log_of_another_node_or_an_older_one_is_refused() {
     let place = Place::new();
     let nodes = place.cluster(2).await;
@@ -95,18 +95,13 @@ async fn the_log_of_another_node_or_an_older_one_is_refused() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn snapshots_that_the_log_needs_must_be_there() {
     let place = Place::new();
     let node = place.start(place.builder(1).snapshot_keep(0).bootstrap()).await;
     let acknowledged = add(&node, numbered("w", 3)).await;
     within(node.snapshot()).await.unwrap();
-    within(async {
-        while node.status().purged.is_none() {
-            tokio::task::yield_now().await
-        }
-    })
-    .await;
+    until(|| node.status().purged.is_some()).await;
     within(node.abort()).await;
     let (folder, away) = (place.dir(1).join("snapshots"), place.dir(6));
     for text in ["the log begins after", "there was one"] {
@@ -115,7 +110,7 @@ async fn snapshots_that_the_log_needs_must_be_there() {
         let error = refused(place.builder(1)).await;
         assert!(matches!(&error, StartError::PartMissing { part, .. } if *part == folder), "{error}");
         assert!(error.to_string().contains(text), "{error}");
-        fs::remove_dir(&folder).unwrap();
+        assert!(fs::list(&folder).unwrap().is_empty());
         fs::rename(&away, &folder).unwrap();
         let node = place.restart(1).await;
         assert_eq!(words(&node).await, acknowledged);
@@ -123,7 +118,7 @@ async fn snapshots_that_the_log_needs_must_be_there() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_identity_that_knows_no_cluster_does_not_go_with_a_log() {
     let place = Place::new();
     within(place.cluster(1).await.remove(0).abort()).await;
@@ -141,7 +136,7 @@ async fn an_identity_that_knows_no_cluster_does_not_go_with_a_log() {
 }
 
 /// Older versions created the directories of a new cluster without a log.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_created_directory_without_a_log_is_started_once() {
     let place = Place::new();
     let created = place.dir(0);
@@ -157,7 +152,7 @@ async fn a_created_directory_without_a_log_is_started_once() {
     check_refused(&place, 1, &log, "is missing").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_mistake_in_the_name_of_a_skipped_entry_is_taken_back() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -175,36 +170,26 @@ async fn a_mistake_in_the_name_of_a_skipped_entry_is_taken_back() {
 }
 
 /// No other member could have the entry.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_only_voter_skips_no_entry_that_it_lacks() {
     let place = Place::new();
     let node = place.cluster(1).await.remove(0);
     let cluster = node.status().cluster_id;
     add(&node, numbered("w", 1)).await;
-    within(async {
-        while !place.dir(1).join("voters").exists() {
-            tokio::task::yield_now().await
-        }
-    })
-    .await;
+    until(|| fs::exists(place.dir(1).join("voters"))).await;
     within(node.abort()).await;
     let node = place.start(place.builder(1).skip_entry(EntryId { index: 99_999, checksum: 10 })).await;
     assert_eq!(node.status().cluster_id, cluster);
 }
 
 /// At the address of the last leader, there may be another cluster by then.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_member_names_no_leader_that_it_has_not_heard_since_its_start() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
     within(nodes[0].transfer_leader(1)).await.unwrap();
     add(&nodes[0], numbered("w", 1)).await;
-    within(async {
-        while nodes[1].leader().is_none_or(|leader| leader.id != 1) {
-            tokio::task::yield_now().await
-        }
-    })
-    .await;
+    until(|| nodes[1].leader().is_some_and(|leader| leader.id == 1)).await;
     for node in &nodes {
         within(node.abort()).await;
     }

@@ -4,16 +4,14 @@ use std::collections::BTreeSet;
 
 use quorate_node::{Node, NotAccepted, ProposeError};
 
-use crate::common::Words;
-
-use crate::common::{Place, leader_of, numbered, within, words};
+use crate::common::{Place, Words, leader_of, numbered, until, within, words, world};
 
 async fn propose(node: &Node<Words>, words: &[&str]) -> Vec<Result<usize, ProposeError>> {
     within(node.propose_many(words.iter().map(|word| (*word).to_owned()).collect())).await
 }
 
 /// Each response is the number of words so far, which shows the order.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn each_command_has_its_own_result_on_every_node() {
     let place = Place::new();
     let nodes = place.cluster_of(3, |builder| builder.command_bytes_max(100)).await;
@@ -29,7 +27,7 @@ async fn each_command_has_its_own_result_on_every_node() {
     assert!(propose(&nodes[0], &[]).await.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn more_commands_than_fit_into_one_message_keep_their_order() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -41,7 +39,7 @@ async fn more_commands_than_fit_into_one_message_keep_their_order() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_limit_for_commands_in_flight_counts_each_of_them() {
     let place = Place::new();
     let node = place.start(place.builder(1).in_flight_max(3, 8 * 1024 * 1024).bootstrap()).await;
@@ -54,7 +52,7 @@ async fn the_limit_for_commands_in_flight_counts_each_of_them() {
     assert_eq!((node.status().in_flight, node.status().in_flight_bytes), (0, 0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_without_a_cluster_rejects_each_command() {
     let place = Place::new();
     let node = place.start(place.builder(1).uninitialized()).await;
@@ -63,7 +61,7 @@ async fn a_node_without_a_cluster_rejects_each_command() {
 }
 
 /// What was acknowledged stays, what was not accepted is never applied, and nothing stays unknown.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_leader_dies_while_others_forward_to_it() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -83,7 +81,7 @@ async fn the_leader_dies_while_others_forward_to_it() {
             });
         }
     }
-    while within(dying.read(|words| words.0.len())).await.unwrap() < 100 {}
+    until(|| dying.read_stale(|words| words.0.len()) >= 100).await;
     within(dying.abort()).await;
     let (mut acknowledged, mut refused) = (BTreeSet::new(), BTreeSet::new());
     for (word, result) in within(callers.join_all()).await.into_iter().flatten() {

@@ -1,19 +1,21 @@
 //! How nodes join, replace each other, and come back to a cluster that has changed, while others die.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_grpc::{Identity, Roster, Standing, Transport, TransportOptions};
+use quorate_node::site::{Site, fs};
 use quorate_node::{
     AlarmKind, AttributesChange, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StopReason,
     Uid, restore,
 };
 
-use crate::common::{DEADLINE, Place, Words, add, copy, leader_of, numbered, within, words};
+use crate::common::{
+    DEADLINE, Place, Words, add, copy, leader_of, numbered, text_of, until, within, words, world,
+};
 
 quorate::declare_raft_types!(
     /// The members of these clusters, for the transport alone.
@@ -40,7 +42,8 @@ impl Roster for Dying {
 /// Connects to a node as a leader that adds it, and dies.
 async fn begin_to_add(node: &Node<Words>, cluster: ClusterId) {
     let identity = Identity { node_id: "9".into(), uid: 9, incarnation: 1, address: "127.0.0.1:1".into() };
-    let dying = Transport::new(identity, Arc::new(Dying(cluster)), TransportOptions::default());
+    let (roster, connector) = (Arc::new(Dying(cluster)), Site::default().connector());
+    let dying = Transport::with_connector(identity, roster, TransportOptions::default(), connector);
     let id = node.status().id;
     let called = dying.call::<Types>(&id, node.member(), 0, Bytes::new(), DEADLINE);
     assert!(within(called).await.is_err(), "there is no such call");
@@ -48,21 +51,11 @@ async fn begin_to_add(node: &Node<Words>, cluster: ClusterId) {
     dying.close();
 }
 
-/// Asks the node and all members for their status until something is so.
-async fn until(node: &Node<Words>, is_so: impl Fn(&Node<Words>) -> bool) {
-    within(async {
-        while !is_so(node) {
-            node.cluster_status().await;
-        }
-    })
-    .await;
-}
-
 fn kind_of(node: &Node<Words>, id: NodeId) -> Option<MemberKind> {
     node.members().members.iter().find(|member| member.id == id).map(|member| member.kind)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_join_goes_on_after_the_leader_died_in_the_middle() {
     let place = Place::new();
     let nodes = place.cluster(1).await;
@@ -70,17 +63,17 @@ async fn a_join_goes_on_after_the_leader_died_in_the_middle() {
     let begin = |id| place.builder(id).uninitialized().join(place.addr(1));
     let (running, restarted) = (place.start(begin(2)).await, place.start(begin(3)).await);
     begin_to_add(&running, cluster).await;
-    until(&nodes[0], |first| kind_of(first, 2) == Some(MemberKind::Learner)).await;
+    until(|| kind_of(&nodes[0], 2) == Some(MemberKind::Learner)).await;
 
     begin_to_add(&restarted, cluster).await;
     within(restarted.abort()).await;
     let restarted = place.start(begin(3)).await;
-    until(&nodes[0], |first| kind_of(first, 3) == Some(MemberKind::Voter)).await;
+    until(|| kind_of(&nodes[0], 3) == Some(MemberKind::Voter)).await;
     let acknowledged = add(&nodes[0], numbered("w", 3)).await;
     assert_eq!(words(&restarted).await, acknowledged);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_learner_stays_one_when_it_restarts_with_the_list_of_members() {
     let place = Place::new();
     let first = place.cluster(1).await.remove(0);
@@ -104,7 +97,7 @@ async fn a_learner_stays_one_when_it_restarts_with_the_list_of_members() {
     assert_eq!([kind_of(&first, 2), kind_of(&first, 3)], [Some(MemberKind::Learner); 2]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_that_is_not_promoted_says_why_and_completes_its_join_after_a_restart() {
     let place = Place::new();
     let mut nodes = vec![place.start(place.builder(1).zone("a").bootstrap()).await];
@@ -112,7 +105,7 @@ async fn a_node_that_is_not_promoted_says_why_and_completes_its_join_after_a_res
         nodes.push(place.start(place.builder(id).zone(zone).join(place.addr(1))).await);
     }
     let first = &nodes[0];
-    until(first, |first| first.attributes().len() == 3 && kind_of(first, 3) == Some(MemberKind::Voter)).await;
+    until(|| first.attributes().len() == 3 && kind_of(first, 3) == Some(MemberKind::Voter)).await;
     within(first.set_quorum_rule("zones=a,b,c".parse().unwrap())).await.unwrap();
     let says_why = |node: &Node<Words>| {
         let mut alarms = node.status().alarms.into_iter();
@@ -123,17 +116,17 @@ async fn a_node_that_is_not_promoted_says_why_and_completes_its_join_after_a_res
     let builder = || place.builder(4).join(place.addr(1));
     // The start returns although the node does not vote.
     let new = place.start(builder().join_timeout(DEADLINE / 12)).await;
-    until(&new, says_why).await;
+    until(|| says_why(&new)).await;
     within(new.abort()).await;
     let new = place.start(builder()).await;
-    until(&new, says_why).await;
+    until(|| says_why(&new)).await;
     let mut change = AttributesChange::default();
     change.zone = Some("a".to_owned());
     within(first.set_attributes(4, change)).await.unwrap();
-    until(&new, |new| kind_of(new, 4) == Some(MemberKind::Voter) && !says_why(new)).await;
+    until(|| kind_of(&new, 4) == Some(MemberKind::Voter) && !says_why(&new)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_finds_its_cluster_behind_a_dead_address() {
     let place = Place::new();
     let nodes = place.cluster(1).await;
@@ -144,7 +137,7 @@ async fn a_node_finds_its_cluster_behind_a_dead_address() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_rejected_replacement_adds_no_member() {
     let place = Place::new();
     let nodes = place.cluster(1).await;
@@ -156,10 +149,10 @@ async fn a_rejected_replacement_adds_no_member() {
     let members = within(nodes[0].fetch_members()).await.unwrap();
     assert_eq!(members.members.len(), 1, "{members:?}");
     within(replace(1)).await.unwrap();
-    until(&fresh, |fresh| kind_of(fresh, 2) == Some(MemberKind::Voter)).await;
+    until(|| kind_of(&fresh, 2) == Some(MemberKind::Voter)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_old_member_does_not_stop_a_restored_cluster() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -178,7 +171,7 @@ async fn an_old_member_does_not_stop_a_restored_cluster() {
     let is_told = |alarm: &quorate_node::Alarm| {
         alarm.kind == AlarmKind::OtherCluster && alarm.text.contains(&cluster.to_string())
     };
-    until(&old, |old| old.status().alarms.iter().any(is_told)).await;
+    until(|| old.status().alarms.iter().any(is_told)).await;
     // A new node, which the old member also knows with another data directory, joins all the same.
     let second = place.start(place.builder(2).join(place.addr(1))).await;
     expected.extend(add(&second, numbered("on", 3)).await);
@@ -190,10 +183,10 @@ async fn an_old_member_does_not_stop_a_restored_cluster() {
     }
     let (first, second) = tokio::join!(place.restart(1), place.restart(2));
     assert_eq!((words(&first).await, words(&second).await), (expected.clone(), expected));
-    assert!(place.dir(3).join("log").exists(), "the old data is kept");
+    assert!(fs::exists(place.dir(3).join("log")), "the old data is kept");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_older_copy_is_refused_by_members_that_were_restarted_too() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
@@ -204,7 +197,7 @@ async fn an_older_copy_is_refused_by_members_that_were_restarted_too() {
     let acknowledged = add(&third, numbered("w", 3)).await;
     // Node 2 follows too, and exchanges no messages of the protocol with node 3.
     let start = format!("{} {} ", third.member().uid, third.status().incarnation);
-    until(&nodes[1], |_| fs::read_to_string(place.dir(2).join("starts")).unwrap().contains(&start)).await;
+    until(|| text_of(&place.dir(2).join("starts")).contains(&start)).await;
     for node in nodes.iter().chain([&third]) {
         within(node.abort()).await;
     }
@@ -218,21 +211,21 @@ async fn an_older_copy_is_refused_by_members_that_were_restarted_too() {
     assert_eq!((words(&first).await, words(&second).await), (acknowledged.clone(), acknowledged));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_starts_of_removed_members_are_forgotten() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
     let uids =
         |nodes: &[Node<Words>]| -> BTreeSet<Uid> { nodes.iter().map(|node| node.member().uid).collect() };
     let stored = || -> BTreeSet<Uid> {
-        let text = fs::read_to_string(place.dir(1).join("starts")).unwrap_or_default();
+        let text = text_of(&place.dir(1).join("starts"));
         text.lines().filter_map(|line| line.split(' ').next()?.parse().ok()).collect()
     };
-    until(&nodes[0], |_| stored() == uids(&nodes[1..])).await;
+    until(|| stored() == uids(&nodes[1..])).await;
     within(nodes[0].remove(3)).await.unwrap();
     within(nodes[1].abort()).await;
-    let second = place.restart(2).await;
-    until(&second, |_| stored() == uids(&nodes[1..2])).await;
+    let _second = place.restart(2).await;
+    until(|| stored() == uids(&nodes[1..2])).await;
 }
 
 /// The first of the voters leads, and each has the priority at its place.
@@ -248,7 +241,7 @@ async fn led_by_first(place: &Place, priorities: &[u8]) -> Vec<Node<Words>> {
     nodes
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_leader_that_stops_hands_over_to_the_preferred_voter() {
     let place = Place::new();
     let nodes = led_by_first(&place, &[2, 1, 0]).await;
@@ -257,7 +250,7 @@ async fn a_leader_that_stops_hands_over_to_the_preferred_voter() {
 }
 
 /// Otherwise, no leader would be known when the removal returns.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_successor_of_a_leader_removes_it() {
     for (caller, is_replaced) in [(0, false), (2, false), (2, true)] {
         let place = Place::new();
@@ -276,7 +269,7 @@ async fn the_successor_of_a_leader_removes_it() {
 }
 
 /// No election timeout of the new node passes during this test.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_node_that_replaces_the_only_voter_leads_at_once() {
     let place = Place::new();
     let old = place.cluster(1).await.remove(0);

@@ -79,10 +79,17 @@ async fn a_snapshot_larger_than_memory_is_built_sent_installed_and_read_back() {
     let two = start(builder(&place, 2).uninitialized()).await;
     MEMORY.set_limit(MEMORY.allocated() + ROOM_BYTES).unwrap();
     within(one.snapshot()).await.unwrap();
+    // As long as the log is whole, a member needs no snapshot. Each write lets the node go on.
+    within(async {
+        while one.status().purged.is_none() {
+            one.propose(7).await.unwrap();
+        }
+    })
+    .await;
     within(two.join(&[place.addr(1)])).await.unwrap();
     within(one.promote_within(2, DEADLINE)).await.unwrap();
     assert_eq!(within(two.read_within(|state| state.0, DEADLINE)).await.unwrap(), 7);
-    assert!(two.status().snapshot.is_some(), "it came as a snapshot");
+    assert!(two.peer_counters().snapshot_bytes_received > 0, "it came as a snapshot");
     within(two.shutdown()).await;
     let two = start(builder(&place, 2)).await;
     assert_eq!(within(two.read_within(|state| state.0, DEADLINE)).await.unwrap(), 7);

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate_node::{AlarmKind, Builder, ProposeError};
 
-use crate::common::{Place, add, leader_of, numbered, within, words};
+use crate::common::{Place, add, leader_of, numbered, within, words, world};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn operations_are_measured_where_their_callers_are() {
     let place = Place::new();
     let nodes = place.cluster_of(3, |builder| builder.command_bytes_max(1000)).await;
@@ -30,7 +30,7 @@ async fn operations_are_measured_where_their_callers_are() {
     let now = led.metrics();
     assert_eq!(now.writes.since(&at_leader.writes).count(), 0);
     for done in [now.syncs.since(&at_leader.syncs), now.applies.since(&at_leader.applies)] {
-        assert!((1..=15).contains(&done.count()) && !done.total().is_zero(), "{done:?}");
+        assert!((1..=15).contains(&done.count()), "{done:?}");
     }
     let traffic = led.peer_counters().traffic;
     assert_eq!(traffic.len(), 2);
@@ -43,7 +43,17 @@ async fn operations_are_measured_where_their_callers_are() {
     }
 }
 
+/// On virtual time, they take none.
 #[tokio::test(flavor = "multi_thread")]
+async fn syncs_and_applies_take_time() {
+    let place = Place::new();
+    let node = place.cluster(1).await.remove(0);
+    add(&node, numbered("word", 10)).await;
+    let now = node.metrics();
+    assert!(!now.syncs.total().is_zero() && !now.applies.total().is_zero(), "{now:?}");
+}
+
+#[tokio::test(crate = "world")]
 async fn a_new_leader_is_an_election() {
     let place = Place::new();
     // The follower must ask the old leader before it notices that there is none.
@@ -62,7 +72,7 @@ async fn a_new_leader_is_an_election() {
     assert!(now.retries > before.retries, "{now:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_alarm_of_the_application_has_a_series() {
     let place = Place::new();
     let node = place.start(place.builder(1).bootstrap()).await;

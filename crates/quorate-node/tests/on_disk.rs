@@ -1,26 +1,25 @@
 //! Nodes whose state is in an engine on disk.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use quorate_node::site::fs;
 use quorate_node::{
     BackupError, Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason, has_state_on_disk,
     inspect, recover, recover_on_disk, restore, restore_on_disk,
 };
 
-use tokio::task::yield_now;
-
 use crate::common::book::{Book, OnDisk, add, cut_power, start, words};
-use crate::common::{DEADLINE, Place, Words, numbered, refused, until, within};
+use crate::common::{DEADLINE, Place, Words, numbered, refused, text_of, until, within, world};
 
 /// The folder of the state of a node.
 pub(crate) fn state_of(place: &Place, id: NodeId) -> PathBuf {
-    let states = fs::read_dir(place.dir(id).join("state")).unwrap();
-    let is_whole = |path: &PathBuf| path.is_dir() && path.with_extension("whole").exists();
-    let whole: Vec<PathBuf> = states.map(|entry| entry.unwrap().path()).filter(is_whole).collect();
+    let states = fs::list(place.dir(id).join("state")).unwrap().into_iter();
+    let is_whole = |path: &PathBuf| fs::is_dir(path) && fs::exists(path.with_extension("whole"));
+    let whole: Vec<PathBuf> = states.map(|entry| entry.path).filter(is_whole).collect();
     assert_eq!(whole.len(), 1, "{whole:?}");
     whole[0].clone()
 }
@@ -42,7 +41,7 @@ async fn stop(nodes: &[OnDisk]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn after_a_restart_only_what_is_missing_is_applied() {
     let place = Place::new();
     let nodes = cluster(&place, 3).await;
@@ -64,22 +63,17 @@ async fn after_a_restart_only_what_is_missing_is_applied() {
 }
 
 /// Otherwise its threads would go on, and another node could not open it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_stopped_node_closes_its_state() {
     let (place, applied) = (Place::new(), Arc::default());
     let node = start(place.builder(1).bootstrap(), &applied).await;
     add(&node, numbered("w", 3)).await;
     within(node.shutdown()).await;
     drop(node);
-    within(async {
-        while Arc::strong_count(&applied) > 1 {
-            yield_now().await;
-        }
-    })
-    .await;
+    until(|| Arc::strong_count(&applied) == 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_power_failure_loses_nothing_that_was_acknowledged() {
     let place = Place::new();
     let mut all = BTreeSet::new();
@@ -97,11 +91,12 @@ async fn a_power_failure_loses_nothing_that_was_acknowledged() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_slow_engine_reads_ahead() {
     let place = Place::new();
     let node = cluster(&place, 1).await.remove(0);
     assert_eq!(node.read_stale(|book| book.read_ahead.load(Ordering::Relaxed)), 0);
+    world::machine().set_sync_time(state_of(&place, 1), Duration::from_millis(5));
     // One slow command says little about the disk.
     within(async {
         while node.read_stale(|book| book.read_ahead.load(Ordering::Relaxed)) == 0 {
@@ -121,6 +116,7 @@ pub(crate) async fn with_short_logs(place: &Place) -> BTreeSet<String> {
     for node in &nodes {
         assert_eq!(crate::common::words(node).await, all);
         within(node.snapshot()).await.unwrap();
+        until(|| node.status().purged.is_some()).await;
     }
     for node in nodes {
         within(node.abort()).await;
@@ -128,7 +124,7 @@ pub(crate) async fn with_short_logs(place: &Place) -> BTreeSet<String> {
     all
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn nodes_move_from_memory_to_disk_one_by_one_and_send_their_state() {
     let place = Place::new();
     let mut all = with_short_logs(&place).await;
@@ -151,7 +147,7 @@ async fn nodes_move_from_memory_to_disk_one_by_one_and_send_their_state() {
     let fifth = place.start(place.builder(5).join(place.addr(1))).await;
     assert_eq!(crate::common::words(&fifth).await, all);
     stop(&[on_disk, fourth]).await;
-    assert_eq!(fs::read_dir(place.dir(1).join("snapshots")).unwrap().count(), 0);
+    assert_eq!(fs::list(place.dir(1).join("snapshots")).unwrap().len(), 0);
     on_disk = start(place.builder(1), &applied).await;
     let fourth = start(place.builder(4), &applied).await;
     all.append(&mut add(&fourth, numbered("again", 5)).await);
@@ -182,7 +178,7 @@ async fn lag<S: StateMachine>(
     unreachable!()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_member_that_lags_receives_only_what_has_changed() {
     let (place, applied) = (Place::new(), Arc::default());
     let builder = |id| place.builder(id).snapshot_every(10).snapshot_keep(0);
@@ -203,7 +199,7 @@ async fn a_member_that_lags_receives_only_what_has_changed() {
     assert!(words(&on_disk).await == all && crate::common::words(&in_memory).await == all);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_lost_damaged_or_outdated_state_is_fetched_from_the_others() {
     let place = Place::new();
     let mut all = with_short_logs(&place).await;
@@ -233,12 +229,13 @@ async fn a_lost_damaged_or_outdated_state_is_fetched_from_the_others() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_state_that_only_one_node_has_is_not_replaced_by_an_empty_one() {
     let place = Place::new();
     let node = place.start(place.builder(1).snapshot_every(20).snapshot_keep(5).bootstrap()).await;
     crate::common::add(&node, numbered("w", 50)).await;
     within(node.snapshot()).await.unwrap();
+    until(|| node.status().purged.is_some()).await;
     within(node.abort()).await;
     let node = start(place.builder(1), &Arc::default()).await;
     stop(&[node]).await;
@@ -258,7 +255,7 @@ fn empty(folder: &Path) {
     fs::create_dir(folder).unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_log_only_node_votes_and_is_no_reason_to_give_up_a_state() {
     let (place, applied) = (Place::new(), Arc::default());
     let first = cluster(&place, 1).await.remove(0);
@@ -272,7 +269,7 @@ async fn a_log_only_node_votes_and_is_no_reason_to_give_up_a_state() {
     assert_eq!(applied.load(Ordering::Relaxed), 0);
 
     let voters = place.dir(1).join("voters");
-    until(|| fs::read_to_string(&voters).is_ok_and(|voters| voters == "2 log-only\n")).await;
+    until(|| text_of(&voters) == "2 log-only\n").await;
     stop(&[first]).await;
     let pages = state_of(&place, 1).join("pages");
     let intact = fs::read(&pages).unwrap();
@@ -294,7 +291,7 @@ async fn refused_on_disk(builder: Builder) -> StartError {
     within(builder.start_on_disk(open)).await.expect_err("it must not start")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_command_that_fails_stops_the_node_and_leaves_nothing_behind() {
     for fails in ["fail", "panic"] {
         let place = Place::new();
@@ -346,10 +343,10 @@ async fn a_backup_of_a_state_on_disk_is_restored_on_disk_and_in_memory() {
     fs::write(&file, b"text".repeat(2000)).unwrap();
     let damaged = restore_on_disk(&file, place.dir(4), 4, open).unwrap_err();
     assert!(matches!(damaged, BackupError::Damaged { .. }), "{damaged}");
-    assert!(!place.dir(4).exists());
+    assert!(!fs::exists(place.dir(4)));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_survivor_on_disk_goes_on_without_the_majority() {
     let place = Place::new();
     let nodes = cluster(&place, 3).await;

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use quorate_node::sessions::Client;
-use quorate_node::{Leader, Node, NotAccepted, ProposeError, StateMachine};
+use quorate_node::{Node, NotAccepted, ProposeError, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::common::{DEADLINE, Place, within};
+use crate::common::{DEADLINE, Place, leader_of, repeat, until, within, world};
 
 /// Adds each command to a sum, so that every repetition shows.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,21 +44,12 @@ async fn total(node: &Node<Counter>) -> u64 {
     within(node.read_within(|counter| counter.0, DEADLINE)).await.unwrap()
 }
 
-async fn leader(node: &Node<Counter>) -> Leader {
-    let mut watch = node.leadership();
-    loop {
-        if let Some(leader) = watch.current() {
-            return leader;
-        }
-        within(watch.changed()).await.unwrap();
-    }
-}
-
 /// Callers on two nodes count while leadership moves, and the third node dies and comes back whenever it leads.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_counter_equals_the_number_of_calls_although_leaders_fail() {
     let place = Place::new();
     let mut nodes = cluster(&place).await;
+    world::slow_down();
     let (counted, is_over) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let mut callers = JoinSet::new();
     for caller in 0..12 {
@@ -79,12 +71,10 @@ async fn a_counter_equals_the_number_of_calls_although_leaders_fail() {
     for _ in 0..4 {
         let before = counted.load(Ordering::Relaxed);
         // The node may still be catching up.
-        while within(nodes[0].transfer_leader(3)).await.is_err() {}
+        repeat(async || nodes[0].transfer_leader(3).await, Result::is_ok).await.unwrap();
         within(nodes[2].abort()).await;
         nodes.truncate(2);
-        while counted.load(Ordering::Relaxed) < before + 200 {
-            tokio::task::yield_now().await;
-        }
+        until(|| counted.load(Ordering::Relaxed) >= before + 200).await;
         nodes.push(start(&place, 3).await);
     }
     is_over.store(true, Ordering::Relaxed);
@@ -94,7 +84,7 @@ async fn a_counter_equals_the_number_of_calls_although_leaders_fail() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_remote_client_may_send_its_request_to_every_node() {
     let place = Place::new();
     let nodes = cluster(&place).await;
@@ -111,11 +101,11 @@ async fn a_remote_client_may_send_its_request_to_every_node() {
     assert_eq!(total(&nodes[2]).await, 42);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_command_for_one_leader_is_never_applied_for_its_successor() {
     let place = Place::new();
     let nodes = cluster(&place).await;
-    let old = leader(&nodes[0]).await;
+    let old = leader_of(&nodes[0], |_| true).await;
     let leading = nodes.iter().find(|node| node.status().id == old.id).unwrap();
     assert_eq!(within(leading.propose_as(&old, 1)).await, Ok(1));
     let next = nodes.iter().find(|node| node.status().id != old.id).unwrap();
@@ -127,47 +117,42 @@ async fn a_command_for_one_leader_is_never_applied_for_its_successor() {
     assert_eq!(total(next).await, 1);
 }
 
-static IS_OPEN: AtomicBool = AtomicBool::new(false);
-
-/// Applies commands once `IS_OPEN`, and returns their index.
+/// Returns the index of each command.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Gated;
+struct Indexes;
 
-impl StateMachine for Gated {
+impl StateMachine for Indexes {
     type Command = Vec<u8>;
     type Response = u64;
 
     fn apply(&mut self, index: u64, _command: Vec<u8>) -> u64 {
-        while !IS_OPEN.load(Ordering::Relaxed) {
-            std::thread::yield_now();
-        }
         index
     }
 }
 
 /// A client that waits too long for a large value sends it to another node. Over a slow link, each copy in the log would
 /// delay all others.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_command_that_is_sent_again_is_written_once() {
     let place = Place::new();
     let builder = place.builder(1).request_timeout(DEADLINE).bootstrap();
-    let node = within(builder.start(Gated)).await.unwrap();
+    let node = within(builder.start(Indexes)).await.unwrap();
     let (client, before) = (Client::new(7), node.status().last_log);
     let request = client.begin(before.unwrap());
     let (id, large) = (Some(request.id()), vec![0; 100_000]);
+    world::machine().set_sync_time(place.dir(1), Duration::MAX);
     let first = tokio::spawn({
         let (node, large) = (node.clone(), large.clone());
         async move { node.propose_for_client(id, large).await.unwrap() }
     });
-    while node.status().last_log == before {
-        tokio::task::yield_now().await;
-    }
+    until(|| node.status().in_flight > 0).await;
     let again = tokio::spawn({
         let node = node.clone();
         async move { node.propose_for_client(id, large).await.unwrap() }
     });
-    tokio::task::yield_now().await;
-    IS_OPEN.store(true, Ordering::Relaxed);
+    world::pause().await;
+    assert!(!first.is_finished() && !again.is_finished());
+    world::machine().set_sync_time(place.dir(1), Duration::ZERO);
     let index = within(first).await.unwrap();
     assert_eq!(within(again).await.unwrap(), index);
     assert_eq!(within(node.propose(Vec::new())).await, Ok(index + 1));

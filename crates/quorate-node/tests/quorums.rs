@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_node::{AttributesChange, MembershipError, Node, NodeId};
 
-use crate::common::{Place, Words, add, numbered, within};
+use crate::common::{Place, Words, add, numbered, until, within, world};
 
 fn zone(name: &str) -> AttributesChange {
     let mut change = AttributesChange::default();
@@ -19,15 +19,10 @@ async fn knows_zones(node: &Node<Words>, expected: &[(NodeId, &str)]) {
     let known = || -> BTreeMap<NodeId, String> {
         node.attributes().into_iter().map(|(id, attributes)| (id, attributes.zone)).collect()
     };
-    within(async {
-        while known() != expected {
-            node.cluster_status().await;
-        }
-    })
-    .await;
+    until(|| known() == expected).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn each_start_tells_the_zone_of_a_node_and_an_operator_can_change_it() {
     let place = Place::new();
     let first = place.start(place.builder(1).zone("a").bootstrap()).await;

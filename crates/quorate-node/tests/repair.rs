@@ -1,13 +1,13 @@
 //! Members whose data is damaged fetch it again from the others, and never let an acknowledged command get lost.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_node::site::fs;
 use quorate_node::{AlarmKind, Node, ProposeError, RecoverError, StartError, recover};
 
-use crate::common::{DEADLINE, Place, Words, add, numbered, refused, within, words};
+use crate::common::{DEADLINE, Place, Words, add, numbered, refused, repeat, until, within, words, world};
 
 const BLOCK: usize = 4096;
 const ZEROES: &[u8] = &[0; BLOCK];
@@ -15,8 +15,8 @@ const ZEROES: &[u8] = &[0; BLOCK];
 /// The blocks of all files in a directory that hold anything, by file and number.
 fn blocks(dir: &Path) -> Vec<(PathBuf, usize)> {
     let mut found = Vec::new();
-    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        if path.is_dir() {
+    for path in fs::list(dir).unwrap().into_iter().map(|entry| entry.path) {
+        if fs::is_dir(&path) {
             found.extend(blocks(&path));
             continue;
         }
@@ -41,15 +41,10 @@ fn damage_log(place: &Place, id: u64) {
 
 /// Waits until a node votes again after a repair.
 async fn whole(node: &Node<Words>) {
-    within(async {
-        while is_repairing(node) {
-            words(node).await;
-        }
-    })
-    .await;
+    until(|| !is_repairing(node)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn each_damaged_block_of_a_member_is_repaired_without_an_operator() {
     let place = Place::new();
     let with = |builder: quorate_node::Builder| builder.snapshot_every(40).snapshot_keep(10);
@@ -87,22 +82,22 @@ async fn each_damaged_block_of_a_member_is_repaired_without_an_operator() {
     whole(&nodes[2]).await;
     within(nodes[0].abort()).await;
     // A word can be added twice. The first attempt may still reach the node that is stopping.
-    while within(nodes[1].propose("without node 1".to_owned())).await.is_err() {}
+    repeat(async || nodes[1].propose("without node 1".to_owned()).await, Result::is_ok).await.unwrap();
     all.insert("without node 1".to_owned());
     assert_eq!(words(&nodes[2]).await, all);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_damaged_member_elects_no_leader_that_lacks_its_entries() {
     check_forgetful(|place| damage_log(place, 3)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_member_whose_log_was_removed_elects_no_leader_that_lacks_its_entries() {
     check_forgetful(|place| fs::remove_dir_all(place.dir(3).join("log")).unwrap()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_member_that_lost_log_and_snapshots_elects_no_leader_that_lacks_its_entries() {
     let lose = |place: &Place| {
         ["log", "snapshots"].iter().for_each(|part| fs::remove_dir_all(place.dir(3).join(part)).unwrap());
@@ -138,7 +133,7 @@ async fn check_forgetful(forget: impl Fn(&Place)) {
 }
 
 /// Two of three members are damaged, so no majority knows what was committed. The third can go on alone.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_damaged_majority_is_left_to_the_operator() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
@@ -163,7 +158,7 @@ async fn a_damaged_majority_is_left_to_the_operator() {
     assert_eq!(words(&place.restart(1).await).await, acknowledged);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn damage_that_no_other_member_can_repair_is_refused() {
     let place = Place::new();
     let node = place.cluster(1).await.remove(0);
@@ -210,12 +205,7 @@ async fn check_log_only(lose: impl Fn(&Place)) {
     assert!(left.is_err() && is_repairing(&third), "{left:?}");
 
     let two = place.start(with(place.builder(2))).await;
-    within(async {
-        while is_repairing(&third) {
-            words(&two).await;
-        }
-    })
-    .await;
+    whole(&third).await;
     within(nodes.remove(0).abort()).await;
     assert!(words(&two).await.is_superset(&all), "the third node votes again");
 }
@@ -224,7 +214,7 @@ fn is_repairing(node: &Node<Words>) -> bool {
     node.status().alarms.iter().any(|alarm| alarm.kind == AlarmKind::Repairing)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_damaged_log_only_member_acknowledges_nothing_that_it_has_lost() {
     let last = |place: &Place| {
         let mut log = blocks(&place.dir(3).join("log")).into_iter();
@@ -233,7 +223,7 @@ async fn a_damaged_log_only_member_acknowledges_nothing_that_it_has_lost() {
     check_log_only(|place| damage(&last(place), 1, |byte| !byte)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_log_only_member_without_its_log_acknowledges_nothing_that_it_has_lost() {
     check_log_only(|place| fs::remove_dir_all(place.dir(3).join("log")).unwrap()).await;
 }

@@ -2,13 +2,17 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use quorate_grpc::Incoming;
 use quorate_node::Node;
-use tokio::io::{AsyncReadExt as _, copy};
-use tokio::net::{TcpListener, TcpStream};
+use quorate_node::site::{Site, fs};
+use quorate_node::testing::World;
+use tokio::io::{AsyncReadExt as _, copy, split};
 use tokio::sync::Notify;
 
-use crate::common::{Place, Words, within};
+use crate::common::{Place, Words, until, within, world};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -18,26 +22,28 @@ const WORD_BYTES: u64 = 1_000_000;
 /// Maximum size of the log on disk in bytes. The state of two words is small in comparison.
 const LOG_BYTES_MAX: u64 = 64 * MIB;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_few_large_entries_are_compacted_like_many_small_ones() {
     let place = Place::new();
     let node = place.start(place.builder(1).log_bytes_min(4 * MIB).bootstrap()).await;
     let log_bytes = || -> u64 {
-        let files = std::fs::read_dir(place.dir(1).join("log")).unwrap();
-        files.map(|file| file.unwrap().metadata().map_or(0, |metadata| metadata.len())).sum()
+        let files = fs::list(place.dir(1).join("log")).unwrap();
+        files.iter().map(|file| fs::metadata(&file.path).unwrap().len).sum()
     };
     let mut written = 0;
-    // Snapshots may lag behind the writes on a busy machine. Without snapshots, the log would only grow.
+    // Snapshots may lag behind the writes. Without snapshots, the log would only grow.
     while written < 100 || log_bytes() > LOG_BYTES_MAX {
-        assert!(written < 600, "{} bytes after {written} entries: {:?}", log_bytes(), node.status());
+        assert!(written < 150, "{} bytes after {written} entries: {:?}", log_bytes(), node.status());
         write_word(&node).await;
         written += 1;
     }
     assert!(node.status().purged.is_some() && node.status().snapshot >= node.status().purged);
 }
 
+/// Also lets time pass, in which the node looks at the size of its log.
 async fn write_word(node: &Node<Words>) {
     within(node.propose("w".repeat(WORD_BYTES as usize))).await.unwrap();
+    World::pass(Duration::from_millis(100)).await;
 }
 
 /// Relays connections to a node. Each hangs when it has carried half a word, and again after one more.
@@ -49,12 +55,12 @@ struct Relay {
 
 impl Relay {
     async fn start(to: String) -> (String, Arc<Self>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addr().unwrap().to_string();
+        let mut listener = Site::default().listen("127.0.0.1:0").await.unwrap();
+        let addr = listener.address.to_string();
         let relay = Arc::new(Self { to, hangs: Notify::new(), may_go_on: Notify::new() });
         let accepting = relay.clone();
         tokio::spawn(async move {
-            while let Ok((from, _)) = listener.accept().await {
+            while let Some(Ok(from)) = listener.incoming.next().await {
                 let relay = accepting.clone();
                 tokio::spawn(async move { relay.carry(from).await });
             }
@@ -63,9 +69,10 @@ impl Relay {
     }
 
     /// Ends with an error of either side.
-    async fn carry(&self, mut from: TcpStream) -> io::Result<()> {
-        let mut to = TcpStream::connect(&self.to).await?;
-        let ((mut from, mut back), (mut answers, mut to)) = (from.split(), to.split());
+    async fn carry(&self, from: Incoming) -> io::Result<()> {
+        let (from, to) =
+            (from.connection.await?, Site::default().connector().connect(self.to.clone()).await?);
+        let ((mut from, mut back), (mut answers, mut to)) = (split(from.stream), split(to.stream));
         let there = async {
             loop {
                 copy(&mut (&mut from).take(WORD_BYTES / 2), &mut to).await?;
@@ -82,7 +89,7 @@ impl Relay {
 }
 
 /// If the entries after its snapshot were gone, the member would need another one. But it may never catch up.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn the_log_that_is_kept_for_a_member_after_its_snapshot_is_limited() {
     // Small, so that the transfer does not time out before the log is full.
     const LOG_BYTES: u64 = 4 * MIB;
@@ -98,22 +105,15 @@ async fn the_log_that_is_kept_for_a_member_after_its_snapshot_is_limited() {
     write_word(&node).await;
     relay.may_go_on.notify_one();
     let mut written = 2;
-    within(async {
-        while node.status().purged <= needed {
-            if written * WORD_BYTES > 4 * LOG_BYTES {
-                // On a busy machine, entries are deleted long after they may be.
-                tokio::task::yield_now().await;
-                continue;
-            }
-            write_word(&node).await;
-            written += 1;
-            // Snapshots that are due lag behind the writes too.
-            if written % 4 == 0 {
-                node.snapshot().await.unwrap();
-            }
+    while node.status().purged <= needed && written * WORD_BYTES <= 4 * LOG_BYTES {
+        write_word(&node).await;
+        written += 1;
+        // Snapshots that are due lag behind the writes too.
+        if written % 4 == 0 {
+            within(node.snapshot()).await.unwrap();
         }
-    })
-    .await;
+    }
+    until(|| node.status().purged > needed).await;
     // Members that only lag get half of `LOG_BYTES`, and this one gets 2 * `LOG_BYTES`.
     assert!(written * WORD_BYTES >= 2 * LOG_BYTES, "{written}");
     joining.abort();

@@ -1,37 +1,38 @@
-//! Members that prove who they are, over real sockets: who gets in, who does not, and how certificates change.
+//! Members that prove who they are: who gets in, who does not, and how certificates change.
 
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
 
+use quorate_node::site::{Site, fs};
 use quorate_node::tls::{Authority, ServerTls, TlsFiles};
 use quorate_node::{AlarmKind, Builder, Node, NodeId, Role, StartError};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, HandshakeKind, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::common::{Place, Words, within};
+use crate::common::{Place, Words, add, copy, numbered, text_of, until, within, words, world};
 
 /// The certificates of a cluster, in files that a test can replace.
 struct Certificates {
-    dir: tempfile::TempDir,
+    place: Place,
     authority: Authority,
 }
 
 impl Certificates {
     fn new() -> Self {
-        let this = Self { dir: tempfile::tempdir().unwrap(), authority: Authority::create().unwrap() };
+        let this = Self { place: Place::new(), authority: Authority::create().unwrap() };
         this.write("ca", &this.authority.certificate().unwrap());
         this.write("crl", &this.authority.revoke::<String>(&[]).unwrap());
         this
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.place.path(name)
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -74,17 +75,15 @@ fn refusals(node: &Node<Words>, reason: &str) -> u64 {
     refusals.iter().find(|(name, _)| *name == reason).unwrap().1
 }
 
-/// Waits until a condition holds.
-async fn until(condition: impl Fn() -> bool) {
-    within(async {
-        while !condition() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+#[tokio::test(flavor = "multi_thread")]
+async fn members_replicate_over_real_sockets() {
+    let (place, certificates) = (Place::new(), Certificates::new());
+    let nodes = certificates.cluster(&place).await;
+    let acknowledged = add(&nodes[1], numbered("w", 3)).await;
+    assert_eq!((acknowledged.len(), words(&nodes[2]).await), (3, acknowledged));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn strangers_get_nothing() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let node = place.start(certificates.node(&place, 1).bootstrap()).await;
@@ -117,9 +116,9 @@ async fn strangers_get_nothing() {
     refused(place.builder(4).tls(certificates.files(4)), "wrong_certificate").await;
 
     let revoked = certificates.node(&place, 5);
-    let list = certificates.authority.revoke(&[fs::read_to_string(certificates.path("5.pem")).unwrap()]);
+    let list = certificates.authority.revoke(&[text_of(&certificates.path("5.pem"))]);
     // The revoked node itself still has the old list.
-    fs::copy(certificates.path("crl"), certificates.path("old")).unwrap();
+    copy(&certificates.path("crl"), &certificates.path("old"));
     certificates.write("crl", &list.unwrap());
     node.reload_tls().await.unwrap();
     let files = TlsFiles { crl: Some(certificates.path("old")), ..certificates.files(5) };
@@ -131,7 +130,7 @@ async fn strangers_get_nothing() {
     assert!(!text.contains("{reason=\"wrong_certificate\"} 0"), "{text}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_node_does_not_start_with_files_that_its_peers_would_reject() {
     let (place, certificates) = (Place::new(), Certificates::new());
     certificates.issue(&certificates.authority, 2, "main");
@@ -160,21 +159,21 @@ async fn a_node_does_not_start_with_files_that_its_peers_would_reject() {
     assert!(error.cause.contains("other nodes would reject"), "a list of another CA: {error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_silent_connection_is_closed() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let node = place.start(certificates.node(&place, 1).bootstrap()).await;
-    let mut silent = TcpStream::connect(place.addr(1)).await.unwrap();
+    let mut silent = Site::default().connector().connect(place.addr(1)).await.unwrap().stream;
     assert_eq!(within(silent.read(&mut [0; 64])).await.unwrap(), 0);
     until(|| refusals(&node, "timed_out") == 1).await;
 }
 
 /// Both the listener and the dialer check the list. In etcd, one of two listeners ignored it (GHSA-3wh4).
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn a_revoked_member_gets_no_more_entries() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let nodes = certificates.cluster(&place).await;
-    let list = certificates.authority.revoke(&[fs::read_to_string(certificates.path("3.pem")).unwrap()]);
+    let list = certificates.authority.revoke(&[text_of(&certificates.path("3.pem"))]);
     // A node does not accept a list that revokes its own certificate.
     certificates.write("crl", &list.unwrap());
     assert!(nodes[2].reload_tls().await.is_err());
@@ -194,23 +193,35 @@ async fn a_revoked_member_gets_no_more_entries() {
     assert!(!nodes[2].read_stale(|words| words.0.contains("after")));
 }
 
+/// The calendar of the simulated machine.
+#[derive(Debug)]
+struct Calendar;
+
+impl TimeProvider for Calendar {
+    fn current_time(&self) -> Option<UnixTime> {
+        Site::default().now().duration_since(UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
+    }
+}
+
 /// A client with the default settings of its TLS library: it resumes sessions if the server lets it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 #[expect(deprecated, reason = "the default cryptography is as good as any here")]
 async fn a_revoked_certificate_does_not_get_in_with_an_old_session() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let node = place.start(certificates.node(&place, 1).bootstrap()).await;
     certificates.issue(&certificates.authority, 2, "main");
-    let pem = |name: &str| CertificateDer::from_pem_file(certificates.path(name)).unwrap();
+    let pem =
+        |name: &str| CertificateDer::from_pem_slice(text_of(&certificates.path(name)).as_bytes()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(pem("ca")).unwrap();
-    let key = PrivateKeyDer::from_pem_file(certificates.path("2.key")).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(text_of(&certificates.path("2.key")).as_bytes()).unwrap();
     let config = ClientConfig::builder().with_root_certificates(roots);
-    let config = config.with_client_auth_cert(vec![pem("2.pem")], key).unwrap();
+    let mut config = config.with_client_auth_cert(vec![pem("2.pem")], key).unwrap();
+    config.time_provider = Arc::new(Calendar);
     let connector = TlsConnector::from(Arc::new(config));
     // The first bytes of an HTTP/2 connection, to which the node responds.
     let greet = async || {
-        let tcp = TcpStream::connect(place.addr(1)).await.unwrap();
+        let tcp = Site::default().connector().connect(place.addr(1)).await.unwrap().stream;
         let mut tls = connector.connect("node.quorate".try_into().unwrap(), tcp).await.unwrap();
         tls.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
         tls.read_u8().await?;
@@ -220,7 +231,7 @@ async fn a_revoked_certificate_does_not_get_in_with_an_old_session() {
         assert_eq!(within(greet()).await.unwrap(), Some(HandshakeKind::Full), "no session is resumed");
     }
 
-    let revoked = fs::read_to_string(certificates.path("2.pem")).unwrap();
+    let revoked = text_of(&certificates.path("2.pem"));
     certificates.write("crl", &certificates.authority.revoke(&[revoked]).unwrap());
     node.reload_tls().await.unwrap();
     let error = within(greet()).await.unwrap_err();
@@ -255,10 +266,11 @@ impl Writer {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn certificates_and_authority_change_under_load_without_a_failed_write() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let nodes = certificates.cluster(&place).await;
+    world::slow_down();
     let writers: Vec<Writer> = nodes.iter().cloned().map(Writer::start).collect();
     let reload = async || {
         for node in &nodes {
@@ -302,7 +314,7 @@ async fn certificates_and_authority_change_under_load_without_a_failed_write() {
     assert_eq!(refused, 0, "no node was refused on the way");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn certificates_show_when_they_expire() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let issue = |days| {
@@ -373,11 +385,11 @@ async fn clients_may_use_tls_1_2_and_files_may_be_in_der() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(crate = "world")]
 async fn an_expired_revocation_list_raises_an_alarm() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let node = place.start(certificates.node(&place, 1).bootstrap()).await;
-    let current = fs::read_to_string(certificates.path("crl")).unwrap();
+    let current = text_of(&certificates.path("crl"));
     let other = rcgen::Issuer::new(rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
     // Years from 2050 on have another encoding.
     for (year, is_expired) in [(2001, true), (2999, false), (1990, true)] {

@@ -52,42 +52,43 @@ pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Li
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
-
     use super::*;
+    use crate::site::Site;
+    use crate::testing::World;
 
     fn builder(addr: &str) -> Builder {
         Builder::new(1, "data".into(), addr.to_owned())
     }
 
-    #[tokio::test]
-    async fn a_port_that_is_freed_in_time_is_had_in_the_end() {
-        let before = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = before.local_addr().unwrap().to_string();
-        let options = builder(&addr).bind_timeout(Duration::from_secs(60));
-        let listening = tokio::spawn(async move { listen(&options, &Security::Plain).await });
-        // Accept a connection first, so that the port is in use while `listen` tries.
-        let client = tokio::net::TcpStream::connect(&addr);
-        let (_accepted, _client) = tokio::join!(before.accept(), client);
-        drop(before);
-        let (_listener, advertised) = listening.await.unwrap().unwrap();
-        assert_eq!(advertised, addr);
+    #[test]
+    fn a_port_that_is_freed_in_time_is_had_in_the_end() {
+        World::new(1).block_on(async {
+            let before = Site::default().listen("127.0.0.1:7001").await.unwrap();
+            let options = builder("127.0.0.1:7001").bind_timeout(Duration::from_secs(60));
+            let listening = tokio::spawn(async move { listen(&options, &Security::Plain).await });
+            World::pass(Duration::from_secs(5)).await;
+            assert!(!listening.is_finished());
+            drop(before);
+            assert_eq!(listening.await.unwrap().unwrap().1, "127.0.0.1:7001");
+        });
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_port_that_stays_in_use_is_an_error_after_bounded_attempts() {
-        let holder = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = holder.local_addr().unwrap().to_string();
+        let holder = Site::default().listen("127.0.0.1:0").await.unwrap();
+        let addr = holder.address.to_string();
         let options = builder(&addr).bind_timeout(Duration::from_millis(60));
         let error = listen(&options, &Security::Plain).await.unwrap_err();
         let StartError::Bind { addr: refused, attempts, .. } = &error else { panic!("{error}") };
         assert!(*refused == addr && *attempts >= 2, "{error}");
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_name_that_does_not_resolve_is_retried_and_then_an_error() {
-        let options = builder("no-such-host.invalid:7001").bind_timeout(Duration::from_millis(60));
-        let error = listen(&options, &Security::Plain).await.unwrap_err();
+    #[test]
+    fn a_name_that_does_not_resolve_is_retried_and_then_an_error() {
+        let error = World::new(1).block_on(async {
+            let options = builder("no-such-host.invalid:7001").bind_timeout(Duration::from_millis(60));
+            listen(&options, &Security::Plain).await.unwrap_err()
+        });
         assert!(matches!(&error, StartError::Bind { attempts, .. } if *attempts >= 2), "{error}");
     }
 

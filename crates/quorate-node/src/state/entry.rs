@@ -148,17 +148,20 @@ mod tests {
     }
 
     /// The leader cannot do without its one encoding, so none is left for its messages or for the followers.
-    #[tokio::test]
-    async fn a_leader_and_two_followers_encode_an_entry_once() {
-        let (dir, patience) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
-        let builder = |id: NodeId| {
-            Node::builder(id, dir.path().join(id.to_string()), "127.0.0.1:0").request_timeout(patience)
-        };
+    #[test]
+    fn a_leader_and_two_followers_encode_an_entry_once() {
+        crate::testing::World::new(1).block_on(propose_on_three_nodes());
+        let encodings = ENCODINGS.lock().unwrap().clone();
+        assert!(encodings.len() == 3 && encodings.values().all(|count| *count == 1), "{encodings:?}");
+    }
+
+    async fn propose_on_three_nodes() {
+        let builder = |id: NodeId| Node::builder(id, format!("/{id}"), "127.0.0.1:0");
         let first = builder(1).bootstrap().start(Last(0)).await.unwrap();
         let mut nodes = vec![first.clone()];
         for id in [2, 3] {
             nodes.push(builder(id).join(&first.member().peer_addr).start(Last(0)).await.unwrap());
-            first.promote_within(id, patience).await.unwrap();
+            first.promote_within(id, Duration::from_secs(60)).await.unwrap();
         }
         for node in &nodes {
             node.propose(COUNTED).await.unwrap();
@@ -167,9 +170,6 @@ mod tests {
             // Waits until the node has applied all three.
             assert_eq!(node.read(|last| last.0).await.unwrap(), COUNTED);
         }
-        // After a change of the leader, a command may have a second entry.
-        let encodings = ENCODINGS.lock().unwrap().clone();
-        assert!(encodings.len() >= 3 && encodings.values().all(|count| *count == 1), "{encodings:?}");
     }
 
     fn log_id(index: u64) -> LogId<LeaderId<u64, NodeId>> {

@@ -1,17 +1,16 @@
 //! A small engine: words in one file, which each transaction replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
+use quorate_node::site::fs;
 use quorate_node::{Batch, Builder, Disk, DiskStateMachine, Failed, Node};
 use serde::{Deserialize, Serialize};
 
-use crate::common::within;
+use crate::common::{copy, within};
 
 /// A set of words on disk, like [`Words`](crate::common::Words) in memory. Its snapshots are the same.
 pub struct Book {
@@ -47,7 +46,7 @@ impl Book {
             pages: Mutex::new(pages),
             applied: applied.clone(),
             read_ahead: AtomicU64::new(0),
-            is_rotten: AtomicBool::new(dir.join("rotten").exists()),
+            is_rotten: AtomicBool::new(fs::exists(dir.join("rotten"))),
             has_found_rot: AtomicBool::new(false),
             is_sync_rotten: AtomicBool::new(false),
         })
@@ -74,7 +73,7 @@ fn check(is_rotten: &AtomicBool) -> io::Result<()> {
 
 /// Leaves in the folder of a state what a power failure would: the transactions up to the last sync.
 pub fn cut_power(folder: &Path) {
-    fs::copy(folder.join("synced"), folder.join("pages")).unwrap();
+    copy(&folder.join("synced"), &folder.join("pages"));
 }
 
 impl DiskStateMachine for Book {
@@ -90,10 +89,7 @@ impl DiskStateMachine for Book {
                 "fail" => return Err("asked to fail".into()),
                 "panic" => panic!("asked to panic"),
                 "rotten" => check(&self.is_rotten)?,
-                "slow" => {
-                    let begun = Instant::now();
-                    while begun.elapsed() < Duration::from_millis(5) {}
-                }
+                "slow" => fs::sync(&self.dir)?,
                 _ => {}
             }
             self.applied.fetch_add(1, Ordering::Relaxed);
@@ -120,8 +116,7 @@ impl DiskStateMachine for Book {
     fn sync(&self) -> Result<(), Failed> {
         check(&self.is_sync_rotten)?;
         let _pages = self.pages.lock().unwrap();
-        fs::copy(self.dir.join("pages"), self.dir.join("synced"))?;
-        Ok(())
+        Ok(fs::write(self.dir.join("synced"), fs::read(self.dir.join("pages"))?)?)
     }
 
     fn view(&self) -> Result<Self::View, Failed> {
@@ -171,7 +166,12 @@ pub async fn words(node: &OnDisk) -> BTreeSet<String> {
 pub async fn add(node: &OnDisk, words: impl IntoIterator<Item = String>) -> BTreeSet<String> {
     let mut added = BTreeSet::new();
     for word in words {
-        while within(node.propose(word.clone())).await.is_err() {}
+        within(async {
+            while node.propose(word.clone()).await.is_err() {
+                assert_eq!(node.stop_reason(), None);
+            }
+        })
+        .await;
         added.insert(word);
     }
     added

@@ -1,19 +1,23 @@
-//! Clusters of real nodes, with disks in a temporary directory and sockets on the loopback interface.
+//! Clusters of whole nodes, in a simulated [`world`].
+//!
+//! A test whose subject is the real machine gets a temporary directory and the loopback interface. There, an election or an alarm can
+//! come at any moment: assert only what calls return, and what holds with any leader.
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 pub mod book;
+pub mod world;
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use quorate_node::site::{Site, fs};
 use quorate_node::{Builder, Leader, Node, NodeId, StartError, StateMachine};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tokio::time::timeout;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -37,8 +41,10 @@ impl StateMachine for Words {
 
 /// A directory for nodes, with a port for each id that stays the same after restarts.
 pub struct Place {
-    dir: TempDir,
+    dir: PathBuf,
     ports: Vec<u16>,
+    /// What is held on the real machine.
+    _real: Option<(TempDir, Vec<TcpSocket>)>,
 }
 
 impl Place {
@@ -51,18 +57,30 @@ impl Place {
             )
             .with_test_writer()
             .try_init();
-        Self { dir: TempDir::new().unwrap(), ports: (0..8).map(|_| free_port()).collect() }
+        if Site::default().is_simulated() {
+            static NEXT_PORT: AtomicU16 = AtomicU16::new(10_000);
+            let first = NEXT_PORT.fetch_add(8, Ordering::Relaxed);
+            let dir = PathBuf::from(format!("/place{first}"));
+            fs::create_dir(&dir).unwrap();
+            return Self { dir, ports: (first..first + 8).collect(), _real: None };
+        }
+        let (dir, held): (_, Vec<_>) = (TempDir::new().unwrap(), (0..8).map(|_| hold_port()).collect());
+        let ports = held.iter().map(|socket| socket.local_addr().unwrap().port()).collect();
+        Self { dir: dir.path().to_owned(), ports, _real: Some((dir, held)) }
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
     }
 
     pub fn dir(&self, id: NodeId) -> PathBuf {
-        self.dir.path().join(format!("node{id}"))
+        self.path(&format!("node{id}"))
     }
 
     pub fn addr(&self, id: NodeId) -> String {
         format!("127.0.0.1:{}", self.ports[usize::try_from(id).unwrap()])
     }
 
-    /// A node with timeouts that are short enough for a test, and long enough for a busy machine.
     pub fn builder(&self, id: NodeId) -> Builder {
         Node::builder(id, self.dir(id), self.addr(id))
             .heartbeat(Duration::from_millis(60))
@@ -95,16 +113,12 @@ impl Place {
     }
 }
 
-/// Returns a port that is free, and that no other test of this process uses.
-fn free_port() -> u16 {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    loop {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        if GIVEN.lock().unwrap().insert(port) {
-            return port;
-        }
-    }
+/// A socket that does not listen. The system gives its port to nobody who asks for a free one, but a node can listen on it.
+fn hold_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket
 }
 
 /// Waits for a future, and panics after the deadline.
@@ -112,18 +126,31 @@ pub async fn within<F: Future>(future: F) -> F::Output {
     timeout(DEADLINE + Duration::from_secs(5), future).await.expect("it takes longer than anything may take")
 }
 
-/// Waits until a condition holds.
+/// Waits on virtual time until a condition holds. Nothing else runs between that check and the next `await`.
 pub async fn until(condition: impl Fn() -> bool) {
     within(async {
         while !condition() {
-            tokio::task::yield_now().await;
+            world::pause().await;
         }
     })
     .await;
 }
 
+/// Repeats a call on virtual time until its result is final.
+pub async fn repeat<T>(call: impl AsyncFn() -> T, is_final: impl Fn(&T) -> bool) -> T {
+    within(async {
+        loop {
+            match call().await {
+                result if is_final(&result) => return result,
+                _ => world::pause().await,
+            }
+        }
+    })
+    .await
+}
+
 /// Waits until a node knows a leader for which `accepted` returns true.
-pub async fn leader_of(node: &Node<Words>, accepted: impl Fn(&Leader) -> bool) -> Leader {
+pub async fn leader_of<S: StateMachine>(node: &Node<S>, accepted: impl Fn(&Leader) -> bool) -> Leader {
     let mut watch = node.leadership();
     within(async {
         loop {
@@ -160,17 +187,18 @@ pub fn numbered(prefix: &str, count: usize) -> impl Iterator<Item = String> {
     (0..count).map(move |number| format!("{prefix}{number}"))
 }
 
-/// Copies a directory with its contents.
+/// Copies a file, or a directory with its contents.
 pub fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
+    if !fs::is_dir(from) {
+        return fs::write(to, fs::read(from).unwrap()).unwrap();
     }
+    fs::create_dir_all(to).unwrap();
+    fs::list(from).unwrap().iter().for_each(|entry| copy(&entry.path, &to.join(entry.name())));
+}
+
+/// Empty if the file does not exist.
+pub fn text_of(file: &Path) -> String {
+    String::from_utf8(fs::read(file).unwrap_or_default()).unwrap()
 }
 
 /// Returns the error with which a node fails to start.
