@@ -186,3 +186,16 @@ async fn without_a_majority_every_request_says_so_in_the_time_of_its_caller() {
     let error = within(leader.transfer_leader(2)).await.unwrap_err();
     assert!(matches!(error, MembershipError::NotTakenOver { id: 2, .. }), "{error}");
 }
+
+#[tokio::test(crate = "world")]
+async fn a_command_whose_time_ends_while_its_node_connects_was_not_accepted() {
+    let place = Place::new();
+    for node in place.cluster(2).await {
+        within(node.abort()).await;
+    }
+    let here = world::machine().address();
+    world::current().cut(here, here);
+    let follower = place.restart(2).await;
+    let error = within(follower.propose_within("w".into(), Duration::from_millis(200))).await.unwrap_err();
+    assert!(matches!(error, ProposeError::NotAccepted(NotAccepted::LeaderUnreachable { .. })), "{error}");
+}

@@ -14,7 +14,7 @@ thread_local! {
     static WORLD: RefCell<Weak<World>> = const { RefCell::new(Weak::new()) };
 }
 
-fn current() -> Rc<World> {
+pub fn current() -> Rc<World> {
     WORLD.with_borrow(Weak::upgrade).expect("the test runs on real time")
 }
 

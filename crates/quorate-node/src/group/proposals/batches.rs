@@ -1,6 +1,7 @@
 //! Forwards proposals to the leader in batches: proposals that arrive while requests are in flight are sent together.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ const CALLS_MAX: usize = 2;
 const QUEUE_MAX: usize = 4096;
 /// Maximum number of leaders with a queue.
 const LANES_MAX: usize = 16;
+/// Maximum wait after a caller's deadline for its request to end. Only the transport knows whether it had a connection by then.
+const END_WITHIN: Duration = Duration::from_millis(10);
 
 /// One queue per leader, so that a leader that hangs delays only its own proposals.
 pub(super) struct Batches {
@@ -64,17 +67,19 @@ impl Batches {
         let deadline = Instant::now() + within;
         let waiting = Waiting { commands: offer.clone(), number, bytes, deadline, reply };
         let lane = self.to(leader);
-        let proposed = async {
+        let mut proposed = pin!(async {
             lane.send(waiting).await.map_err(|_| Miss::Undelivered("the node is stopping".to_owned()))?;
             answer.await.map_err(|_| Miss::Unanswered("the node is stopping".to_owned()))?
-        };
+        });
         let _withdrawn = Withdrawn(&offer);
-        match timeout(within, proposed).await {
+        match timeout(within, &mut proposed).await {
             Ok(answer) => answer,
             Err(_) if offer.take().is_some() => {
                 Err(Miss::Undelivered("other proposals were not answered".to_owned()))
             }
-            Err(_) => Err(Miss::Unanswered("no answer in time".to_owned())),
+            Err(_) => timeout(END_WITHIN, proposed)
+                .await
+                .unwrap_or_else(|_| Err(Miss::Unanswered("no answer in time".to_owned()))),
         }
     }
 
