@@ -19,6 +19,8 @@ mod output;
 mod parse;
 mod recover;
 mod serve;
+#[cfg(feature = "testing")]
+pub mod simulated;
 mod status;
 mod table;
 mod tls;
@@ -249,7 +251,7 @@ pub fn main() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(json),
+        Err(failure) => failure.report(json).into(),
     }
 }
 

@@ -1,6 +1,5 @@
 //! Options of `quorate serve`, from flags and from a TOML file with the same names.
 
-use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::time::Duration;
 use axum::http::uri::Authority;
 use quorate_node::address::{ADDRESS_BYTES_MAX, check_address};
 use quorate_node::secret::{HIDDEN, shown, shown_file};
+use quorate_node::site;
 use quorate_node::tls::TlsFiles;
 use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
 use serde::de::Error as _;
@@ -459,7 +459,7 @@ impl Settings {
     pub fn keep_peer_address(&self) -> io::Result<()> {
         let file = self.data.join(PEER_LISTEN_FILE);
         match &self.peer_listen {
-            Some(address) if !file.exists() => fs::write(file, format!("{address}\n")),
+            Some(address) if !site::fs::exists(&file) => site::fs::write(file, format!("{address}\n")),
             _ => Ok(()),
         }
     }
@@ -522,7 +522,7 @@ fn at_home(path: Option<PathBuf>) -> Option<PathBuf> {
 fn default_peer_listen(data: &Path) -> String {
     match input::read(&data.join(PEER_LISTEN_FILE), FILE_BYTES_MAX) {
         Ok(address) => address.trim().to_owned(),
-        Err(_) if data.join("identity").exists() => PEER_LISTEN_BEFORE.to_owned(),
+        Err(_) if site::fs::exists(data.join("identity")) => PEER_LISTEN_BEFORE.to_owned(),
         Err(_) => PEER_LISTEN.to_owned(),
     }
 }
@@ -774,14 +774,14 @@ mod tests {
         let start = |is_new: bool| {
             let settings = given(&format!("--id 1 --data {}", dir.path().display())).settings().unwrap();
             if is_new {
-                fs::write(dir.path().join("identity"), "").unwrap();
+                std::fs::write(dir.path().join("identity"), "").unwrap();
             }
             settings.keep_peer_address().unwrap();
             settings.peer_listen.unwrap()
         };
         assert_eq!([start(true), start(false)], [PEER_LISTEN, PEER_LISTEN]);
         // An earlier version has left no address.
-        fs::remove_file(dir.path().join(PEER_LISTEN_FILE)).unwrap();
+        std::fs::remove_file(dir.path().join(PEER_LISTEN_FILE)).unwrap();
         assert_eq!([start(false), start(false)], [PEER_LISTEN_BEFORE, PEER_LISTEN_BEFORE]);
     }
 

@@ -51,6 +51,7 @@ use self::app::App;
 use self::authorize::Authorizer;
 use self::error::ApiError;
 use self::listener::Limits;
+pub(crate) use self::listener::Port;
 use self::memory::Memory;
 use self::websites::SiteGuard;
 use crate::backups::Backups;
@@ -91,17 +92,17 @@ struct Routes {
 impl Server {
     /// Serves clients on this socket, over HTTP.
     pub fn start(listener: TcpListener) -> Self {
-        Self::start_with(listener, None)
+        Self::start_with(Port::Tcp(listener), None)
     }
 
     /// Serves clients on this socket, over HTTPS.
     pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self::start_with(listener, Some(tls))
+        Self::start_with(Port::Tcp(listener), Some(tls))
     }
 
-    fn start_with(listener: TcpListener, tls: Option<ServerTls>) -> Self {
+    pub(crate) fn start_with(listener: Port, tls: Option<ServerTls>) -> Self {
         let routes = Arc::new(Routes::new());
-        let is_local = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+        let is_local = listener.address().is_ok_and(|address| address.ip().is_loopback());
         let closing = Sender::new(false);
         let limits = Limits::default();
         let memory = Memory::allowed();

@@ -1,7 +1,5 @@
 //! Failures of commands: text for people, exit codes for scripts.
 
-use std::process::ExitCode;
-
 use quorate_node::tls::TlsError;
 use quorate_node::{StartError, StopReason, show};
 
@@ -80,7 +78,7 @@ impl Failure {
     }
 
     /// Prints the failure, and returns the exit code.
-    pub(crate) fn report(&self, json: bool) -> ExitCode {
+    pub(crate) fn report(&self, json: bool) -> u8 {
         let message = show::message(&self.message);
         let details = self.details.iter().map(|line| format!("  {}", show::message(line)));
         if json {
@@ -91,7 +89,7 @@ impl Failure {
             output::note(&format!("error: {message}"));
             details.for_each(|line| output::note(&line));
         }
-        ExitCode::from(self.exit as u8)
+        self.exit as u8
     }
 }
 

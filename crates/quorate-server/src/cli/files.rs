@@ -6,10 +6,11 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use tempfile::{NamedTempFile, TempDir};
+use quorate_node::site::{self, Site};
+use tempfile::{TempDir, TempPath};
 
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output;
@@ -52,7 +53,7 @@ pub(crate) struct OutputFile {
 enum Content {
     /// A new file next to the one that it will replace.
     New {
-        file: NamedTempFile,
+        file: Unnamed,
         path: PathBuf,
     },
     Stream {
@@ -61,9 +62,19 @@ enum Content {
     },
 }
 
+/// A new file with a temporary name, which is removed on drop.
+#[derive(Debug)]
+struct Unnamed {
+    file: site::fs::File,
+    path: PathBuf,
+}
+
 impl Place {
     /// Looks up a name. Blocks until someone reads, if it is a named pipe.
     pub(crate) fn of(name: &Path) -> io::Result<Self> {
+        if Site::default().is_simulated() {
+            return Ok(Self::Regular(name.to_owned()));
+        }
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         if name == Path::new(STDOUT) {
             return Ok(Self::Stream { file: stdout, is_stdout: true });
@@ -105,7 +116,7 @@ fn folder(path: &Path) -> &Path {
 
 /// Makes the name of a file durable.
 pub(crate) fn sync_folder(path: &Path) -> io::Result<()> {
-    File::open(folder(path))?.sync_all()
+    site::fs::sync(folder(path))
 }
 
 impl OutputFile {
@@ -114,13 +125,9 @@ impl OutputFile {
         let content = Place::of(name).and_then(|place| match place {
             Place::Stream { file, is_stdout } => Ok(Content::Stream { file, is_stdout }),
             Place::Regular(path) => {
-                // The error of `tempfile_in` has the random name in it, so that no two attempts would fail alike.
-                let open = |new: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(new);
-                let file = tempfile::Builder::new()
-                    .prefix(".quorate-")
-                    .suffix(".new")
-                    .make_in(folder(&path), open)?;
-                Ok(Content::New { file, path })
+                let new = folder(&path).join(format!(".quorate-{:016x}.new", Site::default().random()));
+                let file = site::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
+                Ok(Content::New { file: Unnamed { file, path: new }, path })
             }
         });
         let content = content.map_err(|error| unwritable(name, &error))?;
@@ -139,7 +146,7 @@ impl OutputFile {
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let written = match &mut self.content {
-            Content::New { file, .. } => file.write_all(bytes),
+            Content::New { file, .. } => file.file.write_all(bytes),
             Content::Stream { file, .. } => file.write_all(&output::suited(file, bytes)),
         };
         written.map_err(|error| unwritable(&self.name, &error))?;
@@ -154,7 +161,7 @@ impl OutputFile {
     /// Makes what was written durable, but does not replace an older file yet.
     pub(crate) fn sync(&self) -> Result<(), Failure> {
         let synced = match &self.content {
-            Content::New { file, .. } => file.as_file().sync_all(),
+            Content::New { file, .. } => file.file.sync_all(),
             // Pipes and terminals cannot be synced.
             Content::Stream { file, .. } => match file.sync_all() {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
@@ -166,22 +173,35 @@ impl OutputFile {
 
     /// Makes the file durable, and gives it its name.
     pub(crate) fn finish(self) -> Result<(), Failure> {
-        self.finish_with(|file, path| file.persist(path).map(drop).map_err(|error| error.error))
+        self.finish_with(|new, path| site::fs::rename(new, path))
     }
 
     /// As [`finish`](Self::finish), but leaves a file as it is that was created since.
     pub(crate) fn finish_first(self) -> Result<(), Failure> {
-        self.finish_with(|file, path| match file.persist_noclobber(path) {
-            Err(error) if error.error.kind() != io::ErrorKind::AlreadyExists => Err(error.error),
+        // Some file systems have no hard links.
+        let rename = |new: &Path, path: &Path| {
+            TempPath::try_from_path(new)?.persist_noclobber(path).map_err(|error| error.error)
+        };
+        self.finish_with(|new, path| match site::fs::hard_link(new, path).or_else(|_| rename(new, path)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
         })
     }
 
-    fn finish_with(self, name: impl FnOnce(NamedTempFile, &Path) -> io::Result<()>) -> Result<(), Failure> {
+    fn finish_with(self, name: impl FnOnce(&Path, &Path) -> io::Result<()>) -> Result<(), Failure> {
         self.sync()?;
         let Content::New { file, path } = self.content else { return Ok(()) };
-        let named = name(file, &path).and_then(|()| sync_folder(&path));
+        let named = name(&file.path, &path);
+        drop(file);
+        let named = named.and_then(|()| sync_folder(&path));
         named.map_err(|error| unwritable(&self.name, &error))
+    }
+}
+
+impl Drop for Unnamed {
+    fn drop(&mut self) {
+        // It is gone if it was renamed.
+        let _ = site::fs::remove_file(&self.path);
     }
 }
 

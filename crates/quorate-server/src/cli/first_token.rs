@@ -9,13 +9,14 @@
 
 use std::ffi::OsStr;
 use std::fmt::Display;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::secret::shown_file;
+use quorate_node::site::fs;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 

@@ -26,12 +26,12 @@ pub(crate) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<
 
 /// As [`lines`], for a process that keeps running when its reader is gone.
 pub(crate) fn announce(texts: impl IntoIterator<Item = impl AsRef<str>>) {
-    let _ = io::stdout().write_all(joined(texts).as_bytes());
+    let _ = print(false, joined(texts).as_bytes());
 }
 
 /// Prints one line on standard error. Unlike `eprintln!`, this does not panic when the reader is gone.
 pub(crate) fn note(text: &str) {
-    let _ = io::stderr().write_all(joined([text]).as_bytes());
+    let _ = print(true, joined([text]).as_bytes());
 }
 
 /// Prints a line about a file that was written: on standard error, if standard output is that file.
@@ -54,10 +54,18 @@ pub(crate) fn row(cells: &[&[u8]]) -> Result<(), Failure> {
 
 /// Prints bytes [as they suit](suited) standard output. If the reader closes the pipe, as `head` does, exits without an error.
 pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
-    match io::stdout().write_all(&suited(&io::stdout(), bytes)) {
+    match print(false, &suited(&io::stdout(), bytes)) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
         result => Ok(result?),
     }
+}
+
+fn print(is_error: bool, bytes: &[u8]) -> io::Result<()> {
+    #[cfg(feature = "testing")]
+    if super::simulated::print(is_error, bytes) {
+        return Ok(());
+    }
+    if is_error { io::stderr().write_all(bytes) } else { io::stdout().write_all(bytes) }
 }
 
 /// The bytes unchanged for a file or a pipe. For a terminal, control characters other than line breaks and tabs are escaped.

@@ -4,18 +4,17 @@ use std::future::Future;
 use std::io::{ErrorKind, Read as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use futures_util::stream::{Stream, StreamExt as _, poll_fn};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::show::quoted;
 use quorate_node::tls::ServerTls;
 use quorate_node::{AlarmKind, JoinError, Node, StartError, StopReason};
-use tokio::net::TcpListener;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use crate::backups::Backups;
@@ -25,7 +24,7 @@ use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output};
 use crate::config::{Options, Settings};
-use crate::http::Server;
+use crate::http::{Port, Server};
 use crate::node::KeyValueNode;
 
 /// Number of attempts to listen on a port that is in use or a name that does not resolve, and the pause between them.
@@ -58,22 +57,50 @@ pub(crate) struct ServeArgs {
     exit_with_stdin: bool,
 }
 
+impl ServeArgs {
+    /// Adds the options in the file, and checks all.
+    pub(super) fn checked(self) -> Result<(Options, Settings), Failure> {
+        let options = match &self.config {
+            Some(path) => self.options.with_file(path)?,
+            None => self.options,
+        };
+        let settings = options.clone().settings()?;
+        settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
+        Ok((options, settings))
+    }
+}
+
 pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
-    let options = match &args.config {
-        Some(path) => args.options.with_file(path)?,
-        None => args.options,
-    };
-    let mut settings = options.clone().settings()?;
-    settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
+    let exit_with_stdin = args.exit_with_stdin;
+    let (options, settings) = args.checked()?;
     let traces = settings.tracing.as_ref().map(|tracing| Traces::start(settings.id, tracing));
     let _logger = Logger::start(traces.as_ref())?;
     follow_memory_limit();
-    let end = end(args.exit_with_stdin)?;
-    tokio::pin!(end);
+    let end = pin!(end(exit_with_stdin)?);
     // From now on, SIGHUP does not end the process, also while a long log is read.
     let mut hangup = signal(SignalKind::hangup())?;
-    let outcome = loop {
-        match serve(&options, &settings, end.as_mut(), &mut hangup).await {
+    let outcome = run_until(&options, settings, end, &mut poll_fn(|context| hangup.poll_recv(context))).await;
+    if let Some(traces) = traces {
+        traces.finish().await;
+    }
+    outcome
+}
+
+/// Completes when the process should stop.
+type End<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
+
+/// Has an item each time that the certificates should be read again.
+type Hangups<'a> = &'a mut (dyn Stream<Item = ()> + Send + Unpin);
+
+/// The part of the command that uses only the site.
+pub(super) async fn run_until(
+    options: &Options,
+    mut settings: Settings,
+    mut end: End<'_>,
+    hangup: Hangups<'_>,
+) -> Result<(), Failure> {
+    loop {
+        match serve(options, &settings, end.as_mut(), hangup).await {
             Ok(Some(StopReason::Replaced { by, index })) => {
                 let (old, renewed) = (settings.id, options.clone().settings()?);
                 // With `--id`, the directory keeps its id.
@@ -90,25 +117,21 @@ pub(crate) async fn run(args: ServeArgs) -> Result<(), Failure> {
             Ok(reason) => break reason.map_or(Ok(()), |reason| Err(reason.into())),
             Err(failure) => break Err(failure),
         }
-    };
-    if let Some(traces) = traces {
-        traces.finish().await;
     }
-    outcome
 }
 
 /// Runs one node until `end`, or until it stops for a reason of its own, which is returned.
 async fn serve(
     options: &Options,
     settings: &Settings,
-    mut end: Pin<&mut impl Future<Output = ()>>,
-    hangup: &mut Signal,
+    mut end: End<'_>,
+    hangup: Hangups<'_>,
 ) -> Result<Option<StopReason>, Failure> {
     let listener = tokio::select! {
         listener = bind(&settings.listen) => listener?,
         () = &mut end => return Ok(None),
     };
-    let local = listener.local_addr()?;
+    let local = listener.address()?;
     let client_addr = client_addr(settings, local);
     // Start the server before the node: reading a long log takes minutes, and health checks must work during that time.
     let https = tokio::select! {
@@ -170,16 +193,13 @@ fn follow_memory_limit() {
     }
 }
 
-fn serve_clients(listener: TcpListener, local: SocketAddr, https: Option<ServerTls>) -> Server {
-    let Some(tls) = https else {
-        if !local.ip().is_loopback() {
-            warn!(
-                "clients connect without TLS: others can read data and access tokens on the way; use --cert and --key"
-            );
-        }
-        return Server::start(listener);
-    };
-    Server::start_secure(listener, tls)
+fn serve_clients(listener: Port, local: SocketAddr, https: Option<ServerTls>) -> Server {
+    if https.is_none() && !local.ip().is_loopback() {
+        warn!(
+            "clients connect without TLS: others can read data and access tokens on the way; use --cert and --key"
+        );
+    }
+    Server::start_with(listener, https)
 }
 
 /// Reads the certificate for clients, if there is one.
@@ -228,8 +248,8 @@ async fn provide_token(settings: &Settings, node: &KeyValueNode, server: &Server
 }
 
 /// Reads the certificates again when the process gets SIGHUP. Never returns.
-async fn reload_on_signal(node: &Node<()>, hangup: &mut Signal) {
-    while hangup.recv().await.is_some() {
+async fn reload_on_signal(node: &Node<()>, hangup: Hangups<'_>) {
+    while hangup.next().await.is_some() {
         // Errors are logged.
         drop(node.reload_tls().await);
     }
@@ -245,11 +265,11 @@ async fn back_up(settings: &Settings, node: &Node<()>, backups: &Backups) {
 
 fn announce(settings: &Settings, node: &Node<()>, client_addr: &str) {
     let started = settings.clone();
-    spawn_blocking(move || {
+    drop(TokioRuntime::spawn(TokioRuntime::spawn_blocking(move || {
         if let Err(error) = started.keep_peer_address() {
             warn!(%error, "cannot store the default address for members");
         }
-    });
+    })));
     let status = node.status();
     output::announce([format!(
         "node {} serves clients on {client_addr} and members on {}, data in {}",
@@ -275,10 +295,10 @@ fn client_addr(settings: &Settings, local: SocketAddr) -> String {
     settings.advertise.clone().unwrap_or_else(|| format!("{host}:{}", local.port()))
 }
 
-async fn bind(address: &str) -> Result<TcpListener, Failure> {
+async fn bind(address: &str) -> Result<Port, Failure> {
     let mut attempt = 0_u32;
     loop {
-        let error = match TcpListener::bind(address).await {
+        let error = match Port::bind(address).await {
             Ok(listener) => return Ok(listener),
             Err(error) => error,
         };

@@ -1,10 +1,9 @@
 //! `quorate tls`: a certificate authority, and certificates for the nodes of a cluster.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use quorate_node::site::fs;
 use quorate_node::tls::Authority;
 use serde_json::json;
 
@@ -73,10 +72,9 @@ pub(crate) fn run(global: &Global, command: TlsCommand) -> Result<(), Failure> {
 }
 
 fn init(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    created.map_err(|error| failed("create", dir, error))?;
+    fs::create_private_dir_all(dir).map_err(|error| failed("create", dir, error))?;
     let [certificate, key] = ["ca.pem", "ca.key"].map(|name| dir.join(name));
-    if key.exists() {
+    if fs::exists(&key) {
         let message = format!("{} exists; give another directory with --dir", key.display());
         return Err(Failure::new(Exit::Failed, "tls", message));
     }

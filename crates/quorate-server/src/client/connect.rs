@@ -9,9 +9,9 @@ use futures_util::future::BoxFuture;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
-use quorate_node::tls::{ClientTls, SecureStream};
+use quorate_node::site::{Duplex, Site};
+use quorate_node::tls::ClientTls;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tower_service::Service;
 
@@ -29,11 +29,8 @@ pub(super) struct Connect {
     has_token: bool,
 }
 
-/// A connection to a server.
-pub(super) enum Stream {
-    Plain(TcpStream),
-    Secure(SecureStream<TcpStream>),
-}
+/// A connection, with or without TLS.
+pub(super) struct Stream(Box<dyn Duplex>);
 
 impl Connect {
     pub(super) fn new(tls: Option<ClientTls>, has_token: bool) -> Self {
@@ -54,6 +51,14 @@ impl Service<Uri> for Connect {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
+        let site = Site::default();
+        if site.is_simulated() {
+            let connecting =
+                site.connector().connect(uri.authority().map(ToString::to_string).unwrap_or_default());
+            return Box::pin(async {
+                Ok(TokioIo::new(Stream(timeout(CONNECT_TIMEOUT, connecting).await??.stream)))
+            });
+        }
         let host = uri.host().unwrap_or_default().to_owned();
         let (connecting, tls, has_token) = (self.tcp.call(uri), self.tls.clone(), self.has_token);
         Box::pin(async move {
@@ -62,10 +67,10 @@ impl Service<Uri> for Connect {
                 if has_token && is_exposed(tcp.peer_addr()?.ip()) {
                     return Err(io::Error::other(READABLE));
                 }
-                return Ok(TokioIo::new(Stream::Plain(tcp)));
+                return Ok(TokioIo::new(Stream(Box::new(tcp))));
             };
             let stream = timeout(CONNECT_TIMEOUT, tls.connect(&host, tcp)).await??;
-            Ok(TokioIo::new(Stream::Secure(stream)))
+            Ok(TokioIo::new(Stream(Box::new(stream))))
         })
     }
 }
@@ -87,10 +92,7 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_read(context, buf),
-            Self::Secure(stream) => Pin::new(stream).poll_read(context, buf),
-        }
+        Pin::new(&mut self.0).poll_read(context, buf)
     }
 }
 
@@ -100,10 +102,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Secure(stream) => Pin::new(stream).poll_write(context, bytes),
-        }
+        Pin::new(&mut self.0).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -111,31 +110,19 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Self::Secure(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-        }
+        Pin::new(&mut self.0).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
-        match self {
-            Self::Plain(stream) => stream.is_write_vectored(),
-            Self::Secure(stream) => stream.is_write_vectored(),
-        }
+        self.0.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Self::Secure(stream) => Pin::new(stream).poll_flush(context),
-        }
+        Pin::new(&mut self.0).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Secure(stream) => Pin::new(stream).poll_shutdown(context),
-        }
+        Pin::new(&mut self.0).poll_shutdown(context)
     }
 }
 

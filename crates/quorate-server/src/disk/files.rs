@@ -10,7 +10,7 @@ use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree as _, AnyTree, Error, InternalValue, SeqNo, SequenceNumberCounter};
 use rustix::fs::{FlockOperation, flock, fstatvfs};
 
-use crate::disk::tables::guard;
+use crate::disk::tree::guard;
 
 /// A tree, and its files.
 pub(super) struct Files {

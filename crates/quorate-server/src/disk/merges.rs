@@ -13,7 +13,7 @@ use lsm_tree::{AbstractTree as _, AnyTree, Error, SeqNo, Table};
 
 use crate::disk::files::{Adding, Files, is_lack_of_space, lock};
 use crate::disk::filter::{Control, Keys, Orders};
-use crate::disk::tables::guard;
+use crate::disk::tree::guard;
 
 const MIB: u64 = 1024 * 1024;
 
@@ -385,7 +385,7 @@ mod tests {
         }
 
         fn merge(&self) -> io::Result<()> {
-            while self.tables.merge(&|| ())? {}
+            while self.tables.store.merge(&|| ())? {}
             Ok(())
         }
 
@@ -451,7 +451,7 @@ mod tests {
         // The sizes of the state and of its values, whether they were written in any order, and each how many keys one is deleted.
         for (bytes, size, is_shuffled, each) in [(64 * MIB, 1000, false, 10), (64 * MIB, 50_000, true, 2)] {
             let (mut state, keys) = filled(bytes, size, is_shuffled);
-            let (before, needs) = (state.used(), state.tables.needs());
+            let (before, needs) = (state.used(), state.tables.store.needs());
             assert!(needs <= before / 8 + SPARE_BYTES + MIB, "{needs} for {before}");
             state.leave(needs);
             state.write((0..keys).step_by(each), None);

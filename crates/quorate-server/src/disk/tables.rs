@@ -1,30 +1,19 @@
-//! The files of a state: a log-structured tree of the library `lsm-tree`, and what is stored in it.
+//! The files of a state: what is stored in their rows.
 //!
 //! The first byte of a key tells what its value is. All changes of a transaction become one new file, so a crash leaves all or none
 //! of them. The tree has no log of its own: what it lacks after a crash is in the log of the node.
 
+use std::any::Any;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use std::{env, io, iter, str, thread};
+use std::{io, str};
 
 use imbl::OrdMap;
-use lsm_tree::config::PartitioningPolicy;
-use lsm_tree::{
-    AbstractTree as _, AnyTree, Cache, Config, Error, Guard as _, KvSeparationOptions, SeqNo,
-    SequenceNumberCounter, Slice, ValueType,
-};
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
-use xxhash_rust::xxh3::xxh3_128;
+use lsm_tree::Slice;
 
-use crate::budget::Buffer;
-use crate::disk::files::{Files, Folder};
-use crate::disk::filter::{Control, Filters};
-use crate::disk::merges::{LARGE_VALUES_FILE_BYTES, LARGE_VALUES_PART, Merges};
+use crate::disk::tree::Tree;
 use crate::machine::TooLarge;
 use crate::tokens::{Tokens, invalid};
 use crate::watch::Change;
@@ -41,38 +30,68 @@ const NUMBERS: &[u8] = b"s";
 /// All access tokens, as in a snapshot.
 const TOKENS: &[u8] = b"t";
 
-/// Memory for blocks of the files, in bytes. The system caches further ones.
-const CACHE_BYTES: usize = 64 * 1024 * 1024;
-
-/// Values from this size on are in files of their own, in bytes. So they are not written again whenever keys are merged.
-const LARGE_VALUE_BYTES: u32 = 1024;
-
 /// What a pair takes in a file beside its key and value, in bytes, at most.
 const PAIR_BYTES: u64 = 32;
 
-/// Number of overlapping files at which further ones wait for a merge.
-const OVERLAPPING_MANY: usize = 24;
-
-/// Maximum number of overlapping files, while merges fail. The tree counts them in one byte.
-const OVERLAPPING_MAX: usize = 200;
-
 /// The open files.
 pub(super) struct Tables {
-    files: Files,
-    merges: Merges,
+    pub(super) store: Box<dyn Store>,
 }
 
-/// The keys and values after a transaction. They stay in the files until this is dropped.
-pub(super) struct Pairs {
-    tree: AnyTree,
-    /// The first change that is not visible.
-    end: Arc<SeqNo>,
+/// Sorted rows in the files of a folder: a [`Tree`], except on a simulated machine.
+pub(super) trait Store: Any + Send + Sync {
+    /// The rows after the last transaction.
+    fn rows(&self) -> Box<dyn Rows>;
+
+    /// Stores sorted changes of `bytes` in one durable transaction. All rows have `size` bytes then.
+    fn add(&self, changes: &mut dyn Iterator<Item = Stored>, bytes: u64, size: u64) -> io::Result<()>;
+
+    /// Stores the first rows. `read` passes them to its argument, in order, and returns their size.
+    fn fill(&self, read: &mut dyn FnMut(Put<'_>) -> io::Result<u64>) -> io::Result<()>;
+
+    /// Notes the size of all rows, after the files were opened.
+    fn set_size(&self, _size: u64) {}
+
+    /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`Pairs`] that are kept.
+    fn merge(&self, _move_readers: &dyn Fn()) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    /// Ends merges, before the files are closed.
+    fn stop_merging(&self) {}
+
+    /// Free space that merges need, in bytes.
+    fn needs(&self) -> u64 {
+        0
+    }
 }
+
+/// The rows of one moment.
+pub(super) trait Rows: Send + Sync {
+    /// A value of more than `bytes_max` is not loaded.
+    fn get_within(&self, name: &[u8], bytes_max: usize) -> io::Result<Option<Result<Slice, TooLarge>>>;
+
+    fn get(&self, name: &[u8]) -> io::Result<Option<Slice>> {
+        Ok(self.get_within(name, usize::MAX)?.and_then(Result::ok))
+    }
+
+    /// After an error, there are no more rows.
+    fn range(&self, names: Range<Vec<u8>>) -> Box<dyn Iterator<Item = io::Result<Row>>>;
+}
+
+/// The name of a row, and its value unless it is deleted.
+pub(super) type Stored = (Vec<u8>, Option<Vec<u8>>);
+
+/// Takes the name and the value of a row.
+pub(super) type Put<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>;
+
+/// The keys and values after a transaction. They stay in the files until this is dropped.
+pub(super) struct Pairs(Box<dyn Rows>);
 
 /// A row of the files.
 pub(super) struct Row {
-    key: Slice,
-    value: Slice,
+    pub(super) key: Slice,
+    pub(super) value: Slice,
 }
 
 /// What is known of a state without its pairs.
@@ -102,43 +121,23 @@ impl Tables {
     ///
     /// [`InvalidData`](io::ErrorKind::InvalidData) if they are damaged, and errors of the disk.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Summary)> {
-        check_working_directory()?;
-        let folder = File::open(path)?;
-        lock_folder(&folder)?;
-        check_list(path)?;
-        let folder = Folder::new(path, folder)?;
-        let changes = SequenceNumberCounter::default();
-        // Otherwise, a read may load the whole index of a large file.
-        let in_parts = PartitioningPolicy::new([false, true]);
-        let control = Control::new(folder.clone());
-        let large_values = KvSeparationOptions::default()
-            .separation_threshold(LARGE_VALUE_BYTES)
-            .file_target_size(LARGE_VALUES_FILE_BYTES)
-            .age_cutoff(LARGE_VALUES_PART);
-        let config = Config::new(folder.path(), changes.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::new(Cache::with_capacity_bytes(Buffer::DiskCache.bytes(CACHE_BYTES) as u64)))
-            .index_block_partitioning_policy(in_parts.clone())
-            .filter_block_partitioning_policy(in_parts)
-            .with_kv_separation(Some(large_values))
-            .with_compaction_filter_factory(Some(Arc::new(Filters(control.clone()))));
-        let opened = guard(|| {
-            let tree = config.open()?;
-            changes.set(tree.get_highest_seqno().map_or(0, |newest| newest.saturating_add(1)));
-            Ok(tree)
-        });
-        let tree = opened.map_err(|error| match error.kind() {
-            io::ErrorKind::Other => invalid(error.to_string()),
-            _ => error,
-        })?;
-        let tables = Self { merges: Merges::new(control, &tree), files: Files::new(tree, folder, changes) };
+        #[cfg(feature = "testing")]
+        if quorate_node::site::Site::default().is_simulated() {
+            return Self::of(crate::disk::flat::Flat::open(path)?, path);
+        }
+        Self::of(Tree::open(path)?, path)
+    }
+
+    fn of(store: impl Store, path: &Path) -> io::Result<(Self, Summary)> {
+        let tables = Self { store: Box::new(store) };
         let summary = tables.pairs().summary(path)?;
-        *tables.files.adding() = summary.stored_bytes();
+        tables.store.set_size(summary.stored_bytes());
         Ok((tables, summary))
     }
 
     /// The pairs after the last transaction.
     pub(super) fn pairs(&self) -> Arc<Pairs> {
-        Arc::new(Pairs { tree: self.files.tree.clone(), end: self.files.moment() })
+        Arc::new(Pairs(self.store.rows()))
     }
 
     pub(super) fn notes(&self) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
@@ -154,21 +153,6 @@ impl Tables {
     ///
     /// After a [lack of space](crate::disk::files::is_lack_of_space), nothing has changed. All other errors are final.
     pub(super) fn write(&self, changes: &Changes) -> io::Result<()> {
-        let overlapping = || self.files.tree.l0_run_count();
-        while overlapping() > OVERLAPPING_MANY {
-            match self.merges.merger(&self.files, &|| ()).merge_levels() {
-                Ok(true) => {}
-                Err(error) if overlapping() >= OVERLAPPING_MAX || error.kind() == io::ErrorKind::Other => {
-                    return Err(error);
-                }
-                // The thread that merges meets the same error, and handles it.
-                Ok(false) | Err(_) => break,
-            }
-        }
-        let mut adding = self.files.adding();
-        if overlapping() >= OVERLAPPING_MAX || self.files.folder.free()? < changes.stored_bytes() {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
         let Changes { pairs, notes, has_new_tokens, summary } = changes;
         let pairs = pairs.iter().map(|(key, Change { revision, value, .. })| {
             (name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)))
@@ -177,9 +161,8 @@ impl Tables {
         let numbers = (NUMBERS.into(), Some(summary.numbers()));
         let tokens = has_new_tokens.then(|| summary.written_tokens()).transpose()?;
         let tokens = tokens.map(|tokens| (TOKENS.into(), Some(tokens)));
-        self.files.add(&adding, pairs.chain(notes).chain([numbers]).chain(tokens))?;
-        *adding = summary.stored_bytes();
-        Ok(())
+        let mut rows = pairs.chain(notes).chain([numbers]).chain(tokens);
+        self.store.add(&mut rows, changes.stored_bytes(), summary.stored_bytes())
     }
 
     /// Stores all pairs of a new state. `read` passes them to its argument, in order, and returns the revision and the tokens.
@@ -187,44 +170,26 @@ impl Tables {
         &self,
         read: impl FnOnce(&mut dyn FnMut(&str, u64, &[u8]) -> io::Result<()>) -> io::Result<(u64, Tokens)>,
     ) -> io::Result<Summary> {
-        let mut adding = self.files.adding();
-        let mut filling = guard(|| self.files.tree.ingestion())?;
-        let (mut keys, mut bytes) = (0_u64, 0_u64);
-        let (revision, tokens) = read(&mut |key, revision, value| {
-            keys = keys.saturating_add(1);
-            bytes = bytes.saturating_add(pair_bytes(key, value));
-            guard(|| filling.write(name(PAIR, key.as_bytes()), encode(revision, value)))
+        let (mut read, mut summary) = (Some(read), Summary::default());
+        self.store.fill(&mut |put| {
+            let (mut keys, mut bytes) = (0_u64, 0_u64);
+            let Some(read) = read.take() else { return Err(io::ErrorKind::UnexpectedEof.into()) };
+            let (revision, tokens) = read(&mut |key, revision, value| {
+                keys = keys.saturating_add(1);
+                bytes = bytes.saturating_add(pair_bytes(key, value));
+                put(name(PAIR, key.as_bytes()), encode(revision, value))
+            })?;
+            summary = Summary { keys, bytes, revision, tokens };
+            put(NUMBERS.into(), summary.numbers())?;
+            put(TOKENS.into(), summary.written_tokens()?)?;
+            Ok(summary.stored_bytes())
         })?;
-        let summary = Summary { keys, bytes, revision, tokens };
-        let tokens = summary.written_tokens()?;
-        guard(|| {
-            filling.write(NUMBERS, summary.numbers())?;
-            filling.write(TOKENS, tokens)?;
-            filling.finish()
-        })?;
-        self.files.folder.sync_large_values()?;
-        *adding = summary.stored_bytes();
         Ok(summary)
     }
 
-    /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`Pairs`] that are kept.
-    pub(super) fn merge(&self, move_readers: &dyn Fn()) -> io::Result<bool> {
-        self.merges.merger(&self.files, move_readers).merge()
-    }
-
-    /// Ends merges, before the files are closed.
-    pub(super) fn stop_merging(&self) {
-        self.merges.stop();
-    }
-
-    /// Free space that merges need, in bytes.
-    pub(super) fn needs(&self) -> u64 {
-        self.merges.needs()
-    }
-
     #[cfg(test)]
-    pub(super) fn files(&self) -> &Files {
-        &self.files
+    pub(super) fn files(&self) -> &crate::disk::files::Files {
+        &(&*self.store as &dyn Any).downcast_ref::<Tree>().unwrap().files
     }
 }
 
@@ -251,7 +216,7 @@ impl Changes {
 impl Pairs {
     /// Passes the revision and the value of a key to `look`, if the key exists.
     pub(super) fn look<T>(&self, key: &str, look: impl FnOnce(Option<(u64, &[u8])>) -> T) -> io::Result<T> {
-        let stored = self.get(&name(PAIR, key.as_bytes()))?;
+        let stored = self.0.get(&name(PAIR, key.as_bytes()))?;
         Ok(look(stored.as_deref().map(decode).transpose()?))
     }
 
@@ -262,23 +227,11 @@ impl Pairs {
         bytes_max: usize,
         look: impl FnOnce((u64, &[u8])) -> T,
     ) -> io::Result<Option<Result<T, TooLarge>>> {
-        let name = name(PAIR, key.as_bytes());
-        // The row has a small value itself, which saves a second search.
-        let Some(row) = guard(|| self.tree.get_internal_entry(&name, *self.end))? else { return Ok(None) };
-        let is_apart = row.key.value_type == ValueType::Indirection;
-        let size = match is_apart {
-            true => guard(|| self.tree.size_of(&name, *self.end))?.unwrap_or(0) as usize,
-            false => row.value.len(),
-        };
-        if size.saturating_sub(size_of::<u64>()) > bytes_max {
-            return Ok(Some(Err(TooLarge)));
+        match self.0.get_within(&name(PAIR, key.as_bytes()), bytes_max.saturating_add(size_of::<u64>()))? {
+            Some(Ok(stored)) => Ok(Some(Ok(look(decode(&stored)?)))),
+            Some(Err(TooLarge)) => Ok(Some(Err(TooLarge))),
+            None => Ok(None),
         }
-        let stored = if is_apart { self.get(&name)? } else { Some(row.value) };
-        Ok(stored.as_deref().map(decode).transpose()?.map(look).map(Ok))
-    }
-
-    fn get(&self, name: &[u8]) -> io::Result<Option<Slice>> {
-        guard(|| self.tree.get(name, *self.end))
     }
 
     /// All pairs from this key on, in order.
@@ -303,24 +256,11 @@ impl Pairs {
         end: Option<&[u8]>,
     ) -> impl Iterator<Item = io::Result<Row>> + use<> {
         let end = end.map_or_else(|| vec![kind.saturating_add(1)], |end| name(kind, end.max(first)));
-        let range = name(kind, first)..end;
-        let mut rows = Some(guard(|| Ok(self.tree.range(range, *self.end, None))));
-        iter::from_fn(move || {
-            let mut open = match rows.take()? {
-                Ok(open) => open,
-                Err(error) => return Some(Err(error)),
-            };
-            let next = guard(|| open.next().map(|row| row.into_inner()).transpose()).transpose()?;
-            // After an error, there are no more rows.
-            if next.is_ok() {
-                rows = Some(Ok(open));
-            }
-            Some(next.map(|(key, value)| Row { key, value }))
-        })
+        self.0.range(name(kind, first)..end)
     }
 
     fn summary(&self, path: &Path) -> io::Result<Summary> {
-        let Some(numbers) = self.get(NUMBERS)? else { return Ok(Summary::default()) };
+        let Some(numbers) = self.0.get(NUMBERS)? else { return Ok(Summary::default()) };
         let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_le_bytes(*number));
         let mut next = || numbers.next().ok_or_else(|| invalid("the numbers of the state are incomplete"));
         let format = next()?;
@@ -332,7 +272,7 @@ impl Pairs {
             return Err(io::Error::new(io::ErrorKind::Unsupported, error));
         }
         let (revision, keys, bytes) = (next()?, next()?, next()?);
-        let tokens = self.get(TOKENS)?.map(|tokens| Tokens::read(&mut &*tokens)).transpose()?;
+        let tokens = self.0.get(TOKENS)?.map(|tokens| Tokens::read(&mut &*tokens)).transpose()?;
         Ok(Summary { keys, bytes, revision, tokens: tokens.unwrap_or_default() })
     }
 }
@@ -388,61 +328,6 @@ fn decode(stored: &[u8]) -> io::Result<(u64, &[u8])> {
     Ok((u64::from_le_bytes(*revision), value))
 }
 
-/// Checks that the process has a working directory. The tree panics without one, although it does not use it.
-fn check_working_directory() -> io::Result<()> {
-    env::current_dir().map(drop).map_err(|error| {
-        io::Error::other(format!(
-            "the working directory of the process is gone ({error}); start the node from a directory that exists"
-        ))
-    })
-}
-
-/// Locks a folder, which the tree does not. An earlier node of the same process may be closing it.
-fn lock_folder(folder: &File) -> io::Result<()> {
-    for _ in 0..1000 {
-        match flock(folder, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => thread::sleep(Duration::from_millis(10)),
-            result => return Ok(result?),
-        }
-    }
-    let cause = "the state is in use; drop all handles of the node that has it open";
-    Err(io::Error::new(io::ErrorKind::ResourceBusy, cause))
-}
-
-/// Checks the list of files, which the tree does not. It would delete the files that a damaged list lacks.
-fn check_list(path: &Path) -> io::Result<()> {
-    let current = match fs::read(path.join("current")) {
-        Ok(current) => current,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
-    let damaged = || invalid(format!("the list of files in {} is damaged", path.display()));
-    let (number, checksum) = current.split_first_chunk().ok_or_else(damaged)?;
-    let list = fs::read(path.join(format!("v{}", u64::from_le_bytes(*number)))).map_err(|_| damaged())?;
-    let is_intact = checksum.starts_with(&xxh3_128(&list).to_le_bytes());
-    is_intact.then_some(()).ok_or_else(damaged)
-}
-
-/// Errors of the system that show damage: a file is missing, short, or has wrong numbers.
-const DAMAGE: [io::ErrorKind; 4] = [
-    io::ErrorKind::NotFound,
-    io::ErrorKind::UnexpectedEof,
-    io::ErrorKind::InvalidInput,
-    io::ErrorKind::InvalidData,
-];
-
-/// Calls the tree. Damage has an error of its own kind, after which the node fetches the state from other members. The tree checks
-/// all blocks that it reads, but it may panic if files are missing.
-pub(super) fn guard<T>(call: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
-    match catch_unwind(AssertUnwindSafe(call)) {
-        Ok(Ok(result)) => Ok(result),
-        Ok(Err(Error::Io(error))) if !DAMAGE.contains(&error.kind()) => Err(error),
-        Ok(Err(Error::ChecksumMismatch { .. })) => Err(invalid("the state is damaged: a checksum is wrong")),
-        Ok(Err(error)) => Err(invalid(format!("the state is damaged: {error}"))),
-        Err(_) => Err(io::Error::other("the files of the state cannot be used")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -465,7 +350,7 @@ mod tests {
     fn a_state_of_a_newer_version_is_refused_and_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let (tables, _) = Tables::open(dir.path()).unwrap();
-        let mut filling = tables.files.tree.ingestion().unwrap();
+        let mut filling = tables.files().tree.ingestion().unwrap();
         filling.write(NUMBERS, (FORMAT + 1).to_le_bytes().repeat(4)).unwrap();
         filling.finish().unwrap();
         drop(tables);

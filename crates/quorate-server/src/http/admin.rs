@@ -4,8 +4,8 @@ use axum::http::Uri;
 use axum::routing::post;
 use axum::{Json, Router};
 use quorate_node::address::check_address;
+use quorate_node::site::Site;
 use quorate_node::{Member, MemberKind, Node, NodeId, QuorumStatus};
-use tokio::task::spawn_blocking;
 
 use super::app::{App, Caller, Requested};
 use super::authorize::{Admin, Grant};
@@ -68,7 +68,7 @@ pub(super) async fn quorum(Caller(node): Caller, uri: Uri) -> Answer<QuorumStatu
     let (_, mut quorum) = node.survey().await;
     if is_explained {
         let node = node.untyped();
-        let explained = spawn_blocking(move || node.explain_quorum()).await;
+        let explained = Site::default().blocking(move || node.explain_quorum()).await;
         quorum.explanation = explained.map_err(ApiError::failed)?;
     }
     Ok(Json(quorum))

@@ -1,9 +1,8 @@
 //! Client connections, limited by the available descriptors. Idle and stalled ones are closed.
 
 use std::convert::Infallible;
-use std::fmt::Debug;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,11 +12,13 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
+use futures_util::StreamExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use quorate_node::site::{Duplex, Listener, Site};
 use quorate_node::tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -93,9 +94,50 @@ impl Default for Limits {
     }
 }
 
+/// Where clients connect.
+pub(crate) enum Port {
+    Tcp(TcpListener),
+    /// On a simulated machine. Its connections have no TLS.
+    Site(Listener),
+}
+
+enum Accepted {
+    Tcp(TcpStream),
+    Site(Box<dyn Duplex>),
+}
+
+impl Port {
+    pub(crate) async fn bind(address: &str) -> io::Result<Self> {
+        match Site::default() {
+            site if site.is_simulated() => site.listen(address).await.map(Self::Site),
+            _ => TcpListener::bind(address).await.map(Self::Tcp),
+        }
+    }
+
+    pub(crate) fn address(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Tcp(listener) => listener.local_addr(),
+            Self::Site(listener) => Ok(listener.address),
+        }
+    }
+
+    async fn accept(&mut self) -> io::Result<(Accepted, IpAddr)> {
+        match self {
+            Self::Tcp(listener) => {
+                listener.accept().await.map(|(tcp, client)| (Accepted::Tcp(tcp), client.ip()))
+            }
+            Self::Site(listener) => {
+                let incoming = listener.incoming.next().await.ok_or(io::ErrorKind::NotConnected)??;
+                let client: SocketAddr = incoming.address.parse().map_err(io::Error::other)?;
+                Ok((Accepted::Site(incoming.connection.await?.stream), client.ip()))
+            }
+        }
+    }
+}
+
 /// Serves connections until `closing` is true, then waits for the requests in progress.
 pub(super) async fn serve(
-    tcp: TcpListener,
+    mut port: Port,
     tls: Option<ServerTls>,
     routes: Arc<Routes>,
     limits: Limits,
@@ -111,7 +153,7 @@ pub(super) async fn serve(
         // Further connections wait in the queue of the operating system, where they use no descriptor of this process.
         let accepted = async {
             let refusal = refusals.clone().acquire_owned().await.ok();
-            (refusal, tcp.accept().await)
+            (refusal, port.accept().await)
         };
         let (refusal, accepted) = tokio::select! {
             biased;
@@ -120,7 +162,7 @@ pub(super) async fn serve(
         };
         while connections.try_join_next().is_some() {}
         match accepted {
-            Ok((tcp, client)) => {
+            Ok((accepted, client)) => {
                 is_failing = false;
                 let place = places.clone().try_acquire_owned().ok();
                 let is_served = place.is_some();
@@ -130,9 +172,14 @@ pub(super) async fn serve(
                 let (permit, pace) = (place.or(refusal), Pace::new(memory.clone()));
                 let (tls, routes, closing) = (tls.clone(), routes.clone(), closing.clone());
                 connections.spawn(async move {
-                    let secured = secure(tcp, tls.as_ref(), routes, limits.handshake_max, closing.clone());
-                    if let Some((stream, routes)) = secured.await {
-                        let connection = Connection::new(stream, client.ip(), &limits, pace);
+                    let secured = match accepted {
+                        Accepted::Tcp(tcp) => {
+                            secure(tcp, tls.as_ref(), routes, limits.handshake_max, closing.clone()).await
+                        }
+                        Accepted::Site(stream) => Some((stream, routes)),
+                    };
+                    if let Some((stream, routes)) = secured {
+                        let connection = Connection::new(stream, client, &limits, pace);
                         converse(connection, routes, &limits, is_served, closing).await;
                     }
                     drop(permit);
@@ -146,7 +193,7 @@ pub(super) async fn serve(
             }
         }
     }
-    drop(tcp);
+    drop(port);
     while connections.join_next().await.is_some() {}
 }
 
@@ -157,7 +204,7 @@ async fn secure(
     routes: Arc<Routes>,
     handshake_max: Duration,
     closing: watch::Receiver<bool>,
-) -> Option<(Box<dyn Stream>, Arc<Routes>)> {
+) -> Option<(Box<dyn Duplex>, Arc<Routes>)> {
     if let Err(error) = tcp.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY; responses on this connection may be delayed");
     }
@@ -169,7 +216,7 @@ async fn secure(
     let accept = async {
         let mut first = [0];
         tcp.peek(&mut first).await?;
-        let accepted: (Box<dyn Stream>, _) = if first[0].is_ascii_uppercase() {
+        let accepted: (Box<dyn Duplex>, _) = if first[0].is_ascii_uppercase() {
             (Box::new(tcp), Arc::new(Routes::refusing(ApiError::needs_https)))
         } else {
             (Box::new(tls.accept(tcp).await?), routes)
@@ -267,7 +314,7 @@ fn complete_head(response: &mut Response, has_rest: bool) {
 
 /// Reads what a client still sends after an early response, and drops it. If the connection was closed at once, the client
 /// would fail to send the rest, and most clients then never read the response.
-async fn drop_rest(stream: &mut dyn Stream) -> io::Result<()> {
+async fn drop_rest(stream: &mut dyn Duplex) -> io::Result<()> {
     // Shows the client that nothing follows the response.
     stream.shutdown().await?;
     let mut buffer = vec![0; BUFFER_BYTES_MAX];
@@ -279,14 +326,9 @@ async fn drop_rest(stream: &mut dyn Stream) -> io::Result<()> {
     Ok(())
 }
 
-/// A TCP or TLS connection.
-trait Stream: AsyncRead + AsyncWrite + Debug + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Debug + Send + Unpin> Stream for T {}
-
 /// An accepted connection, which fails if its client reads too slowly, or does not complete the head of a request.
-#[derive(Debug)]
 struct Connection {
-    stream: Box<dyn Stream>,
+    stream: Box<dyn Duplex>,
     client: IpAddr,
     first: bool,
     /// Grows when a request is passed on, and when its response begins. So it is odd in between, and else the client sends the
@@ -300,7 +342,7 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(stream: Box<dyn Stream>, client: IpAddr, limits: &Limits, pace: Pace) -> Self {
+    fn new(stream: Box<dyn Duplex>, client: IpAddr, limits: &Limits, pace: Pace) -> Self {
         let (turn, head_size) = Default::default();
         Self { stream, client, first: true, turn, head_max: limits.head_max, head: None, head_size, pace }
     }
@@ -429,7 +471,7 @@ mod tests {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
         let (closing, closed) = watch::channel(false);
-        tokio::spawn(serve(tcp, tls, Arc::new(routes), limits, Memory::allowed(), closed));
+        tokio::spawn(serve(Port::Tcp(tcp), tls, Arc::new(routes), limits, Memory::allowed(), closed));
         (address, closing)
     }
 
