@@ -121,16 +121,26 @@ fn life(arguments: &[String]) -> Result<bool, String> {
     run_with_server("quorate-life", arguments)
 }
 
-/// Runs a program that starts servers. Both are debug builds, which check more invariants.
+/// Runs a program that starts servers. Without `--release`, both are debug builds, which check more invariants.
 fn run_with_server(program: &str, arguments: &[String]) -> Result<bool, String> {
-    let mutants = arguments.iter().any(|argument| matches!(argument.as_str(), "--mutant" | "--mutants"));
-    // With the features of the whole workspace, as for the tests, which have built most of this. Both together, so that
-    // the server is next to the program that starts it.
-    let options = ["--workspace", "--bin", "quorate", "--bin", program];
-    if !cargo("build", &source(mutants)?)?.args(options).status().is_ok_and(|status| status.success()) {
+    let has = |options: &[&str]| arguments.iter().any(|argument| options.contains(&argument.as_str()));
+    let (profile, mut options) = match has(&["--release"]) {
+        true => ("release", vec!["--release", "--package", program]),
+        // With the features of the whole workspace, as for the tests, which have built most of this.
+        false => ("debug", vec!["--workspace"]),
+    };
+    options.extend(["--bin", program]);
+    if !has(&["--simulated", "--twice"]) {
+        // Both together, so that the server is next to the program that starts it.
+        options.extend(["--bin", "quorate"]);
+        options.extend(has(&["--release"]).then_some("--package=quorate-server"));
+    }
+    let source = source(has(&["--mutant", "--mutants"]))?;
+    if !cargo("build", &source)?.args(options).status().is_ok_and(|status| status.success()) {
         return Err("cannot build the server".to_owned());
     }
-    run(process::Command::new(target()?.join("debug").join(program)).args(arguments))
+    let arguments = arguments.iter().filter(|argument| *argument != "--release");
+    run(process::Command::new(target()?.join(profile).join(program)).args(arguments))
 }
 
 /// Runs a separate program, so that the other commands do not need its dependencies.

@@ -3,11 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 /// Number of machines. Some are spare at first.
 pub(crate) const MACHINES: u8 = 6;
 
 /// What happens. The numbers that follow the name are machines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Verb {
     /// Forms a cluster of the first machines, this many. Once in each sequence; only the setup comes before it.
     Form,
@@ -125,6 +127,8 @@ pub(crate) enum Verb {
     /// The machine ends, and loses what it has not synced.
     PowerFail,
     PowerFailAll,
+    /// The same at a later write, sync or renaming of any file; the second number says at which. The machine starts again at once.
+    PowerFailAt,
     /// These two machines do not reach each other.
     Cut,
     /// The first machine reaches only the second one.
@@ -213,6 +217,7 @@ pub(crate) const VERBS: &[(Verb, &str, usize)] = &[
     (Verb::Touch, "touch", 1),
     (Verb::PowerFail, "power-fail", 1),
     (Verb::PowerFailAll, "power-fail-all", 0),
+    (Verb::PowerFailAt, "power-fail-at", 2),
     (Verb::Cut, "cut", 2),
     (Verb::Bridge, "bridge", 2),
     (Verb::Mend, "mend", 0),
@@ -237,7 +242,7 @@ pub(crate) const FEATURES: &[(&str, &[Verb])] = &[
     ("full disks", &[Verb::Fill, Verb::Cramp]),
     ("hanging disks", &[Verb::Hang]),
     ("damaged states", &[Verb::Rot, Verb::EmptyState, Verb::LoseState]),
-    ("power failures", &[Verb::PowerFail, Verb::PowerFailAll]),
+    ("power failures", &[Verb::PowerFail, Verb::PowerFailAll, Verb::PowerFailAt]),
     ("cut links", &[Verb::Cut, Verb::Bridge]),
     ("watches", &[Verb::Watch]),
     ("conditional writes", &[Verb::WriteIf]),
@@ -285,7 +290,10 @@ fn contains(acts: &[Act], wanted: &[Act], machines: [u8; MACHINES as usize + 1])
     (1..).zip(acts).filter(|(_, act)| act.verb == first.verb).any(|(end, act)| {
         let mut machines = machines;
         let fits = (0..).zip(first.on.into_iter().zip(act.on)).all(|(place, (wanted, found))| {
-            let is_number = matches!((act.verb, place), (Verb::Form | Verb::Rule, _) | (Verb::Load, 1));
+            let is_number = matches!(
+                (act.verb, place),
+                (Verb::Form | Verb::Rule, _) | (Verb::Load | Verb::PowerFailAt, 1)
+            );
             let is_free = !machines.contains(&found);
             match machines.get_mut(usize::from(wanted)).filter(|_| !is_number && wanted > 0) {
                 Some(machine) if *machine == 0 && is_free => std::mem::replace(machine, found) == 0,
@@ -341,7 +349,7 @@ impl FromStr for Act {
         let on: Vec<u8> = words.filter_map(|word| word.parse().ok()).collect();
         // Not all numbers are machines.
         let limits = match verb {
-            Verb::RecoverCut | Verb::Load => [MACHINES, u8::MAX],
+            Verb::RecoverCut | Verb::Load | Verb::PowerFailAt => [MACHINES, u8::MAX],
             Verb::Interrupt => [u8::MAX, 0],
             _ => [MACHINES, MACHINES],
         };

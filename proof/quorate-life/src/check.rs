@@ -1,11 +1,11 @@
 //! Checks what must hold after a while: who serves, who repairs itself, and what nodes say about themselves.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::machine::{Room, files};
+use crate::machine::Room;
 use crate::model::{Promise, Uid};
 use crate::observe::Report;
 use crate::world::{ANSWER_MAX, Trouble, World, broken};
@@ -14,10 +14,14 @@ use crate::world::{ANSWER_MAX, Trouble, World, broken};
 /// two attempts to connect.
 const SETTLE: Duration = Duration::from_millis(1500);
 
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+/// Length of the pause between two looks at all nodes, in pauses between two looks at one.
+const PAUSES: u32 = 5;
 
 /// Election timeouts for which a preferred node that is not fit must not become the leader. A leader waits for eight of them.
 const PREFERRED_TIMEOUTS: u32 = 20;
+
+/// Pause between two looks at it. It gives the leadership away again soon.
+const PREFERRED_PAUSE: Duration = Duration::from_millis(50);
 
 /// Free space below which a node must report a full disk, in bytes.
 const FULL_BYTES: u64 = 1024 * 1024;
@@ -32,10 +36,10 @@ type Late = Option<(Promise, u8, String)>;
 impl World {
     /// Waits long enough for nodes to find each other.
     pub(crate) fn settle(&mut self) -> Result<(), Trouble> {
-        let end = Instant::now() + SETTLE * self.programs.slowness;
-        while Instant::now() < end {
+        let end = self.ground.now() + SETTLE * self.terms.slowness;
+        while self.ground.now() < end {
             self.observe()?;
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.pause(PAUSES);
         }
         // Only by now does a leader know who is missing.
         let reports = self.observe()?;
@@ -74,15 +78,15 @@ impl World {
             let mut late = None;
             for step in steps {
                 if late.is_none() {
-                    late = step(self)?.filter(|(promise, ..)| !self.programs.waived.contains(promise));
+                    late = step(self)?.filter(|(promise, ..)| !self.terms.waived.contains(promise));
                 }
             }
             let Some((promise, number, what)) = late else { return Ok(()) };
-            if Instant::now() > deadline {
+            if self.ground.now() > deadline {
                 let words = self.machine(number).last_words();
                 return broken(promise, format!("machine {number} {what}:\n{words}"));
             }
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.pause(PAUSES);
         }
     }
 
@@ -208,8 +212,7 @@ impl World {
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
         let machine = self.machine(number);
         // A node may have freed space since its disk was filled, by purging its log.
-        let mut mounts = machine.mount.iter().chain(&machine.state_mount);
-        let is_full = machine.room == Room::None && mounts.any(|mount| mount.free() < FULL_BYTES);
+        let is_full = machine.room == Room::None && machine.free().is_some_and(|free| free < FULL_BYTES);
         let (kinds, texts): (Vec<&str>, Vec<&str>) =
             report.alarms.iter().map(|(kind, text)| (kind.as_str(), text.as_str())).unzip();
         let lie = if machine.hangs && report.cluster.is_some() && (is_ready || !kinds.contains(&"disk_hangs"))
@@ -221,7 +224,7 @@ impl World {
             "has a certificate that has expired, and no alarm says so"
         } else if gets_writes && !is_ready && kinds.is_empty() {
             "is not ready, and no alarm says why"
-        } else if must_answer && has_moved && files(&machine.data().join("state")).is_empty() {
+        } else if must_answer && has_moved && machine.state_files().is_empty() {
             "had its state on disk, and has it in memory now"
         } else if must_answer && wants_to_vote && kinds.is_empty() {
             "has joined to vote and stays a learner, and no alarm says why"
@@ -293,16 +296,16 @@ impl World {
         else {
             return Ok(());
         };
-        let end = Instant::now() + Duration::from_millis((PREFERRED_TIMEOUTS * self.election_ms()).into());
+        let end = self.ground.now() + Duration::from_millis((PREFERRED_TIMEOUTS * self.election_ms()).into());
         let mut has_followed = false;
-        while Instant::now() < end && !self.serving().is_empty() {
+        while self.ground.now() < end && !self.serving().is_empty() {
             self.ensure_not_interrupted()?;
             let Some(report) = self.report(number)? else { break };
             if report.leads() && has_followed {
                 return self.suspect(format!("machine {number} is not fit, and got the leadership back"));
             }
             has_followed |= !report.leads();
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.sleep(PREFERRED_PAUSE);
         }
         self.reach.add("preferred nodes that were not fit", 1);
         Ok(())
@@ -310,7 +313,7 @@ impl World {
 
     /// A handover looks wrong. A busy machine may be the cause, so `run.rs` repeats the sequence with longer timeouts.
     pub(crate) fn suspect(&self, what: String) -> Result<(), Trouble> {
-        if self.programs.waived.contains(&Promise::HandsOver) {
+        if self.terms.waived.contains(&Promise::HandsOver) {
             Ok(())
         } else {
             broken(Promise::HandsOver, what)

@@ -1,13 +1,11 @@
 //! The acts of clients: writes, reads, conditional writes and watches.
 
-use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::http::{Response, Silence, ask, drain, open};
-use crate::machine::LOOK_PAUSE;
+use crate::ground::Pending;
+use crate::http::{Request, Response, Silence};
 use crate::model::{ClusterId, Promise, Writes};
 use crate::world::{ANSWER_MAX, Trouble, World, broken};
 
@@ -23,12 +21,15 @@ const BULK_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of writes of a busy client.
 const BUSY_WRITES_MAX: usize = 300;
 
+/// Pause between two of them.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
 /// How long a busy client goes on after the act: a leader may step down later than it answers.
 const BUSY_AFTER: Duration = Duration::from_millis(400);
 
 /// An open watch of all keys.
 pub(crate) struct Watch {
-    stream: TcpStream,
+    stream: Pending<Vec<u8>>,
     cluster: ClusterId,
     after: u64,
 }
@@ -138,7 +139,7 @@ impl World {
         // Random, so that no two parts of a snapshot are alike.
         let mut letters =
             || (0..BULK_BYTES / 8).flat_map(|_| dice.roll().to_ne_bytes()).map(|byte| byte & 127).collect();
-        let count = (usize::from(megabytes) << 20) / BULK_BYTES;
+        let count = ((usize::from(megabytes) << 20) / BULK_BYTES).div_ceil(self.load_divisor);
         (0..count).all(|_| {
             self.bulk += 1;
             let (path, value) =
@@ -169,33 +170,21 @@ impl World {
     ) -> Result<(T, Duration), Trouble> {
         let Some((_, cluster)) = self.identity(number)? else { return Ok((act(self)?, Duration::ZERO)) };
         let keys: Vec<String> = (0..BUSY_WRITES_MAX).map(|_| format!("k{}", self.next())).collect();
-        let (port, token, is_over) =
-            (self.machine(number).ports[0], self.token_header(number), AtomicBool::new(false));
-        let (within, pause) = (ANSWER_MAX * self.programs.slowness, LOOK_PAUSE * 2);
-        let write = || {
-            let (mut answers, mut last, mut longest) = (Vec::new(), Instant::now(), Duration::ZERO);
-            for key in keys.iter().take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                let answer = ask(port, "PUT", &format!("/v1/kv/{key}"), &value_of(key), &token, within);
-                longest = longest.max(last.elapsed());
-                if answer.as_ref().is_ok_and(|answer| answer.status == 200) {
-                    last = Instant::now();
-                }
-                answers.push((key, answer));
-                std::thread::sleep(pause);
-            }
-            (answers, longest)
+        let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
+        let within = ANSWER_MAX * self.terms.slowness;
+        let put = |key: &String| {
+            Request::new(address, ("PUT", &format!("/v1/kv/{key}"), &value_of(key)), &token, within)
         };
-        let (done, written) = std::thread::scope(|scope| {
-            let client = scope.spawn(write);
-            std::thread::sleep(pause * 3);
-            let done = act(self);
-            std::thread::sleep(BUSY_AFTER);
-            is_over.store(true, Ordering::Relaxed);
-            (done, client.join())
-        });
-        let (answers, longest) = written.map_err(|_| Trouble::Cannot("the busy client failed".to_owned()))?;
-        for (key, answer) in answers {
-            self.judge_write(&cluster, key, &answer)?;
+        let client = self.ground.repeat(keys.iter().map(put).collect(), BUSY_PAUSE);
+        self.ground.sleep(BUSY_PAUSE * 3);
+        let done = act(self);
+        self.ground.sleep(BUSY_AFTER);
+        let (mut last, mut longest) = (Duration::ZERO, Duration::ZERO);
+        for (key, (answer, time)) in keys.iter().zip(client()) {
+            longest = longest.max(time - last);
+            if self.judge_write(&cluster, key, &Response::of(answer))? {
+                last = time;
+            }
         }
         Ok((done?, longest))
     }
@@ -250,16 +239,18 @@ impl World {
         let Some(after) = last.or_else(|| self.first_indexes.get(&cluster).copied()) else {
             return Ok(false);
         };
-        let (port, token) = (self.machine(number).ports[0], self.token_header(number));
-        let stream = open(port, &format!("/v1/watch?prefix=k&after={after}"), &token, ANSWER_MAX);
-        self.watch = stream.ok().map(|stream| Watch { stream, cluster, after });
+        let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
+        let request =
+            Request::stream(address, &format!("/v1/watch?prefix=k&after={after}"), &token, ANSWER_MAX);
+        self.watch = self.ground.open(&request).map(|stream| Watch { stream, cluster, after });
         Ok(self.watch.is_some())
     }
 
     /// Ends the watch, and checks what it has got. Returns its cluster, and the revision up to which it claims to be complete.
     pub(crate) fn end_watch(&mut self) -> Result<Option<(ClusterId, u64)>, Trouble> {
         let Some(Watch { stream, cluster, after }) = self.watch.take() else { return Ok(None) };
-        let (text, mut changes, mut until) = (drain(stream), Vec::new(), after);
+        let (text, mut changes, mut until) =
+            (String::from_utf8_lossy(&stream()).into_owned(), Vec::new(), after);
         let complete = text.rsplit_once("\n\n").map_or("", |(complete, _)| complete);
         for event in complete.split("\n\n") {
             let field = |name| event.lines().find_map(|line| line.strip_prefix(name));

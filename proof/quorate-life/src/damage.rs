@@ -1,12 +1,9 @@
 //! What happens to directories: parts are lost and come back, copies are taken and put back.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use crate::clients::value_of;
 use crate::http::Response;
-use crate::machine::{copy, files, remove};
 use crate::model::Promise;
 use crate::world::{ANSWER_MAX, Disk, Kept, Trouble, World, broken};
 
@@ -48,15 +45,15 @@ impl World {
     /// Removes a part of a directory, and keeps it aside. Returns false if it is not there.
     pub(crate) fn lose(&mut self, number: u8, part: Part) -> Result<bool, Trouble> {
         let from = self.machine(number).data().join(part.path());
-        if !from.exists() {
+        if !self.ground.exists(&from) {
             return Ok(false);
         }
         self.kill(number);
         self.open_up(number)?;
         let place = self.aside(number, "lost");
-        fs::rename(&from, &place)?;
+        self.ground.rename(&from, &place)?;
         if matches!(part, Part::LogFiles | Part::StateFiles) {
-            fs::create_dir(&from)?;
+            self.ground.create_folder(&from)?;
         }
         let state = self.disk(number).clone();
         let uid = state.uid.clone().unwrap_or_default();
@@ -96,16 +93,14 @@ impl World {
                 && self.ask(number, "GET", &path, "", ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
                 && self.post(number, "/v1/admin/snapshot", "{}");
         // Large states take too long to search.
-        let small = |file: &PathBuf| file.metadata().is_ok_and(|found| found.len() < SEARCHED_BYTES_MAX);
-        for file in files(&self.machine(number).data().join("state"))
-            .into_iter()
-            .filter(|file| is_stored && small(file))
-        {
+        let files = self.machine(number).state_files().into_iter();
+        for (file, _) in files.filter(|(_, size)| is_stored && *size < SEARCHED_BYTES_MAX) {
             // The node may delete the file at any moment.
-            let bytes = fs::read(&file).unwrap_or_default();
+            let bytes = self.ground.read(&file).unwrap_or_default();
             let found = bytes.windows(value.len()).position(|part| part == value.as_bytes());
-            if let Some((at, file)) = found.zip(File::options().write(true).open(file).ok()) {
-                file.write_all_at(b"!", (at + value.len() / 2) as u64)?;
+            if found
+                .is_some_and(|at| self.ground.overwrite(&file, (at + value.len() / 2) as u64, b"!").is_ok())
+            {
                 self.model.rots(&uid, &key);
                 return Ok(true);
             }
@@ -142,14 +137,17 @@ impl World {
         // Older builds do not keep the vote.
         !self.is_mixed
             && has_others
-            && data.join("vote").exists()
+            && self.ground.exists(&data.join("vote"))
             && (before.damage.is_none() || before.heals)
     }
 
     /// The other voters that a directory lists.
     fn other_voters(&mut self, number: u8) -> Vec<String> {
-        let voters = fs::read_to_string(self.machine(number).data().join("voters")).unwrap_or_default();
-        voters.lines().map(str::to_owned).collect()
+        let file = self.machine(number).data().join("voters");
+        String::from_utf8_lossy(&self.ground.read(&file).unwrap_or_default())
+            .lines()
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Puts back what was lost last.
@@ -158,11 +156,11 @@ impl World {
         self.kill(number);
         self.open_up(number)?;
         let to = self.machine(number).data().join(lost.part);
-        remove(&to)?;
+        self.ground.remove(&to)?;
         if let Some(parent) = to.parent() {
-            fs::create_dir_all(parent)?;
+            self.ground.create_folder(parent)?;
         }
-        fs::rename(&lost.place, &to)?;
+        self.ground.rename(&lost.place, &to)?;
         self.came_back(number, lost);
         Ok(true)
     }
@@ -170,12 +168,12 @@ impl World {
     /// Copies the directory of a machine that is down.
     pub(crate) fn copy(&mut self, number: u8) -> Result<bool, Trouble> {
         let data = self.machine(number).data();
-        if self.machine(number).runs() || !data.exists() {
+        if self.machine(number).runs() || !self.ground.exists(&data) {
             return Ok(false);
         }
         self.open_up(number)?;
         let place = self.aside(number, "copy");
-        copy(&data, &place)?;
+        self.ground.copy(&data, &place)?;
         let state = self.disk(number).clone();
         let directory = self.model.directory(state.uid.as_deref().unwrap_or_default());
         let id = self.machine(number).id;
@@ -189,7 +187,7 @@ impl World {
         self.kill(number);
         self.open_up(number)?;
         let data = self.machine(number).data();
-        copy(&kept.place, &data)?;
+        self.ground.copy(&kept.place, &data)?;
         self.came_back(number, kept);
         Ok(true)
     }

@@ -175,6 +175,9 @@ const ACTS: std::ops::Range<u64> = 6..16;
 /// Last change of a directory at which `recover` is killed: it makes a few more.
 const CHANGES_MAX: u64 = 22;
 
+/// Last changes of a disk at which the power fails: during a write, a snapshot, and the first start of a node.
+const POWER_CHANGES: [u64; 3] = [6, 30, 150];
+
 /// Longest time of a command before it is interrupted, in hundredths of a second.
 const HUNDREDTHS_MAX: u64 = 60;
 
@@ -230,6 +233,9 @@ pub(crate) fn draw(seed: u64) -> Acts {
     let length = draft.acts.len() as u64 + ACTS.start + draft.dice.below(ACTS.end - ACTS.start);
     while (draft.acts.len() as u64) < length {
         draft.extend();
+    }
+    if is_rich {
+        draft.cut_power();
     }
     Acts(draft.acts)
 }
@@ -305,6 +311,23 @@ impl Draft {
                 }
             };
             self.push(Act::new(*verb, &last));
+        }
+    }
+
+    /// Lets the power fail in the middle of some acts: mostly on a machine of the act, and mostly at one of its first changes.
+    fn cut_power(&mut self) {
+        let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) as u64 + 1;
+        for _ in 0..self.dice.pick(&[0, 0, 1, 2, 3]).copied().unwrap_or(0) {
+            let at = (formed + self.dice.below(self.acts.len() as u64 - formed)) as usize;
+            let Some([before, act]) = self.acts.get(at - 1..=at) else { continue };
+            let own = if matches!(act.verb, Verb::Replace | Verb::Clone) { act.on[1] } else { act.on[0] };
+            let is_own = (1..=MACHINES).contains(&own) && self.dice.chance(3, 4);
+            let number = if is_own { own } else { 1 + self.dice.below(3) as u8 };
+            let changes = self.dice.pick(&POWER_CHANGES).copied().unwrap_or(1);
+            if before.verb != Verb::Busy {
+                self.acts
+                    .insert(at, Act::new(Verb::PowerFailAt, &[number, 1 + self.dice.below(changes) as u8]));
+            }
         }
     }
 

@@ -7,20 +7,21 @@ mod clients;
 mod damage;
 mod draw;
 mod faults;
+mod ground;
 mod http;
-mod journal;
 mod machine;
 mod members;
 mod model;
 mod observe;
 mod operate;
 mod play;
+mod processes;
 mod quorum;
 mod reach;
-mod rig;
 mod run;
 mod setup;
 mod shrink;
+mod simulated;
 mod tokens;
 mod world;
 
@@ -33,15 +34,23 @@ use std::time::Duration;
 
 use crate::acts::Acts;
 use crate::model::Promise;
-use crate::rig::Rig;
+use crate::processes::Programs;
+use crate::processes::rig::Rig;
 use crate::run::{Search, search, search_mutants};
-use crate::world::Programs;
+use crate::world::Terms;
+
+/// The allocator of the server, which a simulation runs in this program.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const HELP: &str = "\
 Usage: cargo xtask life [options]
 
 Plays random sequences of what operators and machines do to whole nodes: real processes and real commands.
 
+  --simulated     run nodes and commands on simulated machines, in virtual time; a seed repeats its run
+  --twice         with --simulated: play each sequence twice, and compare the digests of their events
+  --release       for `cargo xtask`: use optimized builds
   --minutes M     stop after M minutes (default 1); fractions allowed
   --seed N        first seed; each seed is one sequence (default: from the clock)
   --seeds N       stop after N seeds
@@ -71,11 +80,19 @@ fn main() -> ExitCode {
         print(HELP);
         return ExitCode::SUCCESS;
     }
+    if let [option, job] = arguments.as_slice()
+        && option == simulated::JOB_OPTION
+    {
+        simulated::play_job(job);
+    }
     let interrupted = Arc::new(AtomicBool::new(false));
     let outcome = parse(&arguments).and_then(|mut wanted| {
         std::fs::create_dir_all(&wanted.dir)
             .map_err(|error| format!("cannot create {}: {error}", wanted.dir.display()))?;
-        wanted.programs.rig = Arc::new(Rig::prepare(&wanted.dir));
+        match &mut wanted.simulator {
+            Some(simulator) => simulator.prepare(&wanted.dir, wanted.keeps_all),
+            None => wanted.programs.rig = Arc::new(Rig::prepare(&wanted.dir)),
+        }
         watch_signals(&interrupted)?;
         if wanted.mutants.is_empty() {
             search(&wanted, &interrupted)
@@ -95,17 +112,10 @@ fn main() -> ExitCode {
 
 fn defaults() -> Result<Search, String> {
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
-    let programs = Programs {
-        newer: own.with_file_name("quorate"),
-        older: None,
-        mutant: None,
-        rig: Arc::new(Rig::none()),
-        slowness: 1,
-        patience: None,
-        waived: Vec::new(),
-    };
     Ok(Search {
-        programs,
+        programs: Programs { newer: own.with_file_name("quorate"), older: None, rig: Arc::new(Rig::none()) },
+        simulator: None,
+        terms: Terms { mutant: None, has_older: false, slowness: 1, patience: None, waived: Vec::new() },
         dir: std::env::temp_dir(),
         time: Duration::from_secs(60),
         first: wall_clock().as_secs(),
@@ -130,17 +140,19 @@ fn parse(arguments: &[String]) -> Result<Search, String> {
     while let Some(name) = rest.next() {
         let mut value = || rest.next().ok_or_else(|| format!("`{name}` wants a value"));
         match name.as_str() {
+            "--simulated" => drop(wanted.simulator.get_or_insert_default()),
+            "--twice" => wanted.simulator.get_or_insert_default().plays_twice = true,
             "--draw" => wanted.draws = true,
             "--with" => wanted.with = value()?.split(',').map(str::parse).collect::<Result<_, _>>()?,
             "--patience" => {
-                wanted.programs.patience = Some(Duration::from_secs(number::<u16>(name, value()?)?.into()))
+                wanted.terms.patience = Some(Duration::from_secs(number::<u16>(name, value()?)?.into()))
             }
             "--waive" => {
                 let wanted_name = value()?;
                 let promise =
                     Promise::WAIVABLE.into_iter().find(|promise| format!("{promise:?}") == *wanted_name);
                 wanted
-                    .programs
+                    .terms
                     .waived
                     .push(promise.ok_or_else(|| format!("`{name}` wants one of {:?}", Promise::WAIVABLE))?);
             }
@@ -169,12 +181,12 @@ fn parse(arguments: &[String]) -> Result<Search, String> {
             "--binary" => wanted.programs.newer = PathBuf::from(value()?),
             "--older" => wanted.programs.older = Some(PathBuf::from(value()?)),
             "--dir" => wanted.dir = PathBuf::from(value()?),
-            "--mutant" => wanted.programs.mutant = Some(number(name, value()?)?),
+            "--mutant" => wanted.terms.mutant = Some(number(name, value()?)?),
             other => return Err(format!("no option `{other}`\n\n{HELP}")),
         }
     }
     for program in [Some(&wanted.programs.newer), wanted.programs.older.as_ref()].into_iter().flatten() {
-        if !program.is_file() {
+        if !program.is_file() && wanted.simulator.is_none() {
             return Err(format!("no program at {}; build it or pass --binary", program.display()));
         }
     }

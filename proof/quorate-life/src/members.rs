@@ -1,9 +1,8 @@
 //! The acts of the operator that change the members.
 
-use std::fs;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::ground::Signal;
 use crate::model::{Promise, Uid};
 use crate::observe::{Member, members_of};
 use crate::operate::CUT_MAX;
@@ -36,19 +35,17 @@ impl World {
         self.start(number, &[])?;
         let others: Vec<u8> =
             self.awake().into_iter().filter(|other| ![leader, number].contains(other)).collect();
-        let (log, address) = (self.machine(leader).log(), self.machine(leader).peer());
-        let length = |log: &Path| fs::metadata(log).map_or(0, |file| file.len());
-        let before = length(&log);
-        let mut joining = self.spawn(&["join", &address], &[number])?;
-        let deadline = Instant::now() + CUT_MAX;
+        let (before, address) = (self.machine(leader).log_bytes(), self.machine(leader).peer());
+        let joining = self.spawn(&["join", &address], &[number])?;
+        let deadline = self.ground.now() + CUT_MAX;
         // The leader logs a change before it writes it.
-        while length(&log) == before && Instant::now() < deadline {}
-        others.iter().for_each(|other| self.machine(*other).strike());
-        std::thread::sleep(LEADER_OUTLIVES);
+        while self.machine(leader).log_bytes() == before && self.ground.now() < deadline {
+            self.ground.sleep(Duration::ZERO);
+        }
+        others.iter().for_each(|other| self.machine(*other).signal(Signal::Kill));
+        self.ground.sleep(LEADER_OUTLIVES);
         self.kill(leader);
-        // It may have just ended by itself.
-        let _ = joining.kill();
-        joining.wait()?;
+        drop(joining);
         self.kill(number);
         for other in &others {
             self.kill(*other);

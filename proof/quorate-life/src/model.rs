@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use serde::{Deserialize, Serialize};
+
 use crate::quorum::Quorum;
 
 /// The unique id of a data directory.
@@ -32,7 +34,7 @@ pub(crate) type Writes = BTreeMap<String, u64>;
 const ROTTEN: &str = "a value is damaged";
 
 /// The promises that can be broken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Promise {
     /// An acknowledged write stays.
     Kept,
@@ -62,6 +64,8 @@ pub(crate) enum Promise {
     Conditions,
     /// A watch reports each write once, in order.
     Watches,
+    /// A simulated sequence ends, and its seed repeats it exactly.
+    Repeats,
 }
 
 impl Promise {
@@ -70,7 +74,7 @@ impl Promise {
 }
 
 /// A broken promise.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Broken {
     pub(crate) promise: Promise,
     pub(crate) what: String,

@@ -1,19 +1,15 @@
 //! The acts of the operator that begin clusters, and backups.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use crate::machine::{LOOK_PAUSE, Room};
+use crate::ground::Outcome;
+use crate::machine::Room;
 use crate::model::{Promise, Uid, Writes};
-use crate::world::{Outcome, Trouble, World, broken};
+use crate::world::{Trouble, World, broken};
 
 /// Maximum time to wait for the moment at which a command is interrupted.
 pub(crate) const CUT_MAX: Duration = Duration::from_secs(10);
-
-/// Size of the files whose changes count as steps of a command.
-const SMALL_BYTES: u64 = 64 * 1024;
 
 impl World {
     /// Forms a cluster of the first machines.
@@ -37,10 +33,10 @@ impl World {
         self.newest = cluster.clone();
         let deadline = self.deadline();
         while !self.model.has_voters(&cluster, all.len()) {
-            if Instant::now() > deadline {
+            if self.ground.now() > deadline {
                 return broken(Promise::Joins, format!("{nodes} new nodes formed no cluster in time"));
             }
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.pause(1);
             self.observe()?;
         }
         Ok(())
@@ -72,10 +68,10 @@ impl World {
             if is_hurried || !can || self.disk(number).is_log_only {
                 return Ok(false);
             }
-            if Instant::now() > deadline {
+            if self.ground.now() > deadline {
                 return broken(Promise::WayOut, format!("machine {number} takes no backup: {}", done.error));
             }
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.pause(1);
         }
     }
 
@@ -90,11 +86,18 @@ impl World {
             arguments.push("--state=disk");
             self.disk(number).is_on_disk = true;
         }
-        let done = self.command(&arguments, &[])?;
+        let done = self.offline(number, &arguments)?;
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {
             return broken(Promise::WayOut, format!("a backup cannot be restored: {}", done.error));
         };
         self.begin(number, &cluster, (&from, writes, tokens))
+    }
+
+    /// Runs a command on a machine that is down. Its operator repeats it after a power failure.
+    fn offline(&mut self, number: u8, arguments: &[&str]) -> Result<Outcome, Trouble> {
+        self.has_power_failed(number);
+        let done = self.command(arguments, &[])?;
+        if self.has_power_failed(number) { self.command(arguments, &[]) } else { Ok(done) }
     }
 
     /// Starts the first node of a new cluster.
@@ -112,9 +115,9 @@ impl World {
         self.renew_certificate(number)?;
         self.start_as_usual(number)?;
         let deadline = self.deadline();
-        while self.disk(number).uid.is_none() && Instant::now() < deadline {
+        while self.disk(number).uid.is_none() && self.ground.now() < deadline {
             self.observe()?;
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.pause(1);
         }
         let Some(uid) = self.disk(number).uid.clone() else {
             let words = self.machine(number).last_words();
@@ -159,14 +162,12 @@ impl World {
             }
         }
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let mut done = match cut {
-            Some(change) => self.command_until(&arguments, number, change)?,
-            None => self.command(&arguments, &[])?,
-        };
-        if cut.is_some() {
-            // Its operator has not seen the result.
-            done = self.command(&arguments, &[])?;
+        if let Some(change) = cut {
+            // Its operator does not see the result.
+            let arguments = self.arguments(&arguments, &[]);
+            self.ground.clone().command_until(&arguments, self.machine(number), change)?;
         }
+        let done = self.offline(number, &arguments)?;
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {
             // A node that has just joined may have no log yet.
             let is_empty = before.holds.is_empty() && done.error.contains("holds no log yet");
@@ -181,45 +182,4 @@ impl World {
         let tokens = self.tokens.get(&from).cloned().unwrap_or_default();
         self.begin(number, &cluster, (&from, writes, tokens))
     }
-
-    /// Runs a command, and kills it at this change of a machine's directory.
-    fn command_until(&mut self, arguments: &[&str], number: u8, change: u8) -> Result<Outcome, Trouble> {
-        let data = self.machine(number).data();
-        let (mut seen, mut changes) = (footprint(&data), 0);
-        let mut child = self.spawn(arguments, &[])?;
-        let deadline = Instant::now() + CUT_MAX;
-        while child.try_wait()?.is_none() && Instant::now() < deadline {
-            let now = footprint(&data);
-            if now != seen {
-                (seen, changes) = (now, changes + 1);
-            }
-            if changes >= change {
-                // It may have just ended by itself.
-                let _ = child.kill();
-                break;
-            }
-        }
-        let output = child.wait_with_output()?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        Ok(Outcome { code: output.status.code(), output: text(&output.stdout), error: text(&output.stderr) })
-    }
-}
-
-/// The names, sizes and times of all files in a folder. A change of it is a step of whoever writes there.
-fn footprint(dir: &Path) -> Vec<(std::ffi::OsString, u64, (i64, i64))> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut all = Vec::new();
-    for entry in entries {
-        // A file may vanish while it is looked at.
-        let Ok(metadata) = entry.metadata() else { continue };
-        // Large files are written in many steps that are all alike.
-        if metadata.is_dir() || metadata.len() < SMALL_BYTES {
-            all.push((entry.file_name(), metadata.len(), (metadata.mtime(), metadata.mtime_nsec())));
-        }
-        if metadata.is_dir() {
-            all.extend(footprint(&entry.path()));
-        }
-    }
-    all.sort();
-    all
 }

@@ -1,11 +1,11 @@
 //! Plays a sequence, and checks what must hold.
 
-use std::fs::File;
-use std::io::Write as _;
 use std::time::Duration;
 
 use crate::acts::{Act, Acts, Verb};
 use crate::damage::Part;
+use crate::ground::Signal;
+use crate::http::{Request, Response};
 use crate::machine::Room;
 use crate::model::Promise;
 use crate::world::{ANSWER_MAX, Haste, Trouble, World, broken};
@@ -28,17 +28,18 @@ pub(crate) const SUDDEN: [Verb; 8] = [
 impl World {
     /// Plays all acts, ends all faults, starts what is down, and checks everything at the end.
     pub(crate) fn play(&mut self, acts: &Acts) -> Result<(), Trouble> {
-        self.equip(acts)?;
+        self.ground.equip(&self.machines, acts)?;
+        self.switch()?;
         // Another build may lack the features of the acts that follow `upgrade` in the list, or have known faults in them.
-        if acts.0.iter().any(|act| act.verb > Verb::Upgrade && act.verb != Verb::Check) {
-            self.programs.older = None;
+        if acts
+            .0
+            .iter()
+            .any(|act| act.verb > Verb::Upgrade && !matches!(act.verb, Verb::Check | Verb::PowerFailAt))
+        {
+            self.terms.has_older = false;
         }
-        let mut record = File::create(self.dir.join("acts"))?;
         for act in &acts.0 {
-            // The time of day, as in the logs of the nodes.
-            let now = crate::wall_clock();
-            let [hours, minutes] = [now.as_secs() / 3600 % 24, now.as_secs() / 60 % 60];
-            writeln!(record, "{hours:02}:{minutes:02}:{:06.3} {act}", now.as_secs_f64() % 60.0)?;
+            self.ground.record(*act)?;
             self.observe()?;
             let is_busy = std::mem::take(&mut self.is_busy);
             if if is_busy { self.perform_busily(*act)? } else { self.perform(*act)? } {
@@ -49,7 +50,7 @@ impl World {
         self.check()?;
         self.end_faults()?;
         for number in self.numbers() {
-            if self.machine(number).data().exists() {
+            if self.machine(number).has_data() {
                 self.start_as_usual(number)?;
             }
         }
@@ -73,6 +74,7 @@ impl World {
         }
         let uid = self.disk(through).uid.clone().unwrap_or_default();
         let is_calm = hands_over && self.is_calm(&uid) && self.haste.is_none() && !self.is_at_once();
+        let is_calm = is_calm && self.machines.iter().all(|machine| !machine.loses_power);
         let leader = self.leader(0)?;
         let (is_done, wait) = self.while_writing(through, |world| world.perform(act))?;
         self.observe()?;
@@ -174,6 +176,9 @@ impl World {
             Verb::StateApart => self.move_state_apart(number),
             Verb::PowerFail => self.fail_power(&[number]),
             Verb::PowerFailAll => self.fail_power(&self.numbers()),
+            Verb::PowerFailAt => {
+                Ok(!self.machine(number).loses_power && self.fail_power_at(number, Some(other)))
+            }
             Verb::Cut => self.cut(number, |each| each == other),
             Verb::Bridge => self.cut(number, |each| each != other),
             Verb::Mend => self.mend_links(),
@@ -196,7 +201,7 @@ impl World {
     /// Kills these machines at the same moment. Returns whether one of them ran.
     fn strike(&mut self, numbers: &[u8]) -> bool {
         let any = numbers.iter().any(|number| self.machine(*number).runs());
-        numbers.iter().for_each(|number| self.machine(*number).strike());
+        numbers.iter().for_each(|number| self.machine(*number).signal(Signal::Kill));
         numbers.iter().for_each(|number| self.kill(*number));
         any
     }
@@ -222,9 +227,8 @@ impl World {
 
     fn change_ports(&mut self, number: u8) -> Result<bool, Trouble> {
         let did_run = self.stop(number)?;
-        let old = self.machine(number).ports;
-        let ports = self.ports.pair(&old)?;
-        self.machine(number).ports = ports;
+        let old = self.machine(number).addresses;
+        self.machine(number).addresses = self.ground.addresses(number, &old)?;
         self.switch()?;
         if did_run { self.start_again(number) } else { Ok(true) }
     }
@@ -232,7 +236,7 @@ impl World {
     fn start_again(&mut self, number: u8) -> Result<bool, Trouble> {
         let machine = self.machine(number);
         // A machine that never had a node has a service only after `join`, `add` or `replace`.
-        if machine.runs() || !machine.log().exists() {
+        if machine.runs() || machine.started_with.is_none() {
             return Ok(false);
         }
         self.start_as_usual(number)?;
@@ -248,6 +252,8 @@ impl World {
     fn await_end(&mut self, number: u8) -> Result<(), Trouble> {
         let has_ended = self.machine(number).await_end();
         self.disk(number).unproven = None;
+        // Those that stop later may commit in between.
+        self.note_running();
         if has_ended { Ok(()) } else { broken(Promise::Runs, format!("machine {number} cannot be stopped")) }
     }
 
@@ -278,7 +284,8 @@ impl World {
         let (id, copied) = (self.machine(number).id, self.copies.get(&number).cloned());
         self.machine(other).id = id;
         let Some(copied) = copied else { return Ok(false) };
-        crate::machine::copy(&copied.place, &self.machine(other).data())?;
+        let data = self.machine(other).data();
+        self.ground.copy(&copied.place, &data)?;
         *self.disk(other) = copied.state.clone();
         let uid = copied.state.uid.unwrap_or_default();
         // Both copies go on, so nobody can tell which start is the later one.
@@ -297,9 +304,10 @@ impl World {
             return Ok(false);
         }
         // Its id is known once the command is done, and the node must not be asked before.
-        let port = self.machine(number).ports[0];
+        let request =
+            Request::new(self.machine(number).addresses[0], ("GET", "/v1/status", ""), "", ANSWER_MAX);
         let done = self.command(&["init"], &[number])?;
-        let status = crate::http::ask(port, "GET", "/v1/status", "", "", ANSWER_MAX).ok();
+        let status = Response::of(self.ground.exchange(&request)).ok();
         let text = |name: &str| Some(status.as_ref()?.body.pointer(name)?.as_str()?.to_owned());
         if let (Some(uid), Some(cluster)) = (text("/node/uid"), text("/node/cluster_id"))
             && done.is_ok()
@@ -316,7 +324,7 @@ impl World {
     }
 
     fn upgrade(&mut self, number: u8) -> Result<bool, Trouble> {
-        if self.programs.older.is_none() || !self.stop(number)? {
+        if !self.terms.has_older || !self.stop(number)? {
             return Ok(false);
         }
         let machine = self.machine(number);

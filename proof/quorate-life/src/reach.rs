@@ -3,15 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use crate::acts::{FEATURES, VERBS, Verb};
 
 /// Counts of one sequence, or of many.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Reach {
     /// Acts that had an effect.
     acts: BTreeMap<Verb, u64>,
-    events: BTreeMap<&'static str, u64>,
+    events: BTreeMap<String, u64>,
     /// Sequences in which two features had an effect.
+    #[serde(skip)]
     pairs: BTreeMap<(&'static str, &'static str), u64>,
 }
 
@@ -20,8 +23,10 @@ impl Reach {
         *self.acts.entry(verb).or_default() += 1;
     }
 
-    pub(crate) fn add(&mut self, event: &'static str, count: u64) {
-        *self.events.entry(event).or_default() += count;
+    pub(crate) fn add(&mut self, event: &str, count: u64) {
+        if count > 0 {
+            *self.events.entry(event.to_owned()).or_default() += count;
+        }
     }
 
     /// Adds the counts of one sequence.

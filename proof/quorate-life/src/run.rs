@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use crate::acts::{Acts, Verb};
 use crate::draw::draw;
-use crate::machine::Ports;
 use crate::model::{Broken, Promise};
 use crate::print;
+use crate::processes::Programs;
 use crate::reach::Reach;
 use crate::shrink::shrink;
-use crate::world::{Programs, Trouble, World};
+use crate::simulated::Simulator;
+use crate::world::{Terms, Trouble};
 
 /// Most runs to shorten a sequence.
 const SHRINK_RUNS_MAX: u64 = 40;
@@ -32,6 +33,9 @@ const SKIPPED_MAX: u64 = 1_000_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Search {
     pub(crate) programs: Programs,
+    /// Plays in place of these programs.
+    pub(crate) simulator: Option<Simulator>,
+    pub(crate) terms: Terms,
     /// The folder for data and logs.
     pub(crate) dir: PathBuf,
     pub(crate) time: Duration,
@@ -79,8 +83,8 @@ const MUTANT_ROUNDS_MAX: usize = 5;
 pub(crate) fn search_mutants(search: &Search, interrupted: &Arc<AtomicBool>) -> Result<bool, String> {
     let numbers = search.mutants.iter().filter_map(|(mutant, _)| *mutant);
     let numbers: BTreeSet<u32> =
-        numbers.filter(|number| search.programs.mutant.is_none_or(|only| only == *number)).collect();
-    print(&search.programs.rig.missing());
+        numbers.filter(|number| search.terms.mutant.is_none_or(|only| only == *number)).collect();
+    print(&search.missing());
     let (left, outcomes) = (Mutex::new(numbers), Mutex::new(Vec::new()));
     let next = || left.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
     std::thread::scope(|scope| {
@@ -103,10 +107,15 @@ pub(crate) fn search_mutants(search: &Search, interrupted: &Arc<AtomicBool>) -> 
 fn find_mutant(number: u32, search: &Search, interrupted: &Arc<AtomicBool>) -> Result<bool, String> {
     let cases = search.mutants.iter().filter(|(mutant, _)| *mutant == Some(number));
     let cases: Vec<Acts> = cases.map(|(_, acts)| acts.clone()).collect();
+    if search.simulator.is_some() && cases.iter().all(|acts| acts.has(&[Verb::Upgrade])) {
+        print(&format!("seeded bug {number}: needs two builds, and so processes\n"));
+        return Ok(true);
+    }
     // The other build does not have the bug.
     let older = search.programs.older.clone().or_else(|| Some(search.programs.newer.clone()));
     let with_bug = Search {
-        programs: Programs { mutant: Some(number), older, ..search.programs.clone() },
+        programs: Programs { older, ..search.programs.clone() },
+        terms: Terms { mutant: Some(number), ..search.terms.clone() },
         like: cases.first().cloned(),
         cases: vec![cases; if search.draws { 0 } else { MUTANT_ROUNDS_MAX }].concat(),
         seeds: if search.draws { search.seeds } else { Some(0) },
@@ -118,14 +127,15 @@ fn find_mutant(number: u32, search: &Search, interrupted: &Arc<AtomicBool>) -> R
     let begin = Instant::now();
     let Found { played, failed, .. } = Shared::new(&with_bug, interrupted).play_all()?;
     let time = format!("{played} sequences, {} s", begin.elapsed().as_secs());
-    let Some(Failure { name, broken: Broken { promise, what }, acts }) = failed.first() else {
+    let Some(Failure { sequence, broken: Broken { promise, what } }) = failed.first() else {
         print(&format!("seeded bug {number}: NOT FOUND, {time}\n"));
         return Ok(false);
     };
+    let name = &sequence.name;
     let what = what.lines().next().unwrap_or_default().trim_end_matches(':');
     print(&format!("seeded bug {number}: found by {name}, {time}; broke {promise:?}: {what}\n"));
     if search.draws && search.shrinks {
-        print(&format!("{number}: {}\n", Shared::new(&with_bug, interrupted).shorten(acts, *promise)));
+        print(&format!("{number}: {}\n", Shared::new(&with_bug, interrupted).shorten(sequence, *promise)));
     }
     Ok(true)
 }
@@ -139,7 +149,8 @@ pub(crate) fn search(search: &Search, interrupted: &Arc<AtomicBool>) -> Result<b
     }
     let begin = Instant::now();
     let Found { played, failed, reach } = Shared::new(search, interrupted).play_all()?;
-    print(&format!("{reach}{}", search.programs.rig.missing()));
+    print(&format!("{reach}{}", search.missing()));
+    print(&search.simulator.as_ref().map(Simulator::summary).unwrap_or_default());
     let seconds = begin.elapsed().as_secs();
     print(&format!("{played} sequences played in {seconds} s, {} broke a promise\n", failed.len()));
     match interrupted.load(Ordering::Relaxed) {
@@ -157,12 +168,25 @@ struct Found {
 
 /// A sequence that broke a promise.
 struct Failure {
-    name: String,
+    sequence: Sequence,
     broken: Broken,
+}
+
+/// What is played.
+#[derive(Clone)]
+struct Sequence {
+    name: String,
+    /// Decides everything in a simulation that the acts leave open.
+    seed: u64,
     acts: Acts,
 }
 
 impl Search {
+    /// Says which acts do nothing in this run.
+    fn missing(&self) -> String {
+        self.simulator.as_ref().map_or_else(|| self.programs.rig.missing(), Simulator::missing)
+    }
+
     /// The seeds to play, with their sequences.
     fn drawn(&self) -> impl Iterator<Item = (u64, Acts)> + Send {
         let mut seeds = (0..).map(|number| self.first.wrapping_add(number)).map(|seed| (seed, draw(seed)));
@@ -213,15 +237,15 @@ impl<'a> Shared<'a> {
         }
     }
 
-    /// The next sequence, with its name.
-    fn next(&self) -> Option<(String, Acts)> {
+    fn next(&self) -> Option<Sequence> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let search = self.search;
         if let Some(acts) = usize::try_from(number).ok().and_then(|place| search.cases.get(place)) {
-            return Some((format!("case {}", number + 1), acts.clone()));
+            let seed = search.first.wrapping_add(number);
+            return Some(Sequence { name: format!("case {}", number + 1), seed, acts: acts.clone() });
         }
         let (seed, acts) = self.seeds.lock().unwrap_or_else(PoisonError::into_inner).next()?;
-        (self.begin.elapsed() <= search.time).then(|| (format!("seed {seed}"), acts))
+        (self.begin.elapsed() <= search.time).then(|| Sequence { name: format!("seed {seed}"), seed, acts })
     }
 
     fn has_failed(&self) -> bool {
@@ -230,12 +254,12 @@ impl<'a> Shared<'a> {
 
     fn work(&self) {
         while !self.interrupted.load(Ordering::Relaxed) && (self.search.goes_on || !self.has_failed()) {
-            let Some((name, acts)) = self.next() else { return };
+            let Some(sequence) = self.next() else { return };
             let keeps = self.search.reports;
-            let mut outcome = self.play(&acts, keeps);
+            let mut outcome = self.play(&sequence, keeps);
             for _ in 0..ATTEMPTS_MAX {
                 if let Err((Trouble::Cannot(_), _)) = outcome {
-                    outcome = self.play(&acts, keeps);
+                    outcome = self.play(&sequence, keeps);
                 }
             }
             match outcome {
@@ -243,45 +267,50 @@ impl<'a> Shared<'a> {
                     self.played.fetch_add(1, Ordering::Relaxed);
                 }
                 Err((Trouble::Cannot(why), _)) => {
-                    self.impossible.lock().unwrap_or_else(PoisonError::into_inner).insert(why);
+                    self.impossible
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .insert(format!("{}: {why}", sequence.name));
                 }
                 Err((Trouble::Broken(broken), logs)) => {
                     self.played.fetch_add(1, Ordering::Relaxed);
-                    self.report(&name, &acts, &broken, &logs);
+                    self.report(&sequence, &broken, &logs);
                 }
             }
         }
     }
 
-    fn report(&self, name: &str, acts: &Acts, broken: &Broken, logs: &str) {
-        let Broken { promise, what } = broken;
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).push(Failure {
-            name: name.to_owned(),
-            broken: broken.clone(),
-            acts: acts.clone(),
-        });
+    fn report(&self, sequence: &Sequence, broken: &Broken, logs: &str) {
+        let (Sequence { name, seed, acts }, Broken { promise, what }) = (sequence, broken);
+        let failure = Failure { sequence: sequence.clone(), broken: broken.clone() };
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).push(failure);
         if !self.search.reports {
             return;
         }
-        print(&format!("{name} broke {promise:?}: {what}\n  --acts \"{acts}\"\n  logs: {logs}\n"));
+        let options =
+            self.search.simulator.as_ref().map(|_| format!("--simulated --seed {seed} ")).unwrap_or_default();
+        print(&format!("{name} broke {promise:?}: {what}\n  {options}--acts \"{acts}\"\n  logs: {logs}\n"));
         if !self.search.shrinks {
             return;
         }
-        let shortest = self.shorten(acts, *promise);
-        print(&format!("{name} in short, {promise:?}:\n  --acts \"{shortest}\"\n"));
+        let shortest = self.shorten(sequence, *promise);
+        print(&format!("{name} in short, {promise:?}:\n  {options}--acts \"{shortest}\"\n"));
     }
 
-    fn shorten(&self, acts: &Acts, promise: Promise) -> Acts {
-        let fails = |shorter: &Acts| matches!(self.play(shorter, false), Err((Trouble::Broken(other), _)) if other.promise == promise);
-        shrink(acts, SHRINK_RUNS_MAX, fails)
+    fn shorten(&self, sequence: &Sequence, promise: Promise) -> Acts {
+        let fails = |shorter: &Acts| {
+            let outcome = self.play(&Sequence { acts: shorter.clone(), ..sequence.clone() }, false);
+            matches!(outcome, Err((Trouble::Broken(other), _)) if other.promise == promise)
+        };
+        shrink(&sequence.acts, SHRINK_RUNS_MAX, fails)
     }
 
-    /// Plays one sequence. A handover that looks wrong counts only if it does so with longer timeouts too.
-    fn play(&self, acts: &Acts, keeps: bool) -> Result<(), (Trouble, String)> {
-        let mut slower = SLOWNESS.into_iter();
-        let mut programs = self.search.programs.clone();
+    /// Plays one sequence. With processes, a handover that looks wrong counts only if it does so with longer timeouts too.
+    fn play(&self, sequence: &Sequence, keeps: bool) -> Result<(), (Trouble, String)> {
+        let mut slower = SLOWNESS.into_iter().filter(|_| self.search.simulator.is_none());
+        let mut terms = self.search.terms.clone();
         loop {
-            let outcome = self.play_once(&programs, acts, keeps);
+            let outcome = self.play_once(&terms, sequence, keeps);
             match (&outcome, slower.next()) {
                 (
                     Err((Trouble::Broken(Broken { promise: Promise::HandsOver, .. }), logs)),
@@ -289,7 +318,7 @@ impl<'a> Shared<'a> {
                 ) => {
                     // It is gone already unless it was kept.
                     let _ = std::fs::remove_dir_all(logs);
-                    programs.slowness = slowness;
+                    terms.slowness = slowness;
                     self.reach
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)
@@ -301,18 +330,18 @@ impl<'a> Shared<'a> {
     }
 
     /// Plays a sequence in a folder of its own, which stays if `keeps` and a promise was broken. Returns that folder too.
-    fn play_once(&self, programs: &Programs, acts: &Acts, keeps: bool) -> Result<(), (Trouble, String)> {
+    fn play_once(&self, terms: &Terms, sequence: &Sequence, keeps: bool) -> Result<(), (Trouble, String)> {
+        let (search, Sequence { seed, acts, .. }) = (self.search, sequence);
         let cannot = |error: std::io::Error| (Trouble::Cannot(error.to_string()), String::new());
         let mut dir =
-            tempfile::Builder::new().prefix("quorate-life-").tempdir_in(&self.search.dir).map_err(cannot)?;
-        let run = self.runs.fetch_add(1, Ordering::Relaxed).wrapping_add(std::process::id().into());
-        let ports = Ports::take(run).map_err(cannot)?;
-        let outcome = World::new(programs, dir.path(), ports, self.interrupted).and_then(|mut world| {
-            let outcome = world.play(acts);
-            self.reach.lock().unwrap_or_else(PoisonError::into_inner).include(&world.reach);
-            outcome
-        });
-        if keeps && (self.search.keeps_all || matches!(outcome, Err(Trouble::Broken(_)))) {
+            tempfile::Builder::new().prefix("quorate-life-").tempdir_in(&search.dir).map_err(cannot)?;
+        let (run, mut reach) = (self.runs.fetch_add(1, Ordering::Relaxed), Reach::default());
+        let outcome = match &search.simulator {
+            Some(simulator) => simulator.play((acts, *seed), terms, dir.path(), self.interrupted, &mut reach),
+            None => search.programs.play((acts, run), terms, dir.path(), self.interrupted, &mut reach),
+        };
+        self.reach.lock().unwrap_or_else(PoisonError::into_inner).include(&reach);
+        if keeps && (search.keeps_all || matches!(outcome, Err(Trouble::Broken(_)))) {
             dir.disable_cleanup(true);
         }
         outcome.map_err(|trouble| (trouble, dir.path().display().to_string()))

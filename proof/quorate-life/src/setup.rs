@@ -1,7 +1,5 @@
 //! How nodes are set up: where their state is, their zones, priorities and certificates, and the flags that follow from it.
 
-use std::fs;
-
 use crate::faults::YEAR;
 use crate::world::{Trouble, World};
 
@@ -31,7 +29,7 @@ pub(crate) struct Setup {
 impl World {
     /// The minimum election timeout in milliseconds.
     pub(crate) fn election_ms(&self) -> u32 {
-        ELECTION_MS * self.programs.slowness
+        ELECTION_MS * self.terms.slowness
     }
 
     /// Changes the setup of all nodes, which is possible only before the first start.
@@ -57,7 +55,7 @@ impl World {
         flags.extend(zone.map(|zone| format!("--zone={zone}")));
         let machine = self.machine(number);
         let (priority, wants_disk) = (machine.priority, machine.wants_disk);
-        if !machine.data().exists() {
+        if !machine.has_data() {
             self.disk(number).is_log_only = self.machine(number).wants_log_only;
         }
         let disk = self.disk(number);
@@ -94,17 +92,18 @@ impl World {
     pub(crate) fn certify(&mut self, number: u8, days: u16) -> Result<(), Trouble> {
         let (folder, name) = (self.dir.join("tls"), self.certificate_name(number));
         let (dir, id, days) = (folder.display().to_string(), name.to_string(), days.to_string());
-        if !folder.exists() {
+        if !self.ground.exists(&folder) {
             self.command(&["tls", "init", "--dir", &dir], &[])?;
         }
         let done = self.command(&["tls", "issue", &id, "--days", &days, "--dir", &dir], &[])?;
         if !done.is_ok() {
             return Err(Trouble::Cannot(format!("cannot issue a certificate: {}", done.error)));
         }
-        let machine = self.machine(number);
         for end in ["key", "pem"] {
-            fs::rename(folder.join(format!("node-{name}.{end}")), machine.dir.join(format!("node.{end}")))?;
+            let to = self.machine(number).dir.join(format!("node.{end}"));
+            self.ground.rename(&folder.join(format!("node-{name}.{end}")), &to)?;
         }
+        let machine = self.machine(number);
         (machine.certified, machine.has_expired) = (Some(name), false);
         Ok(())
     }

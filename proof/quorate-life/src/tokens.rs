@@ -1,25 +1,22 @@
 //! Access tokens that are created, lost and replaced.
 
-use std::fs;
 use std::path::PathBuf;
-use std::time::Instant;
 
-use crate::machine::LOOK_PAUSE;
 use crate::model::Promise;
-use crate::world::{Trouble, World, broken, read_token};
+use crate::world::{Trouble, World, broken};
 
 impl World {
     /// Creates an access token with the role admin, in a file with this name. Everybody uses it from now on. If the file cannot
     /// be written, nothing may change.
     pub(crate) fn create_token(&mut self, number: u8, name: &str) -> Result<bool, Trouble> {
         let Some((_, cluster)) = self.identity(number)? else { return Ok(false) };
-        let folder = self.token_folder()?;
+        let folder = self.token_folder(self.dir.clone())?;
         let file = folder.join(name);
         let path = file.display().to_string();
         // A command that is interrupted may leave everyone without a token. Its file would tell, but only once it is there.
         self.haste = None;
         let done = self.command(&["token", "create", "--role", "admin", "--to", &path], &[number])?;
-        if done.is_ok() && read_token(&file).is_none() {
+        if done.is_ok() && self.read_token(&file).is_none() {
             return broken(Promise::WayOut, format!("`token create` succeeded without {path}"));
         }
         let files = self.tokens.entry(cluster).or_default();
@@ -33,7 +30,8 @@ impl World {
     pub(crate) fn replace_token(&mut self, number: u8) -> Result<bool, Trouble> {
         let has_state = !self.disk(number).is_log_only;
         let Some((uid, cluster)) = self.identity(number)?.filter(|_| has_state) else { return Ok(false) };
-        let file = self.token_folder()?.join("token");
+        let dir = self.machine(number).dir.clone();
+        let file = self.token_folder(dir)?.join("token");
         self.machine(number).stop();
         self.disk(number).unproven = None;
         let mut flags = self.join_flag(number);
@@ -43,27 +41,27 @@ impl World {
         let deadline = self.deadline();
         loop {
             self.observe()?;
-            if read_token(&file).is_some() {
+            if self.read_token(&file).is_some() {
                 return Ok(true);
             }
             if !self.serving().contains(&uid) {
                 return Ok(false);
             }
-            if Instant::now() > deadline {
+            if self.ground.now() > deadline {
                 return broken(
                     Promise::WayOut,
                     format!("machine {number} creates no token with --admin-token"),
                 );
             }
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.pause(1);
         }
     }
 
     /// A new folder for a token.
-    fn token_folder(&mut self) -> Result<PathBuf, Trouble> {
+    fn token_folder(&mut self, dir: PathBuf) -> Result<PathBuf, Trouble> {
         let name = format!("token-{}", self.next());
-        let folder = self.dir.join(name);
-        fs::create_dir(&folder)?;
+        let folder = dir.join(name);
+        self.ground.create_folder(&folder)?;
         Ok(folder)
     }
 }

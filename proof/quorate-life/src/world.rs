@@ -2,21 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use crate::acts::MACHINES;
 use crate::clients::Watch;
-use crate::http::{Response, Silence, ask};
-use crate::machine::{LOOK_PAUSE, Machine, Ports, Room, patience};
+use crate::ground::{Ground, Outcome, Process};
+use crate::http::{Request, Response, Silence};
+use crate::machine::{Machine, Room};
 use crate::model::{Broken, ClusterId, Directory, Model, Promise, Uid, Writes};
 use crate::quorum::Quorum;
 use crate::reach::Reach;
-use crate::rig::Rig;
 use crate::setup::Setup;
 
 /// Time for a node to answer a request.
@@ -24,6 +24,9 @@ pub(crate) const ANSWER_MAX: Duration = Duration::from_millis(1500);
 
 /// Maximum time for a command of the operator.
 const COMMAND_MAX: Duration = Duration::from_secs(20);
+
+/// Pause between two looks at a command, whose time is given in hundredths of a second.
+const COMMAND_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long a start waits for the node to answer. A node that cannot answer yet goes on starting.
 const START_MAX: Duration = Duration::from_secs(4);
@@ -35,7 +38,7 @@ const BULK_PER_PATIENCE: u32 = 64;
 const MEET_MAX: Duration = Duration::from_secs(1);
 
 /// Why a sequence ends early.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Trouble {
     /// A promise is broken.
     Broken(Broken),
@@ -59,15 +62,13 @@ pub(crate) fn broken<T>(promise: Promise, what: impl ToString) -> Result<T, Trou
     Err(Trouble::Broken(Broken { promise, what: what.to_string() }))
 }
 
-/// The programs to play with, and how they are judged.
-#[derive(Clone, Debug)]
-pub(crate) struct Programs {
-    pub(crate) newer: PathBuf,
-    /// Another build, which some nodes run.
-    pub(crate) older: Option<PathBuf>,
+/// How a sequence is played and judged.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Terms {
     /// The seeded bug to switch on, if the programs were built with them.
     pub(crate) mutant: Option<u32>,
-    pub(crate) rig: Arc<Rig>,
+    /// Whether there is another build, which some nodes run.
+    pub(crate) has_older: bool,
     /// Factor for the election timeouts.
     pub(crate) slowness: u32,
     /// The time within which healthy nodes serve, if it should not follow the load of this machine.
@@ -125,7 +126,8 @@ pub(crate) enum Haste {
 
 /// Everything that a sequence plays with. Ends all its processes when it is dropped.
 pub(crate) struct World {
-    pub(crate) programs: Programs,
+    pub(crate) terms: Terms,
+    pub(crate) ground: Rc<dyn Ground>,
     pub(crate) dir: PathBuf,
     pub(crate) machines: Vec<Machine>,
     pub(crate) disks: Vec<Disk>,
@@ -134,14 +136,13 @@ pub(crate) struct World {
     pub(crate) backup: Option<Backup>,
     pub(crate) model: Model,
     /// Since when two nodes run at the same time.
-    together: BTreeMap<(Uid, Uid), Instant>,
+    together: BTreeMap<(Uid, Uid), Duration>,
     /// An index that was applied when each cluster began.
     pub(crate) first_indexes: BTreeMap<ClusterId, u64>,
     /// Whether a node has run another build.
     pub(crate) is_mixed: bool,
     /// The version of each directory after its last run.
     pub(crate) latest: BTreeMap<Uid, u64>,
-    pub(crate) ports: Ports,
     counter: u64,
     next_id: u64,
     /// The files for the access tokens of each cluster. The last one that exists has the token to use.
@@ -151,7 +152,7 @@ pub(crate) struct World {
     /// How the next command of the operator runs.
     pub(crate) haste: Option<Haste>,
     /// Commands that run together with others.
-    at_once: Vec<Child>,
+    at_once: Vec<Box<dyn Process>>,
     pub(crate) setup: Setup,
     /// Pairs of machines that do not reach each other, in both orders.
     pub(crate) cuts: BTreeSet<(u8, u8)>,
@@ -159,6 +160,8 @@ pub(crate) struct World {
     pub(crate) days_ahead: u16,
     /// Number of large values that were written.
     pub(crate) bulk: u32,
+    /// By how much `load` writes less than it says.
+    pub(crate) load_divisor: usize,
     pub(crate) watch: Option<Watch>,
     /// Whether a client writes during the next act.
     pub(crate) is_busy: bool,
@@ -170,38 +173,18 @@ pub(crate) struct World {
     interrupted: Arc<AtomicBool>,
 }
 
-/// The result of a command.
-#[derive(Debug)]
-pub(crate) struct Outcome {
-    /// The exit code; `None` if the command was killed.
-    pub(crate) code: Option<i32>,
-    pub(crate) output: String,
-    pub(crate) error: String,
-}
-
-impl Outcome {
-    pub(crate) fn is_ok(&self) -> bool {
-        self.code == Some(0)
-    }
-
-    /// A field of the JSON that the command printed.
-    pub(crate) fn field(&self, name: &str) -> Option<String> {
-        let json: Value = serde_json::from_str(self.output.trim()).ok()?;
-        json.get(name)?.as_str().map(str::to_owned)
-    }
-}
-
 impl World {
     pub(crate) fn new(
-        programs: &Programs,
+        terms: &Terms,
+        ground: Rc<dyn Ground>,
         dir: &Path,
-        mut ports: Ports,
         interrupted: &Arc<AtomicBool>,
     ) -> Result<Self, Trouble> {
-        let machine = |number| Ok(Machine::new(number, dir, ports.pair(&[])?));
+        let machine = |number| Machine::new(number, dir, &ground);
         let machines = (1..=MACHINES).map(machine).collect::<Result<Vec<_>, std::io::Error>>()?;
         Ok(Self {
-            programs: programs.clone(),
+            terms: terms.clone(),
+            ground,
             dir: dir.to_owned(),
             disks: vec![Disk::default(); machines.len()],
             machines,
@@ -213,7 +196,6 @@ impl World {
             is_mixed: false,
             latest: BTreeMap::new(),
             together: BTreeMap::new(),
-            ports,
             counter: 0,
             next_id: u64::from(MACHINES),
             tokens: BTreeMap::new(),
@@ -224,6 +206,7 @@ impl World {
             cuts: BTreeSet::new(),
             days_ahead: 0,
             bulk: 0,
+            load_divisor: 1,
             watch: None,
             is_busy: false,
             quorums: BTreeMap::new(),
@@ -288,10 +271,10 @@ impl World {
     }
 
     /// The time by which healthy nodes serve.
-    pub(crate) fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Duration {
         // A large state takes time to reach a member.
-        let factor = self.programs.slowness + self.bulk / BULK_PER_PATIENCE;
-        Instant::now() + self.programs.patience.unwrap_or_else(patience) * factor
+        let factor = self.terms.slowness + self.bulk / BULK_PER_PATIENCE;
+        self.ground.now() + self.terms.patience.unwrap_or_else(|| self.ground.patience()) * factor
     }
 
     pub(crate) fn ensure_not_interrupted(&self) -> Result<(), Trouble> {
@@ -305,7 +288,7 @@ impl World {
     pub(crate) fn join_flag(&self, number: u8) -> Vec<String> {
         let others = self.machines.iter().zip(&self.disks);
         let known = others.filter(|(machine, disk)| {
-            machine.number != number && (disk.uid.is_some() || machine.data().exists() || machine.runs())
+            machine.number != number && (disk.uid.is_some() || machine.has_data() || machine.runs())
         });
         let peers: Vec<String> = known.map(|(machine, _)| machine.peer()).collect();
         if peers.is_empty() { Vec::new() } else { vec![format!("--join={}", peers.join(","))] }
@@ -316,17 +299,16 @@ impl World {
         if self.machine(number).runs() {
             return Ok(());
         }
-        let is_older = self.machine(number).is_older;
-        let program = self.programs.older.clone().filter(|_| is_older);
-        let program = program.unwrap_or_else(|| self.programs.newer.clone());
         let mut all = self.flags(number)?;
         all.extend_from_slice(flags);
-        let mutant = self.programs.mutant.filter(|_| !is_older);
+        // If its power has failed, that ended an earlier node.
+        self.has_power_failed(number);
         // A machine whose disk hung was restarted as a whole.
         self.machine(number).hangs = false;
         self.switch()?;
         self.model.may_elect();
-        self.machine(number).start(&program, &all, mutant)?;
+        self.machine(number).start(&all)?;
+        self.machine(number).started_with = Some(flags.to_vec());
         let version = self.next();
         let disk = self.disk(number);
         disk.unproven = Some(std::mem::replace(&mut disk.version, version));
@@ -335,15 +317,15 @@ impl World {
         }
         // Before it says anything: what it says is judged by what can be known.
         self.note_running();
-        let deadline = Instant::now() + START_MAX;
-        while Instant::now() < deadline {
+        let deadline = self.ground.now() + START_MAX;
+        while self.ground.now() < deadline {
             self.ensure_not_interrupted()?;
             self.judge_end(number)?;
             self.report(number)?;
             if !self.machine(number).runs() || self.disk(number).unproven.is_none() {
                 break;
             }
-            std::thread::sleep(LOOK_PAUSE);
+            self.ground.pause(1);
         }
         self.note_running();
         Ok(())
@@ -351,12 +333,12 @@ impl World {
 
     /// Tells the model who runs, and who has met whom.
     pub(crate) fn note_running(&mut self) {
-        let awake = self.awake_uids();
+        let (awake, now) = (self.awake_uids(), self.ground.now());
         let fit = self.fit_uids(Room::Little);
         self.together.retain(|(one, other), _| fit.contains(one) && fit.contains(other));
         for (one, other) in fit.iter().flat_map(|one| fit.iter().map(move |other| (one, other))) {
-            let since = self.together.entry((one.clone(), other.clone())).or_insert_with(Instant::now);
-            if since.elapsed() > MEET_MAX
+            let since = self.together.entry((one.clone(), other.clone())).or_insert(now);
+            if now - *since > MEET_MAX
                 && let Some(version) = self.latest.get(other)
             {
                 self.model.met(one, other, *version);
@@ -373,7 +355,11 @@ impl World {
 
     /// Checks whether a process has ended by itself, and whether it had a reason.
     pub(crate) fn judge_end(&mut self, number: u8) -> Result<(), Trouble> {
-        let Some(status) = self.machine(number).ended() else { return Ok(()) };
+        if self.has_power_failed(number) {
+            return self.power_on(number);
+        }
+        let Some(Outcome { code, .. }) = self.machine(number).ended() else { return Ok(()) };
+        let status = code.map_or("a signal".to_owned(), |code| format!("exit code {code}"));
         let words = self.machine(number).last_words();
         if words.contains("cannot listen on") {
             return Err(Trouble::Cannot(words));
@@ -406,15 +392,17 @@ impl World {
         Ok(())
     }
 
-    /// Whether a node rightly refuses to start on a full disk. A repair and a move to disk begin with a new log or a new state.
-    /// Other starts need no space.
+    /// Whether a node rightly refuses to start on a full disk. A repair, a move to disk and a node without a cluster begin with a new log
+    /// or a new state. Other starts need no space.
     fn lacks_room(&mut self, number: u8, words: &str) -> bool {
         let uid = self.disk(number).uid.clone().unwrap_or_default();
-        let is_damaged = self.model.directory(&uid).damage.is_some();
+        let Directory { damage, cluster, .. } = self.model.directory(&uid);
         let machine = self.machine(number);
-        let states = crate::machine::files(&machine.data().join("state"));
-        let has_state = states.iter().any(|file| file.extension().is_some_and(|ending| ending == "whole"));
-        let needs_room = is_damaged || !has_state && words.contains("state; make space");
+        let states = machine.state_files();
+        let has_state =
+            states.iter().any(|(file, _)| file.extension().is_some_and(|ending| ending == "whole"));
+        let needs_room =
+            damage.is_some() || cluster.is_none() || !has_state && words.contains("state; make space");
         machine.room != Room::Plenty && needs_room && words.contains("make space on its file system")
     }
 
@@ -444,12 +432,12 @@ impl World {
     pub(crate) fn send(
         &mut self,
         number: u8,
-        (method, path, body): (&str, &str, &str),
+        request: (&str, &str, &str),
         headers: &str,
         within: Duration,
     ) -> Result<Response, Silence> {
-        let port = self.machine(number).ports[0];
-        ask(port, method, path, body, &(self.token_header(number) + headers), within)
+        let (address, headers) = (self.machine(number).addresses[0], self.token_header(number) + headers);
+        Response::of(self.ground.exchange(&Request::new(address, request, &headers, within)))
     }
 
     pub(crate) fn token_header(&mut self, number: u8) -> String {
@@ -461,75 +449,58 @@ impl World {
         let uid = self.disk(number).uid.clone();
         let cluster = uid.and_then(|uid| self.model.directory(&uid).cluster);
         let files = self.tokens.get(cluster.as_ref().unwrap_or(&self.newest))?;
-        files.iter().rev().find_map(|file| Some((file.clone(), read_token(file)?)))
+        files.iter().rev().find_map(|file| Some((file.clone(), self.read_token(file)?)))
+    }
+
+    /// The token in a file, if it is there.
+    pub(crate) fn read_token(&self, file: &Path) -> Option<String> {
+        let text = String::from_utf8(self.ground.read(file).ok()?).ok()?;
+        Some(text.trim().to_owned()).filter(|token| !token.is_empty())
     }
 
     /// Whether a command still runs together with others.
     pub(crate) fn is_at_once(&mut self) -> bool {
-        self.at_once.retain_mut(|child| !matches!(child.try_wait(), Ok(Some(_))));
+        self.at_once.retain_mut(|command| !command.has_ended());
         !self.at_once.is_empty()
     }
 
     /// Runs a command of the operator. `servers` are the client addresses of these machines.
     pub(crate) fn command(&mut self, arguments: &[&str], servers: &[u8]) -> Result<Outcome, Trouble> {
-        let mut child = self.spawn(arguments, servers)?;
-        let mut within = COMMAND_MAX * self.programs.slowness;
+        let mut command = self.spawn(arguments, servers)?;
+        let mut within = COMMAND_MAX * self.terms.slowness;
         match self.haste.take().filter(|_| !servers.is_empty()) {
             Some(Haste::Interrupt(after)) => within = after,
             Some(Haste::AtOnce) => {
-                self.at_once.push(child);
-                return Ok(Outcome { code: None, output: String::new(), error: String::new() });
+                self.at_once.push(command);
+                return Ok(Outcome::default());
             }
             None => {}
         }
-        let deadline = Instant::now() + within;
-        while child.try_wait()?.is_none() {
-            if Instant::now() > deadline || self.ensure_not_interrupted().is_err() {
-                // It may have just ended by itself.
-                let _ = child.kill();
-                break;
-            }
-            std::thread::sleep(LOOK_PAUSE);
+        let deadline = self.ground.now() + within;
+        while !command.has_ended() && self.ground.now() <= deadline && self.ensure_not_interrupted().is_ok() {
+            self.ground.sleep(COMMAND_PAUSE);
         }
-        let output = child.wait_with_output()?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        Ok(Outcome { code: output.status.code(), output: text(&output.stdout), error: text(&output.stderr) })
+        Ok(command.end())
     }
 
-    pub(crate) fn spawn(&mut self, arguments: &[&str], servers: &[u8]) -> Result<Child, Trouble> {
+    pub(crate) fn spawn(&mut self, arguments: &[&str], servers: &[u8]) -> Result<Box<dyn Process>, Trouble> {
+        let arguments = self.arguments(arguments, servers);
+        Ok(self.ground.command(&arguments)?)
+    }
+
+    /// Adds the options that the operator gives to each command.
+    pub(crate) fn arguments(&mut self, arguments: &[&str], servers: &[u8]) -> Vec<String> {
         let token = servers.first().and_then(|number| self.token_of(*number));
         let servers: Vec<String> = servers.iter().map(|number| self.machine(*number).client()).collect();
         // Most commands fail while no quorum is fit, and waiting for that makes a search slow.
         let is_hopeless =
             self.model.clusters() > 0 && self.model.must_serve(&self.fit_uids(Room::Little)).is_empty();
-        let seconds = self.programs.slowness * if is_hopeless { 3 } else { 10 };
-        let mut command = Command::new(&self.programs.newer);
-        command.args(arguments).arg("--json").env("NO_COLOR", "1").env_remove("QUORATE_TOKEN");
+        let seconds = self.terms.slowness * if is_hopeless { 3 } else { 10 };
+        let mut all: Vec<String> = arguments.iter().chain(&["--json"]).map(|&word| word.to_owned()).collect();
         if !servers.is_empty() {
-            command.args(["--server", &servers.join(","), "--timeout", &seconds.to_string()]);
+            all.extend([format!("--server={}", servers.join(",")), format!("--timeout={seconds}")]);
         }
-        if let Some((file, _)) = token {
-            command.arg("--token-file").arg(file);
-        }
-        if let Some(number) = self.programs.mutant {
-            command.env("QUORATE_MUTANT", number.to_string());
-        }
-        Ok(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
-    }
-}
-
-/// The token in a file, if it is there.
-pub(crate) fn read_token(file: &Path) -> Option<String> {
-    let text = std::fs::read_to_string(file).ok()?;
-    Some(text.trim().to_owned()).filter(|token| !token.is_empty())
-}
-
-impl Drop for World {
-    fn drop(&mut self) {
-        for mut child in self.at_once.drain(..) {
-            // It may have just ended by itself.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        all.extend(token.map(|(file, _)| format!("--token-file={}", file.display())));
+        all
     }
 }

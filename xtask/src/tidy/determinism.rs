@@ -66,6 +66,7 @@ const WALL_CLOCK_READERS: &[&str] = &[
     "openraft/quorate-legacy/src/network_v1/sender.rs",
     "proof/quorate-chaos/src/main.rs",
     "proof/quorate-life/src/main.rs",
+    "proof/quorate-life/src/simulated/events.rs",
 ];
 
 /// Harmless exceptions from `FORBIDDEN`: channels and locks, and a function whose result depends only on the seed.

@@ -7,14 +7,15 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::ground::ROOMY_BYTES;
+
 /// Set in a process that has mounts of its own.
 const OWN_MOUNTS: &str = "QUORATE_LIFE_OWN_MOUNTS";
 
 /// Any user may mount in such namespaces. The mounts are invisible to other programs, and end with the last process.
 const UNSHARE: [&str; 3] = ["--user", "--map-root-user", "--mount"];
 
-/// Size of a small disk while it is not filled. It takes only the memory that its files need.
-pub(crate) const ROOMY_BYTES: u64 = 2 << 30;
+pub(crate) const LIBRARY: &str = "preload.so";
 
 /// The means of this run, or why they are missing.
 #[derive(Debug)]
@@ -31,12 +32,12 @@ impl Rig {
     /// Builds the library below `dir`. If the system allows it, this program first starts again with mounts of its own.
     pub(crate) fn prepare(dir: &Path) -> Self {
         let mounts = own_mounts(dir);
-        Self { library: build(dir), mounts }
+        Self { library: build(dir, include_str!("preload.c")), mounts }
     }
 
     /// The library for `LD_PRELOAD`.
     pub(crate) fn library(&self) -> Option<PathBuf> {
-        self.library.as_ref().ok().map(|folder| folder.path().join("preload.so"))
+        self.library.as_ref().ok().map(|folder| folder.path().join(LIBRARY))
     }
 
     pub(crate) fn can_mount(&self) -> bool {
@@ -49,7 +50,8 @@ impl Rig {
             format!("no hanging disks, power failures, cut links or expired certificates here: {why}\n")
         });
         let mounts = self.mounts.as_ref().err().map(|why| format!("no full disks here: {why}\n"));
-        library.into_iter().chain(mounts).collect()
+        let always = "acts that do nothing with processes: power-fail-at\n".to_owned();
+        library.into_iter().chain(mounts).chain([always]).collect()
     }
 }
 
@@ -70,15 +72,15 @@ fn own_mounts(dir: &Path) -> Result<(), String> {
         .to_string())
 }
 
-fn build(dir: &Path) -> Result<TempDir, String> {
+/// Builds a library to preload. It is the file [`LIBRARY`] in the folder.
+pub(crate) fn build(dir: &Path, source: &str) -> Result<TempDir, String> {
     if !cfg!(all(target_os = "linux", target_env = "gnu")) {
         return Err("they need Linux with the GNU C library".to_owned());
     }
     let folder = tempfile::Builder::new().prefix("quorate-life-").tempdir_in(dir);
     let folder = folder.map_err(|error| error.to_string())?;
-    fs::write(folder.path().join("preload.c"), include_str!("preload.c"))
-        .map_err(|error| error.to_string())?;
-    let arguments = ["-shared", "-fPIC", "-O1", "-o", "preload.so", "preload.c", "-ldl"];
+    fs::write(folder.path().join("preload.c"), source).map_err(|error| error.to_string())?;
+    let arguments = ["-shared", "-fPIC", "-O1", "-o", LIBRARY, "preload.c", "-ldl"];
     run(Command::new("cc").args(arguments).current_dir(folder.path()))?;
     Ok(folder)
 }

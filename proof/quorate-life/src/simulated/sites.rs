@@ -1,0 +1,209 @@
+//! The simulated machines of one sequence, their clock, and the programs that run on them.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_node::testing::{self, World};
+use quorate_server::cli::simulated::{self, Console};
+use quorate_sim::dice::Dice;
+use tokio::sync::{mpsc, oneshot};
+
+use super::events;
+use super::faults::Condition;
+use crate::acts::Act;
+use crate::ground::{Ground, Outcome, Process, Signal};
+use crate::machine::Machine;
+use crate::operate::CUT_MAX;
+use crate::processes::SERVE_MAX;
+
+/// The folder of a sequence on each machine.
+pub(super) const ROOT: &str = "/life";
+
+/// The machine of the operator and of the clients.
+pub(super) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// Pause between two looks at a node. Waiting costs little here, and looking much.
+const LOOK_PAUSE: Duration = Duration::from_millis(50);
+
+/// The exit code of a program that panics.
+const PANICKED: u8 = 101;
+
+pub(super) struct Sites {
+    pub(super) world: Rc<World>,
+    pub(super) conditions: RefCell<BTreeMap<IpAddr, Condition>>,
+    dice: RefCell<Dice>,
+}
+
+/// `quorate` in a simulated process.
+struct Program {
+    machine: testing::SimulatedMachine,
+    process: testing::Process,
+    printed: Arc<Mutex<Printed>>,
+    terminate: Option<oneshot::Sender<()>>,
+    hangup: mpsc::UnboundedSender<()>,
+}
+
+#[derive(Default)]
+struct Printed {
+    output: Vec<u8>,
+    error: Vec<u8>,
+    code: Option<u8>,
+}
+
+/// The address of a machine. Without TLS, clients send access tokens only to loopback addresses.
+pub(super) fn address(number: u8) -> IpAddr {
+    Ipv4Addr::new(127, 0, 1, number).into()
+}
+
+impl Sites {
+    pub(super) fn new(seed: u64) -> Self {
+        let (world, mut dice) = (Rc::new(World::new(seed)), Dice(seed));
+        world.set_delay(Duration::from_millis(dice.pick(&[0, 1, 1, 3]).copied().unwrap_or(0)));
+        Self { world, conditions: RefCell::default(), dice: RefCell::new(dice) }
+    }
+
+    /// The machine whose files have this path.
+    pub(super) fn owner(path: &Path) -> IpAddr {
+        let first = path.strip_prefix(ROOT).ok().and_then(|below| below.iter().next()?.to_str());
+        first.and_then(|first| first.strip_prefix("machine-")?.parse().ok()).map_or(OPERATOR, address)
+    }
+
+    /// Starts a program on the machine that its `--data` names. The operator brings the files that it needs from other machines.
+    fn start(&self, arguments: &[String], is_node: bool) -> io::Result<Program> {
+        let paths =
+            arguments.iter().filter_map(|argument| argument.get(argument.find(ROOT)?..)).map(Path::new);
+        let at = paths.clone().find(|path| path.ends_with("data")).map_or(OPERATOR, Self::owner);
+        paths.filter(|path| Self::owner(path) != at).try_for_each(|path| self.bring(path, at))?;
+        let (machine, printed) = (self.world.machine(at), Arc::<Mutex<Printed>>::default());
+        let print = Box::new({
+            let printed = printed.clone();
+            move |is_error, bytes: &[u8]| match World::here() {
+                None => {}
+                Some(machine) if is_node => events::add(machine, &String::from_utf8_lossy(bytes)),
+                Some(_) if is_error => lock(&printed).error.extend_from_slice(bytes),
+                Some(_) => lock(&printed).output.extend_from_slice(bytes),
+            }
+        });
+        let ((terminate, terminated), (hangup, hangups)) = (oneshot::channel(), mpsc::unbounded_channel());
+        let (process, main) =
+            (machine.start(), simulated::main(arguments, Console { print, terminate: terminated, hangups }));
+        let (own, shared) = (process.clone(), printed.clone());
+        drop(process.run(async move {
+            let code = tokio::spawn(main).await.unwrap_or(PANICKED);
+            lock(&shared).code = own.is_alive().then_some(code);
+            own.kill();
+        }));
+        Ok(Program { machine, process, printed, terminate: Some(terminate), hangup })
+    }
+
+    fn tell(&self, machine: IpAddr, what: impl std::fmt::Display) {
+        events::add(machine, &format!("{what} (at {:.3})\n", self.now().as_secs_f64()));
+    }
+}
+
+impl Ground for Sites {
+    fn now(&self) -> Duration {
+        self.world.elapsed()
+    }
+
+    fn sleep(&self, time: Duration) {
+        self.world.block_on(async { tokio::time::sleep(time.max(Duration::from_millis(1))).await });
+    }
+
+    fn pause(&self, times: u32) {
+        self.sleep(LOOK_PAUSE * times);
+    }
+
+    fn patience(&self) -> Duration {
+        SERVE_MAX
+    }
+
+    fn record(&self, act: Act) -> io::Result<()> {
+        self.tell(OPERATOR, act);
+        Ok(())
+    }
+
+    fn serve(&self, machine: &Machine, flags: &[String]) -> io::Result<Box<dyn Process>> {
+        self.tell(address(machine.number), format_args!("-- start {}", flags.join(" ")));
+        let node = self.start(&[&["serve".to_owned()], flags].concat(), true)?;
+        self.with_small_segments(machine, || self.pause(1))?;
+        Ok(Box::new(node))
+    }
+
+    fn command(&self, arguments: &[String]) -> io::Result<Box<dyn Process>> {
+        self.tell(OPERATOR, format_args!("  quorate {}", arguments.join(" ")));
+        Ok(Box::new(self.start(arguments, false)?))
+    }
+
+    /// A step that others can see is about three changes of a disk. Every other time, the power fails too.
+    fn command_until(&self, arguments: &[String], machine: &Machine, change: u8) -> io::Result<Outcome> {
+        let mut command = self.command(arguments)?;
+        let (changes, is_power) = {
+            let mut dice = self.dice.borrow_mut();
+            ((u64::from(change) * 3).saturating_sub(1 + dice.below(3)), dice.chance(1, 2))
+        };
+        self.undisturbed(address(machine.number), |site| {
+            if is_power {
+                site.fail_power_after(Some(changes))
+            } else {
+                site.kill_after(Some(changes))
+            }
+            let deadline = self.now() + CUT_MAX;
+            while !command.has_ended() && self.now() < deadline {
+                self.pause(1);
+            }
+        });
+        Ok(command.end())
+    }
+
+    fn log(&self, machine: &Machine) -> String {
+        events::with_log(address(machine.number), str::to_owned)
+    }
+
+    fn log_bytes(&self, machine: &Machine) -> u64 {
+        events::with_log(address(machine.number), str::len) as u64
+    }
+}
+
+impl Process for Program {
+    fn has_ended(&mut self) -> bool {
+        !self.process.is_alive()
+    }
+
+    fn signal(&mut self, signal: Signal) {
+        // A program that has ended receives nothing.
+        match signal {
+            Signal::Terminate => _ = self.terminate.take().map(|terminate| terminate.send(())),
+            Signal::Reload => _ = self.hangup.send(()),
+            Signal::Kill => self.process.kill(),
+            Signal::PowerOff => self.machine.fail_power(),
+            Signal::Halt => self.process.halt(),
+            Signal::Resume => self.process.resume(),
+        }
+    }
+
+    fn end(self: Box<Self>) -> Outcome {
+        let Printed { output, error, code } = std::mem::take(&mut *lock(&self.printed));
+        let outcome = Outcome::new(code.map(i32::from), &output, &error);
+        if !output.is_empty() || !error.is_empty() {
+            events::add(OPERATOR, &format!("  {code:?} {}{}\n", outcome.output, outcome.error));
+        }
+        outcome
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        self.process.kill();
+    }
+}
+
+fn lock(printed: &Mutex<Printed>) -> MutexGuard<'_, Printed> {
+    printed.lock().unwrap_or_else(PoisonError::into_inner)
+}
