@@ -27,6 +27,9 @@ const END_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause between two status requests to a process that is starting.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
+/// Maximum time for such a request. A busy machine is slow to answer.
+const LOOK_MAX: Duration = Duration::from_millis(250);
+
 /// Number of log lines to show when a process fails.
 const LOG_LINES: usize = 20;
 
@@ -118,7 +121,7 @@ impl Process {
 
     /// Waits until the process responds.
     pub(crate) async fn ready(&mut self, client: &Client) -> Result<(), Failure> {
-        let client = client.pinned(&self.client_addr).with_timeout(LOOK_PAUSE);
+        let client = client.pinned(&self.client_addr).with_timeout(LOOK_MAX);
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Some(status) = self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
