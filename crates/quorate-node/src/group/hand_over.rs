@@ -136,7 +136,33 @@ impl HandOver {
     /// Hands leadership to a voter that is fitter than this node. Returns whether one took it; `None` if none was tried.
     async fn hand_over(&self) -> Option<bool> {
         let own = self.fitness.own();
-        self.hand_over_among(&own.to_string(), |_, grade| grade > own.grade()).await
+        let handed = self.hand_over_among(&own.to_string(), |_, grade| grade > own.grade()).await;
+        if handed.is_some() || !own.has(Flaw::CertificateExpired) || own.has(Flaw::Stopping) {
+            return handed;
+        }
+        let relay = self.relay().await?;
+        self.hand_over_among(&own.to_string(), |id, _| id == relay).await
+    }
+
+    /// A log-only voter that reaches a voter which this leader does not. A voter that was restarted refuses an expired certificate, and
+    /// would stay outside as long as this node commits with the log-only one. That one passes leadership on.
+    async fn relay(&self) -> Option<NodeId> {
+        let metrics = Some(self.replica.metrics()).filter(|metrics| metrics.state.is_leader())?;
+        let (members, responding) = (&metrics.membership_config, self.responding(&metrics, &BTreeSet::new()));
+        let is_log_only = |id: &NodeId| self.fitness.flaws_of(*id).has(Flaw::LogOnly);
+        let absent: BTreeSet<NodeId> =
+            members.voter_ids().filter(|id| !responding.contains(id) && !is_log_only(id)).collect();
+        for id in responding.iter().copied().filter(|id| !absent.is_empty() && is_log_only(id)) {
+            let within = self.replica.timeouts().election_max;
+            let reached = self
+                .peers
+                .ask_about::<BTreeSet<NodeId>>((id, members.get_node(&id)?), Topic::Reach, within)
+                .await;
+            if reached.is_ok_and(|reached| !reached.is_disjoint(&absent)) {
+                return Some(id);
+            }
+        }
+        None
     }
 
     /// Hands leadership to one of these voters, before a change removes this node. Returns whether one took it.
