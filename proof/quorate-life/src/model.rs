@@ -435,6 +435,13 @@ impl Model {
             else {
                 continue;
             };
+            // A recovered directory keeps its id, in another cluster.
+            let is_member = |other: &&Uid| {
+                self.directories
+                    .get(*other)
+                    .is_none_or(|known| known.cluster.as_ref().is_none_or(|id| id == cluster))
+            };
+            let running: BTreeSet<&Uid> = running.iter().filter(is_member).collect();
             let has_met = |other: &Uid| {
                 self.met.get(other).and_then(|met| met.get(uid)).is_some_and(|met| met > version)
             };
@@ -444,7 +451,7 @@ impl Model {
                 voters.can_elect(&|other| running.contains(other)) && !voters.can_elect(&is_other)
             });
             // The copy does not remember its own later starts.
-            if is_needed && !running.iter().any(|other| other != uid && has_met(other)) {
+            if is_needed && !running.iter().any(|other| *other != uid && has_met(other)) {
                 cluster
                     .given_up
                     .get_or_insert_with(|| format!("nobody can know that {uid} is an older copy"));

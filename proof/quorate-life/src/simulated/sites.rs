@@ -31,6 +31,9 @@ pub(super) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Pause between two looks at a node. Waiting costs little here, and looking much.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 
+/// Changes of a disk for each change of a directory that the checker of processes sees.
+const STEP_CHANGES: u64 = 12;
+
 /// The exit code of a program that panics.
 const PANICKED: u8 = 101;
 
@@ -141,12 +144,15 @@ impl Ground for Sites {
         Ok(Box::new(self.start(arguments, false)?))
     }
 
-    /// A step that others can see is about three changes of a disk. Every other time, the power fails too.
+    /// Every other time, the power fails too.
     fn command_until(&self, arguments: &[String], machine: &Machine, change: u8) -> io::Result<Outcome> {
         let mut command = self.command(arguments)?;
         let (changes, is_power) = {
             let mut dice = self.dice.borrow_mut();
-            ((u64::from(change) * 3).saturating_sub(1 + dice.below(3)), dice.chance(1, 2))
+            (
+                (u64::from(change) * STEP_CHANGES).saturating_sub(1 + dice.below(STEP_CHANGES)),
+                dice.chance(1, 2),
+            )
         };
         self.undisturbed(address(machine.number), |site| {
             if is_power {
