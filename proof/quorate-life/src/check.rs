@@ -241,6 +241,10 @@ impl World {
         let cluster = report.cluster.as_ref().filter(|_| report.leads())?;
         let answer = self.ask(number, "GET", "/v1/quorum", "", ANSWER_MAX).ok()?;
         let claims = |name| answer.body.get(name).and_then(Value::as_bool) == Some(true);
+        let is_late = report.alarms.iter().any(|(kind, _)| kind == "membership_change");
+        if self.is_calm(&report.uid) && !is_late && lacks_rule(&answer.body) {
+            return Some("has a quorum rule that is not in force, and no alarm says so".to_owned());
+        }
         let mut working = BTreeSet::new();
         for other in self.awake() {
             // A follower gets nothing to write from a leader that cannot write.
@@ -319,4 +323,11 @@ impl World {
             broken(Promise::HandsOver, what)
         }
     }
+}
+
+/// Whether two copies are the rule, and a commit needs a majority of more than three voters.
+fn lacks_rule(quorum: &Value) -> bool {
+    let needs = quorum.get("needs").and_then(|needs| needs.get(0)?.as_str()).unwrap_or_default();
+    let is_majority = needs.starts_with("a majority of") && needs.split(',').count() > 3;
+    is_majority && quorum.get("rule").and_then(Value::as_str) == Some("copies=2")
 }

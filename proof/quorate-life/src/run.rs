@@ -103,7 +103,7 @@ pub(crate) fn search_mutants(search: &Search, interrupted: &Arc<AtomicBool>) -> 
 
 /// Plays sequences with a seeded bug until one breaks a promise. Returns whether one did.
 ///
-/// These are its cases, or drawn ones. To save time, seeds are skipped unless their sequence is like the first case.
+/// These are its cases, or drawn ones. To save time, seeds are skipped unless their sequence is like the first case, if any is.
 fn find_mutant(number: u32, search: &Search, interrupted: &Arc<AtomicBool>) -> Result<bool, String> {
     let cases = search.mutants.iter().filter(|(mutant, _)| *mutant == Some(number));
     let cases: Vec<Acts> = cases.map(|(_, acts)| acts.clone()).collect();
@@ -113,7 +113,7 @@ fn find_mutant(number: u32, search: &Search, interrupted: &Arc<AtomicBool>) -> R
     }
     // The other build does not have the bug.
     let older = search.programs.older.clone().or_else(|| Some(search.programs.newer.clone()));
-    let with_bug = Search {
+    let mut with_bug = Search {
         programs: Programs { older, ..search.programs.clone() },
         terms: Terms { mutant: Some(number), ..search.terms.clone() },
         like: cases.first().cloned(),
@@ -124,6 +124,9 @@ fn find_mutant(number: u32, search: &Search, interrupted: &Arc<AtomicBool>) -> R
         reports: false,
         ..search.clone()
     };
+    if search.draws && with_bug.drawn().next().is_none() {
+        with_bug.like = None;
+    }
     let begin = Instant::now();
     let Found { played, failed, .. } = Shared::new(&with_bug, interrupted).play_all()?;
     let time = format!("{played} sequences, {} s", begin.elapsed().as_secs());
