@@ -375,6 +375,10 @@ impl World {
         }
         let is_too_old = self.machine(number).is_older && words.contains("start the node with their program");
         let excuse = excuse.or_else(|| is_too_old.then(|| "it runs an older build".to_owned()));
+        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let is_displaced =
+            self.model.directory(&uid).is_replaced && words.contains("removed from the cluster");
+        let excuse = excuse.or_else(|| is_displaced.then(|| "a new voter has had its address".to_owned()));
         let excuse = excuse.or_else(|| self.lacks_room(number, &words).then(|| "it has no space".to_owned()));
         let machine = self.machine(number);
         if let Some(panic) = machine.panicked() {
