@@ -59,7 +59,7 @@ async fn hangs_up() -> String {
 }
 
 /// Returns an address without a listener. On Linux, no other test gets it.
-fn nobody() -> String {
+fn dead_address() -> String {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
@@ -167,7 +167,7 @@ async fn a_read_without_an_answer_goes_to_another_server() {
 
 #[tokio::test]
 async fn the_client_passes_over_the_dead_and_follows_the_leader() {
-    let dead = nobody();
+    let dead = dead_address();
     let leader = Fake::new(|_, _| written()).await;
     let at = leader.address.clone();
     let follower = Fake::new(move |_, _| towards(&at, written())).await;
@@ -181,7 +181,7 @@ async fn the_client_passes_over_the_dead_and_follows_the_leader() {
 
 #[tokio::test]
 async fn a_client_leaves_a_dead_leader_for_another_member() {
-    let dead = nobody();
+    let dead = dead_address();
     let at = dead.clone();
     let survivor =
         Fake::new(
@@ -196,7 +196,7 @@ async fn a_client_leaves_a_dead_leader_for_another_member() {
 
 #[tokio::test]
 async fn an_unreachable_server_and_a_missing_leader_are_different_failures() {
-    let dead = nobody();
+    let dead = dead_address();
     let brief = client(&[&dead]).with_timeout(Duration::from_millis(50));
     assert!(matches!(put(&brief).await, Err(ClientError::Unavailable { server, .. }) if server == dead));
     let fake = Fake::new(|_, _| error(503, "no_leader", "not_accepted")).await;
@@ -359,7 +359,7 @@ async fn a_server_hears_how_long_its_client_waits() {
 
 #[tokio::test]
 async fn a_client_gives_up_early_if_no_server_listens() {
-    let dead = nobody();
+    let dead = dead_address();
     let hasty = client(&[&dead]).with_timeout(Duration::MAX).with_unreachable_max(Duration::ZERO);
     let failed = put(&hasty).await.unwrap_err();
     assert!(failed.to_string().contains("cannot connect") && failed.to_string().contains(&dead), "{failed}");

@@ -113,7 +113,7 @@ impl Place {
     }
 }
 
-/// A socket that does not listen. The system gives its port to nobody who asks for a free one, but a node can listen on it.
+/// A socket that does not listen. The system does not give its port away as a free one, but a node can listen on it.
 fn hold_port() -> TcpSocket {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();

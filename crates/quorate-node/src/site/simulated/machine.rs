@@ -27,7 +27,7 @@ pub(super) struct Hardware {
     calendar_offset_ms: i64,
     /// Number of writes, syncs and changes of names so far.
     changes: u64,
-    /// The number of the change in place of which the machine crashes, and how.
+    /// At which change the machine crashes instead of making it, and how.
     crash: Option<(u64, fn(&mut State, IpAddr))>,
 }
 
