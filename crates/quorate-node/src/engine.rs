@@ -70,6 +70,15 @@ impl Engine {
         Box::pin(self.0.proposals().propose_as(leader, command, within))
     }
 
+    pub(crate) fn set_annex(
+        &self,
+        replaced: u64,
+        bytes: Bytes,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<bool, ProposeError>> {
+        Box::pin(self.0.proposals().set_annex(replaced, bytes, within))
+    }
+
     pub(crate) fn wait_linearizable(&self, within: Duration) -> BoxFuture<'_, Result<(), ReadError>> {
         Box::pin(self.0.reads().wait_linearizable(within))
     }

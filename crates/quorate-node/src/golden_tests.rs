@@ -15,9 +15,10 @@ use quorate_log::golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::group::messages::Objection;
+use crate::group::messages::{Objection, Reading, Told};
 use crate::group::wire::{CALL_KIND, Call, Outcome, Request, Response};
 use crate::state::command::{Command, ENVELOPE, Format, Request as Once, decode, encode};
+use crate::state::extras::{Annex, Extras};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
 use crate::state::settings::Settings;
@@ -26,6 +27,7 @@ use crate::types::change::Change;
 use crate::types::error::{MembershipError, NotAccepted, OutcomeUnknown, ProposeError, StopReason};
 use crate::types::member::{ClusterId, EntryId, Member, Uid};
 use crate::types::status::{MemberKind, MemberStatus, Members, Tombstone};
+use crate::types::time::Time;
 
 /// The folder of the golden files of a version, such as `identity-1`.
 pub(crate) fn folder(version: &str) -> PathBuf {
@@ -271,6 +273,35 @@ fn settings_are_written_and_read_as_their_golden_files() {
     check_read("settings-128", settings());
 }
 
+/// A time and an annex.
+pub(crate) fn used_extras() -> Extras {
+    let annex = Annex { revision: 5, bytes: Bytes::from_static(b"annex") };
+    Extras { time: Some(Time::from_millis(1_800_000_000_250)), annex }
+}
+
+/// What only members read that know of time.
+fn extras() -> Vec<Value> {
+    let time = Time::from_millis(1_800_000_000_250);
+    let entry = |mut command: Command| {
+        command.set_stamp(time);
+        StoredEntry::new(log_id(7), EntryPayload::Normal(command))
+    };
+    let told = Some(Told { term: 2, time });
+    vec![
+        value("stamped", entry(command(Format::Postcard).with_room_for_stamp())),
+        value("wake", entry(Command::wake(3))),
+        value("annex", entry(Command::set_annex(5, b"annex"))),
+        value("tell-time", Call { within: Duration::from_millis(2500), request: Request::Time(told) }),
+        value("reading", Response::Time(Reading { calendar: time, running: told })),
+    ]
+}
+
+#[test]
+fn stamps_and_the_annex_are_written_and_read_as_their_golden_files() {
+    check_written("entry-4-to-6", extras());
+    check_read("entry-4-to-6", extras());
+}
+
 #[test]
 fn entries_of_every_version_are_read() {
     check_read("entry-2", entries(2));
@@ -287,5 +318,5 @@ fn a_command_in_a_newer_envelope_is_refused() {
     let mut newer = encode(&command(Format::Postcard)).unwrap().to_vec();
     newer[0] = 9;
     let error = decode::<Command>(&newer).unwrap().decode::<u64>().unwrap_err();
-    assert_eq!(error, "its envelope has version 9, this program reads 2 to 3");
+    assert_eq!(error, "its envelope has version 9, this program reads 2 to 4");
 }

@@ -3,6 +3,7 @@
 
 mod answers;
 pub(crate) mod backups;
+mod calendars;
 pub(crate) mod clocks;
 mod damage;
 pub(crate) mod fitness;
@@ -21,6 +22,8 @@ pub(crate) mod roster;
 mod serve;
 pub(crate) mod space;
 pub(crate) mod strangers;
+pub(crate) mod time;
+mod timers;
 pub(crate) mod wire;
 
 use std::io;
@@ -52,6 +55,8 @@ use self::roster::Reports;
 use self::serve::RaftRequests;
 use self::space::SpaceKeeper;
 use self::strangers::Strangers;
+use self::time::ClusterTime;
+use self::timers::Timers;
 use crate::disk::repair::Repair;
 use crate::disk::space::Space;
 use crate::site::certificates::Certificates;
@@ -86,7 +91,9 @@ pub(crate) struct Group {
     fitness: Arc<Fitness>,
     hand_over: Arc<HandOver>,
     reads: Arc<Reads>,
-    proposals: Proposals,
+    time: Arc<ClusterTime>,
+    proposals: Arc<Proposals>,
+    timers: Timers,
     members: Arc<Changes>,
     joining: Arc<Joining>,
     backups: Arc<Backups>,
@@ -132,7 +139,10 @@ impl Group {
         ));
         let hand_over = Arc::new(HandOver::new(me(), leader(), others(), fitness.clone()));
         let reads = Arc::new(Reads::new(me(), leader(), others()));
-        let proposals = Proposals::new(me(), leader(), others(), reads.clone(), space.clone(), limits);
+        let time = Arc::new(ClusterTime::new(me(), leader(), others()));
+        let proposals =
+            Proposals::new(me(), leader(), others(), reads.clone(), time.clone(), space.clone(), limits);
+        let proposals = Arc::new(proposals);
         let members = Arc::new(Changes::new(
             me(),
             leader(),
@@ -157,6 +167,7 @@ impl Group {
             clocks: Clocks::new(me(), others()),
             questions: Questions::new(me(), leader(), others(), repair.clone()),
             repair: Arc::new(Repairs::new(me(), leader(), members.clone(), copies.clone(), repair)),
+            timers: Timers::new(me(), leader(), time.clone(), proposals.clone()),
             checks: Checks::default(),
             replica,
             peers,
@@ -165,6 +176,7 @@ impl Group {
             fitness,
             hand_over,
             reads,
+            time,
             proposals,
             members,
             backups,
@@ -180,6 +192,7 @@ impl Group {
         fitness: Fitness,
         hand_over: HandOver,
         reads: Reads,
+        time: ClusterTime,
         proposals: Proposals,
         members: Changes,
         joining: Arc<Joining>,
@@ -240,6 +253,10 @@ impl Group {
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.copies.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
+        if self.replica.state().application.wake_version().is_some() {
+            self.spawn(|group| async move { group.time.keep_time().await });
+            self.spawn(|group| async move { group.timers.wake_state().await });
+        }
         if self.repair.is_running() {
             self.spawn(|group| async move { group.repair.finish().await });
         }

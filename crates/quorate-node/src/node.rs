@@ -17,10 +17,12 @@ use crate::observe::{prometheus, quorum, status};
 use crate::site::Site;
 use crate::start::Running;
 use crate::state::application::State;
-use crate::state::command::Command;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::extras::Annex;
+use crate::state::feed::Feed;
 use crate::state::on_disk::{Machines, Opener};
 use crate::state::state_machine::StateMachine;
+use crate::subscription::Subscription;
 use crate::types::alarm::AlarmKind;
 use crate::types::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::types::builder::Builder;
@@ -32,6 +34,7 @@ use crate::types::leadership::{Leader, LeadershipWatch};
 use crate::types::member::{ClusterId, Member, NodeId};
 use crate::types::metrics::Metrics;
 use crate::types::status::{Members, PeerCounters, QuorumStatus, Role, Status};
+use crate::types::time::Time;
 
 /// A running node. Clones are handles of the same node. When the last handle is dropped, the node stops at once, as in
 /// a crash. To stop it in order, call [`shutdown`](Self::shutdown).
@@ -138,7 +141,7 @@ impl<S: StateMachine> Node<S> {
         id: Option<RequestId>,
         within: Duration,
     ) -> Result<S::Response, ProposeError> {
-        let encoded = Command::of::<S>(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
+        let encoded = self.state.command(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
         drop(command);
         let response = self.engine.propose(encoded, id, within).await?;
         S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause })
@@ -173,7 +176,7 @@ impl<S: StateMachine> Node<S> {
         commands: Vec<(Option<RequestId>, S::Command)>,
     ) -> Vec<Result<S::Response, ProposeError>> {
         let encode = |(id, command): (_, S::Command)| {
-            let encoded = Command::of::<S>(&command);
+            let encoded = self.state.command(&command);
             (id, encoded.map_err(|cause| NotAccepted::Invalid { cause }.into()))
         };
         let encoded = commands.into_iter().map(encode).collect();
@@ -201,7 +204,7 @@ impl<S: StateMachine> Node<S> {
         leader: &Leader,
         command: S::Command,
     ) -> Result<S::Response, ProposeError> {
-        let encoded = Command::of::<S>(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
+        let encoded = self.state.command(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
         let response = self.engine.propose_as(leader, encoded, self.request_timeout()).await?;
         S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause })
     }
@@ -239,6 +242,53 @@ impl<S: StateMachine> Node<S> {
     /// Never waits for the network, and works without a leader. Keep `read` short: commands wait for it.
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
         read(&self.state.read())
+    }
+
+    /// As [`read`](Self::read), and also returns the index of the state, after which to [`subscribe`](Self::subscribe).
+    ///
+    /// A state on disk goes on while it is read. So `read` may see the effects of later events there, too.
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read).
+    pub async fn read_at<T>(&self, read: impl FnOnce(&S) -> T) -> Result<(T, u64), ReadError> {
+        let index = || self.state.index().max(self.applied().unwrap_or(0));
+        self.read(|state| (index(), read(state))).await.map(|(index, value)| (value, index))
+    }
+
+    /// Subscribes to the events after a log index in a [`Feed`] of the state. Indexes are the same on all members, so a caller can
+    /// continue on any of them.
+    ///
+    /// Each event comes once, in the order of the log, after its command is applied: on disk, after the transaction. If this member
+    /// does not have them all, the subscription fails. Then begin again with [`read_at`](Self::read_at).
+    pub fn subscribe<E: Clone + 'static>(&self, feed: fn(&S) -> &Feed<E>, after: u64) -> Subscription<E> {
+        let (state, replica) = (self.state.clone(), self.engine.replica());
+        let batches = Box::new(move |after, last| feed(&state.read()).batch(after, last));
+        Subscription::new(batches, replica.state().clone(), replica.life().clone(), after)
+    }
+
+    /// The cluster's time as far as this member knows, to show it. `None` until the state has used it.
+    ///
+    /// It may be seconds behind, and more after a start. Only the time in [`StateMachine::clock`] can decide anything.
+    pub fn time(&self) -> Option<Time> {
+        self.engine.time().estimate()
+    }
+
+    /// The annex as it is applied here: a few bytes that all members hold beside the state, also in snapshots and backups. For
+    /// code that serves any application, which keeps its access tokens there.
+    pub fn annex(&self) -> Annex {
+        self.engine.replica().state().annex()
+    }
+
+    /// Replaces the [`annex`](Self::annex) if it still has this revision. Returns whether it has this content then.
+    ///
+    /// The first change fails unless all members respond and know of the annex: earlier versions do not.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    pub async fn set_annex(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
+        self.engine.set_annex(revision, bytes.into(), self.request_timeout()).await
     }
 
     /// The status of this node.

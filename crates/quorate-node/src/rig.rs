@@ -102,7 +102,7 @@ impl Rig {
     }
 
     pub(crate) async fn add(&self, number: u64) {
-        self.proposals().propose(Command::of::<u64>(&number).unwrap(), None, LONG).await.unwrap();
+        self.proposals().propose(Command::of::<u64>(&number, false).unwrap(), None, LONG).await.unwrap();
     }
 
     pub(crate) fn leader(&self) -> Option<NodeId> {

@@ -7,6 +7,8 @@ pub(crate) mod command;
 pub(crate) mod damage;
 pub(crate) mod disk_state_machine;
 pub(crate) mod entry;
+pub(crate) mod extras;
+pub(crate) mod feed;
 pub(crate) mod fingerprint;
 pub(crate) mod header;
 pub(crate) mod limits;

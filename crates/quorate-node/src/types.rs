@@ -9,3 +9,4 @@ pub(crate) mod leadership;
 pub(crate) mod member;
 pub(crate) mod metrics;
 pub(crate) mod status;
+pub(crate) mod time;

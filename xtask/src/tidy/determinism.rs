@@ -52,11 +52,12 @@ const FORBIDDEN: &[(&str, &str)] = &[
 /// The paths of the wall clock.
 const WALL_CLOCK: &[&str] = &["std::time::SystemTime", "std::time::UNIX_EPOCH", "chrono"];
 
-/// Files that may read the wall clock, to display it, to create unique names, or for the times of files and certificates.
+/// Files that may name the wall clock: to display it, to create unique names, or for the times of files, certificates and clusters.
 const WALL_CLOCK_READERS: &[&str] = &[
     "crates/quorate/src/metrics/instant.rs",
     "crates/quorate-node/src/site.rs",
     "crates/quorate-node/src/site/host.rs",
+    "crates/quorate-node/src/types/time.rs",
     "crates/quorate-node/src/site/real.rs",
     "crates/quorate-node/src/site/simulated/machine.rs",
     "crates/quorate-node/src/site/simulated/process.rs",

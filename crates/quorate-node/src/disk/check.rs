@@ -11,7 +11,7 @@ use quorate::sessions::Sessions;
 use quorate::vote::leader_id_adv::LeaderId;
 
 use crate::disk::states::StateFolders;
-use crate::state::check::digest;
+use crate::state::check::{digest, time_of};
 use crate::state::command::{Command, Reply};
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::old_formats::StoredEntry;
@@ -24,7 +24,8 @@ use crate::types::member::Uid;
 ///
 /// Runs `commands` on two copies of the state, in a temporary folder, and compares their responses. After 1, 2, 4, 8, …
 /// commands, a batch fails in one of the copies, its process seems to be killed, and it is sent to another member. Both must
-/// be equal after that. So pass commands that use every part of the state.
+/// be equal after that. So pass commands that use every part of the state. If the state uses time, a second passes between two
+/// commands, and it is woken when it asks for that.
 ///
 /// ```
 /// # use quorate_node::{DiskStateMachine, Failed};
@@ -47,7 +48,7 @@ pub fn check_disk_state_machine<S: DiskStateMachine>(
         let open = open.clone();
         Opener::new(move |folder: &Path| open(folder))
     };
-    let commands = commands.into_iter().map(|command| Command::of::<Disk<S>>(&command));
+    let commands = commands.into_iter().map(|command| Command::of::<Disk<S>>(&command, S::USES_TIME));
     check(&engines, commands, digest::<Disk<S>>)
 }
 
@@ -60,11 +61,16 @@ fn check(
     let opened = |name: &str| Copy::open(folder.0.join(name), engines()).map_err(|error| error.to_string());
     let (plain, mut moved, mut log) = (opened("plain")?, opened("0")?, Vec::new());
     for (index, command) in (1_u64..).zip(commands) {
-        let failed = |cause: String| format!("command {index}: {cause}");
-        let log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, index);
-        let entry = StoredEntry::new_normal(log_id, command.map_err(failed)?);
-        log.push((entry, true));
-        let next = log.last().map(std::slice::from_ref).unwrap_or_default();
+        let (failed, time) = (|cause: String| format!("command {index}: {cause}"), time_of(index));
+        let due = plain.on_disk.next_wake().map_err(|error| failed(error.to_string()))?;
+        let wake = due.filter(|due| *due <= time).map(|_| Command::wake(0));
+        let first = log.len();
+        for mut command in wake.into_iter().chain([command.map_err(failed)?]) {
+            command.set_stamp(time);
+            let log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, log.len() as u64 + 1);
+            log.push((StoredEntry::new_normal(log_id, command), true));
+        }
+        let next = log.get(first..).unwrap_or_default();
         let is_checked = index.is_power_of_two();
         if is_checked {
             moved.check_failure(next).map_err(failed)?;
@@ -141,7 +147,7 @@ impl Copy {
 
     fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<Reply> {
         let replies = self.shared.apply_batch(&self.on_disk, entry)?;
-        Ok(replies.into_iter().next().unwrap_or(Reply::EMPTY))
+        Ok(replies.into_iter().next_back().unwrap_or(Reply::EMPTY))
     }
 
     fn snapshot(&self) -> io::Result<Vec<u8>> {
@@ -156,7 +162,11 @@ impl Copy {
         let applied = self.on_disk.apply(|apply, _| {
             for (entry, is_awaited) in entry {
                 if let EntryPayload::Normal(command) = &entry.payload {
-                    apply(entry.log_id.index, command, *is_awaited)?;
+                    apply(
+                        self.shared.position().extras.at(entry.log_id.index, command),
+                        command,
+                        *is_awaited,
+                    )?;
                 }
             }
             Err("this batch fails on purpose".into())

@@ -174,7 +174,7 @@ pub(crate) fn create_first_log(dir: &Path, last: &Owner) -> Result<(), StartErro
     let directory = SiteDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
     let newest = <Snapshots>::open(directory).map_err(failed)?.newest();
     // A node that runs tells the others its command version, and takes no snapshot at the first membership.
-    let is_created = newest.is_some_and(|Stored { position: Position { applied, members }, .. }| {
+    let is_created = newest.is_some_and(|Stored { position: Position { applied, members, .. }, .. }| {
         let member = members.membership.get_node(&last.node);
         *members.membership.log_id() == applied
             && member.is_some_and(|member| member.command_version.is_none())

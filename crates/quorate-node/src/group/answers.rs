@@ -85,6 +85,7 @@ async fn respond(group: &Group, Call { within, request }: Call) -> Result<Respon
         Request::Bootstrap { id } => Response::MayBootstrap(group.joining.agree_to_bootstrap(id)),
         Request::HasRoom => Response::HasRoom(group.space.disk().has_room()),
         Request::Clock => Response::Clock(group.peers.listening_since().elapsed()),
+        Request::Time(told) => Response::Time(group.time.hear(told)),
         Request::ReadsSettings => Response::Changed(group.members.is_known_as_it_is()),
         Request::Held => held(group.copies.held_by_all()?),
         Request::HeldByQuorum => held(group.copies.held_by_quorum()?),

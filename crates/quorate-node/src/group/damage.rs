@@ -165,7 +165,9 @@ impl StateRepair {
     /// Passes on a state that a member has sent on request. Removes it if it is not expected any more.
     pub(crate) fn receive_state(&self, state: SnapshotFile) {
         let expected = self.expected.lock().unwrap_or_else(PoisonError::into_inner).take();
-        drop(expected.map(|expected| expected.send(state)));
+        if let Some(expected) = expected {
+            drop(expected.send(state));
+        }
     }
 
     /// Checks that this node has a state that it can send.

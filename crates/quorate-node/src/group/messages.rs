@@ -18,6 +18,7 @@ use crate::types::change::Change;
 use crate::types::error::{MembershipError, ProposeError};
 use crate::types::member::{ClusterId, Member, NodeId};
 use crate::types::status::Members;
+use crate::types::time::Time;
 
 /// The error for a response that does not match its request.
 pub(super) const UNEXPECTED_RESPONSE: &str =
@@ -70,6 +71,22 @@ pub(crate) enum Objection {
     Bootstrapping,
     /// This node belongs to a cluster.
     Member(ClusterId),
+}
+
+/// The cluster's time, as the leader of a term has told it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Told {
+    pub(crate) term: u64,
+    pub(crate) time: Time,
+}
+
+/// The clocks of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reading {
+    /// Its system clock.
+    pub(crate) calendar: Time,
+    /// What a leader has told it since it started, advanced by its monotonic clock.
+    pub(crate) running: Option<Told>,
 }
 
 /// Why a question has no answer.
@@ -207,6 +224,19 @@ impl Peers {
         match self.ask(to, Request::Clock, within).await {
             Ok(Response::Clock(there)) => Some(there),
             _ => None,
+        }
+    }
+
+    /// Reads the clocks of a member, and tells it the cluster's time.
+    pub(super) async fn time(
+        &self,
+        to: To<'_>,
+        told: Option<Told>,
+        within: Duration,
+    ) -> Result<Reading, Miss> {
+        match self.ask(to, Request::Time(told), within).await? {
+            Response::Time(reading) => Ok(reading),
+            _ => Err(Miss::Unexpected),
         }
     }
 

@@ -12,6 +12,7 @@ mod many;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate::sessions;
 use quorate::sessions::RequestId;
 use tokio::time::timeout;
@@ -24,8 +25,10 @@ use crate::group::leadership::{Asked, Attempts, Leadership};
 use crate::group::messages::{BATCH_BYTES_MAX, BATCH_MAX, Elsewhere, Outcomes, Peers, Proposed};
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
+use crate::group::time::ClusterTime;
 use crate::site::Site;
 use crate::state::command::{Command, Request as Once};
+use crate::state::extras::Annex;
 use crate::state::limits::{Admitted, InFlight};
 use crate::types::builder::Limits;
 use crate::types::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
@@ -53,6 +56,7 @@ pub(crate) struct Proposals {
     replica: Arc<Replica>,
     leadership: Arc<Leadership>,
     reads: Arc<Reads>,
+    time: Arc<ClusterTime>,
     space: Arc<Space>,
     batches: Batches,
     command_bytes_max: usize,
@@ -71,6 +75,7 @@ impl Proposals {
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
         reads: Arc<Reads>,
+        time: Arc<ClusterTime>,
         space: Arc<Space>,
         limits: Limits,
     ) -> Self {
@@ -78,6 +83,7 @@ impl Proposals {
             replica,
             leadership,
             reads,
+            time,
             space,
             batches: Batches::new(peers),
             command_bytes_max: limits.command_bytes,
@@ -135,6 +141,22 @@ impl Proposals {
         }
         // The next leader knows whether the command was applied.
         self.finish(&mut attempts, proposal).await
+    }
+
+    /// Replaces the annex if it has this revision. Returns whether it has this content then.
+    pub(crate) async fn set_annex(
+        &self,
+        replaced: u64,
+        bytes: Bytes,
+        within: Duration,
+    ) -> Result<bool, ProposeError> {
+        if bytes.len() > Annex::BYTES_MAX {
+            return Err(ProposeError::TooLarge { size: bytes.len(), max: Annex::BYTES_MAX });
+        }
+        if self.replica.state().annex().revision == 0 {
+            self.time.check_readers(within).await?;
+        }
+        Ok(*self.propose(Command::set_annex(replaced, &bytes), None, within).await? == [1])
     }
 
     /// Proposes several commands. Returns the encoded response to each, in order.

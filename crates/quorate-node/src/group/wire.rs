@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::group::messages::{BATCH_MAX, Elsewhere, Objection, Proposed};
+use crate::group::messages::{BATCH_MAX, Elsewhere, Objection, Proposed, Reading, Told};
 use crate::state::command::Command;
 use crate::state::raft_types::{LogId, Vote};
 use crate::types::change::Change;
@@ -57,6 +57,8 @@ pub(crate) enum Request {
     HoldsState,
     /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
     SendState { to: NodeId, applied: u64 },
+    /// Ask for the node's clocks, and tell it the cluster's time. One that reads no stamps cannot read the question.
+    Time(Option<Told>),
 }
 
 /// The response to a [`Request`]. Add new variants at the end.
@@ -85,6 +87,8 @@ pub(crate) enum Response {
     Clock(Duration),
     /// The members in question hold the entries below `end`, as the leader with this vote says.
     Held { vote: Vote, end: u64 },
+    /// The clocks of the node.
+    Time(Reading),
 }
 
 impl From<Elsewhere> for Response {

@@ -156,6 +156,9 @@ fn leader_alarms(
         );
         raise(AlarmKind::ClockDrift, text);
     }
+    for text in group.time().alarms() {
+        raise(AlarmKind::ClockDrift, text);
+    }
     if group.space().disk().is_quorum_full() {
         let text = "too few voters have disk space for a commit: make space on their disks, or delete data"
             .to_owned();

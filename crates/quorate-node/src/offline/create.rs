@@ -89,7 +89,7 @@ fn create_in<S: StateMachine>(
         .collect();
     let membership = <StoredMembership>::new(Some(last), Membership::from(nodes));
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
-    let position = Position { applied: Some(last), members };
+    let position = Position { applied: Some(last), members, ..Position::default() };
     for (identity, _) in &identities {
         let dir = member_dir(dir, identity.node_id());
         let state = Frozen::new(position.clone(), state.freeze());

@@ -217,6 +217,7 @@ fn prepare_state(
             shared.apply_batch(&on_disk, &std::mem::take(&mut batch)).map(drop)
         })?;
         shared.apply_batch(&on_disk, &batch)?;
+        let position = position.with_extras(shared.position().extras);
         on_disk.restart(&position, last.index, |folder, note| folders.mark_recovered(folder, note))
     });
     let identity = copied.and_then(|()| close(stopped)).and_then(|identity| {

@@ -157,8 +157,8 @@ fn restore_state(
     id: NodeId,
     engines: Arc<dyn Engines>,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
-    let (mut content, position, info) = open(file)?;
-    let last = position.applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
+    let (mut content, Position { applied, extras, .. }, info) = open(file)?;
+    let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let mut damage = None;
     let created = create_whole(dir, |dir| {
         let identity = Identity::open(dir, id, true)?;
@@ -167,7 +167,7 @@ fn restore_state(
         let place = Place { engines, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
         let sessions = position.first_sessions();
         let state = read_header::<NodeConfig>(&mut content).and_then(|_| {
-            place.create(position, sessions, |engine| {
+            place.create(position.with_extras(extras), sessions, |engine| {
                 read_all(engine, &mut BufReader::new(content))?;
                 engine.restored(last.index)
             })
@@ -213,7 +213,7 @@ pub(crate) fn begin_anew<S: StateMachine>(
 ) -> Result<LogId, StartError> {
     let (last, position) = position_beyond(id, member, last)?;
     state.restored(last.index);
-    shared.move_to(position);
+    shared.move_to(position.with_extras(shared.position().extras));
     Ok(last)
 }
 
@@ -235,7 +235,7 @@ pub(crate) fn position_beyond(
     let membership = <StoredMembership>::new(Some(last), Membership::from(members));
     // Ids are free again: nodes of the old cluster are rejected for its id.
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
-    Ok((last, Position { applied: Some(last), members }))
+    Ok((last, Position { applied: Some(last), members, ..Position::default() }))
 }
 
 #[cfg(test)]

@@ -2,13 +2,16 @@
 //! again for each application.
 
 use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use crate::state::command::{Answer, Command, Reply, encode, unpanicked};
+use crate::state::extras::At;
 use crate::state::fingerprint::fingerprint;
 use crate::state::raft_types::NodeTypes;
 use crate::state::state_machine::StateMachine;
 use crate::types::member::EntryId;
+use crate::types::time::Time;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
 pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;
@@ -35,7 +38,21 @@ pub trait Application: Send + Sync + 'static {
     /// # Errors
     ///
     /// Why the command cannot be read, or the panic message of the state machine.
-    fn apply(&self, index: u64, command: &Command, is_awaited: bool) -> Result<Answer, String>;
+    fn apply(&self, at: At, command: &Command, is_awaited: bool) -> Result<Answer, String>;
+
+    /// The command version that members need to wake the state. `None` if it uses no time.
+    fn wake_version(&self) -> Option<u32> {
+        None
+    }
+
+    /// See [`StateMachine::next_wake`].
+    ///
+    /// # Errors
+    ///
+    /// The panic message of the state machine.
+    fn next_wake(&self) -> Result<Option<Time>, String> {
+        Ok(None)
+    }
 
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
     fn requested(&self, command: &Command) -> Option<u64>;
@@ -75,7 +92,7 @@ impl Application for LogOnly {
         false
     }
 
-    fn apply(&self, _index: u64, _command: &Command, _is_awaited: bool) -> Result<Answer, String> {
+    fn apply(&self, _at: At, _command: &Command, _is_awaited: bool) -> Result<Answer, String> {
         Ok(Reply::EMPTY.into())
     }
 
@@ -98,40 +115,59 @@ impl Application for LogOnly {
 
 /// The state of an application, which callers read while commands are applied.
 #[derive(Debug)]
-pub struct State<S>(RwLock<S>);
+pub struct State<S> {
+    machine: RwLock<S>,
+    /// The index of the last command. It changes only under the lock.
+    index: AtomicU64,
+    uses_time: bool,
+}
 
 impl<S: StateMachine> State<S> {
     /// Wraps the state before any command.
-    pub fn new(machine: S) -> Arc<Self> {
-        Arc::new(Self(RwLock::new(machine)))
+    pub fn new(mut machine: S) -> Arc<Self> {
+        Arc::new(Self { uses_time: machine.uses_time(), machine: RwLock::new(machine), index: 0.into() })
+    }
+
+    /// Encodes a command for this state.
+    ///
+    /// # Errors
+    ///
+    /// As [`Command::of`].
+    pub(crate) fn command(&self, command: &S::Command) -> Result<Command, String> {
+        Command::of::<S>(command, self.uses_time)
+    }
+
+    /// The index of the last command that was applied here to a state in memory.
+    pub(crate) fn index(&self) -> u64 {
+        self.index.load(Ordering::Relaxed)
     }
 
     /// The state, which does not change while the guard is held.
     pub fn read(&self) -> RwLockReadGuard<'_, S> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.machine.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The state, if there is no other reference to it.
     pub(crate) fn into_inner(self: Arc<Self>) -> Option<S> {
-        Arc::into_inner(self).map(|state| state.0.into_inner().unwrap_or_else(PoisonError::into_inner))
+        Arc::into_inner(self).map(|state| state.machine.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// See [`StateMachine::restored`].
     pub(crate) fn restored(&self, index: u64) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).restored(index);
+        self.machine.write().unwrap_or_else(PoisonError::into_inner).restored(index);
     }
 
     /// Replaces the state.
     pub(crate) fn replace(&self, machine: S) {
         let replaced =
-            std::mem::replace(&mut *self.0.write().unwrap_or_else(PoisonError::into_inner), machine);
+            std::mem::replace(&mut *self.machine.write().unwrap_or_else(PoisonError::into_inner), machine);
         // Drop it outside of the lock: freeing a large state takes time.
         drop(replaced);
     }
 
     /// As [`State::read`]; `None` after a panic, which may have left a command half applied.
     pub(crate) fn read_whole(&self) -> Option<RwLockReadGuard<'_, S>> {
-        self.0.read().ok()
+        self.machine.read().ok()
     }
 }
 
@@ -148,11 +184,28 @@ impl<S: StateMachine> Application for State<S> {
         command.decode().is_ok_and(|command| S::frees_space(&command))
     }
 
-    fn apply(&self, index: u64, command: &Command, is_awaited: bool) -> Result<Answer, String> {
+    fn apply(&self, At { index, time }: At, command: &Command, is_awaited: bool) -> Result<Answer, String> {
         // A panic poisons the lock, which tells readers about it.
         answer::<S, String>(command, is_awaited, |command| {
-            Ok(self.0.write().unwrap_or_else(PoisonError::into_inner).apply(index, command))
+            let mut machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+            self.index.store(index, Ordering::Relaxed);
+            if let (Some(time), Some(clock)) = (time, machine.clock()) {
+                *clock = time;
+            }
+            let Some(command) = command else {
+                machine.wake(index);
+                return Ok(None);
+            };
+            Ok(Some(machine.apply(index, command)))
         })
+    }
+
+    fn wake_version(&self) -> Option<u32> {
+        self.uses_time.then_some(S::WAKE_VERSION)
+    }
+
+    fn next_wake(&self) -> Result<Option<Time>, String> {
+        unpanicked(|| self.read().next_wake()).map_err(|panic| format!("the state machine panicked: {panic}"))
     }
 
     fn requested(&self, command: &Command) -> Option<u64> {
@@ -180,7 +233,8 @@ impl<S: StateMachine> Application for State<S> {
     }
 }
 
-/// Decodes a command, applies it with `apply`, and encodes the response if it `is_awaited`.
+/// Decodes a command, applies it with `apply`, and encodes the response if it `is_awaited`. For an entry that wakes the state,
+/// `apply` gets no command, and returns no response.
 ///
 /// # Errors
 ///
@@ -188,14 +242,15 @@ impl<S: StateMachine> Application for State<S> {
 pub(crate) fn answer<S: StateMachine, E: From<String>>(
     command: &Command,
     is_awaited: bool,
-    apply: impl FnOnce(S::Command) -> Result<S::Response, E>,
+    apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, E>,
 ) -> Result<Answer, E> {
     let (format, has_request) = (command.format, command.request.is_some());
-    let command = command.decode().map_err(|cause| format!("its command cannot be read: {cause}"))?;
-    let requested = if has_request { digest_of_request::<S>(&command) } else { None };
+    let command = (!command.is_wake()).then(|| command.decode()).transpose();
+    let command = command.map_err(|cause| format!("its command cannot be read: {cause}"))?;
+    let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
     let response = unpanicked(|| apply(command));
     let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
-    let reply = if is_awaited { Reply::of(&response, format) } else { Reply::EMPTY };
+    let reply = response.filter(|_| is_awaited).map_or(Reply::EMPTY, |response| Reply::of(&response, format));
     Ok(Answer { reply, requested })
 }
 
@@ -211,9 +266,10 @@ impl Command {
     /// # Errors
     ///
     /// What is wrong with the command's type.
-    pub(crate) fn of<S: StateMachine>(command: &S::Command) -> Result<Self, String> {
+    pub(crate) fn of<S: StateMachine>(command: &S::Command, uses_time: bool) -> Result<Self, String> {
         let payload = S::FORMAT.encode_checked(command)?;
-        Ok(Self { format: S::FORMAT, version: S::command_version(command), ..Self::new(payload) })
+        let encoded = Self { format: S::FORMAT, version: S::command_version(command), ..Self::new(payload) };
+        Ok(if uses_time && S::needs_time(command) { encoded.with_room_for_stamp() } else { encoded })
     }
 }
 

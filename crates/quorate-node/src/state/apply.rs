@@ -320,6 +320,6 @@ fn snapshot_of<C: NodeTypes, D: Directory>(stored: Stored<C, D>) -> SnapshotOf<S
 }
 
 fn meta_of<C: NodeTypes>(position: &Position<C>) -> SnapshotMetaOf<C> {
-    let Position { applied, members } = position;
+    let Position { applied, members, .. } = position;
     SnapshotMeta { last_log_id: applied.clone(), last_membership: members.membership.clone() }
 }

@@ -1,15 +1,19 @@
 //! A check for tests of an application: can its state machine be replicated?
 
+use std::time::Duration;
+
 use crate::state::application::{Application, State};
 use crate::state::command::{Command, Reply};
+use crate::state::extras::At;
 use crate::state::fingerprint::fingerprint;
 use crate::state::state_machine::StateMachine;
+use crate::types::time::Time;
 
 /// Checks that a state machine can be replicated. For the tests of an application.
 ///
 /// Runs `commands` on two copies of the state that `new` returns, and compares their responses. One of the copies is
 /// written to a snapshot and restored from it after 1, 2, 4, 8, … commands. So pass commands that use every part of
-/// the state.
+/// the state. If the state has a clock, a second passes between two commands, and it is woken when it asks for that.
 ///
 /// ```
 /// # use serde::{Deserialize, Serialize};
@@ -35,26 +39,43 @@ pub fn check_state_machine<S: StateMachine>(
     commands: impl IntoIterator<Item = S::Command>,
 ) -> Result<(), String> {
     let (plain, restored) = (State::new(new()), State::new(new()));
-    for (index, command) in (1u64..).zip(commands) {
-        let failed = |cause: String| format!("command {index}: {cause}");
-        let command = Command::of::<S>(&command).map_err(failed)?;
-        let [left, right] = [&plain, &restored].map(|state| respond(state, index, &command));
+    let mut index = 0;
+    for (number, command) in (1u64..).zip(commands) {
+        let failed = |cause: String| format!("command {number}: {cause}");
+        let (command, time) = (plain.command(&command).map_err(failed)?, Some(time_of(number)));
+        let [due, other] = [&plain, &restored].map(|state| state.next_wake().map_err(failed));
+        if due != other {
+            return Err(failed("the timers before it differ between two copies of the state".to_owned()));
+        }
+        if plain.wake_version().is_some() && due?.is_some_and(|due| Some(due) <= time) {
+            index += 1;
+            for state in [&plain, &restored] {
+                state.apply(At { index, time }, &Command::wake(0), false).map_err(failed)?;
+            }
+        }
+        index += 1;
+        let [left, right] = [&plain, &restored].map(|state| respond(state, At { index, time }, &command));
         if left.map_err(failed)? != right.map_err(failed)? {
             return Err(failed("its responses differ between two copies of the state".to_owned()));
         }
-        if index.is_power_of_two() {
+        if number.is_power_of_two() {
             let mut snapshot = Vec::new();
             let written = restored.freeze()(&mut snapshot);
             let read = written.and_then(|()| restored.install(&mut snapshot.as_slice()));
-            read.map_err(|error| format!("the snapshot after command {index}: {error}"))?;
+            read.map_err(|error| format!("the snapshot after command {number}: {error}"))?;
         }
     }
     Ok(())
 }
 
+/// The time of the command with this number.
+pub(crate) fn time_of(number: u64) -> Time {
+    Time::from_millis(1_800_000_000_000) + Duration::from_secs(number)
+}
+
 /// The digest of the response to a command.
-fn respond<S: StateMachine>(state: &State<S>, index: u64, command: &Command) -> Result<u64, String> {
-    digest::<S>(state.apply(index, command, true)?.reply)
+fn respond<S: StateMachine>(state: &State<S>, at: At, command: &Command) -> Result<u64, String> {
+    digest::<S>(state.apply(at, command, true)?.reply)
 }
 
 /// The digest of a response.

@@ -11,7 +11,9 @@ use serde::de::DeserializeOwned;
 
 use crate::state::application::answer;
 use crate::state::command::{Answer, Command, Format};
+use crate::state::extras::At;
 use crate::state::state_machine::{Snapshot, StateMachine};
+use crate::types::time::Time;
 
 /// Any error. `?` turns the errors of an engine into it.
 pub type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -56,7 +58,8 @@ pub type Notes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 /// # Never
 ///
 /// - Change the data outside of `apply`, or commit in the middle of a batch.
-/// - Fill caches or tell watchers before the transaction is committed.
+/// - Fill caches or tell watchers before the transaction is committed. A [`Feed`](crate::Feed) may be filled at once, because
+///   [subscriptions](crate::Node::subscribe) wait for the transaction.
 /// - Keep a read transaction open for long. Most engines keep all older versions of the data until it ends.
 ///
 /// # Errors and panics
@@ -90,6 +93,27 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// As [`StateMachine::command_version`].
     fn command_version(_command: &Self::Command) -> u32 {
         Self::COMMAND_VERSION
+    }
+
+    /// Whether the state gets the cluster's [`Time`], and can ask for timers. Then [`apply`](Self::apply) must call
+    /// [`Batch::run_with_time`]. See [`StateMachine::clock`].
+    const USES_TIME: bool = false;
+
+    /// As [`StateMachine::WAKE_VERSION`].
+    const WAKE_VERSION: u32 = 0;
+
+    /// As [`StateMachine::needs_time`].
+    fn needs_time(_command: &Self::Command) -> bool {
+        true
+    }
+
+    /// As [`StateMachine::next_wake`]. On a thread where blocking is allowed. May run beside [`apply`](Self::apply).
+    ///
+    /// # Errors
+    ///
+    /// Those of the engine. The node logs them, and asks again.
+    fn next_wake(&self) -> Result<Option<Time>, Failed> {
+        Ok(None)
     }
 
     /// Runs a batch of commands, and stores its notes, in one transaction. On a thread where blocking is allowed.
@@ -193,9 +217,9 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
 #[error("{0}")]
 pub(crate) struct EngineFailed(pub(crate) io::Error);
 
-/// Applies a command within the transaction of a batch: its log index, the command, and whether a caller waits for the
+/// Applies a command within the transaction of a batch: its place in the log, the command, and whether a caller waits for the
 /// response.
-pub(crate) type ApplyCommand<'a> = &'a mut dyn FnMut(u64, &Command, bool) -> Result<Answer, Failed>;
+pub(crate) type ApplyCommand<'a> = &'a mut dyn FnMut(At, &Command, bool) -> Result<Answer, Failed>;
 
 /// Applies the commands of a batch, and returns its notes.
 pub(crate) type Run<'a> = Box<dyn FnOnce(ApplyCommand<'_>) -> Result<Notes, Failed> + 'a>;
@@ -224,8 +248,35 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         self,
         mut apply: impl FnMut(u64, S::Command) -> Result<S::Response, Failed>,
     ) -> Result<Notes, Failed> {
-        (self.run)(&mut |index, command, is_awaited| {
-            let apply = |command| apply(index, command).map_err(|error| EngineFailed(io_error(error)).into());
+        const { assert!(!S::USES_TIME, "a state with `USES_TIME` must call `Batch::run_with_time`") };
+        self.run_steps(|at, command| command.map(|command| apply(at.index, command)).transpose())
+    }
+
+    /// As [`run`](Self::run), for a state that [uses time](DiskStateMachine::USES_TIME). Calls `apply` for commands, and `wake` for
+    /// [timers](StateMachine::wake). Both get `transaction`, the index and the time.
+    ///
+    /// # Errors
+    ///
+    /// As [`run`](Self::run).
+    pub fn run_with_time<T: ?Sized>(
+        self,
+        transaction: &mut T,
+        mut apply: impl FnMut(&mut T, u64, Time, S::Command) -> Result<S::Response, Failed>,
+        mut wake: impl FnMut(&mut T, u64, Time) -> Result<(), Failed>,
+    ) -> Result<Notes, Failed> {
+        const { assert!(S::USES_TIME, "set `DiskStateMachine::USES_TIME` to true, or call `Batch::run`") };
+        self.run_steps(|At { index, time }, command| match command {
+            Some(command) => apply(transaction, index, time.unwrap_or_default(), command).map(Some),
+            None => wake(transaction, index, time.unwrap_or_default()).map(|()| None),
+        })
+    }
+
+    fn run_steps(
+        self,
+        mut step: impl FnMut(At, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
+    ) -> Result<Notes, Failed> {
+        (self.run)(&mut |at, command, is_awaited| {
+            let apply = |command| step(at, command).map_err(|error| EngineFailed(io_error(error)).into());
             answer::<Disk<S>, Failed>(command, is_awaited, apply)
         })
     }
@@ -293,6 +344,15 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
 
     const FORMAT: Format = S::FORMAT;
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
+    const WAKE_VERSION: u32 = S::WAKE_VERSION;
+
+    fn uses_time(&mut self) -> bool {
+        S::USES_TIME
+    }
+
+    fn needs_time(command: &S::Command) -> bool {
+        S::needs_time(command)
+    }
 
     fn command_version(command: &S::Command) -> u32 {
         S::command_version(command)

@@ -11,12 +11,16 @@ use quorate::sessions::Sessions;
 
 use crate::state::command::{Answer, decode, encode, invalid};
 use crate::state::disk_state_machine::{Failed, Notes};
+use crate::state::extras::Extras;
 use crate::state::raft_types::{NodeTypes, Position};
 use crate::state::settings::Settings;
 use crate::types::member::Uid;
 
 /// The newest format version of a row.
-pub(crate) const NOTE_FORMAT: u32 = 2;
+pub(crate) const NOTE_FORMAT: u32 = 3;
+
+/// The format version of a row with settings of the cluster, but without extras.
+const NOTE_FORMAT_SETTINGS: u32 = 2;
 
 /// The format version of a row without settings of the cluster.
 const NOTE_FORMAT_PLAIN: u32 = 1;
@@ -136,11 +140,13 @@ pub(crate) fn encode_row<C: NodeTypes>(
     position: &Position<C>,
     sessions: &Sessions<Answer>,
 ) -> Result<Vec<u8>, String> {
-    let settings = &position.members.settings;
-    let (format, row) = if settings.is_default() {
+    let (settings, extras) = (&position.members.settings, &position.extras);
+    let (format, row) = if *extras != Extras::default() {
+        (NOTE_FORMAT, encode(&(owner, position, settings, extras, sessions))?)
+    } else if settings.is_default() {
         (NOTE_FORMAT_PLAIN, encode(&(owner, position, sessions))?)
     } else {
-        (NOTE_FORMAT, encode(&(owner, position, settings, sessions))?)
+        (NOTE_FORMAT_SETTINGS, encode(&(owner, position, settings, sessions))?)
     };
     Ok([&format.to_le_bytes()[..], &row].concat())
 }
@@ -150,7 +156,12 @@ pub(crate) fn decode_row<C: NodeTypes>(row: &[u8]) -> io::Result<(Uid, Position<
     let format = u32::from_le_bytes(*format);
     let decoded = match format {
         NOTE_FORMAT_PLAIN => decode(row),
-        NOTE_FORMAT => decode::<(Uid, Position<C>, Settings, Sessions<Answer>)>(row)
+        NOTE_FORMAT => decode::<(Uid, Position<C>, Settings, Extras, Sessions<Answer>)>(row).map(
+            |(owner, position, settings, extras, sessions)| {
+                (owner, position.with_settings(settings).with_extras(extras), sessions)
+            },
+        ),
+        NOTE_FORMAT_SETTINGS => decode::<(Uid, Position<C>, Settings, Sessions<Answer>)>(row)
             .map(|(owner, position, settings, sessions)| (owner, position.with_settings(settings), sessions)),
         _ => {
             return Err(io::Error::other(format!(
@@ -252,7 +263,10 @@ mod tests {
         let session = request(&mut table, 3, 6);
         let zone = Attributes { zone: "b".to_owned(), ..Attributes::default() };
         let set = position(6).with_settings(Settings::default().with(2, zone));
-        for (format, position) in [(NOTE_FORMAT_PLAIN, position(6)), (NOTE_FORMAT, set)] {
+        let timed = set.clone().with_extras(golden_tests::used_extras());
+        for (format, position) in
+            [(NOTE_FORMAT_PLAIN, position(6)), (NOTE_FORMAT_SETTINGS, set), (NOTE_FORMAT, timed)]
+        {
             let notes = rows.add(&position, &table, [session].into()).unwrap();
             let note = notes.into_iter().find_map(|(_, value)| value).unwrap();
             let folder = golden_tests::folder(&format!("note-{format}"));

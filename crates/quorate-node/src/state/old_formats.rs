@@ -149,7 +149,7 @@ pub(crate) fn position<C: NodeTypes>(header: &[u8]) -> io::Result<Position<C>> {
     let membership =
         StoredMembership::<C>::new(old.membership_at, old.membership.renewed().map_err(invalid)?);
     let members = KnownMembers { membership, tombstones: old.tombstones, ..KnownMembers::default() };
-    Ok(Position { applied: old.applied, members: members.into() })
+    Ok(Position { applied: old.applied, members: members.into(), ..Position::default() })
 }
 
 #[cfg(test)]

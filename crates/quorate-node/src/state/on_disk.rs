@@ -24,6 +24,7 @@ use crate::state::header::{Frozen, read_whole_header};
 use crate::state::notes::{Noted, Rows, encode_row};
 use crate::state::raft_types::{NodeTypes, Position};
 use crate::types::member::Uid;
+use crate::types::time::Time;
 
 /// The folders of states.
 pub trait Folders: Send + Sync + 'static {
@@ -79,6 +80,9 @@ pub(crate) trait Engine: Send + Sync {
 
     /// See [`DiskStateMachine::read_ahead`].
     fn read_ahead(&self, command: &Command);
+
+    /// See [`DiskStateMachine::next_wake`].
+    fn next_wake(&self) -> Result<Option<Time>, Failed>;
 
     /// See [`DiskStateMachine::notes`].
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed>;
@@ -177,6 +181,10 @@ impl<S: DiskStateMachine> Engine for Opened<S> {
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
         self.state.notes()
+    }
+
+    fn next_wake(&self) -> Result<Option<Time>, Failed> {
+        S::next_wake(&self.state)
     }
 
     fn sync(&self) -> Result<(), Failed> {
@@ -445,6 +453,11 @@ impl OnDisk {
     pub(crate) fn stored_sessions<C: NodeTypes>(&self) -> io::Result<Sessions<Answer>> {
         let notes = call(|| self.held().engine.notes())?;
         Ok(Rows::read::<C>(notes, self.place.owner)?.sessions)
+    }
+
+    /// See [`DiskStateMachine::next_wake`]. Blocks.
+    pub(crate) fn next_wake(&self) -> io::Result<Option<Time>> {
+        call(|| self.held().engine.next_wake())
     }
 
     /// Lets the state read what commands will need. Blocks.

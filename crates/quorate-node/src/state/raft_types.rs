@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::command::{Answer, Command, Reply};
 use crate::state::entry::Entry;
+use crate::state::extras::Extras;
 use crate::state::limits::Responder;
 use crate::state::settings::Settings;
 use crate::types::member::{Member, NodeId};
@@ -83,6 +84,9 @@ pub struct Position<C: NodeTypes = NodeConfig> {
     pub applied: Option<LogId<C>>,
     /// The members and the removed members as of that entry.
     pub members: Arc<KnownMembers<C>>,
+    /// Stored apart from the rest, because earlier versions do not know them.
+    #[serde(skip)]
+    pub(crate) extras: Extras,
 }
 
 impl<C: NodeTypes> Position<C> {
@@ -99,16 +103,22 @@ impl<C: NodeTypes> Position<C> {
         self
     }
 
+    /// The same position, with these extras.
+    pub(crate) fn with_extras(self, extras: Extras) -> Self {
+        Self { extras, ..self }
+    }
+
     /// Moves to the next entry.
     pub(crate) fn advance(&mut self, entry: &C::Entry) {
         if let EntryPayload::Membership(membership) = &entry.payload {
             let membership = StoredMembership::<C>::new(Some(entry.log_id.clone()), membership.clone());
             self.members = Arc::new(self.members.followed_by(membership));
         }
-        if let EntryPayload::Normal(command) = &entry.payload
-            && let Some(Ok(settings)) = Settings::of_command(command)
-        {
-            Arc::make_mut(&mut self.members).settings = settings;
+        if let EntryPayload::Normal(command) = &entry.payload {
+            self.extras.advance(entry.log_id.index, command);
+            if let Some(Ok(settings)) = Settings::of_command(command) {
+                Arc::make_mut(&mut self.members).settings = settings;
+            }
         }
         self.applied = Some(entry.log_id.clone());
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use quorate::metrics::LatencyHistogram;
@@ -17,6 +18,7 @@ use crate::state::damage::{Damage, is_damage};
 use crate::state::disk_state_machine::{ApplyCommand, EngineFailed};
 #[cfg(feature = "testing")]
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::extras::{Annex, At, Extras};
 use crate::state::header::{Frozen, read_whole_header};
 #[cfg(feature = "testing")]
 use crate::state::on_disk::{Folders, Opener};
@@ -25,6 +27,7 @@ use crate::state::raft_types::{EntryPayload, KnownMembers, LogId, NodeConfig, No
 use crate::state::settings::Settings;
 use crate::types::error::{StartError, StopReason};
 use crate::types::member::EntryId;
+use crate::types::time::Time;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct Shared<C: NodeTypes = NodeConfig> {
@@ -36,6 +39,8 @@ pub struct Shared<C: NodeTypes = NodeConfig> {
     sessions: Mutex<Sessions<Answer>>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<LogId<C>>>,
+    /// The index after which the present state has seen each entry exactly once, so that its feeds are complete.
+    loaded: AtomicU64,
     /// Why an entry could not be applied.
     failure: OnceLock<StopReason>,
     /// Times to apply the entries that were committed together.
@@ -76,9 +81,10 @@ impl<C: NodeTypes> Shared<C> {
 
     fn at(position: Position<C>, application: Arc<dyn Application>, sessions: Sessions<Answer>) -> Self {
         let (applied, failure) = (watch::Sender::new(position.applied.clone()), OnceLock::new());
+        let loaded = index_of(position.applied.as_ref()).into();
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
         let applies = LatencyHistogram::default();
-        Self { application, on_disk: None, position, sessions, applied, failure, applies }
+        Self { application, on_disk: None, position, sessions, applied, loaded, failure, applies }
     }
 
     /// Why an entry could not be applied, if that happened. No later entry is applied, and the state may hold a part of
@@ -113,6 +119,25 @@ impl<C: NodeTypes> Shared<C> {
     /// The members and the removed members, as of the last applied entry.
     pub fn members(&self) -> Arc<KnownMembers<C>> {
         self.position.read().unwrap_or_else(PoisonError::into_inner).members.clone()
+    }
+
+    /// The newest stamp that was applied.
+    pub(crate) fn time(&self) -> Option<Time> {
+        self.position.read().unwrap_or_else(PoisonError::into_inner).extras.time
+    }
+
+    /// The annex, as of the last applied entry.
+    pub(crate) fn annex(&self) -> Annex {
+        self.position.read().unwrap_or_else(PoisonError::into_inner).extras.annex.clone()
+    }
+
+    /// The index after which the feeds of the state are complete. It rises before the state is replaced.
+    pub(crate) fn loaded(&self) -> u64 {
+        self.loaded.load(Ordering::SeqCst)
+    }
+
+    fn will_load(&self, last: Option<&LogId<C>>) {
+        self.loaded.fetch_max(index_of(last), Ordering::SeqCst);
     }
 
     /// The index of the last applied entry.
@@ -157,8 +182,9 @@ impl<C: NodeTypes> Shared<C> {
     pub(crate) fn apply(&self, entry: C::Entry, is_awaited: bool) -> io::Result<Reply> {
         self.check_failure()?;
         let apply: ApplyCommand<'_> =
-            &mut |index, command, is_awaited| Ok(self.application.apply(index, command, is_awaited)?);
-        let reply = self.reply_to_entry(&entry, is_awaited, apply)?;
+            &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
+        let extras = self.position.read().unwrap_or_else(PoisonError::into_inner).extras.clone();
+        let reply = self.reply_to_entry(&entry, &extras, is_awaited, apply)?;
         self.position.write().unwrap_or_else(PoisonError::into_inner).advance(&entry);
         self.notify(entry.log_id.clone());
         Ok(reply)
@@ -179,7 +205,7 @@ impl<C: NodeTypes> Shared<C> {
         let applied = on_disk.apply(|apply, rows| {
             let mut changed = BTreeSet::new();
             for (entry, is_awaited) in entries {
-                replies.push(self.reply_to_entry(entry, *is_awaited, apply)?);
+                replies.push(self.reply_to_entry(entry, &position.extras, *is_awaited, apply)?);
                 if let EntryPayload::Normal(Command { request: Some(request), .. }) = &entry.payload {
                     changed.insert((request.id.client, request.id.session));
                 }
@@ -189,6 +215,8 @@ impl<C: NodeTypes> Shared<C> {
         });
         if let Err(error) = applied {
             on_disk.damage().failed(&error);
+            // The feeds hold events of commands that were rolled back.
+            self.will_load(entries.last().map(|(entry, _)| &entry.log_id));
             if on_disk.damage().is_stuck() {
                 // The entries before the failed one may have been acknowledged before a restart, so readers must see them.
                 if (1..entries.len()).contains(&replies.len())
@@ -226,13 +254,23 @@ impl<C: NodeTypes> Shared<C> {
     fn reply_to_entry(
         &self,
         entry: &C::Entry,
+        extras: &Extras,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<Reply> {
         match &entry.payload {
             EntryPayload::Normal(command) => match Settings::of_command(command) {
-                None if !self.application.holds_state() => Ok(Reply::EMPTY),
-                None => self.apply_once(entry, command, is_awaited, apply),
+                None => match extras.reply_to(command) {
+                    Some(reply) => Ok(reply),
+                    None if !self.application.holds_state() => Ok(Reply::EMPTY),
+                    None => self.apply_once(
+                        entry,
+                        extras.at(entry.log_id.index, command),
+                        command,
+                        is_awaited,
+                        apply,
+                    ),
+                },
                 // They take effect when the position moves to this entry.
                 Some(Ok(_)) => Ok(Reply::EMPTY),
                 Some(Err(cause)) => {
@@ -248,12 +286,13 @@ impl<C: NodeTypes> Shared<C> {
     fn apply_once(
         &self,
         entry: &C::Entry,
+        at: At,
         command: &Command,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<Reply> {
         let Some(request) = &command.request else {
-            return Ok(self.apply_command(entry, command, is_awaited, apply)?.reply);
+            return Ok(self.apply_command(entry, at, command, is_awaited, apply)?.reply);
         };
         let index = entry.log_id.index;
         let _span = tracing::debug_span!(parent: None, "apply", request = %request.id, index);
@@ -266,7 +305,7 @@ impl<C: NodeTypes> Shared<C> {
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
         let answer = match request.leader.filter(is_other) {
             Some((term, _)) => Reply::NotLeader(term).into(),
-            None => self.apply_command(entry, command, true, apply)?,
+            None => self.apply_command(entry, at, command, true, apply)?,
         };
         let (size, reply) =
             (answer.reply.size(), if is_awaited { answer.reply.clone() } else { Reply::EMPTY });
@@ -280,6 +319,7 @@ impl<C: NodeTypes> Shared<C> {
     fn apply_command(
         &self,
         entry: &C::Entry,
+        at: At,
         command: &Command,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
@@ -289,7 +329,7 @@ impl<C: NodeTypes> Shared<C> {
         let failed = if version > reads {
             StopReason::TooOld { index, version, reads }
         } else {
-            match apply(index, command, is_awaited) {
+            match apply(at, command, is_awaited) {
                 Ok(answer) => return Ok(answer),
                 Err(cause) if cause.is::<EngineFailed>() => {
                     let entry = EntryId::of::<C>(entry);
@@ -348,6 +388,7 @@ impl<C: NodeTypes> Shared<C> {
         let input = &mut BufReader::new(input);
         let (position, sessions) = read_whole_header::<C>(input)?;
         check_announced(&position, expected)?;
+        self.will_load(position.applied.as_ref());
         self.application.install(input)?;
         let sessions = if self.application.holds_state() { sessions } else { position.first_sessions() };
         self.set(position, sessions);
@@ -362,10 +403,15 @@ impl<C: NodeTypes> Shared<C> {
         state: Prepared<C>,
     ) -> io::Result<()> {
         check_announced(state.position(), expected)?;
+        self.will_load(state.position().applied.as_ref());
         let (position, sessions) = on_disk.replace(state)?;
         self.set(position, sessions);
         Ok(())
     }
+}
+
+fn index_of<L: quorate::vote::RaftCommittedLeaderId>(last: Option<&quorate::LogId<L>>) -> u64 {
+    last.map_or(0, |last| last.index)
 }
 
 fn check_announced<C: NodeTypes>(position: &Position<C>, expected: Option<LogId<C>>) -> io::Result<()> {
@@ -393,7 +439,9 @@ mod tests {
     use crate::golden_tests;
     use crate::state::application::State;
     use crate::state::command::{Request, encode};
-    use crate::state::header::{SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, read_header};
+    use crate::state::header::{
+        SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS, read_header,
+    };
     use crate::state::state_machine::StateMachine;
     use crate::types::attributes::{Attributes, QuorumRule};
     use crate::types::member::{Member, NodeId, Uid};
@@ -496,9 +544,14 @@ mod tests {
         apply(&requested, repeated(6, 10, None)).unwrap();
         let plain = [("snapshot", snapshot(&used())), ("snapshot-with-request", snapshot(&requested))];
         set(&requested, 7, &settings());
+        let with_settings = snapshot(&requested);
+        requested.move_to(requested.position().with_extras(golden_tests::used_extras()));
+        let timed = snapshot(&requested);
+        assert_eq!(read_header::<NodeConfig>(&mut timed.as_slice()).unwrap(), requested.position());
         for (version, written) in [
             (SNAPSHOT_FORMAT_PLAIN, plain.to_vec()),
-            (SNAPSHOT_FORMAT, vec![("snapshot-with-settings", snapshot(&requested))]),
+            (SNAPSHOT_FORMAT_SETTINGS, vec![("snapshot-with-settings", with_settings)]),
+            (SNAPSHOT_FORMAT, vec![("snapshot-with-extras", timed)]),
         ] {
             let written = written.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect();
             golden::check(&golden_tests::folder(&format!("snapshot-{version}")), &written).unwrap();

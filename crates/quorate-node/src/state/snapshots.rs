@@ -588,7 +588,7 @@ mod tests {
 
     fn position(index: u64) -> Position {
         let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
-        Position { applied: Some(LogId::<NodeConfig> { leader_id, index }), members: Arc::default() }
+        Position { applied: Some(LogId::<NodeConfig> { leader_id, index }), ..Position::default() }
     }
 
     fn written(snapshots: &Snapshots, index: u64) -> SnapshotWriter<SiteDirectory> {

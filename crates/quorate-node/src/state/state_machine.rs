@@ -6,11 +6,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::state::command::{Format, invalid};
+use crate::types::time::Time;
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
 /// [`apply`](Self::apply) must depend on the state and the command alone: no clocks, no random numbers, no iteration
-/// order of a hash map, no external input. Once the states of two nodes differ, they stay different.
+/// order of a hash map, no external input. Once the states of two nodes differ, they stay different. For leases, retries and schedules,
+/// the cluster has a [time](Self::clock) and [timers](Self::next_wake).
 ///
 /// The state is kept in memory, behind a lock that readers share. On disk, it consists of the newest snapshot and the
 /// log. After a restart, the snapshot is loaded, and the commands after it are applied again. So every side effect of
@@ -101,6 +103,80 @@ pub trait StateMachine: Snapshot {
     /// this index with [`StopReason::CannotApply`](crate::StopReason::CannotApply). To continue, start them with a
     /// program that can apply the command, or with [`Builder::skip_entry`](crate::Builder::skip_entry).
     fn apply(&mut self, index: u64, command: Self::Command) -> Self::Response;
+
+    /// The field in which the state wants the cluster's [`Time`]. By default there is none, and no entry is stamped.
+    ///
+    /// The node sets the field before it calls [`apply`](Self::apply) or [`wake`](Self::wake). Return the same field each time.
+    ///
+    /// ```
+    /// use quorate_node::{StateMachine, Time};
+    /// use std::time::Duration;
+    ///
+    /// /// A lock that is free again ten seconds after its holder asked for it last.
+    /// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// struct Lock {
+    ///     now: Time,
+    ///     held: Option<(String, Time)>,
+    /// }
+    ///
+    /// impl StateMachine for Lock {
+    ///     type Command = String;
+    ///     type Response = bool;
+    ///     fn apply(&mut self, _index: u64, name: String) -> bool {
+    ///         let is_granted = self.held.as_ref().is_none_or(|(holder, _)| *holder == name);
+    ///         if is_granted {
+    ///             self.held = Some((name, self.now + Duration::from_secs(10)));
+    ///         }
+    ///         is_granted
+    ///     }
+    ///     fn clock(&mut self) -> Option<&mut Time> {
+    ///         Some(&mut self.now)
+    ///     }
+    ///     fn next_wake(&self) -> Option<Time> {
+    ///         self.held.as_ref().map(|(_, end)| *end)
+    ///     }
+    ///     fn wake(&mut self, _index: u64) {
+    ///         self.held.take_if(|(_, end)| *end <= self.now);
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// To add time to a program that runs already, [raise the command version](Self#changing-the-types-later), and implement
+    /// [`needs_time`](Self::needs_time) and [`WAKE_VERSION`](Self::WAKE_VERSION).
+    fn clock(&mut self) -> Option<&mut Time> {
+        None
+    }
+
+    /// Whether the leader stamps a command with its time, if the state has a [`clock`](Self::clock). By default, it stamps all.
+    ///
+    /// Other commands see the time of the last stamp, which may be long ago. Programs without a clock can read them.
+    fn needs_time(_command: &Self::Command) -> bool {
+        true
+    }
+
+    /// The earliest time at which a state with a [`clock`](Self::clock) has something to do. By default, this is `None`.
+    ///
+    /// When that time has come, the leader writes one entry, and every member calls [`wake`](Self::wake). Nothing is written while
+    /// nothing is due. The leader asks up to 100 times a second, under the lock that readers share.
+    fn next_wake(&self) -> Option<Time> {
+        None
+    }
+
+    /// Does what is due at the time in the [`clock`](Self::clock). The rules of [`apply`](Self::apply) hold here too.
+    ///
+    /// Timers are never early, but late while there is no leader. A command may come first, so that nothing is due any more. If
+    /// there is too much for one call, leave the rest: [`next_wake`](Self::next_wake) then asks for another one. The state is
+    /// also woken while a full disk makes the cluster reject commands.
+    fn wake(&mut self, _index: u64) {}
+
+    /// The oldest command version whose program does the same in [`wake`](Self::wake). Timers wait until all members have it.
+    const WAKE_VERSION: u32 = 0;
+
+    /// Whether the state has a clock. For [`Disk`](crate::Disk), which gets the time in another way.
+    #[doc(hidden)]
+    fn uses_time(&mut self) -> bool {
+        self.clock().is_some()
+    }
 
     /// Tells the state that it continues in a new cluster, after it was [restored](crate::restore) from a backup. All
     /// later commands have greater indexes than `index`.

@@ -35,7 +35,7 @@ pub enum AlarmKind {
     SnapshotFailed,
     /// A certificate of this node expires soon or has expired, new ones cannot be used, or a revocation list has expired.
     Certificate,
-    /// The clock of a member runs faster or slower than the leader's.
+    /// The clock of a member runs faster or slower than the leader's, or differs from the cluster's [time](crate::Time).
     ClockDrift,
     /// The members run different versions of the application.
     MixedVersions,

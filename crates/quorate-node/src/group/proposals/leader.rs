@@ -31,14 +31,31 @@ impl Proposals {
     pub(super) fn check_of_peer(&self, command: &Command) -> Result<(), ProposeError> {
         self.check_size(command)?;
         self.check_readers(command.version, [])?;
+        if command.annex().is_some() {
+            return Ok(());
+        }
         self.replica.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
+    }
+
+    /// Writes an entry that wakes the state, if this node leads, and waits until it is applied.
+    pub(crate) async fn wake(&self, within: Duration) -> Result<(), String> {
+        let wake = Command::wake(self.replica.state().application.wake_version().unwrap_or_default());
+        let applied = self.propose_here(wake, None, within).await.map_err(|elsewhere| elsewhere.cause)?;
+        applied.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Whether a command is accepted while the disk is full. Timers end leases, and a revoked token must not stay valid.
+    pub(super) fn is_urgent(&self, command: &Command) -> bool {
+        command.is_wake()
+            || command.annex().is_some()
+            || self.replica.state().application.frees_space(command)
     }
 
     /// Writes a command to the log of this node, and waits until it is applied. Fails if this node does not lead, or
     /// does not lead as `leader`, if that is given.
     pub(super) async fn propose_here(
         &self,
-        command: Command,
+        mut command: Command,
         leader: Option<LeaderId>,
         within: Duration,
     ) -> Result<Proposed, Elsewhere> {
@@ -50,11 +67,17 @@ impl Proposals {
             Err(error) => return Ok(Err(error)),
         };
         let started = Instant::now();
-        let frees_space = || self.replica.state().application.frees_space(&command);
+        let frees_space = || self.is_urgent(&command);
         if let Err(full) = self.space.admit(|| self.proposed_bytes(), frees_space, within).await
             && self.replica.raft().is_leader()
         {
             return Ok(Err(full.into()));
+        }
+        if command.stamp().is_some() {
+            match Box::pin(self.time.stamp(within.saturating_sub(started.elapsed()))).await? {
+                Ok(time) => command.set_stamp(time),
+                Err(error) => return Ok(Err(error)),
+            }
         }
         let proposed = match leader {
             None => self.replica.raft().client_write_ff(command, Some(responder)).await,

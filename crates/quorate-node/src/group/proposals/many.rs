@@ -68,7 +68,9 @@ impl Proposals {
         }
         let (mut writes, mut responders) = (Vec::new(), Vec::new());
         let mut answers = Vec::with_capacity(entering.len());
-        for entry in self.with_space(entering, within).await {
+        let mut entering = self.with_space(entering, within).await;
+        self.stamp_all(&mut entering, within.saturating_sub(started.elapsed())).await?;
+        for entry in entering {
             answers.push(entry.map(|(command, place)| {
                 let (responder, answered) = Responder::<Written>::new(place);
                 writes.push(command);
@@ -96,6 +98,24 @@ impl Proposals {
         Ok(join_all(outcomes).await)
     }
 
+    /// Stamps the commands that need the time, or rejects them.
+    async fn stamp_all(&self, entering: &mut [Entering], within: Duration) -> Result<(), Elsewhere> {
+        let needs_time =
+            |entry: &Entering| entry.as_ref().is_ok_and(|(command, _)| command.stamp().is_some());
+        if !entering.iter().any(needs_time) {
+            return Ok(());
+        }
+        let time = Box::pin(self.time.stamp(within)).await?;
+        for entry in entering.iter_mut().filter(|entry| needs_time(entry)) {
+            match (&time, entry) {
+                (Ok(time), Ok((command, _))) => command.set_stamp(*time),
+                (Err(error), entry) => *entry = Err(error.clone()),
+                (Ok(_), Err(_)) => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Rejects commands for which the disk has no room.
     async fn with_space(&self, mut entering: Vec<Entering>, within: Duration) -> Vec<Entering> {
         let bytes = || self.proposed_bytes();
@@ -107,7 +127,7 @@ impl Proposals {
         let refused = || Err(full.clone().into());
         for entry in &mut entering {
             if let Ok((command, _)) = entry
-                && !self.replica.state().application.frees_space(command)
+                && !self.is_urgent(command)
             {
                 *entry = refused();
             }

@@ -1,0 +1,82 @@
+//! Wakes the state at the time that it asks for.
+//!
+//! Nothing is stored for timers: each leader asks its own state, and writes an entry once that time has come.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::group::leadership::Leadership;
+use crate::group::proposals::Proposals;
+use crate::group::replica::Replica;
+use crate::group::time::ClusterTime;
+use crate::site::Site;
+use crate::types::time::Time;
+
+/// Minimum time between two questions to the state, so that a busy leader does not ask after each command.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// Pause after a failure, such as a full disk or a member that cannot read the entry yet.
+const PAUSE_FAILED: Duration = Duration::from_millis(500);
+/// Maximum time between two looks at the cluster's time, which may run faster than the clock here.
+const SLEEP_MAX: Duration = Duration::from_secs(2);
+
+/// The timers of a state that uses time.
+pub(crate) struct Timers {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    time: Arc<ClusterTime>,
+    proposals: Arc<Proposals>,
+}
+
+impl Timers {
+    pub(super) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        time: Arc<ClusterTime>,
+        proposals: Arc<Proposals>,
+    ) -> Self {
+        Self { replica, leadership, time, proposals }
+    }
+
+    /// Writes an entry whenever this node leads, and a timer is due.
+    pub(crate) async fn wake_state(&self) {
+        let mut told = None;
+        loop {
+            self.leadership.until(|leader| leader.here).await;
+            let failure = self.look().await.err();
+            if let Some(cause) = failure.as_ref().filter(|_| told.is_none()) {
+                tracing::warn!(%cause, "cannot wake the state; trying again");
+            }
+            sleep(if failure.is_some() { PAUSE_FAILED } else { PAUSE_MIN }).await;
+            told = failure;
+        }
+    }
+
+    /// Wakes the state, or waits until that may be due.
+    async fn look(&self) -> Result<(), String> {
+        let (state, within) = (self.replica.state(), self.replica.timeouts().request);
+        let changed =
+            state.wait_applied_index(state.applied().map_or(0, |applied| applied.saturating_add(1)));
+        let Some(due) = self.due().await? else {
+            changed.await;
+            return Ok(());
+        };
+        let now = self.time.stamp(within).await.map_err(|elsewhere| elsewhere.cause)?;
+        match due.saturating_duration_since(now.map_err(|error| error.to_string())?) {
+            Duration::ZERO => self.proposals.wake(within).await,
+            left => timeout(left.min(SLEEP_MAX), changed).await.or(Ok(())),
+        }
+    }
+
+    async fn due(&self) -> Result<Option<Time>, String> {
+        let state = self.replica.state();
+        match state.on_disk.clone() {
+            None => state.application.next_wake(),
+            Some(on_disk) => {
+                let due = Site::default().blocking(move || on_disk.next_wake()).await;
+                due.and_then(|due| due).map_err(|error| error.to_string())
+            }
+        }
+    }
+}

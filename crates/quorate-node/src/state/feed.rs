@@ -1,0 +1,433 @@
+//! The newest events of a state, for those who react to them.
+//!
+//! All readers share one bounded buffer; each stores only its position. A reader that has seen all events waits under its prefix.
+//! Events with other keys do not wake it, and it never looks at them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, mem};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use tokio::sync::watch;
+
+/// Default maximum number of events to keep.
+const EVENTS_MAX: usize = 65_536;
+/// Default maximum size of the events to keep, in bytes.
+const EVENTS_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Number of examined events at which a batch is complete.
+const BATCH_EVENTS: usize = 1024;
+/// Size at which a batch is complete, in bytes.
+const BATCH_BYTES: usize = 16 * 1024;
+
+/// The newest events of a state: a field to which `apply` pushes, and to which callers [subscribe](crate::Node::subscribe).
+///
+/// Each member keeps them in memory, by default up to 65,536 events and 16 MiB. They are not part of the state: a clone is empty,
+/// and so is the feed of a state that was read from a snapshot.
+///
+/// ```
+/// use quorate_node::{Feed, Node, StateMachine};
+///
+/// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// struct Counter {
+///     total: u64,
+///     totals: Feed<u64>,
+/// }
+///
+/// impl StateMachine for Counter {
+///     type Command = u64;
+///     type Response = ();
+///     fn apply(&mut self, index: u64, add: u64) {
+///         self.total += add;
+///         self.totals.push(index, self.total);
+///     }
+/// }
+///
+/// # #[tokio::main]
+/// # async fn main() -> anyhow::Result<()> {
+/// # let data = tempfile::tempdir()?;
+/// # let node = Node::builder(1, data.path(), "127.0.0.1:0").bootstrap().start(Counter::default()).await?;
+/// let (total, index) = node.read_at(|counter| counter.total).await?;
+/// let mut totals = node.subscribe(|counter| &counter.totals, index);
+/// node.propose(40).await?;
+/// let (_index, next) = totals.next().await?[0];
+/// assert_eq!((total, next), (0, 40));
+/// # Ok(())
+/// # }
+/// ```
+pub struct Feed<E>(Arc<Mutex<Recent<E>>>);
+
+/// An event with a key, for [`Feed::push_all`].
+#[derive(Debug, Clone)]
+pub struct FeedItem<E> {
+    /// What the event is about. Readers select events by a prefix of it.
+    pub key: Arc<str>,
+    /// The event.
+    pub event: E,
+    /// Its size with the key, in bytes.
+    pub bytes: usize,
+}
+
+/// Reads the events of one [`Feed`] whose keys have a prefix.
+pub struct FeedReader<E> {
+    recent: Arc<Mutex<Recent<E>>>,
+    prefix: String,
+    after: u64,
+    /// Its place in [`Recent::waiting`], since it has seen all events.
+    waiting: Option<watch::Receiver<Option<u64>>>,
+}
+
+/// Why a member cannot provide the next events.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FeedError {
+    /// The member does not have them: the caller was too slow or began too far back, or the state was read from a snapshot.
+    #[error(
+        "this member has only the events after index {oldest}, not all after {after}: read the state again, and continue from \
+         its index"
+    )]
+    Missed {
+        /// The index that the caller had reached.
+        after: u64,
+        /// The member has all events after this index.
+        oldest: u64,
+    },
+    /// The node has stopped.
+    #[error("the node has stopped: continue on another member, after the last index that you received")]
+    Stopped,
+    /// The node is [log-only](crate::Builder::log_only).
+    #[error("this node is log-only, and has no events: use a member with a state")]
+    LogOnly,
+}
+
+struct Recent<E> {
+    events: VecDeque<(u64, FeedItem<E>)>,
+    bytes: usize,
+    /// Maximum number of events, and of their bytes.
+    limits: (usize, usize),
+    /// Every event with an index above this one is in `events`.
+    complete_after: u64,
+    /// The prefixes of waiting readers. The next event with a prefix removes it, and sends the index before that event.
+    waiting: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
+    is_closed: bool,
+}
+
+impl<E> Feed<E> {
+    /// Adds an event of the log entry at `index`, and drops the oldest ones beyond the limits.
+    pub fn push(&self, index: u64, event: E)
+    where
+        E: Serialize,
+    {
+        let encoded = postcard::serialize_with_flavor(&event, postcard::ser_flavors::Size::default());
+        let bytes = size_of::<(u64, FeedItem<E>)>().saturating_add(encoded.unwrap_or(0));
+        self.push_all(index, [FeedItem { key: Arc::default(), event, bytes }]);
+    }
+
+    /// Adds all events of the log entry at `index` at once, so that no [reader](Self::reader) sees only a part of them.
+    pub fn push_all(&self, index: u64, items: impl IntoIterator<Item = FeedItem<E>>) {
+        let mut recent = lock(&self.0);
+        let before = recent.newest();
+        for item in items {
+            recent.wake(item.key.as_bytes(), before);
+            recent.bytes = recent.bytes.saturating_add(item.bytes);
+            recent.events.push_back((index, item));
+        }
+        recent.trim();
+    }
+
+    /// Sets the maximum number of events to keep, and their maximum size in bytes.
+    pub fn set_limits(&self, events_max: usize, bytes_max: usize) {
+        let mut recent = lock(&self.0);
+        recent.limits = (events_max, bytes_max);
+        recent.trim();
+    }
+
+    /// Drops all events, and continues after `index`. [Readers](Self::reader) that are behind it get [`FeedError::Missed`].
+    pub fn restart(&self, index: u64) {
+        let mut recent = lock(&self.0);
+        recent.wake_all();
+        (recent.events, recent.bytes, recent.complete_after) = (VecDeque::new(), 0, index);
+    }
+
+    /// Reads the events after an index whose keys have a prefix. Thousands of readers cost nothing while their keys do not change.
+    ///
+    /// Most applications want [`Node::subscribe`](crate::Node::subscribe) instead, because a reader knows nothing of the node. So the
+    /// state must use [`push_all`](Self::push_all), after its transaction if it is on disk. When it is read from a snapshot or
+    /// restored, it must keep its feed, and [`restart`](Self::restart) it. Readers end when the feed is dropped.
+    pub fn reader(&self, prefix: String, after: u64) -> FeedReader<E> {
+        FeedReader { recent: self.0.clone(), prefix, after, waiting: None }
+    }
+
+    /// The next batch of the events after an index, up to the index `last`, and the index up to which it is complete.
+    pub(crate) fn batch(&self, after: u64, last: u64) -> Result<(Vec<(u64, E)>, u64), FeedError>
+    where
+        E: Clone,
+    {
+        lock(&self.0).batch("", after, last)
+    }
+}
+
+impl<E> FeedReader<E> {
+    /// Waits for the next events, with their indexes. Never returns an empty list, or only a part of the events of an index.
+    /// Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`FeedError`].
+    pub async fn next(&mut self) -> Result<Vec<(u64, E)>, FeedError>
+    where
+        E: Clone,
+    {
+        loop {
+            let found = self.take()?;
+            if !found.is_empty() {
+                return Ok(found);
+            }
+            if let Some(waiting) = &mut self.waiting {
+                waiting.wait_for(Option::is_some).await.map_err(|_| FeedError::Stopped)?;
+            }
+        }
+    }
+
+    /// Checks that the next events are still kept.
+    ///
+    /// # Errors
+    ///
+    /// [`FeedError::Missed`] if not.
+    pub fn check(&self) -> Result<(), FeedError> {
+        let recent = lock(&self.recent);
+        recent.check(self.position_in(&recent))
+    }
+
+    /// The index up to which all events have been returned.
+    pub fn position(&self) -> u64 {
+        self.position_in(&lock(&self.recent))
+    }
+
+    fn position_in(&self, recent: &Recent<E>) -> u64 {
+        let skipped =
+            self.waiting.as_ref().map(|waiting| waiting.borrow().unwrap_or_else(|| recent.newest()));
+        self.after.max(skipped.unwrap_or(0))
+    }
+
+    fn take(&mut self) -> Result<Vec<(u64, E)>, FeedError>
+    where
+        E: Clone,
+    {
+        let mut recent = lock(&self.recent);
+        self.after = self.position_in(&recent);
+        let (found, reached) = recent.batch(&self.prefix, self.after, recent.newest())?;
+        (self.after, self.waiting) = (reached, None);
+        if self.after >= recent.newest() {
+            if recent.is_closed && found.is_empty() {
+                return Err(FeedError::Stopped);
+            }
+            self.waiting = Some(recent.waiting.entry(self.prefix.clone().into()).or_default().subscribe());
+        }
+        Ok(found)
+    }
+}
+
+impl<E> Recent<E> {
+    fn check(&self, after: u64) -> Result<(), FeedError> {
+        if after < self.complete_after {
+            return Err(FeedError::Missed { after, oldest: self.complete_after });
+        }
+        Ok(())
+    }
+
+    fn newest(&self) -> u64 {
+        self.events.back().map_or(self.complete_after, |(index, _)| *index)
+    }
+
+    fn batch(&self, prefix: &str, after: u64, last: u64) -> Result<(Vec<(u64, E)>, u64), FeedError>
+    where
+        E: Clone,
+    {
+        self.check(after)?;
+        let first = self.events.partition_point(|(index, _)| *index <= after);
+        let (mut found, mut bytes, mut reached) = (Vec::new(), 0_usize, after);
+        let due = self.events.range(first..).take_while(|(index, _)| *index <= last);
+        for (examined, (index, item)) in due.enumerate() {
+            if *index > reached && (examined >= BATCH_EVENTS || bytes >= BATCH_BYTES) {
+                return Ok((found, reached));
+            }
+            reached = *index;
+            if item.key.starts_with(prefix) {
+                bytes = bytes.saturating_add(item.bytes);
+                found.push((*index, item.event.clone()));
+            }
+        }
+        Ok((found, reached.max(last)))
+    }
+
+    fn trim(&mut self) {
+        let (events_max, bytes_max) = self.limits;
+        while (self.events.len() > events_max || self.bytes > bytes_max)
+            && let Some((index, oldest)) = self.events.pop_front()
+        {
+            self.bytes = self.bytes.saturating_sub(oldest.bytes);
+            self.complete_after = index;
+        }
+    }
+
+    /// Wakes the readers of all prefixes of a key. They have seen everything up to the index `before`.
+    fn wake(&mut self, mut key: &[u8], before: u64) {
+        // What sorts between a key and its prefix has this prefix too. So no prefix is longer than what both have in common.
+        while let Some((nearest, _)) =
+            self.waiting.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+        {
+            let common = nearest.iter().zip(key).take_while(|(one, other)| one == other).count();
+            key = key.get(..common).unwrap_or_default();
+            if let Some(readers) = self.waiting.remove(key) {
+                readers.send_replace(Some(before));
+            }
+        }
+    }
+
+    fn wake_all(&mut self) {
+        for readers in mem::take(&mut self.waiting).into_values() {
+            readers.send_replace(Some(self.newest()));
+        }
+    }
+}
+
+impl<E> Default for Feed<E> {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(Recent {
+            events: VecDeque::new(),
+            bytes: 0,
+            limits: (EVENTS_MAX, EVENTS_BYTES_MAX),
+            complete_after: 0,
+            waiting: BTreeMap::new(),
+            is_closed: false,
+        })))
+    }
+}
+
+/// An empty feed, so that commands for a copy of the state reach no subscriber.
+impl<E> Clone for Feed<E> {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+/// All feeds are equal, because they are not part of the state.
+impl<E> PartialEq for Feed<E> {
+    fn eq(&self, _other: &Self) -> bool {
+        true
+    }
+}
+
+impl<E> Eq for Feed<E> {}
+
+impl<E> Serialize for Feed<E> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_none()
+    }
+}
+
+/// Also reads the snapshots in JSON of a program that had no such field.
+impl<'de, E> Deserialize<'de> for Feed<E> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Option::<()>::deserialize(deserializer).map(|_| Self::default())
+    }
+}
+
+impl<E> Drop for Feed<E> {
+    fn drop(&mut self) {
+        let mut recent = lock(&self.0);
+        recent.is_closed = true;
+        recent.wake_all();
+    }
+}
+
+impl<E> Drop for FeedReader<E> {
+    fn drop(&mut self) {
+        let (mut recent, prefix) = (lock(&self.recent), self.prefix.as_bytes());
+        self.waiting = None;
+        if recent.waiting.get(prefix).is_some_and(watch::Sender::is_closed) {
+            recent.waiting.remove(prefix);
+        }
+    }
+}
+
+impl<E> fmt::Debug for Feed<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Feed").finish_non_exhaustive()
+    }
+}
+
+impl<E> fmt::Debug for FeedReader<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FeedReader").field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}
+
+fn lock<E>(recent: &Mutex<Recent<E>>) -> MutexGuard<'_, Recent<E>> {
+    recent.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn items(keys: &[&'static str], bytes: usize) -> Vec<FeedItem<&'static str>> {
+        keys.iter().map(|key| FeedItem { key: (*key).into(), event: *key, bytes }).collect()
+    }
+
+    fn next<E: Clone>(reader: &mut FeedReader<E>) -> Option<Result<Vec<(u64, E)>, FeedError>> {
+        reader.next().now_or_never()
+    }
+
+    #[test]
+    fn a_batch_ends_between_two_indexes() {
+        let feed = Feed::default();
+        let mut waiting = feed.reader("b".to_owned(), 0);
+        assert_eq!(next(&mut waiting), None);
+        feed.push_all(3, items(&["a", "b"], BATCH_BYTES));
+        feed.push_all(5, items(&["c"], 1));
+        assert_eq!(next(&mut waiting), Some(Ok(vec![(3, "b")])));
+        assert_eq!(feed.batch(0, 9), Ok((vec![(3, "a"), (3, "b")], 3)));
+        assert_eq!(feed.batch(3, 4), Ok((vec![], 4)));
+        assert_eq!(feed.batch(4, 9), Ok((vec![(5, "c")], 9)));
+    }
+
+    #[test]
+    fn only_readers_whose_events_were_dropped_miss_them() {
+        let feed = Feed::default();
+        feed.set_limits(2, 100);
+        let [mut idle, mut slow] = ["x", "a"].map(|prefix| feed.reader(prefix.to_owned(), 0));
+        assert_eq!((next(&mut idle), next(&mut slow)), (None, None));
+        feed.push_all(1, items(&["a", "ab"], 1));
+        feed.push_all(2, items(&["a"], 1));
+        assert_eq!(next(&mut slow), Some(Err(FeedError::Missed { after: 0, oldest: 1 })));
+        feed.push_all(3, items(&["b"], 100));
+        assert_eq!(feed.batch(1, 3), Err(FeedError::Missed { after: 1, oldest: 2 }));
+        feed.push_all(4, items(&["x"], 1));
+        drop(feed);
+        assert_eq!(next(&mut idle), Some(Ok(vec![(4, "x")])));
+        assert_eq!(next(&mut idle), Some(Err(FeedError::Stopped)));
+    }
+
+    #[test]
+    fn a_reader_that_is_dropped_leaves_nothing() {
+        let feed = Feed::<u8>::default();
+        let mut reader = feed.reader("a".to_owned(), 0);
+        assert_eq!(next(&mut reader), None);
+        drop(reader);
+        assert!(lock(&feed.0).waiting.is_empty());
+    }
+
+    #[test]
+    fn a_state_can_get_a_feed_later() {
+        #[derive(Deserialize)]
+        struct Later {
+            feed: Feed<u8>,
+        }
+        let later: Later = serde_json::from_str("{}").unwrap();
+        assert_eq!(later.feed.batch(0, 1), Ok((vec![], 1)));
+    }
+}
