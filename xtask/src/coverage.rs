@@ -54,7 +54,7 @@ const GROUPS: &[Group] = &[
         ],
     },
     Group { name: "node", arguments: &["-p", "quorate-grpc", "-p", "quorate-node"] },
-    Group { name: "server", arguments: &["-p", "quorate-server"] },
+    Group { name: "server", arguments: &["-p", "quorate-server", "-p", "quorate-service"] },
 ];
 
 /// Arguments of every call. Programs started by tests count too. Tests that hang are aborted after five minutes.

@@ -1,29 +1,23 @@
 //! JSON types and HTTP headers shared by server and client.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::marker::PhantomData;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_node::{AttributesChange, Members, NodeId, QuorumRule, Status, Uid};
+pub use quorate_service::api::{
+    AttributesRequest, CLUSTER_HEADER, CONNECTION_IDLE_MAX, Done, ErrorBody, JoinRequest, LEADER_HEADER,
+    MemberId, NewMember, NewToken, Outcome, REQUEST_HEADER, ReplaceRequest, RevokeRequest, RuleRequest,
+    SnapshotReply, StatusReply, TIMEOUT_HEADER, TokenInfo, TokenList, VotersRequest,
+};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::access::{Token, TokenRole};
 use crate::machine::{Command, Expect};
 
 /// Response header: revision of the value that was read.
 pub const REVISION_HEADER: &str = "quorate-revision";
-
-/// Response header: client address of the leader, sent by nodes that are not the leader.
-pub const LEADER_HEADER: &str = "quorate-leader";
-
-/// Header with the id of a cluster. A response that names the leader has it, and the client sends it there: another cluster
-/// may have taken over the address, and rejects the request (`other_cluster`).
-pub const CLUSTER_HEADER: &str = "quorate-cluster";
 
 /// Response header of servers that accept batches: the version of their format, [`BATCH_FORMAT`].
 pub const BATCH_HEADER: &str = "quorate-batch";
@@ -31,21 +25,9 @@ pub const BATCH_HEADER: &str = "quorate-batch";
 /// Version of the format of batches. Version 1 had no batches of reads, version 2 no request ids.
 pub const BATCH_FORMAT: &str = "3";
 
-/// Request header: time limit for the node, in milliseconds. Shorter than the timeout of the client, so that the client
-/// still receives the error response.
-pub const TIMEOUT_HEADER: &str = "quorate-timeout-ms";
-
-/// Request header of a write: the id of the request, as [`RequestId`](quorate_node::sessions::RequestId) displays it. A
-/// write that is sent several times with the same id is applied once. Another write with that id is rejected (`request_reused`).
-pub const REQUEST_HEADER: &str = "quorate-request";
-
 /// Response header of a watch: interval of progress events, in milliseconds. If a client receives nothing for several
 /// intervals, it has lost the node, or the node has lost the cluster.
 pub const PROGRESS_HEADER: &str = "quorate-progress-ms";
-
-/// Time after which a node closes an idle connection. Load balancers keep theirs open for one minute, or ten, and must close
-/// them first: a request on a connection that the node is closing fails.
-pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(620);
 
 /// Maximum number of pairs in one page of a range.
 pub const RANGE_LIMIT_MAX: usize = 1000;
@@ -205,168 +187,6 @@ pub enum WatchEvent {
     },
 }
 
-/// Status of a node, and the members of its cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatusReply {
-    /// Version of the server.
-    pub version: String,
-    /// Status of the node that responds.
-    pub node: Status,
-    /// Members known to this node, or to the leader if the request has `leader=true`.
-    pub members: Members,
-    /// Number of keys on this node.
-    pub keys: u64,
-    /// Revision of the state on this node.
-    pub revision: u64,
-}
-
-/// Request to a node to join an existing cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct JoinRequest {
-    /// Peer address of a member, `host:port`.
-    pub member: String,
-}
-
-/// A node to add to the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NewMember {
-    /// Node id.
-    pub id: NodeId,
-    /// Unique id of the data directory, as shown in the status of the node.
-    pub uid: Uid,
-    /// Address for other members.
-    pub peer_addr: String,
-    /// Address for clients.
-    #[serde(default)]
-    pub client_addr: String,
-}
-
-/// Admin request for one member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MemberId {
-    /// Node id.
-    pub id: NodeId,
-}
-
-/// Request to replace a member with a new node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ReplaceRequest {
-    /// Id of the member to remove.
-    pub old: NodeId,
-    /// The node that replaces it.
-    pub new: NewMember,
-}
-
-/// Request to change attributes of a member.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AttributesRequest {
-    /// Id of the member.
-    pub id: NodeId,
-    /// The attributes to change.
-    pub attributes: AttributesChange,
-}
-
-/// Request to change which voters must agree.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RuleRequest {
-    /// The kind of rule, such as `copies=2`.
-    pub rule: QuorumRule,
-}
-
-/// Request to change the set of voters.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VotersRequest {
-    /// Ids of all voters after the change.
-    pub voters: BTreeSet<NodeId>,
-}
-
-/// Request to create an access token. The client chooses the secret, and sends only its digest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NewToken {
-    /// The SHA-256 digest of the secret text, in hexadecimal.
-    pub digest: String,
-    /// What the token allows.
-    pub role: TokenRole,
-    /// The token covers only keys with this prefix; empty for all keys.
-    #[serde(default)]
-    pub prefix: String,
-}
-
-/// Request to revoke an access token.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RevokeRequest {
-    /// Id of the token.
-    pub id: String,
-}
-
-/// An access token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenInfo {
-    /// Id of the token.
-    pub id: String,
-    /// What the token allows.
-    pub role: TokenRole,
-    /// The token covers only keys with this prefix.
-    pub prefix: String,
-}
-
-/// All access tokens.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenList {
-    /// The tokens, by id.
-    pub tokens: Vec<TokenInfo>,
-}
-
-/// Response to an admin request that returns no data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
-    /// Always true; failures have an error status.
-    pub ok: bool,
-}
-
-/// Response to a snapshot request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotReply {
-    /// Last log index that the snapshot covers.
-    pub index: u64,
-}
-
-/// Whether a failed request may have changed something.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    /// Nothing was changed, and nothing will be.
-    NotAccepted,
-    /// The request may have been applied, or may still be.
-    Unknown,
-}
-
-/// Body of a response with an error status.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ErrorBody {
-    /// Kind of error, for programs.
-    pub code: String,
-    /// Whether the request may have changed something.
-    pub outcome: Outcome,
-    /// Cause and remedy, for people.
-    pub error: String,
-    /// Delay before a retry in milliseconds, if the server is overloaded or starting.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retry_after_ms: Option<u64>,
-    /// If the code is `expired`: the index to put into the id of the request before it is sent again.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub index: Option<u64>,
-}
-
 /// Why a [`Blob`] is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BlobError {
@@ -425,12 +245,6 @@ impl From<&Expect> for Expected {
             Expect::Revision(revision) => Self::Revision(*revision),
             Expect::Value(bytes) => Self::Value(bytes.as_ref().into()),
         }
-    }
-}
-
-impl From<&Token> for TokenInfo {
-    fn from(token: &Token) -> Self {
-        Self { id: token.digest.id().to_string(), role: token.role, prefix: token.prefix.clone() }
     }
 }
 

@@ -1,97 +1,46 @@
 //! The command `quorate`: runs a node of the key-value server, or sends requests to a cluster.
 
-mod admin;
-mod backup;
 mod bench;
 mod cluster;
 mod dataset;
 mod demo;
 mod dump;
-mod exit;
-mod files;
-mod first_token;
-mod ignored;
 mod kv;
 mod load;
-mod logger;
 mod migrate;
-mod output;
-mod parse;
-mod recover;
-mod serve;
 #[cfg(feature = "testing")]
 pub mod simulated;
-mod status;
 mod table;
-mod tls;
-mod token;
-mod traces;
-mod waiting;
 
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
-use quorate_node::input;
-use quorate_node::tls::{ClientTls, TlsError};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use quorate_service::cli::{self as service, Reach, admin, backup, exit, files, output, parse};
 
-use crate::cli::exit::{CODES, Exit, Failure};
+use crate::cli::exit::{CODES, Failure};
 use crate::client::Client;
-use crate::config::{AddressError, LISTEN, server_address};
-use crate::descriptors;
-use crate::secret::Secret;
-
-/// Time after which a command gives up if no server can be reached, unless `--timeout` is given.
-const UNREACHABLE_MAX: Duration = Duration::from_secs(2);
-
-/// The beginning of an address that needs `--ca`.
-const HTTPS: &str = "https://";
+use crate::node::KeyValueApplication;
 
 /// Replicated key-value store that survives the loss of any minority of its nodes
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, after_help = CODES)]
 struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: service::Global,
     #[command(subcommand)]
     command: Command,
 }
 
-/// Options for requests to a cluster, accepted by all commands.
-#[derive(Debug, Clone, Args)]
-struct Global {
-    /// Client addresses of nodes, separated by commas; one node that responds is enough [default: 127.0.0.1:7400]
-    #[arg(
-        long, short, global = true, value_name = "HOST:PORT", value_delimiter = ',',
-        value_parser = server_in_list
-    )]
-    server: Vec<String>,
-    /// Connect over HTTPS, to servers with a certificate of the authorities in this file
-    #[arg(long, global = true, value_name = "FILE", value_parser = authorities)]
-    ca: Option<ClientTls>,
-    /// File with an access token, as `quorate token create` prints it [default: the token in QUORATE_TOKEN]
-    #[arg(long, global = true, value_name = "FILE")]
-    token_file: Option<PathBuf>,
-    /// The access token, which is not an argument, because others can see those.
-    #[arg(skip)]
-    token: Option<Secret>,
-    /// Timeout of a request in seconds, including retries
-    #[arg(long, global = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout: Option<u64>,
-    /// Print results and errors as JSON, and no notes or warnings
-    #[arg(long, global = true)]
-    json: bool,
-}
+/// Options for requests to a cluster.
+struct Global(service::Global);
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node
-    Serve(Box<serve::ServeArgs>),
-    /// Bootstrap a cluster with the node at --server as its first member
-    Init,
-    /// Join the node at --server to an existing cluster
-    Join(admin::JoinArgs),
+    #[command(flatten)]
+    Service(service::Command),
     /// Set a key
     Put(kv::PutArgs),
     /// Print the value of a key
@@ -104,33 +53,10 @@ enum Command {
     Cas(kv::CasArgs),
     /// Print changes as they happen
     Watch(kv::WatchArgs),
-    /// Show role, term, applied index, lag and last contact of all members
-    Status(status::StatusArgs),
-    /// Add, promote, remove or replace members
-    #[command(subcommand)]
-    Member(admin::MemberCommand),
-    /// Transfer leadership to another voter
-    TransferLeader(admin::IdArgs),
-    /// Take a snapshot on the node at --server
-    Snapshot,
-    /// Write everything to a file, while the cluster runs
-    Backup(backup::BackupArgs),
-    /// Create a new cluster from a backup
-    Restore(backup::RestoreArgs),
     /// Print keys and values as text, to edit or to load them elsewhere
     Dump(dump::DumpArgs),
     /// Set the keys in a text file that `dump` printed
     Load(dump::LoadArgs),
-    /// Create, list and revoke access tokens, with which clients prove what they may do
-    #[command(subcommand)]
-    Token(token::TokenCommand),
-    /// Create certificates, with which members prove who they are
-    #[command(subcommand)]
-    Tls(tls::TlsCommand),
-    /// Show what stopped nodes hold, to find the newest log after the loss of a quorum
-    Inspect(recover::InspectArgs),
-    /// Make a stopped node the only member of a new cluster, after the loss of a quorum
-    Recover(recover::RecoverArgs),
     /// Measure write throughput and latency
     Bench(bench::BenchArgs),
     /// Move the data of an openraft cluster to new data directories
@@ -140,164 +66,54 @@ enum Command {
 }
 
 impl Command {
-    /// Whether the command sends requests to `--server`.
-    fn uses_servers(&self) -> bool {
+    fn reach(&self) -> Reach {
         match self {
-            Self::Dump(args) => args.from.is_none(),
-            Self::Serve(_)
-            | Self::Restore(_)
-            | Self::Tls(_)
-            | Self::Inspect(_)
-            | Self::Recover(_)
-            | Self::Migrate(_)
-            | Self::Demo(_) => false,
-            _ => true,
+            Self::Service(command) => command.reach(),
+            Self::Dump(args) if args.from.is_some() => Reach::Offline,
+            Self::Migrate(_) | Self::Demo(_) => Reach::Offline,
+            Self::Watch(_) | Self::Dump(_) | Self::Load(_) | Self::Bench(_) => Reach::Long,
+            _ => Reach::Short,
         }
-    }
-
-    /// Whether the command is for the first node in `--server` alone.
-    fn is_for_one_node(&self) -> bool {
-        matches!(self, Self::Init | Self::Join(_) | Self::Snapshot)
-    }
-
-    /// Whether the command ends as soon as its requests are answered.
-    fn is_short(&self) -> bool {
-        self.uses_servers()
-            && !matches!(
-                self,
-                Self::Watch(_) | Self::Backup(_) | Self::Dump(_) | Self::Load(_) | Self::Bench(_)
-            )
     }
 }
 
 impl Global {
     /// Creates a client for `--server`. Its request timeout is `--timeout`, or `default` if that is not given.
     fn client(&self, default: Duration) -> Client {
-        let client = Client::new(self.server.iter().cloned(), self.timeout(default));
-        let client = self.ca.clone().map_or(client.clone(), |ca| client.with_tls(ca));
-        let client = self.token.as_ref().map_or(client.clone(), |token| client.with_token(token));
-        // Give up early: an unreachable address is more often a typo than a node that is starting. An explicit
-        // --timeout waits for such a node.
-        if self.timeout.is_none() { client.with_unreachable_max(UNREACHABLE_MAX) } else { client }
-    }
-
-    /// Completes the options for requests: checks the addresses, and reads the access token.
-    fn prepare(&mut self, command: &Command) -> Result<(), Failure> {
-        self.server = if self.server.is_empty() { vec![LISTEN.to_owned()] } else { entries(&self.server) };
-        if command.is_for_one_node() {
-            self.server.truncate(1);
-        }
-        for server in &mut self.server {
-            if let Some(address) = server.strip_prefix(HTTPS) {
-                if self.ca.is_none() {
-                    let error = format!("{server} needs --ca with the certificate of the server's authority");
-                    return Err(Failure::new(Exit::Usage, "config", error));
-                }
-                *server = address.to_owned();
-            }
-        }
-        self.read_token()
-    }
-
-    /// Reads the access token, if there is one.
-    fn read_token(&mut self) -> Result<(), Failure> {
-        self.token = match (&self.token_file, std::env::var("QUORATE_TOKEN")) {
-            (Some(file), _) => Some(Secret::read(file)?),
-            (None, Ok(text)) if !text.is_empty() => Some(Secret::parse(&text).map_err(|error| {
-                Failure::new(Exit::Usage, "config", format!("the variable QUORATE_TOKEN: {error}"))
-            })?),
-            _ => None,
-        };
-        Ok(())
-    }
-
-    fn timeout(&self, default: Duration) -> Duration {
-        self.timeout.map_or(default, Duration::from_secs)
+        Client::over(self.0.client(default))
     }
 }
 
-/// Checks the addresses between two commas, which spaces or semicolons may separate. Returns them with spaces between them.
-fn server_in_list(text: &str) -> Result<String, AddressError> {
-    let checked = input::list(text).map(|text| match text.strip_prefix(HTTPS) {
-        Some(rest) => server_address(rest).map(|address| format!("{HTTPS}{address}")),
-        None => server_address(text),
-    });
-    Ok(checked.collect::<Result<Vec<_>, _>>()?.join(" "))
-}
+impl Deref for Global {
+    type Target = service::Global;
 
-/// The entries of an option that takes a list.
-fn entries(lists: &[String]) -> Vec<String> {
-    lists.iter().flat_map(|list| input::list(list)).map(str::to_owned).collect()
-}
-
-fn authorities(file: &str) -> Result<ClientTls, TlsError> {
-    ClientTls::open(Path::new(file))
+    fn deref(&self) -> &service::Global {
+        &self.0
+    }
 }
 
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {
-    let cli = parse::parse(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit());
-    descriptors::raise_limit();
-    let json = cli.global.json;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let result = match runtime {
-        Ok(runtime) => {
-            let result = runtime.block_on(run(cli));
-            // Do not wait for the remaining tasks: their results are not needed, and they may wait for their peers.
-            runtime.shutdown_background();
-            result
-        }
-        Err(error) => Err(Failure::from(error)),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(json).into(),
-    }
+    let arguments: Vec<_> = std::env::args_os().collect();
+    let cli: Cli = parse::parse(Cli::command(), &arguments).unwrap_or_else(|error| error.exit());
+    service::finish(cli.global.json, run(cli))
 }
 
-/// Runs a command. Says which options it ignores, and what it is waiting for if it takes long.
-async fn run(Cli { mut global, command }: Cli) -> Result<(), Failure> {
-    // With --json, scripts read standard error as one value. That of a node is a log in any case.
-    if !global.json || matches!(command, Command::Serve(_)) {
-        for warning in ignored::of_command(&global, &command) {
-            output::note(&format!("warning: {warning}"));
-        }
-    }
-    if command.uses_servers() {
-        global.prepare(&command)?;
-    }
-    let tells = !global.json && command.is_short();
-    let mut work = Box::pin(carry_out(&global, command));
-    tokio::select! {
-        result = &mut work => return result,
-        reason = waiting::reason(&global), if tells => output::note(&reason),
-    }
-    work.await
+async fn run(Cli { global, command }: Cli) -> Result<(), Failure> {
+    service::run(global, command.reach(), |global| async { carry_out(&Global(global), command).await }).await
 }
 
 async fn carry_out(global: &Global, command: Command) -> Result<(), Failure> {
     match command {
-        Command::Serve(args) => serve::run(*args).await,
-        Command::Init => admin::init(global).await,
-        Command::Join(args) => admin::join(global, args).await,
+        Command::Service(command) => command.carry_out(global, Arc::new(KeyValueApplication)).await,
         Command::Put(args) => kv::put(global, args).await,
         Command::Get(args) => kv::get(global, args).await,
         Command::Delete(args) => kv::delete(global, args).await,
         Command::Range(args) => kv::range(global, args).await,
         Command::Cas(args) => kv::cas(global, args).await,
         Command::Watch(args) => kv::watch(global, args).await,
-        Command::Status(args) => status::run(global, args).await,
-        Command::Member(command) => admin::member(global, command).await,
-        Command::TransferLeader(args) => admin::transfer_leader(global, args).await,
-        Command::Snapshot => admin::snapshot(global).await,
-        Command::Backup(args) => backup::backup(global, args).await,
-        Command::Restore(args) => backup::restore(global, args).await,
         Command::Dump(args) => dump::dump(global, args).await,
         Command::Load(args) => dump::load(global, args).await,
-        Command::Token(command) => token::run(global, command).await,
-        Command::Tls(command) => tls::run(global, command),
-        Command::Inspect(args) => recover::inspect(global, args).await,
-        Command::Recover(args) => recover::recover(global, args).await,
         Command::Bench(args) => bench::run(global, args).await,
         Command::Migrate(args) => migrate::run(global, args).await,
         Command::Demo(args) => demo::run(global, args).await,
@@ -307,8 +123,6 @@ async fn carry_out(global: &Global, command: Command) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-
-    use clap::CommandFactory as _;
 
     use super::*;
 
@@ -327,10 +141,31 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_servers_has_any_separator() {
-        let cli = Cli::try_parse_from(["quorate", "status", "-s", "a:1 http://b:2/;c:3,\r\nd:4\n,"]).unwrap();
-        assert_eq!(entries(&cli.global.server), ["a:1", "b:2", "c:3", "d:4"]);
-        assert!(Cli::try_parse_from(["quorate", "status", "-s", "a:1 b"]).is_err());
+    fn a_command_names_the_options_that_it_ignores() {
+        for (line, ignored) in [
+            ("serve", ""),
+            (
+                "serve --json -s 127.0.0.1:7400 --timeout 3 --token-file t",
+                "--server --token-file --timeout --json",
+            ),
+            ("get k --json -s a:1,b:1 --timeout 3 --token-file t", ""),
+            ("recover --data d --json --timeout 3", "--timeout"),
+            ("restore --from f --data d -s a:1", "--server"),
+            ("inspect d -s a:1", "--server"),
+            ("migrate --from a --to b --member 1=a:1 -s a:1", "--server"),
+            ("tls init -s a:1", "--server"),
+            ("demo -s a:1", "--server"),
+            ("dump -s a:1", ""),
+            ("dump --from f -s a:1", "--server"),
+            ("init -s a:1,", ""),
+            ("init -s a:1,b:1", "--server"),
+            ("snapshot -s a:1,b:1", "--server"),
+        ] {
+            let cli = Cli::try_parse_from(["quorate"].into_iter().chain(line.split(' '))).unwrap();
+            let warnings = service::ignored::of_command(&cli.global, cli.command.reach());
+            let names: Vec<_> = warnings.iter().filter_map(|warning| warning.split(' ').next()).collect();
+            assert_eq!(names.join(" "), ignored, "{line}");
+        }
     }
 
     /// Whether this is the argument that a release showed as `--flag`, `--option <VALUE>` or `1 <FIRST>`.

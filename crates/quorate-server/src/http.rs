@@ -1,68 +1,33 @@
 //! HTTP server of a node: key-value API, admin API, metrics and health checks, all usable with `curl`, and a page for
 //! browsers.
 //!
-//! A request passes `listener`, `websites`, `authorize` and `admit`, and then reaches its handler, which `routes` names. `error` has
-//! all error responses.
+//! The routes for keys are here. [`quorate_service`] has the others, and what a request passes before its handler.
 
-mod admin;
-mod admit;
 mod app;
 mod authorize;
-mod backup;
-mod body;
 mod conditions;
 mod error;
-mod head;
-mod headers;
-mod json;
 mod kv;
-mod listener;
-mod memory;
-mod metrics;
-mod pace;
-mod page;
 mod query;
-mod reconnect;
 mod routes;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod testing;
-mod vouch;
 mod watch;
-mod websites;
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::Request;
-use axum::http::{StatusCode, header};
-use axum::middleware::from_fn;
-use axum::routing::get;
-use quorate::AsyncRuntime as _;
-use quorate::impls::TokioRuntime;
 use quorate_node::Node;
 use quorate_node::tls::ServerTls;
+use quorate_service::http::{
+    self as service, Port, RETRY_AFTER_MS, UNBUFFERED, closed, headers, json, memory,
+};
 use tokio::net::TcpListener;
-use tokio::sync::watch::{Receiver, Sender};
-use tokio::task::JoinHandle;
 
-use self::app::App;
-use self::authorize::Authorizer;
-use self::error::ApiError;
-use self::listener::Limits;
-pub(crate) use self::listener::Port;
-use self::memory::Memory;
-use self::websites::SiteGuard;
+pub(crate) use self::routes::PROFILE;
 use crate::backups::Backups;
 use crate::machine::KeyValue;
 use crate::node::KeyValueNode;
-
-/// Delay before a retry that an overloaded server suggests.
-const RETRY_AFTER_MS: u64 = 100;
-
-/// The header that tells nginx to pass a stream on as it comes.
-const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
 /// HTTP server of a node, which runs from the start of the process.
 ///
@@ -70,47 +35,18 @@ const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 /// the process is alive and the node is starting.
 #[derive(Debug)]
 pub struct Server {
-    routes: Arc<Routes>,
-    closing: Sender<bool>,
-    serving: JoinHandle<()>,
-    memory: Arc<Memory>,
-    backups: Arc<Backups>,
-    /// Whether clients wait for the first access token.
-    is_locked: Arc<AtomicBool>,
-    /// Whether only this machine can connect.
-    is_local: bool,
-}
-
-/// Routers for the states of the server.
-#[derive(Debug)]
-struct Routes {
-    node: OnceLock<(SiteGuard, Router)>,
-    starting: Router,
-    full: Router,
+    service: service::Server,
 }
 
 impl Server {
     /// Serves clients on this socket, over HTTP.
     pub fn start(listener: TcpListener) -> Self {
-        Self::start_with(Port::Tcp(listener), None)
+        Self { service: service::Server::start_with(Port::Tcp(listener), None, &PROFILE) }
     }
 
     /// Serves clients on this socket, over HTTPS.
     pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self::start_with(Port::Tcp(listener), Some(tls))
-    }
-
-    pub(crate) fn start_with(listener: Port, tls: Option<ServerTls>) -> Self {
-        let routes = Arc::new(Routes::new());
-        let is_local = listener.address().is_ok_and(|address| address.ip().is_loopback());
-        let closing = Sender::new(false);
-        let limits = Limits::default();
-        let memory = Memory::allowed();
-        let serving =
-            listener::serve(listener, tls, routes.clone(), limits, memory.clone(), closing.subscribe());
-        let serving = TokioRuntime::spawn(serving);
-        let (backups, is_locked) = Default::default();
-        Self { routes, closing, serving, memory, backups, is_locked, is_local }
+        Self { service: service::Server::start_with(Port::Tcp(listener), Some(tls), &PROFILE) }
     }
 
     /// Passes requests to the node from now on. Only the first call has an effect.
@@ -120,78 +56,27 @@ impl Server {
 
     /// As [`open`](Self::open), for a node whose state may be on disk.
     pub fn open_any(&self, node: KeyValueNode) {
-        self.routes.node.get_or_init(|| {
-            let guard = SiteGuard::new(&node.member().client_addr, self.is_local);
-            let authorizer = Authorizer::new(&node, self.is_locked.clone());
-            let app = App::new(
-                node,
-                authorizer,
-                self.memory.clone(),
-                self.backups.clone(),
-                self.closing.subscribe(),
-            );
-            (guard, routes::router(app))
-        });
+        self.service.host(Arc::new(node));
     }
 
     /// Rejects clients while the cluster has no access token, until [`unlock`](Self::unlock). Only requests that form a cluster
     /// or show how it is are served without a token. To be called before [`open`](Self::open).
     pub fn lock(&self) {
-        self.is_locked.store(true, Ordering::SeqCst);
+        self.service.lock();
     }
 
     /// Lets every client do everything again while the cluster has no access token.
     pub fn unlock(&self) {
-        self.is_locked.store(false, Ordering::SeqCst);
+        self.service.unlock();
     }
 
     /// The results of scheduled backups, which the metrics show.
     pub fn backups(&self) -> Arc<Backups> {
-        self.backups.clone()
+        Arc::new(Backups { shared: self.service.backups() })
     }
 
     /// Stops accepting connections, ends watches, and waits for the requests in progress.
     pub async fn close(self) {
-        self.closing.send_replace(true);
-        if let Err(error) = self.serving.await {
-            tracing::warn!(%error, "the HTTP server failed while shutting down");
-        }
+        self.service.close().await;
     }
-}
-
-impl Routes {
-    fn new() -> Self {
-        let starting = page::routes()
-            .route("/healthz", get(async || "starting\n"))
-            .route("/readyz", get(async || (StatusCode::SERVICE_UNAVAILABLE, "starting\n")))
-            .route("/metrics", get(metrics::render_starting))
-            .fallback(async || ApiError::starting());
-        let full = Router::new().fallback(async || ApiError::full());
-        Self { node: OnceLock::new(), starting, full }
-    }
-
-    /// Answers every request with this error, and closes its connection.
-    fn refusing(error: fn() -> ApiError) -> Self {
-        let router = Router::new().fallback(async move || ([(header::CONNECTION, "close")], error()));
-        Self { node: OnceLock::new(), starting: router.clone(), full: router }
-    }
-
-    /// Returns the router for a request. Health checks work on every connection, so that a process is not killed for
-    /// having too many clients.
-    fn of<B>(&self, request: &Request<B>, is_served: bool) -> Router {
-        let router = match self.node.get() {
-            _ if !is_served && !["/healthz", "/readyz"].contains(&request.uri().path()) => self.full.clone(),
-            Some((guard, node)) => match guard.check(request.method(), request.headers()) {
-                Ok(()) => node.clone(),
-                Err(error) => Router::new().fallback(async || error),
-            },
-            None => self.starting.clone(),
-        };
-        if reconnect::is_event_source(request) { router.layer(from_fn(reconnect::as_event)) } else { router }
-    }
-}
-
-async fn closed(mut closing: Receiver<bool>) {
-    // An error means that the sender was dropped, which also closes the server.
-    let _ = closing.wait_for(|closing| *closing).await;
 }

@@ -1,7 +1,8 @@
 //! Replicated key-value server: an application of [`quorate_node`], its HTTP API, and a client for that API.
 //!
 //! The command `quorate` is in this crate too. Each server node is a [`machine::KeyValue`], or the same
-//! state on disk, behind a [`quorate_node::Node`], served over [`http`]. The [`client`] sends requests to a cluster of such nodes, and
+//! state on disk, behind a [`quorate_node::Node`], served over [`http`]. What is not about keys and values comes from [`quorate_service`].
+//! The [`client`] sends requests to a cluster of such nodes, and
 //! [a page](docs::http) describes them for programs in other languages. The manual for operators is [`docs::production`]
 //! and [`docs::trouble`].
 // `cli::output` escapes what is printed.
@@ -12,20 +13,19 @@ pub mod access;
 pub mod api;
 #[cfg(feature = "http")]
 pub mod backups;
-#[cfg_attr(
-    not(all(feature = "http", feature = "disk")),
-    expect(dead_code, reason = "each feature has some buffers")
-)]
-mod budget;
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub mod cli;
 #[cfg(feature = "http")]
 pub mod client;
+/// Limits on file descriptors, which client connections share with the log, the snapshots and the other members.
 #[cfg(feature = "http")]
-pub mod config;
-#[cfg(feature = "http")]
-pub mod descriptors;
+pub mod descriptors {
+    /// Raises the soft descriptor limit to what a server with all its connections needs, as far as the hard limit allows.
+    pub fn raise_limit() {
+        quorate_service::descriptors::raise_limit();
+    }
+}
 #[cfg(feature = "disk")]
 pub mod disk;
 /// Guides.
@@ -55,11 +55,12 @@ pub mod node;
 #[cfg(feature = "http")]
 pub mod old_store;
 mod rules;
-#[cfg(feature = "http")]
-pub mod secret;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub use http::testing;
 mod snapshot;
-mod tokens;
 pub mod watch;
+
+use quorate_service::{access as tokens, budget};
+#[cfg(feature = "http")]
+pub use quorate_service::{config, secret};

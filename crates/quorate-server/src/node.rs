@@ -3,10 +3,10 @@
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
-#[cfg(feature = "disk")]
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 #[cfg(feature = "disk")]
 use quorate::AsyncRuntime as _;
 #[cfg(feature = "disk")]
@@ -18,7 +18,8 @@ use quorate_node::{
 };
 #[cfg(feature = "disk")]
 use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, recover_on_disk, restore_on_disk};
-use serde::{Deserialize, Serialize};
+use quorate_service::application::{Application, Hosted, Profile};
+pub use quorate_service::config::StatePlace;
 #[cfg(feature = "disk")]
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
@@ -28,19 +29,8 @@ use crate::access::Tokens;
 use crate::budget::Buffer;
 #[cfg(feature = "disk")]
 use crate::disk::KeyValueOnDisk;
+use crate::http::PROFILE;
 use crate::machine::{Command, KeyValue, Readable, Response};
-
-/// Where a node keeps its state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum StatePlace {
-    /// In memory; fastest, but all keys and values must fit
-    Memory,
-    /// In a file in the data directory, which may be much larger than the memory
-    #[cfg(feature = "disk")]
-    Disk,
-}
 
 /// Maximum number of concurrent reads of a state on disk. Further ones wait, so that they leave threads for the log and for commands.
 #[cfg(feature = "disk")]
@@ -85,41 +75,50 @@ pub(crate) enum QueryError {
     State(#[from] io::Error),
 }
 
-impl StatePlace {
-    /// Where the state of a data directory is. A new one is for a state in memory.
-    pub fn of(data_dir: &Path) -> Self {
-        match quorate_node::has_state_on_disk(data_dir) {
-            #[cfg(feature = "disk")]
-            true => Self::Disk,
-            _ => Self::Memory,
-        }
+/// The key-value server, for the commands that all applications have.
+#[derive(Debug)]
+pub(crate) struct KeyValueApplication;
+
+impl Application for KeyValueApplication {
+    fn name(&self) -> &'static str {
+        "quorate"
     }
 
-    /// Restores a backup for a node with its state in this place, as [`restore`](quorate_node::restore). Blocks.
-    pub(crate) fn restore(
-        self,
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
+    }
+
+    fn places(&self) -> &'static [StatePlace] {
+        if cfg!(feature = "disk") { &[StatePlace::Memory, StatePlace::Disk] } else { &[StatePlace::Memory] }
+    }
+
+    fn start(
+        &self,
+        builder: Builder,
+        place: StatePlace,
+    ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>> {
+        Box::pin(async move { Ok(Arc::new(KeyValueNode::start(builder, place).await?) as _) })
+    }
+
+    fn restore(
+        &self,
+        place: StatePlace,
         file: &Path,
         dir: &Path,
         id: NodeId,
     ) -> Result<(ClusterId, BackupInfo), BackupError> {
-        match self {
-            Self::Memory => quorate_node::restore(file, dir, id, KeyValue::default()),
+        match place {
             #[cfg(feature = "disk")]
-            Self::Disk => restore_on_disk(file, dir, id, KeyValueOnDisk::open),
+            StatePlace::Disk => restore_on_disk(file, dir, id, KeyValueOnDisk::open),
+            _ => quorate_node::restore(file, dir, id, KeyValue::default()),
         }
     }
 
-    /// Recovers a node with its state in this place, as [`recover`](quorate_node::recover). Blocks.
-    pub(crate) fn recover(
-        self,
-        dir: &Path,
-        others: &[Survivor],
-        lose_entries: u64,
-    ) -> Result<Recovered, RecoverError> {
-        match self {
-            Self::Memory => quorate_node::recover(dir, others, lose_entries, KeyValue::default()),
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
+        match StatePlace::of(dir) {
             #[cfg(feature = "disk")]
-            Self::Disk => recover_on_disk(dir, others, lose_entries, KeyValueOnDisk::open),
+            StatePlace::Disk => recover_on_disk(dir, others, lose_entries, KeyValueOnDisk::open),
+            _ => quorate_node::recover(dir, others, lose_entries, KeyValue::default()),
         }
     }
 }
@@ -140,6 +139,10 @@ impl KeyValueNode {
                 let typed = Typed::Disk(node.clone(), Arc::new(Semaphore::new(reads)));
                 Ok(Self { node: node.untyped(), typed })
             }
+            _ => {
+                let cause = "this program was built without the feature `disk`, which a state on disk needs";
+                Err(StartError::Storage { cause: cause.to_owned() })
+            }
         }
     }
 
@@ -151,12 +154,6 @@ impl KeyValueNode {
             Typed::Disk(node, reads) => Typed::Disk(node.with_timeout(timeout), reads.clone()),
         };
         Self { node: self.node.with_timeout(timeout), typed }
-    }
-
-    /// As [`Node::propose`].
-    pub(crate) async fn propose(&self, command: Command) -> Result<Response, ProposeError> {
-        self.check(&command).await?;
-        either!(&self.typed, node => node.propose(command).await)
     }
 
     /// As [`Node::propose_for_client`].

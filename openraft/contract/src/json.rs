@@ -79,7 +79,7 @@ impl Family {
     pub(crate) fn surface_with(&self, name: &str, root: &str, with: &[&str]) -> Result<Surface, String> {
         let mut walk = self.walk(name, root)?;
         for krate in with.iter().filter_map(|name| self.crates.get(*name)) {
-            walk.impls(krate)?;
+            walk.impls(krate, |_| true)?;
         }
         Ok(walk.surface)
     }
@@ -87,6 +87,19 @@ impl Family {
     /// The public items and impls of a crate alone.
     pub(crate) fn own_surface(&self, name: &str) -> Result<Surface, String> {
         self.surface_with(name, name, &[name])
+    }
+
+    /// The public items of a crate, and the impls of the types that it re-exports from other crates of ours.
+    pub(crate) fn reexported_surface(&self, name: &str) -> Result<Surface, String> {
+        let mut walk = self.walk(name, name)?;
+        let types = std::mem::take(&mut walk.types);
+        for (_, krate) in self.crates.iter().filter(|(other, _)| *other != name) {
+            let is_reexported = |ty: &Value| {
+                types.contains(&(std::ptr::from_ref(krate), ty["resolved_path"]["id"].to_string()))
+            };
+            walk.impls(krate, is_reexported)?;
+        }
+        Ok(walk.surface)
     }
 
     /// The names of the items that a crate defines itself.
@@ -100,7 +113,8 @@ impl Family {
 
     fn walk(&self, name: &str, root: &str) -> Result<Walk<'_>, String> {
         let krate = self.crates.get(name).ok_or_else(|| format!("no JSON of `{name}`"))?;
-        let mut walk = Walk { family: self, surface: Surface::default(), open: Vec::new() };
+        let mut walk =
+            Walk { family: self, surface: Surface::default(), open: Vec::new(), types: BTreeSet::new() };
         let id = walk.keep(krate, &krate.json["root"].to_string());
         walk.item(Place { krate, id }, vec![root.to_owned()])?;
         Ok(walk)
@@ -135,6 +149,8 @@ struct Walk<'a> {
     surface: Surface,
     /// The modules being visited, to stop at a module that contains itself.
     open: Vec<(*const Crate, String)>,
+    /// The structs and enums that were found, each with the crate that defines it.
+    types: BTreeSet<(*const Crate, String)>,
 }
 
 impl<'a> Walk<'a> {
@@ -154,6 +170,9 @@ impl<'a> Walk<'a> {
             "constant" | "static" => Kind::Constant,
             _ => return Ok(()),
         };
+        if matches!(item_kind, Kind::Struct | Kind::Enum) {
+            self.types.insert((std::ptr::from_ref(place.krate), place.id.to_owned()));
+        }
         let reader = Reader { family: self.family, krate: place.krate };
         let mut item = reader.item(item_kind, path.clone(), inner)?;
         item.serde = serde(json);
@@ -321,13 +340,16 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Reads all impl blocks of a crate.
-    fn impls(&mut self, krate: &Crate) -> Result<(), String> {
+    /// Reads the impl blocks of a crate for the wanted types.
+    fn impls(&mut self, krate: &Crate, is_wanted: impl Fn(&Value) -> bool) -> Result<(), String> {
         let Some(index) = krate.json["index"].as_object() else { return Ok(()) };
         let reader = Reader { family: self.family, krate };
         for json in index.values() {
             let inner = &json["inner"]["impl"];
             if inner.is_null() || !inner["blanket_impl"].is_null() || inner["is_negative"] == true {
+                continue;
+            }
+            if !is_wanted(&inner["for"]) {
                 continue;
             }
             let (is_auto, name) = (inner["is_synthetic"] == true, inner["trait"]["path"].as_str());

@@ -72,6 +72,7 @@ impl Build {
                 "quorate-rt",
                 "quorate-rt-tokio",
                 "quorate-server",
+                "quorate-service",
             ],
         }
     }

@@ -28,9 +28,14 @@ pub(crate) fn compare(workspace: &Workspace) -> Result<bool, String> {
     let mut total = Comparison::default();
     for name in Build::All.packages() {
         let package = workspace.package(name).ok_or_else(|| format!("the crate `{name}` is missing"))?;
-        let today = items(&family, package, &aliases)?;
+        let mut today = items(&family, package, &aliases)?;
         let path = crate::folder().join("released").join(format!("{name}.txt"));
         let released = if path.exists() { read(&crate::read(&path)?) } else { Forms::new() };
+        // A type that has moved to another crate, and is re-exported, keeps its methods and traits.
+        let moved = normal::forms(&family.reexported_surface(&package.library)?, &aliases);
+        for (key, form) in moved.into_iter().filter(|(key, _)| released.contains_key(key)) {
+            today.entry(key).or_insert(form);
+        }
         let mut comparison = Comparison::of(&released, &today, &BTreeSet::new(), &mut Deliberate::default());
         comparison.lines = released.len();
         let new = today.keys().filter(|key| !released.contains_key(*key)).count();

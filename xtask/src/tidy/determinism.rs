@@ -22,8 +22,8 @@ const ZONES: &[&str] = &[
     "crates/quorate-server/src/machine.rs",
     "crates/quorate-server/src/rules.rs",
     "crates/quorate-server/src/snapshot.rs",
-    "crates/quorate-server/src/tokens.rs",
     "crates/quorate-server/src/watch.rs",
+    "crates/quorate-service/src/access.rs",
     "proof/quorate-sim/src/",
 ];
 
@@ -62,8 +62,8 @@ const WALL_CLOCK_READERS: &[&str] = &[
     "crates/quorate-node/src/site/simulated/machine.rs",
     "crates/quorate-node/src/site/simulated/process.rs",
     "crates/quorate-node/src/tls.rs",
-    "crates/quorate-server/src/backups.rs",
-    "crates/quorate-server/src/cli/traces.rs",
+    "crates/quorate-service/src/backups.rs",
+    "crates/quorate-service/src/cli/traces.rs",
     "openraft/quorate-legacy/src/network_v1/sender.rs",
     "proof/quorate-chaos/src/main.rs",
     "proof/quorate-life/src/main.rs",

@@ -12,6 +12,7 @@ const TABLE: &str = "crates/quorate-server/docs/limits.md";
 /// Beginnings of the paths of files whose maximum sizes and numbers need a row.
 const FACING_USERS: &[&str] = &[
     "server/",
+    "service/",
     "node/address.rs",
     "node/input.rs",
     "node/show.rs",
@@ -22,19 +23,20 @@ const FACING_USERS: &[&str] = &[
 
 /// Beginnings of `path NAME` of the maximums among them at which nothing is refused.
 const INTERNAL: &[&str] = &[
-    "server/cli/files.rs LINKS_MAX",
     "server/cli/load.rs LATENCY_US_MAX",
-    "server/cli/logger.rs",
-    "server/cli/traces.rs",
     "server/client",
-    "server/config.rs COMMAND_BYTES_MAX",
     "server/disk",
-    "server/http/authorize.rs QUESTIONS_MAX",
-    "server/http/listener.rs BUFFER_BYTES_MAX",
-    "server/http/listener.rs UNSENT_BYTES_MAX",
-    "server/http/vouch.rs",
     "server/node.rs DISK_READS_MAX",
     "server/watch.rs BATCH_",
+    "service/cli/files.rs LINKS_MAX",
+    "service/cli/logger.rs",
+    "service/cli/traces.rs",
+    "service/client",
+    "service/config.rs COMMAND_BYTES_MAX",
+    "service/http/authorize.rs QUESTIONS_MAX",
+    "service/http/listener.rs BUFFER_BYTES_MAX",
+    "service/http/listener.rs UNSENT_BYTES_MAX",
+    "service/http/vouch.rs",
 ];
 
 const UNITS: &[(&str, u64)] = &[("bytes", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("s", 1)];

@@ -81,7 +81,7 @@ impl Cluster {
         for process in others {
             let request = JoinRequest { member: founder.peer_addr.clone() };
             let Done { .. } = self.client.pinned(&process.client_addr).admin("join", &request).await?;
-            promote_when_ready(&self.client, process.id, PROMOTE_TIMEOUT).await?;
+            promote_when_ready(self.client.service(), process.id, PROMOTE_TIMEOUT).await?;
         }
         Ok(())
     }

@@ -17,12 +17,12 @@ use hyper::{Request, StatusCode};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::sessions::RequestId;
+use quorate_service::client::http::{Http, NO_RESPONSE, NoResponse, Response, unsent};
+use quorate_service::client::served_within;
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use super::http::{Http, NO_RESPONSE, NoResponse, Response};
-use super::served_within;
 use crate::api::{
     BATCH_FORMAT, BATCH_HEADER, BATCH_MAX, BatchReply, CLUSTER_HEADER, LEADER_HEADER, TIMEOUT_HEADER, Write,
 };
@@ -282,11 +282,6 @@ impl Batch {
 /// The error for an operation that was not sent, because earlier requests took too long.
 fn too_late() -> NoResponse {
     NoResponse { is_unseen: true, cause: "it did not respond to earlier requests in time".to_owned() }
-}
-
-/// The error for a request that cannot be built.
-pub(super) fn unsent(error: impl ToString) -> NoResponse {
-    NoResponse { is_unseen: true, cause: error.to_string() }
 }
 
 impl Target {

@@ -100,7 +100,7 @@ impl WatchStream {
             Ok(Ok(None)) => "the server closed the connection".to_owned(),
             Ok(Err(cause)) => cause,
             Err(_) => {
-                self.client.route().leave(server);
+                self.client.service.route().leave(server);
                 "no progress events".to_owned()
             }
         };
@@ -114,21 +114,14 @@ impl WatchStream {
         let after = self.after.map(|after| after.to_string());
         let mut query = vec![("prefix", self.prefix.as_str())];
         query.extend(after.as_deref().map(|after| ("after", after)));
-        let call = Call {
-            method: Method::GET,
-            path: "/v1/watch",
-            query,
-            body: None,
-            kind: Kind::Stream,
-            operation: None,
-        };
-        let mut others = self.client.route().len().saturating_sub(1);
+        let call = Call { method: Method::GET, path: "/v1/watch", query, body: None, kind: Kind::Stream };
+        let mut others = self.client.service.route().len().saturating_sub(1);
         let (server, response) = loop {
-            let asked = self.client.route().current();
-            match self.client.send(&call).await {
+            let asked = self.client.service.route().current();
+            match self.client.send(&call, None).await {
                 Err(ClientError::Refused(body)) if body.code == "dropped" && others > 0 => {
                     others = others.saturating_sub(1);
-                    self.client.route().leave(&asked);
+                    self.client.service.route().leave(&asked);
                 }
                 answer => break answer?,
             }

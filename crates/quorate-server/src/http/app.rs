@@ -1,25 +1,25 @@
-//! What handlers get: the node, the client's time limit, and the id that it gave to a write.
+//! What the handlers for keys get, and what the other routes need from the key-value state.
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
+use axum::Router;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue};
-use axum::response::Response;
-use quorate_node::sessions::RequestId;
-use quorate_node::{LeadershipWatch, Node};
+use futures_util::future::BoxFuture;
+use quorate_node::Node;
+use quorate_service::application::{Hosted, TokenChange, TokenRequest, TokenSource};
+use quorate_service::http::app::{self as service, time_limit};
+pub(super) use quorate_service::http::app::{Requested, request_id};
 use tokio::sync::watch::Receiver;
 
 use super::authorize::Authorizer;
 use super::error::ApiError;
-use super::memory::Memory;
-use super::page::Live;
-use super::vouch::Vouchers;
+use super::kv::unexpected;
+use super::routes::router;
 use super::watch::Watches;
-use crate::api::{CLUSTER_HEADER, LEADER_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
-use crate::backups::Backups;
+use crate::access::AccessError;
+use crate::machine::{Command, Response, check_key};
 use crate::node::KeyValueNode;
 
 /// State shared by all request handlers. Each request clones it several times.
@@ -27,54 +27,61 @@ use crate::node::KeyValueNode;
 pub(super) struct App(Arc<Shared>);
 
 pub(super) struct Shared {
+    pub(super) service: service::App,
     pub(super) node: KeyValueNode,
     pub(super) authorizer: Authorizer,
-    pub(super) vouchers: Vouchers,
-    pub(super) leadership: LeadershipWatch,
-    pub(super) memory: Arc<Memory>,
     pub(super) watches: Watches,
-    pub(super) live: Live,
-    pub(super) backups: Arc<Backups>,
     pub(super) closing: Receiver<bool>,
 }
 
-impl App {
-    pub(super) fn new(
-        node: KeyValueNode,
-        authorizer: Authorizer,
-        memory: Arc<Memory>,
-        backups: Arc<Backups>,
-        closing: Receiver<bool>,
-    ) -> Self {
-        Self(Arc::new(Shared {
-            authorizer,
-            vouchers: Vouchers::new(&node),
-            leadership: node.leadership(),
-            node,
-            memory,
+impl Hosted for KeyValueNode {
+    fn node(&self) -> &Node<()> {
+        self
+    }
+
+    fn routes(&self, service: &service::App) -> Router {
+        router(App(Arc::new(Shared {
+            service: service.clone(),
+            node: self.clone(),
+            authorizer: Authorizer::new(self),
             watches: Watches::default(),
-            live: Live::default(),
-            backups,
-            closing,
-        }))
+            closing: service.closing.clone(),
+        })))
     }
 
-    /// Names the leader in a response, so that the client can go there.
-    pub(super) fn with_leader(&self, mut response: Response) -> Response {
-        if let Some(address) = self.elsewhere() {
-            response.headers_mut().insert(LEADER_HEADER, address);
-            let cluster = self.node.cluster_id().and_then(|id| HeaderValue::try_from(id.to_string()).ok());
-            response.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
-        }
-        response
+    fn tokens(&self) -> TokenSource {
+        let tokens = self.watch_tokens();
+        Arc::new(move || tokens.borrow().clone())
     }
 
-    /// Returns the client address of the leader, if that is another node with which this one has contact.
-    fn elsewhere(&self) -> Option<HeaderValue> {
-        // The leader itself answers most requests, and needs no closer look.
-        self.leadership.current().filter(|leader| !leader.here)?;
-        let address = self.node.leader()?.member?.client_addr;
-        if address.is_empty() { None } else { HeaderValue::try_from(address).ok() }
+    fn change_tokens(
+        &self,
+        request: TokenRequest,
+    ) -> BoxFuture<'_, Result<Result<(), AccessError>, ApiError>> {
+        Box::pin(async move {
+            let mut command = match request.change {
+                TokenChange::Create(token) => {
+                    if !token.prefix.is_empty() {
+                        check_key(&token.prefix)?;
+                    }
+                    Command::CreateToken(token)
+                }
+                TokenChange::Revoke(id) => Command::RevokeToken(id),
+                TokenChange::AddAdmin(digest) => Command::AddAdmin(digest),
+            };
+            if let Some(token) = request.by {
+                command = Command::As { token, command: Box::new(command) };
+            }
+            match self.with_timeout(request.within).propose_for_client(request.id, command).await? {
+                Response::Done => Ok(Ok(())),
+                Response::Refused(error) => Ok(Err(error)),
+                other => Err(unexpected(other)),
+            }
+        })
+    }
+
+    fn size(&self) -> Option<(u64, u64)> {
+        Some(KeyValueNode::size(self))
     }
 }
 
@@ -93,48 +100,15 @@ impl FromRequestParts<App> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
-        let limit = time_limit(parts)?;
+        let limit = time_limit(&parts.headers)?;
         Ok(Self(limit.map_or_else(|| app.node.clone(), |limit| app.node.with_timeout(limit))))
     }
 }
-
-/// The time limit that the client sent for a request.
-pub(super) fn time_limit(parts: &Parts) -> Result<Option<Duration>, ApiError> {
-    let Some(value) = parts.headers.get(TIMEOUT_HEADER) else { return Ok(None) };
-    match value.to_str().ok().and_then(|value| value.parse().ok()) {
-        Some(ms) => Ok(Some(Duration::from_millis(ms))),
-        None => {
-            Err(ApiError::invalid(format!("{TIMEOUT_HEADER} is {value:?}: give a number of milliseconds")))
-        }
-    }
-}
-
-/// The id that the client gave to a write.
-pub(super) struct Requested(pub(super) Option<RequestId>);
 
 impl FromRequestParts<App> for Requested {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
-        let Some(value) = parts.headers.get(REQUEST_HEADER) else { return Ok(Self(None)) };
-        Ok(Self(Some(request_id(&app.node, value.to_str().unwrap_or_default()).await?)))
+        Self::from_request_parts(parts, &app.service).await
     }
-}
-
-/// Parses the id of a write.
-///
-/// A client does not know a log index before its first write. It is told one, and nothing is proposed: later, the write
-/// could not be told from a late copy.
-pub(super) async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiError> {
-    let id: RequestId =
-        text.parse().map_err(|error| ApiError::invalid(format!("{REQUEST_HEADER} is {text:?}: {error}")))?;
-    if id.after > 0 {
-        return Ok(id);
-    }
-    let applied = || node.applied().unwrap_or(0);
-    if applied() == 0 {
-        // A new leader writes an entry of its own before it can answer.
-        node.read(|_| ()).await?;
-    }
-    Err(ApiError::expired(applied(), "the request id names no log index yet"))
 }

@@ -1,227 +1,27 @@
-//! Error responses: a status for HTTP, a code for programs, cause and remedy for people.
+//! Error responses about keys and values.
 
-use axum::Json;
-use axum::extract::rejection::{BytesRejection, JsonRejection};
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use quorate_node::{
-    BootstrapError, ClusterId, JoinError, MembershipError, NodeId, NotAccepted, ProposeError, ReadError, show,
-};
+use axum::extract::rejection::BytesRejection;
+use axum::http::StatusCode;
+pub(super) use quorate_service::http::error::ApiError;
 
-use crate::access::AccessError;
-use crate::api::{BlobError, ErrorBody, Outcome, RANGE_BYTES_MAX};
-use crate::descriptors::Connections;
-use crate::machine::KeyError;
+use crate::api::{BlobError, RANGE_BYTES_MAX};
+use crate::machine::{KeyError, VALUE_BYTES_MAX};
 use crate::node::QueryError;
 use crate::watch::WatchError;
 
-/// Delay before a retry that a starting node suggests.
-const STARTING_RETRY_AFTER_MS: u64 = 500;
-
-/// Delay before a retry that a node with too many connections suggests.
-const FULL_RETRY_AFTER_MS: u64 = 1000;
-
-/// An error response.
-#[derive(Debug, Clone)]
-pub(super) struct ApiError {
-    status: StatusCode,
-    body: Box<ErrorBody>,
+/// The error for a read in a batch whose values fill the response.
+pub(super) fn response_full() -> ApiError {
+    let error = format!(
+        "the values have more than {RANGE_BYTES_MAX} bytes together: read this key in a request of its own"
+    );
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", error)
 }
 
-impl ApiError {
-    /// Creates the error for a request that changed nothing.
-    pub(super) fn new(status: StatusCode, code: &str, error: impl ToString) -> Self {
-        Self {
-            status,
-            body: Box::new(ErrorBody {
-                code: code.to_owned(),
-                outcome: Outcome::NotAccepted,
-                error: show::message(&error.to_string()),
-                retry_after_ms: None,
-                index: None,
-            }),
-        }
-    }
-
-    pub(super) fn invalid(error: impl ToString) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "invalid", error)
-    }
-
-    pub(super) fn other_cluster(id: ClusterId) -> Self {
-        let error = format!("this node belongs to cluster {id}, and the request is for another one");
-        Self::new(StatusCode::MISDIRECTED_REQUEST, "other_cluster", error)
-    }
-
-    pub(super) fn too_large(size: impl std::fmt::Display, max: usize) -> Self {
-        let error = format!(
-            "the request body has {size} bytes, the limit is {max}: split the value over several keys"
-        );
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", error)
-    }
-
-    /// The error for a read in a batch whose values fill the response.
-    pub(super) fn response_full() -> Self {
-        let error = format!(
-            "the values have more than {RANGE_BYTES_MAX} bytes together: read this key in a request of its own"
-        );
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", error)
-    }
-
-    pub(super) fn overloaded(retry_after_ms: u64, error: impl ToString) -> Self {
-        let mut this = Self::new(StatusCode::SERVICE_UNAVAILABLE, "overloaded", error);
-        this.body.retry_after_ms = Some(retry_after_ms);
-        this
-    }
-
-    /// Returns the error of a node that is still reading its log.
-    pub(super) fn starting() -> Self {
-        let mut this = Self::unavailable("starting", "the node is starting; it is still reading its log");
-        this.body.retry_after_ms = Some(STARTING_RETRY_AFTER_MS);
-        this
-    }
-
-    /// The error for a client that has to wait for the first access token.
-    pub(super) fn locked() -> Self {
-        let error = "this node was started with --admin-token, and the cluster has no access token yet: try again after \
-                     `quorate init`; if this stays, the log of the node says why it cannot create the token";
-        let mut this = Self::unavailable("no_token_yet", error);
-        this.body.retry_after_ms = Some(STARTING_RETRY_AFTER_MS);
-        this
-    }
-
-    /// Returns the error for a connection beyond the limit.
-    pub(super) fn full() -> Self {
-        let error = format!(
-            "this node has reached its limit of client connections, {}: close idle ones, use another node, or raise the \
-             limit of open files (ulimit -n) or of memory",
-            Connections::allowed().served
-        );
-        Self::overloaded(FULL_RETRY_AFTER_MS, error)
-    }
-
-    /// The error for a client that uses HTTP and not HTTPS.
-    pub(super) fn needs_https() -> Self {
-        let error =
-            "this server needs HTTPS: give the certificate of its authority with --ca, or use https://";
-        Self::new(StatusCode::BAD_REQUEST, "needs_https", error)
-    }
-
-    /// The error for a write without a result from the node.
-    pub(super) fn no_result() -> Self {
-        Self::unknown("outcome unknown: the node returned no result; read the state before trying again")
-    }
-
-    fn unknown(error: impl ToString) -> Self {
-        let mut this = Self::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", error);
-        this.body.outcome = Outcome::Unknown;
-        this
-    }
-
-    /// Returns the error of a node that could not do what was asked.
-    pub(super) fn failed(error: impl ToString) -> Self {
-        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", error)
-    }
-
-    /// The error for a request that was not applied now, and whose client may send it again with a new id.
-    pub(super) fn expired(index: u64, error: impl ToString) -> Self {
-        let mut this = Self::conflict("expired", error);
-        this.body.index = Some(index);
-        this
-    }
-
-    /// A member does not respond to this node.
-    pub(super) fn silent(id: NodeId) -> Self {
-        Self::unavailable("unreachable", format!("node {id} does not respond to this one, or is no member"))
-    }
-
-    fn unavailable(code: &str, error: impl ToString) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, code, error)
-    }
-
-    fn conflict(code: &str, error: impl ToString) -> Self {
-        Self::new(StatusCode::CONFLICT, code, error)
-    }
-
-    /// Adds what the failed request has changed, if anything.
-    pub(super) fn with_note(mut self, note: Option<String>) -> Self {
-        if let Some(note) = note {
-            self.body.error = format!("{}; {note}", self.body.error);
-        }
-        self
-    }
-
-    pub(super) fn status(&self) -> u16 {
-        self.status.as_u16()
-    }
-
-    pub(super) fn body(self) -> ErrorBody {
-        *self.body
-    }
-}
-
-impl IntoResponse for ApiError {
-    fn into_response(self) -> Response {
-        let needs_token = self.status == StatusCode::UNAUTHORIZED;
-        let retry_after = self.body.retry_after_ms.map(|ms| HeaderValue::from(ms.div_ceil(1000)));
-        let mut response = (self.status, Json(*self.body)).into_response();
-        if let Some(seconds) = retry_after {
-            response.headers_mut().insert(header::RETRY_AFTER, seconds);
-        }
-        if needs_token {
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-        }
-        response
-    }
-}
-
-impl From<ProposeError> for ApiError {
-    fn from(error: ProposeError) -> Self {
-        match &error {
-            ProposeError::NotAccepted(reason) => Self::not_accepted(reason, &error),
-            ProposeError::OutcomeUnknown(_) | ProposeError::NoResponse { .. } => Self::unknown(error),
-            ProposeError::TooLarge { .. } => Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", error),
-            ProposeError::Overloaded { retry_after } => {
-                let ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
-                Self::overloaded(ms, error)
-            }
-            ProposeError::Uninitialized => Self::unavailable("uninitialized", error),
-            ProposeError::Stopped(_) => Self::unavailable("stopped", error),
-            ProposeError::TooNew { .. } => Self::unavailable("too_new", error),
-            ProposeError::Expired { index } => {
-                let mut this = Self::expired(*index, &error);
-                // Only the client knows whether it has sent the request before.
-                this.body.outcome = Outcome::Unknown;
-                this
-            }
-            _ => Self::unknown(error),
-        }
-    }
-}
-
-impl ApiError {
-    fn not_accepted(reason: &NotAccepted, error: impl ToString) -> Self {
-        match reason {
-            NotAccepted::NoLeader { .. } => Self::unavailable("no_leader", error),
-            NotAccepted::LeaderUnreachable { .. } => Self::unavailable("leader_unreachable", error),
-            NotAccepted::NoSpace => Self::unavailable("no_space", error),
-            NotAccepted::Invalid { .. } => Self::invalid(error),
-            NotAccepted::Reused => Self::new(StatusCode::UNPROCESSABLE_ENTITY, "request_reused", error),
-            _ => Self::unavailable("not_accepted", error),
-        }
-    }
-}
-
-impl From<ReadError> for ApiError {
-    fn from(error: ReadError) -> Self {
-        match &error {
-            ReadError::NoLeader(reason) => Self::not_accepted(reason, &error),
-            ReadError::Lagging { .. } => Self::unavailable("lagging", error),
-            ReadError::SnapshotUnfinished { .. } => Self::conflict("snapshot_unfinished", error),
-            ReadError::SnapshotFailed { .. } => Self::conflict("snapshot_failed", error),
-            ReadError::Uninitialized => Self::unavailable("uninitialized", error),
-            ReadError::LogOnly => Self::unavailable("log_only", error),
-            _ => Self::unavailable("stopped", error),
-        }
+/// The error for a value that could not be received.
+pub(super) fn unreceived(rejection: BytesRejection) -> ApiError {
+    match rejection.status() {
+        StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large("too many", VALUE_BYTES_MAX),
+        _ => rejection.into(),
     }
 }
 
@@ -230,75 +30,6 @@ impl From<QueryError> for ApiError {
         match error {
             QueryError::Node(error) => error.into(),
             QueryError::State(_) => Self::unavailable("io", error),
-        }
-    }
-}
-
-impl From<MembershipError> for ApiError {
-    fn from(error: MembershipError) -> Self {
-        match &error {
-            MembershipError::NotAccepted(reason) => Self::not_accepted(reason, &error),
-            MembershipError::OutcomeUnknown(_) => Self::unknown(error),
-            MembershipError::WouldLoseQuorum { .. } => Self::conflict("would_lose_quorum", error),
-            MembershipError::NoQuorum { .. } => Self::conflict("would_lose_quorum", error),
-            MembershipError::RuleMismatch { .. } => Self::conflict("rule_mismatch", error),
-            MembershipError::EmptyVoters => Self::conflict("empty_voters", error),
-            MembershipError::LearnerNotReady { .. } => Self::conflict("learner_not_ready", error),
-            MembershipError::ChangeInProgress { .. } => Self::conflict("change_in_progress", error),
-            MembershipError::DuplicateNode { .. } => Self::conflict("duplicate_node", error),
-            MembershipError::IdReused { .. } => Self::conflict("id_reused", error),
-            MembershipError::AddressInUse { .. } => Self::conflict("address_in_use", error),
-            MembershipError::UnknownNode { .. } => Self::new(StatusCode::NOT_FOUND, "unknown_node", error),
-            MembershipError::NotVoter { .. } => Self::conflict("not_voter", error),
-            MembershipError::NotTakenOver { .. } => Self::conflict("not_taken_over", error),
-            MembershipError::TooOld { .. } => Self::conflict("too_old", error),
-            MembershipError::Invalid { .. } => Self::invalid(error),
-            MembershipError::Uninitialized => Self::unavailable("uninitialized", error),
-            _ => Self::unavailable("stopped", error),
-        }
-    }
-}
-
-impl From<BootstrapError> for ApiError {
-    fn from(error: BootstrapError) -> Self {
-        match &error {
-            BootstrapError::AlreadyInitialized { .. } => Self::conflict("already_initialized", error),
-            BootstrapError::OthersHaveCluster { .. } => Self::conflict("others_have_cluster", error),
-            BootstrapError::Unreachable { .. } => Self::new(StatusCode::BAD_GATEWAY, "unreachable", error),
-            BootstrapError::Io { .. } => Self::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error),
-            BootstrapError::NotLeading { .. } => Self::unknown(error),
-            _ => Self::unavailable("stopped", error),
-        }
-    }
-}
-
-impl From<JoinError> for ApiError {
-    fn from(error: JoinError) -> Self {
-        match error {
-            JoinError::Refused(refused) => refused.into(),
-            JoinError::WrongCluster { .. } => Self::conflict("wrong_cluster", error),
-            JoinError::SelfConnection { .. } => Self::conflict("self_connection", error),
-            JoinError::Unreachable { .. } => Self::new(StatusCode::BAD_GATEWAY, "unreachable", error),
-            JoinError::Io { .. } => Self::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error),
-            _ => Self::unavailable("stopped", error),
-        }
-    }
-}
-
-impl From<AccessError> for ApiError {
-    fn from(error: AccessError) -> Self {
-        match &error {
-            AccessError::Missing | AccessError::Unknown => {
-                Self::new(StatusCode::UNAUTHORIZED, "unauthorized", error)
-            }
-            AccessError::Role { .. } | AccessError::Prefix { .. } => {
-                Self::new(StatusCode::FORBIDDEN, "forbidden", error)
-            }
-            AccessError::FirstNotAdmin | AccessError::AdminPrefix => Self::invalid(error),
-            AccessError::NoSuchToken(_) => Self::new(StatusCode::NOT_FOUND, "no_such_token", error),
-            AccessError::Exists(_) => Self::conflict("token_exists", error),
-            AccessError::LastAdmin => Self::conflict("last_admin", error),
-            AccessError::TooMany => Self::conflict("too_many_tokens", error),
         }
     }
 }
@@ -325,181 +56,19 @@ impl From<WatchError> for ApiError {
     }
 }
 
-impl From<BytesRejection> for ApiError {
-    fn from(rejection: BytesRejection) -> Self {
-        if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
-            Self::too_large("too many", crate::machine::VALUE_BYTES_MAX)
-        } else {
-            Self::invalid(rejection.body_text())
-        }
-    }
-}
-
-impl From<JsonRejection> for ApiError {
-    fn from(rejection: JsonRejection) -> Self {
-        Self::new(rejection.status(), "invalid", rejection.body_text())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use quorate_node::{OutcomeUnknown, StopReason};
-
     use super::*;
 
-    const WAITED: Duration = Duration::from_millis(1500);
-
-    fn no_leader() -> NotAccepted {
-        NotAccepted::NoLeader { waited: WAITED }
-    }
-
-    fn unreachable_leader() -> NotAccepted {
-        NotAccepted::LeaderUnreachable { leader: 2, waited: WAITED, cause: "refused".into() }
-    }
-
-    fn invalid() -> NotAccepted {
-        NotAccepted::Invalid { cause: "?".into() }
-    }
-
-    /// Checks status, code and outcome of each error. The text is that of the original error.
-    fn check<E: ToString + Into<ApiError> + Clone>(cases: &[(E, u16, &str, Outcome)]) {
-        for (error, status, code, outcome) in cases {
-            let answer: ApiError = error.clone().into();
-            let got = (answer.status.as_u16(), answer.body.code.as_str(), answer.body.outcome);
-            assert_eq!(got, (*status, *code, *outcome), "{}", error.to_string());
-            assert_eq!(answer.body().error, error.to_string());
-        }
-    }
-
     #[test]
-    fn writes_tell_what_may_have_happened() {
-        use Outcome::{NotAccepted as Nothing, Unknown};
-        check(&[
-            (ProposeError::from(no_leader()), 503, "no_leader", Nothing),
-            (unreachable_leader().into(), 503, "leader_unreachable", Nothing),
-            (invalid().into(), 400, "invalid", Nothing),
-            (OutcomeUnknown::LeaderChanged.into(), 504, "outcome_unknown", Unknown),
-            (ProposeError::TooLarge { size: 2, max: 1 }, 413, "too_large", Nothing),
-            (ProposeError::Overloaded { retry_after: WAITED }, 503, "overloaded", Nothing),
-            (ProposeError::Uninitialized, 503, "uninitialized", Nothing),
-            (ProposeError::Stopped(StopReason::Shutdown), 503, "stopped", Nothing),
-            (ProposeError::Expired { index: 7 }, 409, "expired", Unknown),
-            (NotAccepted::Reused.into(), 422, "request_reused", Nothing),
-        ]);
-        check(&[
-            (ReadError::from(no_leader()), 503, "no_leader", Nothing),
-            (ReadError::Lagging { wanted: 9, applied: Some(3), waited: WAITED }, 503, "lagging", Nothing),
-            (ReadError::SnapshotUnfinished { waited: WAITED }, 409, "snapshot_unfinished", Nothing),
-            (ReadError::SnapshotFailed { cause: "full".into() }, 409, "snapshot_failed", Nothing),
-            (ReadError::Uninitialized, 503, "uninitialized", Nothing),
-            (ReadError::LogOnly, 503, "log_only", Nothing),
-            (ReadError::Stopped(StopReason::Shutdown), 503, "stopped", Nothing),
-        ]);
-        check(&[
-            (WatchError::Dropped { after: 1, oldest: 5 }, 410, "dropped", Nothing),
-            (WatchError::TooSlow, 503, "too_slow", Nothing),
-            (WatchError::Stopped, 503, "stopped", Nothing),
-        ]);
-    }
-
-    /// Other HTTP servers on the same library get the status from there.
-    #[test]
-    fn the_library_names_the_same_status() {
-        let reasons =
-            || [no_leader(), unreachable_leader(), invalid(), NotAccepted::NoSpace, NotAccepted::Reused];
-        for error in reasons().map(ProposeError::from).into_iter().chain([
-            OutcomeUnknown::LeaderChanged.into(),
-            ProposeError::TooLarge { size: 2, max: 1 },
-            ProposeError::Overloaded { retry_after: WAITED },
-            ProposeError::Uninitialized,
-            ProposeError::TooNew { version: 2, member: 3, reads: 1 },
-            ProposeError::NoResponse { cause: "?".into() },
-            ProposeError::Expired { index: 7 },
-        ]) {
-            assert_eq!(ApiError::from(error.clone()).status(), error.http_status(), "{error}");
-        }
-        for error in [
-            no_leader().into(),
-            ReadError::Lagging { wanted: 9, applied: Some(3), waited: WAITED },
-            ReadError::SnapshotUnfinished { waited: WAITED },
-            ReadError::Uninitialized,
+    fn each_end_of_a_watch_has_a_code_of_its_own() {
+        for (error, status, code) in [
+            (WatchError::Dropped { after: 1, oldest: 5 }, 410, "dropped"),
+            (WatchError::TooSlow, 503, "too_slow"),
+            (WatchError::Stopped, 503, "stopped"),
         ] {
-            assert_eq!(ApiError::from(error.clone()).status(), error.http_status(), "{error}");
+            let answer = ApiError::from(error);
+            assert_eq!((answer.status(), answer.body().code.as_str()), (status, code));
         }
-    }
-
-    #[test]
-    fn an_overloaded_node_says_when_to_come_back_in_whole_seconds() {
-        let error = ApiError::from(ProposeError::Overloaded { retry_after: WAITED });
-        assert_eq!(error.body.retry_after_ms, Some(1500));
-        let response = error.into_response();
-        assert_eq!(response.headers().get(header::RETRY_AFTER), Some(&HeaderValue::from(2)));
-        let other = ApiError::invalid("no").into_response();
-        assert_eq!(other.headers().get(header::RETRY_AFTER), None);
-    }
-
-    #[test]
-    fn each_refusal_of_a_membership_has_a_code_of_its_own() {
-        use Outcome::{NotAccepted as Nothing, Unknown};
-        let lost = MembershipError::WouldLoseQuorum { voters: 3, needed: 2, live: 1, advice: String::new() };
-        let not_ready = MembershipError::LearnerNotReady { id: 4, lag: None, lag_max: 10 };
-        let twice = MembershipError::DuplicateNode { id: 4, addr_a: "a:1".into(), addr_b: "b:1".into() };
-        let taken = MembershipError::AddressInUse { addr: "a:1".into(), member: 1, id: 4 };
-        check(&[
-            (MembershipError::from(no_leader()), 503, "no_leader", Nothing),
-            (OutcomeUnknown::Timeout { waited: WAITED }.into(), 504, "outcome_unknown", Unknown),
-            (lost, 409, "would_lose_quorum", Nothing),
-            (MembershipError::EmptyVoters, 409, "empty_voters", Nothing),
-            (not_ready.clone(), 409, "learner_not_ready", Nothing),
-            (MembershipError::ChangeInProgress { index: Some(7) }, 409, "change_in_progress", Nothing),
-            (twice, 409, "duplicate_node", Nothing),
-            (MembershipError::IdReused { id: 4, removed_at: 9 }, 409, "id_reused", Nothing),
-            (taken, 409, "address_in_use", Nothing),
-            (MembershipError::UnknownNode { id: 4 }, 404, "unknown_node", Nothing),
-            (MembershipError::NotVoter { id: 4 }, 409, "not_voter", Nothing),
-            (MembershipError::NotTakenOver { id: 4, waited: WAITED }, 409, "not_taken_over", Nothing),
-            (MembershipError::Invalid { cause: "?".into() }, 400, "invalid", Nothing),
-            (MembershipError::Uninitialized, 503, "uninitialized", Nothing),
-            (MembershipError::Stopped(StopReason::Shutdown), 503, "stopped", Nothing),
-        ]);
-        assert!(not_ready.to_string().contains("the whole log"), "{not_ready}");
-        let short = MembershipError::LearnerNotReady { id: 4, lag: Some(70), lag_max: 10 };
-        assert!(short.to_string().contains("70 entries"), "{short}");
-    }
-
-    #[test]
-    fn founding_and_joining_tell_whose_fault_it_is() {
-        use Outcome::{NotAccepted as Nothing, Unknown};
-        let (ours, theirs) = (ClusterId(1), ClusterId(2));
-        let (cause, addr) = (String::new, || "a:1".to_owned());
-        check(&[
-            (BootstrapError::AlreadyInitialized { cluster: ours }, 409, "already_initialized", Nothing),
-            (
-                BootstrapError::OthersHaveCluster { addr: addr(), cluster: ours },
-                409,
-                "others_have_cluster",
-                Nothing,
-            ),
-            (
-                BootstrapError::Unreachable { addr: addr(), waited: WAITED, cause: cause() },
-                502,
-                "unreachable",
-                Nothing,
-            ),
-            (BootstrapError::Io { cause: cause() }, 500, "io", Nothing),
-            (BootstrapError::NotLeading { waited: WAITED }, 504, "outcome_unknown", Unknown),
-            (BootstrapError::Stopped(StopReason::Shutdown), 503, "stopped", Nothing),
-        ]);
-        let away = JoinError::Unreachable { addr: addr(), waited: WAITED, cause: cause() };
-        check(&[
-            (JoinError::WrongCluster { addr: addr(), ours, theirs }, 409, "wrong_cluster", Nothing),
-            (JoinError::SelfConnection { addr: addr() }, 409, "self_connection", Nothing),
-            (away, 502, "unreachable", Nothing),
-            (MembershipError::NotVoter { id: 4 }.into(), 409, "not_voter", Nothing),
-            (JoinError::Io { cause: cause() }, 500, "io", Nothing),
-            (JoinError::Stopped(StopReason::Shutdown), 503, "stopped", Nothing),
-        ]);
     }
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::app::{Caller, Requested, request_id};
 use super::authorize::Grant;
 use super::conditions::{Conditions, Verdict, entity_tag};
-use super::error::ApiError;
+use super::error::{ApiError, response_full, unreceived};
 use super::headers::wants_json;
 use super::json::Sent;
 use super::memory::Reserved;
@@ -91,7 +91,7 @@ pub(super) async fn put(
     let mut params = Params::of(&uri)?;
     let key = key(&uri, &mut params)?;
     params.finish()?;
-    let command = grant.command(conditions.put(key, body?))?;
+    let command = grant.command(conditions.put(key, body.map_err(unreceived)?))?;
     let written = written(node.propose_for_client(id, command).await?)?;
     let entity_tag = entity_tag(written.revision, false);
     let mut response = Json(written).into_response();
@@ -252,7 +252,7 @@ fn read_next(view: &View<'_>, key: &str, bytes: &mut usize) -> Result<Option<Val
             *bytes = with_key.saturating_add(value.bytes.len());
             Ok(Some(value))
         }
-        Some(_) => Err(ApiError::response_full()),
+        Some(_) => Err(response_full()),
     }
 }
 

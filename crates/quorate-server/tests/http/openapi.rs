@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use super::*;
 
 /// The files with the routes of the server.
-const ROUTES: [(&str, &str); 3] = [
+const ROUTES: [(&str, &str); 4] = [
     ("", include_str!("../../src/http/routes.rs")),
-    ("/v1/admin", include_str!("../../src/http/admin.rs")),
-    ("", include_str!("../../src/http/page.rs")),
+    ("", include_str!("../../../quorate-service/src/http/routes.rs")),
+    ("/v1/admin", include_str!("../../../quorate-service/src/http/admin.rs")),
+    ("", include_str!("../../../quorate-service/src/http/page.rs")),
 ];
 
 /// Files that only the page for browsers reads.

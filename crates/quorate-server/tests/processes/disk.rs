@@ -80,7 +80,7 @@ async fn members_move_from_memory_to_disk_one_by_one_and_back() {
     assert_eq!(cluster.server(3).terminate().await, Some(0));
     cluster.server(3).flags = flags(&["--state", "memory"]);
     let refused = cluster.server(3).run().await;
-    assert!(stderr(&refused).contains("quorate member replace"), "{}", stderr(&refused));
+    assert!(stderr(&refused).contains("member replace"), "{}", stderr(&refused));
     cluster.server(3).flags = flags(&SHORT_LOG);
     cluster.server(3).start();
     cluster.server(3).caught_up().await;

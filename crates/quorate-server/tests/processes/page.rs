@@ -52,7 +52,8 @@ async fn the_page_shows_how_another_node_takes_over() {
 /// An election is too short to be watched reliably. So Node.js, if it is installed, calls the functions of the page.
 #[tokio::test]
 async fn the_page_tells_an_election_from_an_outage() {
-    let page = include_str!("../../src/http/page/page.js").strip_suffix("main();\n").unwrap();
+    let page =
+        include_str!("../../../quorate-service/src/http/page/page.js").strip_suffix("main();\n").unwrap();
     let cases = r#"
         const voters = (...roles) => roles.map((role, index) => ({ id: index + 1, kind: "voter", role }));
         const print = (at, leader, could_elect, known) => {

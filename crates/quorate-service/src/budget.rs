@@ -1,0 +1,149 @@
+//! The memory budget of the process. Each buffer has a maximum, and gets less if the container or the machine is small.
+
+use std::fs;
+use std::path::Path;
+use std::sync::OnceLock;
+
+/// The least memory for which the buffers are sized, in bytes. With less, the largest request would not fit.
+pub const MEMORY_MIN: u64 = 256 * 1024 * 1024;
+
+/// The memory that the process may use, in bytes. Only the command `serve` sets it: other programs have their own use for theirs.
+static MEMORY: OnceLock<u64> = OnceLock::new();
+
+/// A buffer that clients can fill.
+#[derive(Debug, Clone, Copy)]
+pub enum Buffer {
+    /// Requests in progress, and their responses.
+    Requests,
+    /// What all client connections need by themselves.
+    Connections,
+    /// Commands that are not applied yet.
+    Proposals,
+    /// Recent changes, for watches.
+    History,
+    /// Events that watches have not sent yet.
+    Events,
+    /// Values that are being read from the disk.
+    DiskReads,
+    /// Blocks of the files of a state.
+    DiskCache,
+    /// Changes that wait for these files.
+    DiskChanges,
+    /// The revisions of the keys in these files.
+    DiskKeys,
+}
+
+impl Buffer {
+    /// The size of this buffer in bytes: `bytes_max`, or its part of the memory if that is less.
+    pub fn bytes(self, bytes_max: usize) -> usize {
+        MEMORY.get().map_or(bytes_max, |memory| self.bytes_within(*memory, bytes_max))
+    }
+
+    /// The number of items in this buffer, which each take `item_bytes`.
+    pub fn items(self, items_max: usize, item_bytes: usize) -> usize {
+        self.bytes(items_max.saturating_mul(item_bytes)) / item_bytes
+    }
+
+    fn bytes_within(self, memory: u64, bytes_max: usize) -> usize {
+        let parts = match self {
+            Self::Connections => 4,
+            Self::Requests | Self::DiskKeys => 8,
+            Self::Proposals | Self::DiskReads | Self::DiskCache | Self::DiskChanges => 16,
+            Self::History | Self::Events => 32,
+        };
+        usize::try_from(memory.max(MEMORY_MIN) / parts).map_or(bytes_max, |part| part.min(bytes_max))
+    }
+}
+
+/// Sizes the buffers that are created from now on by the memory that this process may use. Returns that in bytes, if it is known.
+pub fn follow_limit() -> Option<u64> {
+    let memory = limit(Path::new("/"))?;
+    Some(*MEMORY.get_or_init(|| memory))
+}
+
+/// The memory of the machine, or the lowest limit of a control group that contains this process.
+fn limit(root: &Path) -> Option<u64> {
+    let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
+    let machine = read(Path::new("proc/meminfo")).lines().find_map(|line| {
+        let kib: u64 = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?.trim().parse().ok()?;
+        kib.checked_mul(1024)
+    });
+    let mut limits = Vec::from_iter(machine);
+    for line in read(Path::new("proc/self/cgroup")).lines() {
+        let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
+        let (mount, files) = match controllers {
+            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"][..]),
+            "memory" => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..]),
+            _ => continue,
+        };
+        // The limits of parents apply too. In a container, the mount may show the group itself as the topmost one.
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let limit = |file| read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok();
+            limits.extend(files.iter().filter_map(limit));
+        }
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1024 * 1024;
+    const MACHINE: (&str, &str) = ("proc/meminfo", "MemTotal:        8388608 kB\nMemFree:  1024 kB\n");
+
+    /// The limit in MiB on a system with these files.
+    fn limit_with(files: &[(&str, &str)]) -> Option<u64> {
+        let root = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        limit(root.path()).map(|bytes| bytes / MIB)
+    }
+
+    #[test]
+    fn the_lowest_limit_of_version_2_applies() {
+        let container =
+            [MACHINE, ("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "268435456\n")];
+        assert_eq!(limit_with(&container), Some(256));
+        let mut service = vec![
+            MACHINE,
+            ("proc/self/cgroup", "0::/system.slice/a:b.service\n"),
+            ("sys/fs/cgroup/system.slice/a:b.service/memory.max", "max\n"),
+            ("sys/fs/cgroup/system.slice/other.service/memory.max", "1048576\n"),
+        ];
+        assert_eq!(limit_with(&service), Some(8192));
+        service.push(("sys/fs/cgroup/system.slice/memory.max", "1073741824\n"));
+        assert_eq!(limit_with(&service), Some(1024));
+        service.push(("sys/fs/cgroup/system.slice/a:b.service/memory.high", "536870912\n"));
+        assert_eq!(limit_with(&service), Some(512));
+    }
+
+    #[test]
+    fn the_lowest_limit_of_version_1_applies() {
+        let groups = ("proc/self/cgroup", "5:cpu,cpuacct:/other\n4:memory:/docker/abc\n0::/\n");
+        let top = "sys/fs/cgroup/memory/memory.limit_in_bytes";
+        assert_eq!(limit_with(&[MACHINE, groups, (top, "268435456\n")]), Some(256), "in a container");
+        let unlimited = (top, "9223372036854771712\n");
+        assert_eq!(limit_with(&[MACHINE, groups, unlimited]), Some(8192));
+        let own = ("sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes", "536870912\n");
+        assert_eq!(limit_with(&[MACHINE, groups, unlimited, own]), Some(512));
+    }
+
+    #[test]
+    fn files_that_are_missing_or_odd_set_no_limit() {
+        assert_eq!(limit_with(&[]), None);
+        assert_eq!(
+            limit_with(&[("proc/self/cgroup", "\n0\n0::/\n"), ("sys/fs/cgroup/memory.max", "-1")]),
+            None
+        );
+    }
+
+    #[test]
+    fn a_buffer_shrinks_with_the_memory_down_to_a_minimum() {
+        let requests = |mib| Buffer::Requests.bytes_within(mib * MIB, 128 << 20) >> 20;
+        assert_eq!([0, 256, 512, 1024, 1 << 30].map(requests), [32, 32, 64, 128, 128]);
+    }
+}

@@ -1,0 +1,312 @@
+//! The commands that every application has: they run a node, or send requests to a cluster.
+
+pub mod admin;
+pub mod backup;
+pub mod exit;
+pub mod files;
+mod first_token;
+pub mod ignored;
+mod logger;
+pub mod output;
+pub mod parse;
+mod recover;
+mod serve;
+#[cfg(feature = "testing")]
+pub mod simulated;
+mod status;
+mod tls;
+mod token;
+mod traces;
+mod waiting;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_node::input;
+use quorate_node::tls::{ClientTls, TlsError};
+
+use crate::application::Application;
+use crate::cli::exit::{Exit, Failure};
+use crate::client::Client;
+use crate::config::{AddressError, LISTEN, StatePlace, server_address};
+use crate::descriptors;
+use crate::secret::Secret;
+
+/// Time after which a command gives up if no server can be reached, unless `--timeout` is given.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(2);
+
+/// The beginning of an address that needs `--ca`.
+const HTTPS: &str = "https://";
+
+/// Options for requests to a cluster, accepted by all commands.
+#[derive(Debug, Clone, Args)]
+#[command(about = None, long_about = None)]
+pub struct Global {
+    /// Client addresses of nodes, separated by commas; one node that responds is enough [default: 127.0.0.1:7400]
+    #[arg(
+        long, short, global = true, value_name = "HOST:PORT", value_delimiter = ',',
+        value_parser = server_in_list
+    )]
+    #[doc(hidden)]
+    pub server: Vec<String>,
+    /// Connect over HTTPS, to servers with a certificate of the authorities in this file
+    #[arg(long, global = true, value_name = "FILE", value_parser = authorities)]
+    ca: Option<ClientTls>,
+    /// File with an access token, as `token create` prints it [default: the token in QUORATE_TOKEN]
+    #[arg(long, global = true, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// The access token, which is not an argument, because others can see those.
+    #[arg(skip)]
+    token: Option<Secret>,
+    /// Timeout of a request in seconds, including retries
+    #[arg(long, global = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    timeout: Option<u64>,
+    /// Print results and errors as JSON, and no notes or warnings
+    #[arg(long, global = true)]
+    pub json: bool,
+}
+
+/// The commands for operators, to flatten into the subcommands of a program.
+#[derive(Debug, Subcommand)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
+pub enum Command {
+    /// Run a node
+    Serve(Box<serve::ServeArgs>),
+    /// Bootstrap a cluster with the node at --server as its first member
+    Init,
+    /// Join the node at --server to an existing cluster
+    Join(admin::JoinArgs),
+    /// Show role, term, applied index, lag and last contact of all members
+    Status(status::StatusArgs),
+    /// Add, promote, remove or replace members
+    #[command(subcommand)]
+    Member(admin::MemberCommand),
+    /// Transfer leadership to another voter
+    TransferLeader(admin::IdArgs),
+    /// Take a snapshot on the node at --server
+    Snapshot,
+    /// Write everything to a file, while the cluster runs
+    Backup(backup::BackupArgs),
+    /// Create a new cluster from a backup
+    Restore(backup::RestoreArgs),
+    /// Create, list and revoke access tokens, with which clients prove what they may do
+    #[command(subcommand)]
+    Token(token::TokenCommand),
+    /// Create certificates, with which members prove who they are
+    #[command(subcommand)]
+    Tls(tls::TlsCommand),
+    /// Show what stopped nodes hold, to find the newest log after the loss of a quorum
+    Inspect(recover::InspectArgs),
+    /// Make a stopped node the only member of a new cluster, after the loss of a quorum
+    Recover(recover::RecoverArgs),
+}
+
+/// What a command works on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// It runs a node.
+    Serve,
+    /// It sends no request to `--server`.
+    Offline,
+    /// It is for the first node in `--server` alone.
+    OneNode,
+    /// It ends as soon as its requests are answered.
+    Short,
+    /// It sends requests for a long time.
+    Long,
+}
+
+impl Reach {
+    fn uses_servers(self) -> bool {
+        !matches!(self, Self::Serve | Self::Offline)
+    }
+}
+
+#[doc(hidden)]
+impl Command {
+    pub fn reach(&self) -> Reach {
+        match self {
+            Self::Serve(_) => Reach::Serve,
+            Self::Restore(_) | Self::Tls(_) | Self::Inspect(_) | Self::Recover(_) => Reach::Offline,
+            Self::Init | Self::Join(_) | Self::Snapshot => Reach::OneNode,
+            Self::Backup(_) => Reach::Long,
+            Self::Status(_) | Self::Member(_) | Self::TransferLeader(_) | Self::Token(_) => Reach::Short,
+        }
+    }
+
+    pub async fn carry_out(self, global: &Global, application: Arc<dyn Application>) -> Result<(), Failure> {
+        match self {
+            Self::Serve(args) => serve::run(&*application, *args).await,
+            Self::Init => admin::init(global).await,
+            Self::Join(args) => admin::join(global, args).await,
+            Self::Status(args) => status::run(global, &*application, args).await,
+            Self::Member(command) => admin::member(global, command).await,
+            Self::TransferLeader(args) => admin::transfer_leader(global, args).await,
+            Self::Snapshot => admin::snapshot(global).await,
+            Self::Backup(args) => backup::backup(global, args).await,
+            Self::Restore(args) => backup::restore(global, application, args).await,
+            Self::Token(command) => token::run(global, command).await,
+            Self::Tls(command) => tls::run(global, command),
+            Self::Inspect(args) => recover::inspect(global, args).await,
+            Self::Recover(args) => recover::recover(global, application, args).await,
+        }
+    }
+}
+
+impl Global {
+    /// Creates a client for `--server`. Its request timeout is `--timeout`, or `default` if that is not given.
+    #[doc(hidden)]
+    pub fn client(&self, default: Duration) -> Client {
+        self.typed_client(default)
+    }
+
+    pub(crate) fn typed_client<S>(&self, default: Duration) -> Client<S> {
+        let client = Client::new(self.server.iter().cloned(), self.timeout(default));
+        let client = self.ca.clone().map_or(client.clone(), |ca| client.with_tls(ca));
+        let client = self.token.as_ref().map_or(client.clone(), |token| client.with_token(token));
+        // Give up early: an unreachable address is more often a typo than a node that is starting. An explicit
+        // --timeout waits for such a node.
+        if self.timeout.is_none() { client.with_unreachable_max(UNREACHABLE_MAX) } else { client }
+    }
+
+    /// Completes the options for requests: checks the addresses, and reads the access token.
+    fn prepare(&mut self, reach: Reach) -> Result<(), Failure> {
+        self.server = if self.server.is_empty() { vec![LISTEN.to_owned()] } else { entries(&self.server) };
+        if reach == Reach::OneNode {
+            self.server.truncate(1);
+        }
+        for server in &mut self.server {
+            if let Some(address) = server.strip_prefix(HTTPS) {
+                if self.ca.is_none() {
+                    let error = format!("{server} needs --ca with the certificate of the server's authority");
+                    return Err(Failure::new(Exit::Usage, "config", error));
+                }
+                *server = address.to_owned();
+            }
+        }
+        self.read_token()
+    }
+
+    /// Reads the access token, if there is one.
+    fn read_token(&mut self) -> Result<(), Failure> {
+        self.token = match (&self.token_file, std::env::var("QUORATE_TOKEN")) {
+            (Some(file), _) => Some(Secret::read(file)?),
+            (None, Ok(text)) if !text.is_empty() => Some(Secret::parse(&text).map_err(|error| {
+                Failure::new(Exit::Usage, "config", format!("the variable QUORATE_TOKEN: {error}"))
+            })?),
+            _ => None,
+        };
+        Ok(())
+    }
+
+    #[doc(hidden)]
+    pub fn timeout(&self, default: Duration) -> Duration {
+        self.timeout.map_or(default, Duration::from_secs)
+    }
+}
+
+/// Checks the addresses between two commas, which spaces or semicolons may separate. Returns them with spaces between them.
+fn server_in_list(text: &str) -> Result<String, AddressError> {
+    let checked = input::list(text).map(|text| match text.strip_prefix(HTTPS) {
+        Some(rest) => server_address(rest).map(|address| format!("{HTTPS}{address}")),
+        None => server_address(text),
+    });
+    Ok(checked.collect::<Result<Vec<_>, _>>()?.join(" "))
+}
+
+/// The entries of an option that takes a list.
+fn entries(lists: &[String]) -> Vec<String> {
+    lists.iter().flat_map(|list| input::list(list)).map(str::to_owned).collect()
+}
+
+fn authorities(file: &str) -> Result<ClientTls, TlsError> {
+    ClientTls::open(Path::new(file))
+}
+
+/// The place for a state: the given one if the application has it, else the one that was found, or its default.
+fn place(
+    application: &dyn Application,
+    given: Option<StatePlace>,
+    found: StatePlace,
+) -> Result<StatePlace, Failure> {
+    let places = application.places();
+    match given {
+        Some(place) if places.contains(&place) => Ok(place),
+        Some(place) => {
+            let place = if place == StatePlace::Disk { "on disk" } else { "in memory" };
+            let message = format!("this program cannot keep its state {place}: leave out --state");
+            Err(Failure::new(Exit::Usage, "config", message))
+        }
+        None if places.contains(&found) => Ok(found),
+        None => Ok(places.first().copied().unwrap_or(found)),
+    }
+}
+
+/// Runs a command as the whole work of this process, and reports its failure.
+pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+    descriptors::raise_limit();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let result = match runtime {
+        Ok(runtime) => {
+            let result = runtime.block_on(command);
+            // Do not wait for the remaining tasks: their results are not needed, and they may wait for their peers.
+            runtime.shutdown_background();
+            result
+        }
+        Err(error) => Err(Failure::from(error)),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => failure.report(json).into(),
+    }
+}
+
+/// Runs a command. Says which options it ignores, and what it is waiting for if it takes long.
+pub async fn run<F: Future<Output = Result<(), Failure>>>(
+    mut global: Global,
+    reach: Reach,
+    command: impl FnOnce(Global) -> F,
+) -> Result<(), Failure> {
+    // With --json, scripts read standard error as one value. That of a node is a log in any case.
+    if !global.json || reach == Reach::Serve {
+        for warning in ignored::of_command(&global, reach) {
+            output::note(&format!("warning: {warning}"));
+        }
+    }
+    if reach.uses_servers() {
+        global.prepare(reach)?;
+    }
+    let tells = !global.json && matches!(reach, Reach::OneNode | Reach::Short);
+    let mut work = Box::pin(command(global.clone()));
+    tokio::select! {
+        result = &mut work => return result,
+        reason = waiting::reason(&global), if tells => output::note(&reason),
+    }
+    work.await
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Cli {
+        #[command(flatten)]
+        global: Global,
+        #[command(subcommand)]
+        command: Command,
+    }
+
+    #[test]
+    fn a_list_of_servers_has_any_separator() {
+        let cli = Cli::try_parse_from(["quorate", "status", "-s", "a:1 http://b:2/;c:3,\r\nd:4\n,"]).unwrap();
+        assert_eq!(entries(&cli.global.server), ["a:1", "b:2", "c:3", "d:4"]);
+        assert!(Cli::try_parse_from(["quorate", "status", "-s", "a:1 b"]).is_err());
+    }
+}

@@ -1,0 +1,253 @@
+//! Commands for the cluster: `init`, `join`, `member …`, `transfer-leader`, `snapshot`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_node::{AttributesChange, MemberKind, NodeId, QuorumRule};
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::api::{
+    AttributesRequest, Done, JoinRequest, MemberId, NewMember, ReplaceRequest, RuleRequest, SnapshotReply,
+};
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::{Global, output, status};
+use crate::client::{Client, ClientError};
+use crate::config::server_address;
+
+/// Longer than the default request timeout of the nodes, so that their error response still arrives.
+const TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Timeout of commands that wait until other nodes have started or caught up.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum time that a new member needs to tell its zone.
+const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
+
+/// Pause between two attempts to promote a learner.
+const PROMOTE_PAUSE: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Args)]
+pub struct JoinArgs {
+    /// Peer address of a member of the cluster
+    #[arg(value_name = "HOST:PORT", value_parser = server_address)]
+    member: String,
+    /// Promote the node to a voter once it has caught up
+    #[arg(long)]
+    voter: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct IdArgs {
+    /// Id of the member
+    id: NodeId,
+}
+
+#[derive(Debug, Args)]
+pub struct SetArgs {
+    /// Id of the member
+    id: NodeId,
+    /// Zone of the member: the name of what fails as a whole, such as a rack or a data centre; "" for none. If the member is
+    /// started with `serve --zone`, change that too
+    #[arg(long, value_name = "NAME")]
+    zone: Option<String>,
+    /// How much the member should lead: the greater, the more; 0 by default. Like the zone, it may be an option of `serve` too
+    #[arg(long, value_name = "NUMBER")]
+    priority: Option<u8>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum MemberCommand {
+    /// Add a running node as a learner; it must not belong to a cluster
+    Add {
+        /// Client address of the new node
+        #[arg(value_name = "HOST:PORT", value_parser = server_address)]
+        node: String,
+        /// Promote the node to a voter once it has caught up
+        #[arg(long)]
+        voter: bool,
+    },
+    /// Promote a learner to a voter
+    Promote(IdArgs),
+    /// Remove a member permanently
+    Remove(IdArgs),
+    /// Change what the cluster knows about a member
+    Set(SetArgs),
+    /// Show which voters must agree, or change it
+    Rule {
+        /// How many copies a commit needs: `majority`, `copies=NUMBER`, `even` (half of an even number of voters), or
+        /// `zones=NAME,NAME,...` (a majority in a majority of these zones). Fewer copies mean more votes for an election
+        #[arg(value_name = "RULE")]
+        rule: Option<QuorumRule>,
+    },
+    /// Say which losses of nodes and zones the present voters survive
+    Explain,
+    /// Replace a member, dead or alive, by a running node that belongs to no cluster
+    Replace {
+        /// Id of the member to remove
+        old: NodeId,
+        /// Client address of the new node
+        #[arg(value_name = "HOST:PORT", value_parser = server_address)]
+        node: String,
+    },
+}
+
+pub async fn init(global: &Global) -> Result<(), Failure> {
+    let client = this_node(global)?;
+    let before = client.status(false).await?.node;
+    let patient = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
+    let Done { .. } = patient.admin("init", &json!({})).await?;
+    let what = match before.cluster_id {
+        None => "bootstrapped a cluster, and is its leader".to_owned(),
+        Some(cluster) => format!("already bootstrapped cluster {cluster}; nothing has changed"),
+    };
+    done(global, &format!("node {} {what}", before.id))
+}
+
+pub async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {
+    let client = this_node(global)?;
+    let before = client.status(false).await?;
+    let id = before.node.id;
+    let patient = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
+    let Done { .. } = patient.admin("join", &JoinRequest { member: args.member }).await?;
+    if args.voter {
+        promote_new(&client, id, global).await?;
+    }
+    let was_member = before.members.members.iter().any(|member| member.id == id);
+    let what = if was_member { "was a member already, and is" } else { "joined as" };
+    done(global, &format!("node {id} {what} a {}", kind(&client, id).await?))
+}
+
+pub async fn member(global: &Global, command: MemberCommand) -> Result<(), Failure> {
+    let client = global.client(TIMEOUT);
+    match command {
+        MemberCommand::Add { node, voter } => {
+            let new = describe(&client, &node).await?;
+            let id = new.id;
+            let Done { .. } = client.admin("add-learner", &new).await?;
+            if voter {
+                promote_new(&client, id, global).await?;
+            }
+            done(global, &format!("node {id} is a {}", kind(&client, id).await?))
+        }
+        MemberCommand::Promote(IdArgs { id }) => {
+            let Done { .. } = client.admin("promote", &MemberId { id }).await?;
+            done(global, &format!("node {id} is a voter"))
+        }
+        MemberCommand::Remove(IdArgs { id }) => {
+            let Done { .. } = client.admin("remove", &MemberId { id }).await?;
+            done(global, &format!("node {id} is no longer a member"))
+        }
+        MemberCommand::Set(args) => done(global, &set(&client, args).await?),
+        MemberCommand::Rule { rule: None } => {
+            let quorum = client.quorum(false).await?;
+            if global.json { output::json(&quorum) } else { output::lines(status::quorum_lines(&quorum)) }
+        }
+        MemberCommand::Rule { rule: Some(rule) } => {
+            let Done { .. } = client.admin("set-rule", &RuleRequest { rule: rule.clone() }).await?;
+            done(global, &format!("the quorum rule is {rule}"))
+        }
+        MemberCommand::Explain => {
+            let quorum = client.quorum(true).await?;
+            if global.json { output::json(&quorum) } else { output::lines(&quorum.explanation) }
+        }
+        MemberCommand::Replace { old, node } => {
+            let new = describe(&client, &node).await?;
+            let id = new.id;
+            let client = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
+            let Done { .. } = client.admin("replace", &ReplaceRequest { old, new }).await?;
+            done(global, &format!("node {id} replaced node {old}"))
+        }
+    }
+}
+
+/// Changes the attributes of a member, and says what they are now.
+async fn set(client: &Client, SetArgs { id, zone, priority }: SetArgs) -> Result<String, ClientError> {
+    let before = client.quorum(false).await?.attributes.remove(&id).unwrap_or_default();
+    let mut attributes = AttributesChange::default();
+    (attributes.zone, attributes.priority) = (zone.clone(), priority);
+    let Done { .. } = client.admin("set-attributes", &AttributesRequest { id, attributes }).await?;
+    let (zone, priority) = (zone.unwrap_or_else(|| before.zone.clone()), priority.unwrap_or(before.priority));
+    let note = if zone == before.zone && priority == before.priority { "; nothing has changed" } else { "" };
+    let zone = if zone.is_empty() { "no zone".to_owned() } else { format!("the zone {zone}") };
+    Ok(format!("node {id} has {zone} and the priority {priority}{note}"))
+}
+
+pub async fn transfer_leader(global: &Global, IdArgs { id }: IdArgs) -> Result<(), Failure> {
+    let Done { .. } = global.client(TIMEOUT).admin("transfer-leader", &MemberId { id }).await?;
+    done(global, &format!("node {id} is the leader"))
+}
+
+pub async fn snapshot(global: &Global) -> Result<(), Failure> {
+    let SnapshotReply { index } = this_node(global)?.admin("snapshot", &json!({})).await?;
+    if global.json {
+        output::json(&SnapshotReply { index })
+    } else {
+        output::line(&format!("a snapshot covers the log up to index {index}"))
+    }
+}
+
+/// Promotes a node that this command has added. If that fails, the error says that the node is a member.
+async fn promote_new(client: &Client, id: NodeId, global: &Global) -> Result<(), Failure> {
+    let promoted = promote_when_ready(client, id, global.timeout(OTHERS_TIMEOUT)).await;
+    promoted.map_err(|error| {
+        let note =
+            format!("node {id} is a learner now: promote it later (member promote {id}), or remove it");
+        Failure::from(error).with_note(&note)
+    })
+}
+
+/// Promotes a learner. Retries until it has caught up or the time is up.
+pub async fn promote_when_ready(client: &Client, id: NodeId, timeout: Duration) -> Result<(), ClientError> {
+    let begun = Instant::now();
+    let deadline = begun + timeout;
+    loop {
+        match client.admin::<Done>("promote", &MemberId { id }).await {
+            Err(ClientError::Refused(body))
+                if matches!(body.code.as_str(), "learner_not_ready" | "change_in_progress")
+                    && Instant::now() < deadline
+                    // A new member tells its zone a moment after it was added.
+                    || body.code == "rule_mismatch" && begun.elapsed() < ZONE_TOLD_WITHIN =>
+            {
+                tokio::time::sleep(PROMOTE_PAUSE).await;
+            }
+            result => return result.map(|_| ()),
+        }
+    }
+}
+
+/// Returns whether a member is a voter or a learner. A member that is added again keeps its role.
+async fn kind(client: &Client, id: NodeId) -> Result<&'static str, ClientError> {
+    let members = client.status(true).await?.members.members;
+    let is_voter = members.iter().any(|member| member.id == id && member.kind == MemberKind::Voter);
+    Ok(if is_voter { "voter" } else { "learner" })
+}
+
+/// Returns what the cluster needs to know to add a running node.
+///
+/// A node of another cluster would reject its new one, so it is not added.
+async fn describe(client: &Client, address: &str) -> Result<NewMember, Failure> {
+    let node = client.pinned(address).status(false).await?.node;
+    if let Some(theirs) = node.cluster_id
+        && let Some(ours) = client.status(false).await?.node.cluster_id
+        && theirs != ours
+    {
+        let text = format!(
+            "node {} at {address} belongs to cluster {theirs}, and not to {ours}; start it with an empty directory",
+            node.id
+        );
+        return Err(Failure::new(Exit::Failed, "wrong_cluster", text));
+    }
+    Ok(NewMember { id: node.id, uid: node.uid, peer_addr: node.peer_addr, client_addr: node.client_addr })
+}
+
+/// Returns a client for the first node in `--server`, even if it is not the leader.
+pub fn this_node(global: &Global) -> Result<Client, Failure> {
+    let client = global.client(TIMEOUT);
+    let first = global.server.first().map_or("", String::as_str);
+    Ok(client.pinned(first))
+}
+
+fn done(global: &Global, text: &str) -> Result<(), Failure> {
+    if global.json { output::json(&Done { ok: true }) } else { output::line(text) }
+}

@@ -1,0 +1,126 @@
+//! `backup` and `restore`.
+
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate_node::show::quoted;
+use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
+use serde_json::json;
+
+use crate::application::Application;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::files::{Place, temporary, unwritable};
+use crate::cli::{Global, output, place};
+use crate::config::StatePlace;
+
+/// Timeout for the snapshot of a large state.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// File for the backup, or - for standard output; an existing file is replaced when the new one is complete
+    #[arg(long, value_name = "FILE")]
+    to: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// The backup, or a snapshot from a data directory
+    #[arg(long, value_name = "FILE")]
+    from: PathBuf,
+    /// Data directory of the first node of the new cluster; must be empty, or not exist
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// Id of that node
+    #[arg(long, default_value_t = 1)]
+    id: NodeId,
+    /// Where that node keeps its state [default: in memory, if the program can]
+    #[arg(long, value_enum)]
+    state: Option<StatePlace>,
+}
+
+pub async fn backup(global: &Global, args: BackupArgs) -> Result<(), Failure> {
+    let failed = |error: io::Error| unwritable(&args.to, &error);
+    let (info, is_stdout) = match Place::of(&args.to).map_err(failed)? {
+        Place::Regular(path) => (download(global, &path).await?, false),
+        Place::Stream { file, .. } if file.is_terminal() => {
+            let message =
+                "a backup is not text, and would garble this terminal: give a file with --to, or use a pipe";
+            return Err(Failure::new(Exit::Usage, "backup", message));
+        }
+        Place::Stream { mut file, is_stdout } => {
+            // The reader of a pipe gets a complete and verified backup, or nothing.
+            let dir = temporary()?;
+            let path = dir.path().join("backup");
+            let info = download(global, &path).await?;
+            io::copy(&mut File::open(&path)?, &mut file).map_err(failed)?;
+            (info, is_stdout)
+        }
+    };
+    let text = if global.json {
+        serde_json::to_string(&info).map_err(Failure::other)?
+    } else {
+        let (index, bytes) = (info.index, output::thousands(info.bytes));
+        let name = if is_stdout { "the backup".into() } else { args.to.to_string_lossy() };
+        format!("{name} holds everything up to index {index} ({bytes} bytes)")
+    };
+    output::about(is_stdout, &text)
+}
+
+/// Writes a backup to a file. If a server fails, another one of `--server` does the work.
+pub async fn download(global: &Global, to: &Path) -> Result<BackupInfo, Failure> {
+    let client = global.client(TIMEOUT);
+    let mut attempts = global.server.len();
+    loop {
+        let mut file = BackupFile::create(to)?;
+        let mut backup = client.backup().await?;
+        attempts = attempts.saturating_sub(1);
+        loop {
+            match backup.next().await {
+                Ok(Some(bytes)) => {
+                    file.write_all(&bytes).map_err(|error| BackupError::io("write", to, &error))?;
+                }
+                Ok(None) => return Ok(file.finish()?),
+                Err(error) if attempts == 0 => return Err(error.into()),
+                Err(_) => break,
+            }
+        }
+    }
+}
+
+pub async fn restore(
+    global: &Global,
+    application: Arc<dyn Application>,
+    args: RestoreArgs,
+) -> Result<(), Failure> {
+    let RestoreArgs { from, data, id, state } = args;
+    let (name, state) = (application.name(), place(&*application, state, StatePlace::Memory)?);
+    let dir = data.clone();
+    let restored = TokioRuntime::spawn_blocking(move || application.restore(state, &from, &dir, id));
+    let (cluster, info) = restored.await.map_err(Failure::other)??;
+    if global.json {
+        return output::json(&json!({ "cluster_id": cluster, "backup": info }));
+    }
+    output::line(&format!(
+        "cluster {cluster} begins with the backup, up to index {} of the old cluster. Start its first node, and let \
+         others join it with empty directories:",
+        info.index
+    ))?;
+    output::line(&format!("  {name} serve --id {id} --data {}", quoted(data)))
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Io(error) => error.into(),
+            BackupError::Damaged { .. } => Self::new(Exit::Failed, "damaged", error),
+            error => Self::new(Exit::Failed, "backup", error),
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! `serve`: runs a node until it is told to stop.
+
+use std::future::Future;
+use std::io::{ErrorKind, Read as _};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use futures_util::stream::{Stream, StreamExt as _, poll_fn};
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate_node::show::quoted;
+use quorate_node::tls::ServerTls;
+use quorate_node::{AlarmKind, JoinError, Node, StartError, StopReason};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+use tracing::{info, warn};
+
+use crate::application::{Application, Hosted};
+use crate::backups::Backups;
+use crate::budget::{self, Buffer};
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::logger::Logger;
+use crate::cli::traces::Traces;
+use crate::cli::{first_token, ignored, output, place};
+use crate::config::{Options, Settings};
+use crate::http::{Port, Server};
+
+/// Number of attempts to listen on a port that is in use or a name that does not resolve, and the pause between them.
+const BIND_ATTEMPTS: u32 = 20;
+const BIND_PAUSE: Duration = Duration::from_millis(250);
+
+/// Minimum time between the beginnings of two attempts to join. An attempt at a wrong port fails at once.
+const JOIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum time to finish requests at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum time for the node to transfer leadership and stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of writes in flight, and their size in bytes.
+const PROPOSALS_MAX: usize = 16_384;
+const PROPOSALS_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Flags of `serve`.
+#[derive(Debug, clap::Args)]
+pub struct ServeArgs {
+    /// TOML file with the same options as these flags
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    options: Options,
+    /// Shut down when standard input ends, so that no child process outlives its parent
+    #[arg(long, hide = true)]
+    exit_with_stdin: bool,
+}
+
+impl ServeArgs {
+    /// Adds the options in the file, and checks all.
+    fn checked(self) -> Result<(Options, Settings), Failure> {
+        let options = match &self.config {
+            Some(path) => self.options.with_file(path)?,
+            None => self.options,
+        };
+        let settings = options.clone().settings()?;
+        settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
+        Ok((options, settings))
+    }
+}
+
+pub(crate) async fn run(application: &dyn Application, args: ServeArgs) -> Result<(), Failure> {
+    let exit_with_stdin = args.exit_with_stdin;
+    let (options, settings) = args.checked()?;
+    #[cfg(feature = "testing")]
+    if let Some((terminate, mut hangups)) = super::simulated::signals() {
+        let (end, hangups) =
+            (pin!(async { _ = terminate.await }), &mut poll_fn(|context| hangups.poll_recv(context)));
+        return run_until(application, &options, settings, end, hangups).await;
+    }
+    let traces =
+        settings.tracing.as_ref().map(|tracing| Traces::start(application.name(), settings.id, tracing));
+    let _logger = Logger::start(traces.as_ref())?;
+    follow_memory_limit();
+    let end = pin!(end(exit_with_stdin)?);
+    // From now on, SIGHUP does not end the process, also while a long log is read.
+    let mut hangup = signal(SignalKind::hangup())?;
+    let outcome =
+        run_until(application, &options, settings, end, &mut poll_fn(|context| hangup.poll_recv(context)))
+            .await;
+    if let Some(traces) = traces {
+        traces.finish().await;
+    }
+    outcome
+}
+
+/// Completes when the process should stop.
+type End<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
+
+/// Has an item each time that the certificates should be read again.
+type Hangups<'a> = &'a mut (dyn Stream<Item = ()> + Send + Unpin);
+
+/// The part of the command that uses only the site.
+async fn run_until(
+    application: &dyn Application,
+    options: &Options,
+    mut settings: Settings,
+    mut end: End<'_>,
+    hangup: Hangups<'_>,
+) -> Result<(), Failure> {
+    loop {
+        match serve(application, options, &settings, end.as_mut(), hangup).await {
+            Ok(Some(StopReason::Replaced { by, index })) => {
+                let (old, renewed) = (settings.id, options.clone().settings()?);
+                // With `--id`, the directory keeps its id.
+                if renewed.id == old {
+                    break Err(StopReason::Replaced { by, index }.into());
+                }
+                warn!(
+                    old,
+                    new = renewed.id,
+                    "the data directory was missing for a while; joining again with a new id"
+                );
+                settings = renewed;
+            }
+            Ok(reason) => break reason.map_or(Ok(()), |reason| Err(reason.into())),
+            Err(failure) => break Err(failure),
+        }
+    }
+}
+
+/// Runs one node until `end`, or until it stops for a reason of its own, which is returned.
+async fn serve(
+    application: &dyn Application,
+    options: &Options,
+    settings: &Settings,
+    mut end: End<'_>,
+    hangup: Hangups<'_>,
+) -> Result<Option<StopReason>, Failure> {
+    let state = place(application, options.state, settings.state)?;
+    let listener = tokio::select! {
+        listener = bind(&settings.listen) => listener?,
+        () = &mut end => return Ok(None),
+    };
+    let local = listener.address()?;
+    let client_addr = client_addr(settings, local);
+    // Start the server before the node: reading a long log takes minutes, and health checks must work during that time.
+    let https = tokio::select! {
+        https = open_certificate(settings) => https?,
+        () = &mut end => return Ok(None),
+    };
+    let server = serve_clients(application, listener, local, https.clone());
+    let proposals_bytes = Buffer::Proposals.bytes(PROPOSALS_BYTES_MAX);
+    let mut builder = settings.builder(&client_addr).in_flight_max(PROPOSALS_MAX, proposals_bytes);
+    if let Some(tls) = https {
+        builder = builder.client_tls(tls);
+    }
+    // In a task of its own, so that a disk that hangs does not keep the process from ending.
+    let starting = TokioRuntime::spawn(application.start(builder, state));
+    let hosted = tokio::select! {
+        hosted = starting => match hosted.map_err(Failure::other)? {
+            Err(StartError::Stopped(reason)) => return Ok(Some(reason)),
+            started => started?,
+        },
+        () = &mut end => return Ok(None),
+    };
+    let node = hosted.node();
+    for warning in ignored::of_node(options, state, node.is_log_only()) {
+        warn!("{warning}");
+    }
+    if settings.admin_token.is_some() && !node.is_log_only() {
+        server.lock();
+    }
+    server.host(hosted.clone());
+    let backups = server.backups();
+    node.raise_while(AlarmKind::Backup, {
+        let backups = backups.clone();
+        move || backups.alarm()
+    });
+    announce(application.name(), settings, node, &client_addr);
+
+    let outcome = tokio::select! {
+        () = reload_on_signal(node, hangup) => Ok(None),
+        failure = begin(settings, node) => Err(failure),
+        () = provide_token(settings, &*hosted, &server) => Ok(None),
+        cause = hosted.work() => Err(Failure::new(Exit::Failed, "task", cause)),
+        reason = node.stopped() => Ok(Some(reason)),
+        () = back_up(settings, node, &backups) => Ok(None),
+        () = &mut end => Ok(None),
+    };
+    info!("stopping: finishing requests, transferring leadership");
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
+    if tokio::time::timeout(STOP_TIMEOUT, node.shutdown()).await.is_err() {
+        warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
+    }
+    outcome
+}
+
+fn follow_memory_limit() {
+    let Some(bytes) = budget::follow_limit() else { return };
+    let [memory_mib, least_mib] = [bytes, budget::MEMORY_MIN].map(|bytes| bytes / (1024 * 1024));
+    if memory_mib < least_mib {
+        warn!(memory_mib, "the node may run out of memory under load: give it {least_mib} MiB or more");
+    } else {
+        info!(memory_mib, "buffers are sized for the available memory");
+    }
+}
+
+fn serve_clients(
+    application: &dyn Application,
+    listener: Port,
+    local: SocketAddr,
+    https: Option<ServerTls>,
+) -> Server {
+    if https.is_none() && !local.ip().is_loopback() {
+        warn!(
+            "clients connect without TLS: others can read data and access tokens on the way; use --cert and --key"
+        );
+    }
+    Server::start_with(listener, https, application.profile())
+}
+
+/// Reads the certificate for clients, if there is one.
+async fn open_certificate(settings: &Settings) -> Result<Option<ServerTls>, Failure> {
+    let Some((cert, key)) = settings.https.clone() else { return Ok(None) };
+    let opened = TokioRuntime::spawn_blocking(move || ServerTls::open(&cert, &key)).await;
+    Ok(Some(opened.map_err(Failure::other)??))
+}
+
+/// Joins the cluster of the given members as soon as it exists. Returns only on errors.
+async fn begin(settings: &Settings, node: &Node<()>) -> Failure {
+    if settings.join.is_empty() {
+        return std::future::pending().await;
+    }
+    // An attempt that fails may leave the id of the cluster behind, so that says nothing later.
+    let mut has_joined = node.cluster_id().is_some();
+    while !has_joined {
+        let pause = tokio::time::sleep(JOIN_INTERVAL);
+        let joined = match settings.learner {
+            true => node.join_as_learner(&settings.join).await,
+            false => node.join(&settings.join).await,
+        };
+        has_joined = joined.is_ok();
+        match joined {
+            Ok(()) => info!("joined the cluster"),
+            // The cluster may not be bootstrapped yet.
+            Err(JoinError::Unreachable { addr, cause, .. }) => {
+                warn!(%addr, %cause, "cannot join a cluster yet; trying again");
+                pause.await;
+            }
+            Err(error @ JoinError::SelfConnection { .. }) => return Failure::new(Exit::Usage, "join", error),
+            Err(error) => return Failure::new(Exit::Failed, "join", error),
+        }
+    }
+    std::future::pending().await
+}
+
+/// Provides the access token of `--admin-token`, and then serves clients. Never returns.
+async fn provide_token(settings: &Settings, hosted: &dyn Hosted, server: &Server) {
+    // A log-only node serves no clients, and does not know whether there are tokens.
+    if let Some(file) = settings.admin_token.as_ref().filter(|_| !hosted.node().is_log_only()) {
+        first_token::provide(file, hosted).await;
+        server.unlock();
+    }
+    std::future::pending().await
+}
+
+/// Reads the certificates again when the process gets SIGHUP. Never returns.
+async fn reload_on_signal(node: &Node<()>, hangup: Hangups<'_>) {
+    while hangup.next().await.is_some() {
+        // Errors are logged.
+        drop(node.reload_tls().await);
+    }
+}
+
+/// Takes backups as scheduled. Never returns.
+async fn back_up(settings: &Settings, node: &Node<()>, backups: &Backups) {
+    match &settings.backups {
+        Some(schedule) => backups.run(node, schedule).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn announce(name: &str, settings: &Settings, node: &Node<()>, client_addr: &str) {
+    let started = settings.clone();
+    drop(TokioRuntime::spawn(TokioRuntime::spawn_blocking(move || {
+        if let Err(error) = started.keep_peer_address() {
+            warn!(%error, "cannot store the default address for members");
+        }
+    })));
+    let status = node.status();
+    output::announce([format!(
+        "node {} serves clients on {client_addr} and members on {}, data in {}",
+        settings.id,
+        status.peer_addr,
+        settings.data.display()
+    )]);
+    let server = quoted(client_addr);
+    match status.cluster_id {
+        Some(cluster) => output::announce([format!("it belongs to cluster {cluster}")]),
+        None => output::announce([
+            "it belongs to no cluster yet; bootstrap one, once and on a single node:",
+            &format!("    {name} init --server {server}"),
+            "or join one, with the peer address of a member:",
+            &format!("    {name} join HOST:PORT --server {server}"),
+        ]),
+    }
+}
+
+/// Returns the address for clients: the advertised one, or the host of `listen` with the actual port.
+fn client_addr(settings: &Settings, local: SocketAddr) -> String {
+    let host = settings.listen.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
+    settings.advertise.clone().unwrap_or_else(|| format!("{host}:{}", local.port()))
+}
+
+async fn bind(address: &str) -> Result<Port, Failure> {
+    let mut attempt = 0_u32;
+    loop {
+        let error = match Port::bind(address).await {
+            Ok(listener) => return Ok(listener),
+            Err(error) => error,
+        };
+        attempt = attempt.saturating_add(1);
+        if attempt >= BIND_ATTEMPTS || error.kind() == ErrorKind::PermissionDenied {
+            let message = format!(
+                "cannot listen on {address} for clients after {attempt} attempts ({error}): free the \
+                 port, or give another address with --listen"
+            );
+            return Err(Failure::new(Exit::Failed, "bind", message));
+        }
+        if attempt == 1 {
+            warn!(%address, %error, "cannot listen yet; trying again for {} s", (BIND_PAUSE * BIND_ATTEMPTS).as_secs());
+        }
+        tokio::time::sleep(BIND_PAUSE).await;
+    }
+}
+
+/// Returns a future that completes when the process should stop: on a signal, or at the end of standard input.
+fn end(with_stdin: bool) -> Result<impl Future<Output = ()>, Failure> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (input_open, input_ended) = oneshot::channel::<()>();
+    if with_stdin {
+        // Use a thread, because a blocking read cannot be cancelled. It ends with the process.
+        std::thread::spawn(move || {
+            let _open = input_open;
+            let mut stdin = std::io::stdin().lock();
+            let mut buffer = [0; 64];
+            while stdin.read(&mut buffer).is_ok_and(|read| read > 0) {}
+        });
+    }
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            _ = input_ended, if with_stdin => {}
+        }
+    })
+}

@@ -1,0 +1,212 @@
+//! `status`: shows every member, as reported by itself and by the leader.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_node::{MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, Role};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::api::StatusReply;
+use crate::application::Application;
+use crate::cli::Global;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{self, thousands};
+use crate::client::{Client, ClientError};
+
+/// Timeout for the response of a member. Short, so that a dead member does not delay the table.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+pub struct StatusArgs {
+    /// Exit with 1 if a member cannot be reached or has an alarm, or if there is no cluster yet
+    #[arg(long)]
+    check: bool,
+}
+
+/// The members of the cluster, and the status of each node.
+#[derive(Debug, Serialize)]
+struct Cluster {
+    members: Members,
+    nodes: Vec<Seen>,
+    /// `None` if the node that was asked is too old to know it.
+    quorum: Option<QuorumStatus>,
+}
+
+/// A member, and its own status if it responds.
+#[derive(Debug, Serialize)]
+struct Seen {
+    member: MemberStatus,
+    answer: Option<StatusReply>,
+    error: Option<String>,
+}
+
+pub(crate) async fn run(
+    global: &Global,
+    application: &dyn Application,
+    StatusArgs { check }: StatusArgs,
+) -> Result<(), Failure> {
+    let client = global.client(TIMEOUT);
+    let asked = client.status(false).await?;
+    if asked.node.role == Role::Uninitialized {
+        uninitialized(global, application.name(), &asked)?;
+        return if check { Err(unhealthy("there is no cluster yet")) } else { Ok(()) };
+    }
+    // Without a leader, use the members known to the node that responded.
+    let (members, no_leader) = match client.status(true).await {
+        Ok(reply) => (reply.members, None),
+        Err(error) => (asked.members.clone(), Some(error)),
+    };
+    // A node that cannot read its token file yet does not tell it. The table must not wait for that.
+    let quorum = timeout(TIMEOUT, client.quorum(false)).await.ok().and_then(Result::ok);
+    let is_log_only = |id| {
+        let attributes = quorum.as_ref().and_then(|quorum| quorum.attributes.get(&id));
+        attributes.is_some_and(|attributes| attributes.log_only)
+    };
+    let nodes = join_all(members.members.iter().map(async |member| {
+        // Its address may not be known to the others yet, for example after a restore.
+        if member.id == asked.node.id {
+            return Seen { member: member.clone(), answer: Some(asked.clone()), error: None };
+        }
+        ask(&client, member, is_log_only(member.id)).await
+    }))
+    .await;
+    let cluster = Cluster { members, nodes, quorum };
+    if global.json {
+        output::json(&cluster)?
+    } else {
+        print(&cluster, application.profile().has_keys)?
+    }
+    match no_leader {
+        Some(error) => Err(error.into()),
+        None if cluster.nodes.iter().all(|seen| seen.answer.is_none()) => Err(Failure::new(
+            Exit::Unavailable,
+            "unreachable",
+            "no member responds at its client address; check the addresses that the nodes advertise \
+             (serve --advertise)",
+        )),
+        None if check => check_all(&cluster.nodes),
+        None => Ok(()),
+    }
+}
+
+/// Fails unless every member responds, and none has an alarm.
+fn check_all(nodes: &[Seen]) -> Result<(), Failure> {
+    let problems: Vec<String> = nodes.iter().filter_map(problem).collect();
+    if problems.is_empty() { Ok(()) } else { Err(unhealthy(&problems.join("; "))) }
+}
+
+fn problem(Seen { member, answer, .. }: &Seen) -> Option<String> {
+    let Some(StatusReply { node, .. }) = answer else {
+        return Some(format!("node {} cannot be reached", member.id));
+    };
+    if matches!(node.role, Role::Uninitialized | Role::Stopped) {
+        return Some(format!("node {} is {}", member.id, node.role));
+    }
+    node.alarms.first().map(|alarm| format!("node {} has the alarm {}", member.id, alarm.kind))
+}
+
+fn unhealthy(problems: &str) -> Failure {
+    Failure::new(Exit::Failed, "unhealthy", format!("the check failed: {problems}"))
+}
+
+fn uninitialized(global: &Global, name: &str, asked: &StatusReply) -> Result<(), Failure> {
+    if global.json {
+        return output::json(asked);
+    }
+    let node = &asked.node;
+    output::line(&format!(
+        "node {} at {} belongs to no cluster yet: bootstrap one with `{name} init`, or join one with `{name} join`",
+        node.id, node.client_addr
+    ))
+}
+
+async fn ask(client: &Client, member: &MemberStatus, is_log_only: bool) -> Seen {
+    // Try only once: the table shows whether a member is reachable now.
+    let member_client = client.pinned(&member.member.client_addr).with_unreachable_max(Duration::ZERO);
+    let answer = match is_log_only {
+        true => client.status_of(member.id).await,
+        false => member_client.status(false).await,
+    };
+    let (answer, error) = match answer {
+        Ok(StatusReply { node, .. }) if node.uid != member.member.uid => {
+            (None, Some(format!("another node responds at its address, with the id {}", node.id)))
+        }
+        Ok(answer) => (Some(answer), None),
+        Err(ClientError::Unavailable { cause, .. }) => (None, Some(cause)),
+        Err(error) => (None, Some(error.to_string())),
+    };
+    Seen { member: member.clone(), answer, error }
+}
+
+fn print(cluster: &Cluster, has_keys: bool) -> Result<(), Failure> {
+    let rows: Vec<Vec<String>> = cluster.nodes.iter().map(row).collect();
+    let mut head = vec!["node", "role", "votes", "client address", "term", "applied", "lag", "last contact"];
+    // Cells without a heading are left out.
+    head.extend(has_keys.then_some("keys"));
+    output::bytes(output::table(&head, &rows).as_bytes())?;
+    let is_plain =
+        |quorum: &QuorumStatus| quorum.rule == QuorumRule::Majority && quorum.attributes.is_empty();
+    match &cluster.quorum {
+        Some(quorum) if is_plain(quorum) => outlook(quorum).map_or(Ok(()), output::line)?,
+        Some(quorum) => output::lines(quorum_lines(quorum))?,
+        None => {}
+    }
+    if cluster.members.joint {
+        output::line("a membership change is in progress")?;
+    }
+    for seen in &cluster.nodes {
+        if let Some(error) = &seen.error {
+            output::line(&format!("node {}: {error}", seen.member.id))?;
+        }
+        for alarm in seen.answer.iter().flat_map(|answer| &answer.node.alarms) {
+            output::line(&format!("node {}: {alarm}", seen.member.id))?;
+        }
+    }
+    Ok(())
+}
+
+/// Which voters must agree, and what follows from that.
+pub(crate) fn quorum_lines(quorum: &QuorumStatus) -> Vec<String> {
+    if quorum.needs.is_empty() {
+        return vec!["this node belongs to no cluster yet".to_owned()];
+    }
+    let needs = quorum.needs.join(", and ");
+    let mut lines = vec![format!("quorum rule {}: a commit needs {needs}", quorum.rule)];
+    let zones = quorum.attributes.iter().filter(|(_, attributes)| !attributes.zone.is_empty());
+    let zones: Vec<String> =
+        zones.map(|(id, attributes)| format!("node {id}: {}", attributes.zone)).collect();
+    if !zones.is_empty() {
+        lines.push(format!("zones: {}", zones.join(", ")));
+    }
+    lines.extend(outlook(quorum).map(str::to_owned));
+    lines
+}
+
+/// Whether the cluster can commit, and whether another leader could be elected.
+fn outlook(quorum: &QuorumStatus) -> Option<&'static str> {
+    Some(match (quorum.can_commit?, quorum.could_elect?) {
+        (true, true) => "the cluster can commit; if the leader fails, another voter can take over",
+        (true, false) => "the cluster can commit; if the leader fails, no other voter can take over",
+        (false, true) => "the cluster cannot commit; the voters that respond can elect a leader",
+        (false, false) => "the cluster cannot commit; the voters that respond cannot elect a leader",
+    })
+}
+
+fn row(seen: &Seen) -> Vec<String> {
+    let member = &seen.member;
+    let node = seen.answer.as_ref().map(|answer| &answer.node);
+    let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), thousands);
+    let contact = if member.leader { None } else { member.last_contact_ms };
+    vec![
+        member.id.to_string(),
+        node.map_or_else(|| "unreachable".to_owned(), |node| node.role.to_string()),
+        if member.kind == MemberKind::Voter { "yes" } else { "no" }.to_owned(),
+        member.member.client_addr.clone(),
+        number(node.map(|node| node.term)),
+        number(node.and_then(|node| node.applied)),
+        if member.leader { "-".to_owned() } else { number(member.lag) },
+        contact.map_or_else(|| "-".to_owned(), |ms| format!("{} ms", thousands(ms))),
+        number(seen.answer.as_ref().map(|answer| answer.keys)),
+    ]
+}

@@ -1,0 +1,122 @@
+//! `token`: access tokens for clients.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::access::{TokenId, TokenRole};
+use crate::cli::exit::Failure;
+use crate::cli::files::{OutputFile, PRIVATE, STDOUT};
+use crate::cli::{Global, output};
+use crate::client::{Client, ClientError};
+use crate::secret::Secret;
+
+/// Longer than the default request timeout of the nodes, so that their error response still arrives.
+const TIMEOUT: Duration = Duration::from_secs(12);
+
+#[derive(Debug, Subcommand)]
+pub enum TokenCommand {
+    /// Create a token and print it, once: the cluster does not know its secret. From the first token on, each request needs
+    /// one
+    Create {
+        /// What the token allows; the first one must be an admin
+        #[arg(long)]
+        role: TokenRole,
+        /// Allow only keys with this prefix
+        #[arg(long, default_value = "")]
+        prefix: String,
+        /// Write the token to this file, which only its owner can read, instead of printing it. Nothing is created if that is
+        /// not possible
+        #[arg(long, value_name = "FILE")]
+        to: Option<PathBuf>,
+    },
+    /// List all tokens, without their secrets
+    List,
+    /// Revoke a token: its requests are refused from now on
+    Revoke {
+        /// Id of the token, as `list` prints it
+        id: TokenId,
+    },
+}
+
+pub(crate) async fn run(global: &Global, command: TokenCommand) -> Result<(), Failure> {
+    let client = global.client(TIMEOUT);
+    match command {
+        TokenCommand::Create { role, prefix, to } => create(global, &client, role, &prefix, to).await,
+        TokenCommand::List => {
+            let tokens = client.tokens().await?;
+            if global.json {
+                return output::json(&tokens);
+            }
+            let rows =
+                tokens.into_iter().map(|token| vec![token.id, token.role.name().to_owned(), token.prefix]);
+            output::bytes(output::table(&["id", "role", "prefix"], &rows.collect::<Vec<_>>()).as_bytes())
+        }
+        TokenCommand::Revoke { id } => {
+            client.revoke_token(id).await?;
+            done(global, &id.to_string(), &format!("revoked token {id}"))
+        }
+    }
+}
+
+/// Creates a token. Its secret is stored before the cluster learns of it: if the secret of the first token were lost,
+/// the cluster would reject every client.
+async fn create(
+    global: &Global,
+    client: &Client,
+    role: TokenRole,
+    prefix: &str,
+    to: Option<PathBuf>,
+) -> Result<(), Failure> {
+    let secret = Secret::random();
+    let id = secret.digest().id().to_string();
+    let text = match &to {
+        None if global.json => json!({ "id": id, "token": secret.reveal() }).to_string(),
+        _ => secret.reveal().to_owned(),
+    };
+    let text = format!("{text}\n");
+    let mut file = OutputFile::create(to.as_deref().unwrap_or(Path::new(STDOUT)), PRIVATE)?;
+    if !file.is_stream() {
+        file.write(text.as_bytes())?;
+        file.sync()?;
+    }
+    let created = client.add_token(&secret, role, prefix).await;
+    if !matches!(created, Ok(()) | Err(ClientError::OutcomeUnknown { .. })) {
+        return Ok(created?);
+    }
+    let (is_stream, is_stdout) = (file.is_stream(), file.is_stdout());
+    let written = if is_stream { file.write(text.as_bytes()) } else { Ok(()) };
+    if let Err(failure) = written.and_then(|()| file.finish()) {
+        return Err(take_back(client, &secret, role, failure).await);
+    }
+    let name = to.unwrap_or_default();
+    if let Err(error) = created {
+        let hint = format!("if token {id} exists, its secret is the one that was written");
+        return Err(Failure::from(error).with_hint(Some(hint)));
+    }
+    match (name.as_os_str().is_empty(), global.json) {
+        (true, _) => Ok(()),
+        (false, true) => output::about(is_stdout, &json!({ "id": id }).to_string()),
+        (false, false) => output::about(is_stdout, &format!("wrote token {id} to {}", name.display())),
+    }
+}
+
+/// Revokes a token whose secret could not be written.
+async fn take_back(client: &Client, secret: &Secret, role: TokenRole, failure: Failure) -> Failure {
+    // The first token is the only one that can revoke it.
+    let client = if role == TokenRole::Admin { client.with_token(secret) } else { client.clone() };
+    let id = secret.digest().id();
+    match client.revoke_token(id).await {
+        Ok(()) => failure,
+        Err(error) => failure.with_note(&format!(
+            "token {id} exists, but its secret is lost, and it cannot be revoked now ({error}): if no other token has the role \
+             admin, restart a node with --admin-token FILE"
+        )),
+    }
+}
+
+fn done(global: &Global, id: &str, text: &str) -> Result<(), Failure> {
+    if global.json { output::json(&json!({ "id": id })) } else { output::line(text) }
+}

@@ -1,0 +1,619 @@
+//! Client for the HTTP API. It finds the leader, and sends a request until it is answered or the time is over. A write is
+//! applied once, however often it is sent.
+
+mod backup;
+mod connect;
+#[doc(hidden)]
+pub mod http;
+#[doc(hidden)]
+pub mod route;
+mod tokens;
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{self, HeaderValue};
+use hyper::{Method, Request, StatusCode};
+use quorate_node::sessions;
+use quorate_node::sessions::RequestId;
+use quorate_node::tls::ClientTls;
+use quorate_node::{NodeId, QuorumStatus};
+use rand::RngExt as _;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+pub use self::backup::BackupStream;
+use self::http::{Http, NoResponse, Response, unsent};
+use self::route::Route;
+use crate::api::{
+    CLUSTER_HEADER, ErrorBody, LEADER_HEADER, Outcome, REQUEST_HEADER, StatusReply, TIMEOUT_HEADER,
+};
+
+/// Upper limit for the timeout of a request.
+const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+
+/// Maximum time for a read or a write on one server before another one is tried. It doubles once all were tried, because
+/// the request may only take long: a large value over a slow link, for example.
+const ATTEMPT_MAX: Duration = Duration::from_secs(3);
+
+/// Maximum margin between the timeouts of server and client. The server gives up a tenth of the time earlier, so that
+/// its error response still arrives.
+const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(500);
+
+/// Minimum and maximum pause between two attempts.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// Client for one cluster. Clones share their connections and the known leader.
+///
+/// `S` is the state machine of the application. `Client<()>` has what all applications have in common: status, members, backups
+/// and access tokens.
+pub struct Client<S = ()> {
+    http: Http,
+    route: Arc<Mutex<Route>>,
+    /// The ids for writes.
+    sessions: Arc<sessions::Client>,
+    /// The greatest log index that a server reported for them.
+    applied: Arc<AtomicU64>,
+    timeout: Duration,
+    unreachable_max: Duration,
+    state: PhantomData<fn() -> S>,
+}
+
+/// Why a request failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ClientError {
+    /// The server rejected the request. Nothing was changed, unless the text says so.
+    #[error("{}", .0.error)]
+    Refused(Box<ErrorBody>),
+    /// No attempt was accepted in time. Nothing was changed, and it is safe to try again.
+    #[error("{cause}{}", asked(*attempts, *waited))]
+    NotAccepted {
+        /// Number of attempts.
+        attempts: u32,
+        /// Total time of all attempts.
+        waited: Duration,
+        /// Error of the server that tried the longest.
+        cause: String,
+    },
+    /// The request may have been applied, or may still be.
+    #[error("{cause}")]
+    OutcomeUnknown {
+        /// Why the outcome is unknown.
+        cause: String,
+    },
+    /// No server responded. Nothing was changed.
+    #[error(
+        "no response from {server} within {} ms: {cause}; check that a node runs there, and that this is its client \
+         address",
+        waited.as_millis()
+    )]
+    Unavailable {
+        /// The last server that was tried.
+        server: String,
+        /// Total time of all attempts.
+        waited: Duration,
+        /// Error of the last attempt.
+        cause: String,
+    },
+    /// The server is not a Quorate server, or has another version.
+    #[error("unexpected response from {server} ({cause}); check that this is the client address of a node")]
+    Protocol {
+        /// The server.
+        server: String,
+        /// What is wrong with the response.
+        cause: String,
+    },
+}
+
+/// A request, which may be sent several times.
+#[doc(hidden)]
+pub struct Call<'a> {
+    pub method: Method,
+    pub path: &'a str,
+    pub query: Vec<(&'a str, &'a str)>,
+    pub body: Option<(Bytes, &'static str)>,
+    pub kind: Kind,
+}
+
+/// One attempt to send a request.
+#[doc(hidden)]
+pub struct Attempt {
+    pub id: Option<RequestId>,
+    pub server: String,
+    pub deadline: Instant,
+}
+
+/// Whether a request may be sent again, and whether its response ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Kind {
+    /// Changes nothing; may be sent again.
+    Read,
+    /// Changes data. It has an id, so it may be sent again.
+    Write,
+    /// Changes the cluster; idempotent, so it may be sent again.
+    Change,
+    /// Changes nothing, and has an endless response.
+    Stream,
+}
+
+/// How an attempt failed, and whether to retry.
+enum Failure {
+    Final(ClientError),
+    /// The server does not know the id of the write. Another id must name this log index.
+    Expired {
+        index: u64,
+        cause: String,
+    },
+    /// The request had no effect, or is idempotent.
+    Retry {
+        stage: Stage,
+        cause: String,
+    },
+}
+
+/// How far an attempt got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// No connection was established.
+    Unreachable,
+    /// The request was sent, but no response arrived.
+    Silent,
+    /// The server responded that the request had no effect, or that its outcome is unknown (`in_doubt`).
+    Answered { in_doubt: bool, uninitialized: bool, pause: Option<Duration> },
+}
+
+/// Results of the attempts of one request.
+#[derive(Debug, Default)]
+struct Attempts {
+    count: u32,
+    /// Number of consecutive servers that belong to no cluster.
+    uninitialized: usize,
+    /// Why the outcome of an attempt is unknown, if it is.
+    doubt: Option<String>,
+    /// Whether a server was reached.
+    reached: bool,
+    /// Error of the server that tried the longest. It is more useful than the missing response of another.
+    told: Option<(Duration, String)>,
+}
+
+impl<S> Client<S> {
+    /// Creates a client for these servers, each `host:port`. `timeout` limits each request, including retries.
+    pub fn new(servers: impl IntoIterator<Item = String>, timeout: Duration) -> Self {
+        let route = Arc::new(Mutex::new(Route::new(servers)));
+        Self {
+            http: Http::new(None, None),
+            route,
+            sessions: Arc::new(sessions::Client::new(rand::random())),
+            applied: Arc::default(),
+            timeout,
+            unreachable_max: Duration::MAX,
+            state: PhantomData,
+        }
+    }
+
+    /// Returns a client that connects over HTTPS, and accepts only servers that `tls` trusts.
+    pub fn with_tls(&self, tls: ClientTls) -> Self {
+        Self { http: self.http.with_tls(tls), ..self.clone() }
+    }
+
+    /// Returns a client that gives up after this time if no server can be reached.
+    pub fn with_unreachable_max(&self, unreachable_max: Duration) -> Self {
+        Self { unreachable_max, ..self.clone() }
+    }
+
+    /// Returns a client that uses only this server and does not follow the leader.
+    pub fn pinned(&self, server: &str) -> Self {
+        Self { route: Arc::new(Mutex::new(Route::pinned(server))), ..self.clone() }
+    }
+
+    /// Returns a client with another timeout for each request.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Returns the known servers, starting with the one that is tried first.
+    pub fn servers(&self) -> Vec<String> {
+        self.route().servers()
+    }
+
+    /// Learns the addresses of all members from the first server that responds.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`status`](Self::status).
+    pub async fn learn_members(&self) -> Result<StatusReply, ClientError> {
+        let status = self.status(false).await?;
+        let cluster = status.node.cluster_id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+        for member in &status.members.members {
+            self.http.assign(&member.member.client_addr, cluster.clone());
+            self.route().add(&member.member.client_addr);
+        }
+        Ok(status)
+    }
+
+    /// Returns the status of the contacted node. With `leader`, the members are those known to the leader.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
+    pub async fn status(&self, leader: bool) -> Result<StatusReply, ClientError> {
+        self.status_with(if leader { vec![("leader", "true")] } else { Vec::new() }).await
+    }
+
+    /// Returns the status of a member that may serve no clients, because it is log-only. The server asks that member.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
+    pub async fn status_of(&self, id: NodeId) -> Result<StatusReply, ClientError> {
+        self.status_with(vec![("node", &id.to_string())]).await
+    }
+
+    async fn status_with(&self, query: Vec<(&str, &str)>) -> Result<StatusReply, ClientError> {
+        self.json(&Call { method: Method::GET, path: "/v1/status", query, body: None, kind: Kind::Read })
+            .await
+    }
+
+    /// Returns which voters must agree, as the leader knows it. With `explain`, also which losses they survive.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
+    pub async fn quorum(&self, explain: bool) -> Result<QuorumStatus, ClientError> {
+        let query = if explain { vec![("explain", "true")] } else { Vec::new() };
+        self.json(&Call { method: Method::GET, path: "/v1/quorum", query, body: None, kind: Kind::Read })
+            .await
+    }
+
+    /// Sends the admin request with this name under `/v1/admin/`. Admin requests are idempotent, so they are retried.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`]. After [`ClientError::OutcomeUnknown`], the change may have been made, or may still be.
+    pub async fn admin<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        self.post(&format!("/v1/admin/{name}"), body, Kind::Change).await
+    }
+
+    async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        kind: Kind,
+    ) -> Result<T, ClientError> {
+        self.json(&Call::post(path, body, kind)?).await
+    }
+
+    async fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
+        decode(self.send(call).await?).await
+    }
+
+    async fn send(&self, call: &Call<'_>) -> Result<(String, Response), ClientError> {
+        self.send_with(call, |attempt| self.deliver(call, attempt)).await
+    }
+
+    /// Passes the request to `deliver` until a server answers it, or the time is up. Returns that server and its response.
+    #[doc(hidden)]
+    pub async fn send_with<F: Future<Output = Result<Response, NoResponse>>>(
+        &self,
+        call: &Call<'_>,
+        deliver: impl Fn(Attempt) -> F,
+    ) -> Result<(String, Response), ClientError> {
+        let started = Instant::now();
+        let deadline = started + self.timeout.min(TIMEOUT_MAX);
+        let mut attempts = Attempts::default();
+        let mut write =
+            (call.kind == Kind::Write).then(|| self.sessions.begin(self.applied.load(Ordering::Relaxed)));
+        loop {
+            let server = self.route().current();
+            let begun = Instant::now();
+            let id = write.as_ref().map(sessions::Request::id);
+            let limit = ATTEMPT_MAX.saturating_mul(1 << attempts.rounds(self.route().len()).min(16));
+            let attempt =
+                Attempt { id, server: server.clone(), deadline: self.end_of_attempt(call, deadline, limit) };
+            let delivered = deliver(attempt).await;
+            let (stage, cause) = match self.answered(call, &server, delivered).await {
+                Ok(response) => return Ok((server, response)),
+                Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
+                Err(Failure::Expired { index, cause }) => {
+                    self.applied.fetch_max(index, Ordering::Relaxed);
+                    if write.as_mut().is_some_and(|write| write.expired(index)) && begun < deadline {
+                        continue;
+                    }
+                    return Err(ClientError::OutcomeUnknown { cause });
+                }
+                Err(Failure::Retry { stage, cause }) => (stage, cause),
+            };
+            let took = begun.elapsed();
+            attempts.note(call.kind, &server, stage, took, &cause);
+            // Servers do not propose a write whose id names no log index.
+            if let Some(write) = write.as_mut().filter(|write| stage.is_in_doubt() && write.id().after > 0) {
+                write.unanswered();
+            }
+            let is_in_doubt =
+                write.as_ref().map_or(call.kind == Kind::Change, sessions::Request::is_in_doubt);
+            let (known, moved) = {
+                let mut route = self.route();
+                (route.len(), route.leave(&server))
+            };
+            // Back off once every known server was tried, or at once if there is only one.
+            let rounds = attempts.rounds(known);
+            let pause = match stage {
+                Stage::Answered { pause: Some(pause), .. } => pause,
+                _ if moved && rounds == 0 => Duration::ZERO,
+                _ => backoff(rounds),
+            };
+            // Stop if the time left is shorter than the last attempt took. Reads check this from the second round on.
+            // Writes check it before every retry: a response that came too late would leave the outcome unknown. If it is
+            // unknown already, use all of the time.
+            let is_repeated = rounds > 0 || !matches!(call.kind, Kind::Read | Kind::Stream);
+            let is_open = call.kind == Kind::Write && is_in_doubt;
+            let needed = if is_repeated && attempts.reached && !is_open { pause + took } else { pause };
+            let waited = started.elapsed();
+            if attempts.uninitialized >= known
+                || Instant::now() + needed >= deadline
+                || (!attempts.reached && waited >= self.unreachable_max)
+            {
+                return Err(attempts.error(is_in_doubt, server, waited, cause));
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    fn end_of_attempt(&self, call: &Call<'_>, deadline: Instant, limit: Duration) -> Instant {
+        let now = Instant::now();
+        let left = deadline.saturating_duration_since(now).max(Duration::from_millis(1));
+        now + if call.kind != Kind::Change && self.route().len() > 1 { left.min(limit) } else { left }
+    }
+
+    /// Sends the request once.
+    #[doc(hidden)]
+    pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<Response, NoResponse> {
+        let within = served_within(attempt.deadline.saturating_duration_since(Instant::now()));
+        let request = call.request(attempt.id, &attempt.server, within).map_err(unsent)?;
+        self.http.send(request, attempt.deadline, call.kind == Kind::Stream).await
+    }
+
+    async fn answered(
+        &self,
+        call: &Call<'_>,
+        server: &str,
+        delivered: Result<Response, NoResponse>,
+    ) -> Result<Response, Failure> {
+        let response = delivered.map_err(|NoResponse { is_unseen, cause }| Failure::Retry {
+            stage: if is_unseen { Stage::Unreachable } else { Stage::Silent },
+            cause,
+        })?;
+        if let Some(leader) = response.header(LEADER_HEADER) {
+            self.http.assign(leader, response.headers.get(CLUSTER_HEADER).cloned());
+            self.route().follow(leader);
+        }
+        if response.status == StatusCode::MISDIRECTED_REQUEST {
+            self.http.assign(server, None);
+            self.route().forget(server);
+        }
+        let is_success = response.status.is_success();
+        if is_success && call.kind == Kind::Stream {
+            return Ok(response);
+        }
+        let status = response.status;
+        match response.complete().await {
+            Ok(response) if is_success => Ok(response),
+            Ok(response) => Err(failed(server, response).await),
+            Err(cause) => Err(Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") }),
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn route(&self) -> MutexGuard<'_, Route> {
+        self.route.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[doc(hidden)]
+    pub fn http(&self) -> &Http {
+        &self.http
+    }
+}
+
+impl<S> Clone for Client<S> {
+    fn clone(&self) -> Self {
+        Self {
+            http: self.http.clone(),
+            route: self.route.clone(),
+            sessions: self.sessions.clone(),
+            applied: self.applied.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<S> fmt::Debug for Client<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("servers", &self.servers()).finish_non_exhaustive()
+    }
+}
+
+impl ClientError {
+    /// The error for a write. If an earlier copy may have been applied, the refusal of this one does not count, unless the
+    /// state machine decided it for all.
+    fn after(self, write: Option<&sessions::Request<'_>>) -> Self {
+        match self {
+            Self::Refused(body)
+                if body.code != "mismatch" && write.is_some_and(sessions::Request::is_in_doubt) =>
+            {
+                Self::OutcomeUnknown { cause: body.error }
+            }
+            other => other,
+        }
+    }
+}
+
+impl Stage {
+    /// Whether the request may have had an effect.
+    fn is_in_doubt(self) -> bool {
+        matches!(self, Self::Silent | Self::Answered { in_doubt: true, .. })
+    }
+}
+
+impl<'a> Call<'a> {
+    /// A request with a body in JSON.
+    pub fn post(path: &'a str, body: &impl Serialize, kind: Kind) -> Result<Self, ClientError> {
+        let json = serde_json::to_vec(body).map_err(|error| {
+            let (code, error) = ("invalid".to_owned(), format!("the request has no form in JSON: {error}"));
+            let body =
+                ErrorBody { code, outcome: Outcome::NotAccepted, error, retry_after_ms: None, index: None };
+            ClientError::Refused(body.into())
+        })?;
+        let body = Some((json.into(), "application/json"));
+        Ok(Self { method: Method::POST, path, query: Vec::new(), body, kind })
+    }
+
+    /// The request for one server, which is to respond within the given time.
+    fn request(
+        &self,
+        id: Option<RequestId>,
+        server: &str,
+        within: Duration,
+    ) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.query).finish();
+        let mark = if query.is_empty() { "" } else { "?" };
+        let mut request = Request::builder()
+            .method(&self.method)
+            .uri(format!("http://{server}{}{mark}{query}", self.path))
+            .header(TIMEOUT_HEADER, within.as_millis().to_string());
+        if let Some(id) = id {
+            request = request.header(REQUEST_HEADER, id.to_string());
+        }
+        let mut bytes = Bytes::new();
+        if let Some((body, content_type)) = &self.body {
+            request = request.header(header::CONTENT_TYPE, *content_type);
+            bytes = body.clone();
+        }
+        request.body(Full::new(bytes))
+    }
+}
+
+impl Attempts {
+    fn note(&mut self, kind: Kind, server: &str, stage: Stage, took: Duration, cause: &str) {
+        self.count = self.count.saturating_add(1);
+        self.reached |= stage != Stage::Unreachable;
+        let is_uninitialized = matches!(stage, Stage::Answered { uninitialized: true, .. });
+        self.uninitialized = if is_uninitialized { self.uninitialized.saturating_add(1) } else { 0 };
+        match stage {
+            Stage::Silent => self.doubt = Some(doubt(kind, server, cause)),
+            Stage::Answered { in_doubt: true, .. } => self.doubt = Some(cause.to_owned()),
+            _ => {}
+        }
+        if matches!(stage, Stage::Answered { .. })
+            && self.told.as_ref().is_none_or(|(longest, _)| took >= *longest)
+        {
+            self.told = Some((took, cause.to_owned()));
+        }
+    }
+
+    /// How often each of the known servers was tried.
+    fn rounds(&self, known: usize) -> u32 {
+        self.count / u32::try_from(known.max(1)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the error to report if there is no time for another attempt.
+    fn error(self, is_in_doubt: bool, server: String, waited: Duration, cause: String) -> ClientError {
+        match (self.doubt, self.told) {
+            (Some(cause), _) if is_in_doubt => ClientError::OutcomeUnknown { cause },
+            (_, Some((_, cause))) => ClientError::NotAccepted { attempts: self.count, waited, cause },
+            (_, None) => ClientError::Unavailable { server, waited, cause },
+        }
+    }
+}
+
+/// Reads the JSON in the response of a server.
+#[doc(hidden)]
+pub async fn decode<T: DeserializeOwned>((server, response): (String, Response)) -> Result<T, ClientError> {
+    let bytes = response.bytes().await.map_err(|cause| protocol(&server, cause))?;
+    serde_json::from_slice(&bytes).map_err(|error| protocol(&server, misread(&error)))
+}
+
+/// The time that a server gets for a request, of the time that its client has left.
+#[doc(hidden)]
+pub fn served_within(left: Duration) -> Duration {
+    left.saturating_sub((left / 10).min(ANSWER_MARGIN_MAX))
+}
+
+/// Describes the number of attempts and their total time, if there was more than one.
+fn asked(attempts: u32, waited: Duration) -> String {
+    if attempts > 1 {
+        format!(" ({attempts} attempts within {} ms)", waited.as_millis())
+    } else {
+        String::new()
+    }
+}
+
+/// Error text for a request without a response.
+fn doubt(kind: Kind, server: &str, cause: &str) -> String {
+    let advice = match kind {
+        Kind::Change => "check the status, or try again: that is safe",
+        _ => "read the state before trying again",
+    };
+    format!("outcome unknown: {server}: {cause}; {advice}")
+}
+
+#[doc(hidden)]
+pub fn protocol(server: &str, cause: String) -> ClientError {
+    ClientError::Protocol { server: server.to_owned(), cause }
+}
+
+/// Interprets a response with an error status.
+async fn failed(server: &str, response: Response) -> Failure {
+    let status = response.status;
+    let body = match response.bytes().await {
+        Ok(bytes) => serde_json::from_slice::<ErrorBody>(&bytes).map_err(|error| misread(&error)),
+        Err(cause) => Err(cause),
+    };
+    let body = match body {
+        Ok(body) => body,
+        // A proxy that cannot reach the server.
+        Err(cause) if status.is_server_error() => {
+            return Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") };
+        }
+        Err(cause) => return Failure::Final(protocol(server, format!("{status}, {cause}"))),
+    };
+    if let Some(index) = body.index {
+        return Failure::Expired { index, cause: body.error };
+    }
+    let is_elsewhere = status == StatusCode::MISDIRECTED_REQUEST;
+    if is_elsewhere || status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::GATEWAY_TIMEOUT {
+        let pause = body.retry_after_ms.map(|ms| jitter(Duration::from_millis(ms)));
+        let (in_doubt, uninitialized) = (body.outcome == Outcome::Unknown, body.code == "uninitialized");
+        return Failure::Retry {
+            stage: Stage::Answered { in_doubt, uninitialized, pause },
+            cause: body.error,
+        };
+    }
+    Failure::Final(ClientError::Refused(Box::new(body)))
+}
+
+/// Pause after this number of rounds: doubles up to a limit. Random jitter keeps clients from retrying in step.
+fn backoff(rounds: u32) -> Duration {
+    jitter(BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(rounds.min(16))).min(BACKOFF_MAX))
+}
+
+fn jitter(pause: Duration) -> Duration {
+    pause.mul_f64(rand::rng().random_range(0.5..=1.0))
+}
+
+/// Describes a response that cannot be parsed. Names the field if a node of another version sent it.
+#[doc(hidden)]
+pub fn misread(error: &serde_json::Error) -> String {
+    if error.is_data() { error.to_string() } else { "it is not JSON".to_owned() }
+}

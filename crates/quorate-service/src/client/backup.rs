@@ -1,0 +1,63 @@
+//! Client side of a backup.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use tokio::time::timeout;
+
+use super::http::{NO_RESPONSE, Response};
+use super::{Call, Client, ClientError, Kind, protocol};
+
+/// Maximum pause while a server sends a backup.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// The bytes of a backup. Write them to a [`BackupFile`](quorate_node::BackupFile), which verifies them.
+#[derive(Debug)]
+pub struct BackupStream {
+    server: String,
+    response: Response,
+}
+
+impl<S> Client<S> {
+    /// Takes a backup on the first server that can, with every write that was acknowledged before this call.
+    ///
+    /// # Errors
+    ///
+    /// As [`status`](Self::status). A large state takes minutes before the first byte, so give the client a long timeout.
+    pub async fn backup(&self) -> Result<BackupStream, ClientError> {
+        // A server that is silent for long may be dead, or prepare a backup. So look for one that responds to a short request.
+        let (first, _) = self.send(&get("/v1/status", Kind::Read)).await?;
+        let mut servers = self.servers();
+        servers.retain(|server| *server != first);
+        servers.insert(0, first);
+        let mut failure = None;
+        for server in servers {
+            let only = self.pinned(&server).with_unreachable_max(Duration::ZERO);
+            match only.send(&get("/v1/backup", Kind::Stream)).await {
+                Ok((server, response)) => return Ok(BackupStream { server, response }),
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        Err(failure.unwrap_or_else(|| protocol("", "no server is known".to_owned())))
+    }
+}
+
+fn get(path: &str, kind: Kind) -> Call<'_> {
+    Call { method: Method::GET, path, query: Vec::new(), body: None, kind }
+}
+
+impl BackupStream {
+    /// Waits for the next bytes; `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] if the connection breaks, or the server sends nothing for a minute.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
+        let chunk = timeout(SILENCE_MAX, self.response.chunk()).await;
+        chunk.unwrap_or_else(|_| Err(NO_RESPONSE.to_owned())).map_err(|cause| {
+            let cause = format!("the backup was interrupted: {cause}");
+            ClientError::Unavailable { server: self.server.clone(), waited: SILENCE_MAX, cause }
+        })
+    }
+}

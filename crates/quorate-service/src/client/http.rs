@@ -1,0 +1,189 @@
+//! HTTP requests over connections that are kept open.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Either, Full};
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::{HeaderMap, Request, StatusCode};
+use hyper_util::client::legacy;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use quorate_node::tls::ClientTls;
+use tokio::time::{Instant, timeout_at};
+
+use super::connect::Connect;
+use crate::api::CLUSTER_HEADER;
+use crate::secret::Secret;
+
+/// Maximum time to establish a connection.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time after which the client closes an idle connection. Servers close theirs later, so that no request is sent on a
+/// connection that the server is closing. Those of older versions wait for a minute.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum number of servers whose cluster is known.
+const CLUSTERS_MAX: usize = 128;
+
+/// Error text for a server that accepted the connection but did not respond.
+pub const NO_RESPONSE: &str = "it accepts connections, but did not respond in time";
+
+/// Connections to servers. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Http {
+    connections: legacy::Client<Connect, Full<Bytes>>,
+    tls: Option<ClientTls>,
+    /// The header with the access token. Its `Debug` output does not show it.
+    token: Option<HeaderValue>,
+    /// The cluster of each server that a member has named.
+    clusters: Arc<Mutex<HashMap<String, HeaderValue>>>,
+}
+
+/// A response whose body is still to be read.
+#[derive(Debug)]
+pub struct Response {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    body: Either<Incoming, Full<Bytes>>,
+    /// When the body must be there; `None` if it is endless.
+    deadline: Option<Instant>,
+}
+
+/// Why there is no response.
+#[derive(Debug, Clone)]
+pub struct NoResponse {
+    /// Whether the server has certainly not seen the request.
+    pub is_unseen: bool,
+    pub cause: String,
+}
+
+impl Http {
+    pub fn new(tls: Option<ClientTls>, token: Option<HeaderValue>) -> Self {
+        let mut builder = legacy::Client::builder(TokioExecutor::new());
+        builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_MAX);
+        let connections = builder.build(Connect::new(tls.clone(), token.is_some()));
+        Self { connections, tls, token, clusters: Arc::default() }
+    }
+
+    pub fn with_tls(&self, tls: ClientTls) -> Self {
+        Self::new(Some(tls), self.token.clone())
+    }
+
+    pub fn with_token(&self, secret: &Secret) -> Self {
+        Self::new(self.tls.clone(), secret.header())
+    }
+
+    /// Sets the cluster that a server belongs to; `None` if it is unknown.
+    pub fn assign(&self, server: &str, cluster: Option<HeaderValue>) {
+        let mut clusters = self.clusters();
+        match cluster {
+            Some(cluster) if clusters.len() < CLUSTERS_MAX => {
+                drop(clusters.insert(server.to_owned(), cluster))
+            }
+            _ => drop(clusters.remove(server)),
+        }
+    }
+
+    fn clusters(&self) -> MutexGuard<'_, HashMap<String, HeaderValue>> {
+        self.clusters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a request. The head of the response must arrive before `deadline`, and the body too, unless it `is_endless`.
+    pub async fn send(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        deadline: Instant,
+        is_endless: bool,
+    ) -> Result<Response, NoResponse> {
+        if let Some(token) = &self.token {
+            request.headers_mut().insert(header::AUTHORIZATION, token.clone());
+        }
+        let server = request.uri().authority().map_or("", |server| server.as_str());
+        let cluster = self.clusters().get(server).cloned();
+        request.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
+        match timeout_at(deadline, self.connections.request(request)).await {
+            Ok(Ok(response)) => {
+                let (head, body) = response.into_parts();
+                let deadline = (!is_endless).then_some(deadline);
+                Ok(Response {
+                    status: head.status,
+                    headers: head.headers,
+                    body: Either::Left(body),
+                    deadline,
+                })
+            }
+            Ok(Err(error)) if error.is_connect() => {
+                let cause = format!("cannot connect: {}", root_cause(&error));
+                Err(NoResponse { is_unseen: true, cause })
+            }
+            Ok(Err(error)) => Err(NoResponse { is_unseen: false, cause: root_cause(&error) }),
+            Err(_) => Err(NoResponse { is_unseen: false, cause: NO_RESPONSE.to_owned() }),
+        }
+    }
+}
+
+impl Response {
+    /// A response that has arrived as a part of another one.
+    pub fn whole(status: StatusCode, headers: HeaderMap, body: Bytes) -> Self {
+        Self { status, headers, body: Either::Right(Full::new(body)), deadline: None }
+    }
+
+    /// The value of a header, if it is there and is text.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// Waits for the whole body.
+    pub async fn complete(self) -> Result<Self, String> {
+        let (status, headers) = (self.status, self.headers.clone());
+        let body = Either::Right(Full::new(self.bytes().await?));
+        Ok(Self { status, headers, body, deadline: None })
+    }
+
+    /// Reads the whole body.
+    pub async fn bytes(self) -> Result<Bytes, String> {
+        let body = self.body.collect();
+        let body = match self.deadline {
+            Some(deadline) => timeout_at(deadline, body).await.map_err(|_| NO_RESPONSE.to_owned())?,
+            None => body.await,
+        };
+        body.map(|body| body.to_bytes()).map_err(|error| root_cause(&*error))
+    }
+
+    /// Waits for the next part of the body; `None` at its end. Cancellation safe.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, String> {
+        loop {
+            match self.body.frame().await {
+                None => return Ok(None),
+                Some(Err(error)) => return Err(root_cause(&*error)),
+                // Skip trailers.
+                Some(Ok(frame)) => {
+                    if let Ok(data) = frame.into_data() {
+                        return Ok(Some(data));
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The error for a request that cannot be built.
+pub fn unsent(error: impl ToString) -> NoResponse {
+    NoResponse { is_unseen: true, cause: error.to_string() }
+}
+
+/// The root cause of an error, which its `Display` output omits.
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut root = error;
+    while let Some(source) = root.source() {
+        root = source;
+    }
+    let mut text = root.to_string();
+    if text.contains("HTTP version") || text.contains("HTTP/0.9") {
+        text.push_str("; is this the right port?");
+    }
+    text
+}

@@ -1,0 +1,65 @@
+//! Access tokens: to create, list and revoke them.
+
+use serde_json::json;
+
+use super::{Client, ClientError, Kind};
+use crate::access::{TokenId, TokenRole};
+use crate::api::{Done, NewToken, RevokeRequest, TokenInfo, TokenList};
+use crate::secret::Secret;
+
+impl<S> Client<S> {
+    /// Returns a client that sends this access token with each request.
+    ///
+    /// Without [TLS](Self::with_tls), it connects only to servers on this machine, because others could read the token on
+    /// the way.
+    pub fn with_token(&self, secret: &Secret) -> Self {
+        Self { http: self.http.with_token(secret), ..self.clone() }
+    }
+
+    /// Creates an access token. Keep the returned secret: the cluster knows only its digest.
+    ///
+    /// `prefix` is empty, except to limit a token of the key-value server to some keys. The first token of a cluster must have the
+    /// role [`TokenRole::Admin`]. From then on, each request needs a token.
+    ///
+    /// # Errors
+    ///
+    /// As [`admin`](Self::admin). After [`ClientError::OutcomeUnknown`], the token may exist, but its secret is lost: revoke it.
+    pub async fn create_token(&self, role: TokenRole, prefix: &str) -> Result<Secret, ClientError> {
+        let secret = Secret::random();
+        self.add_token(&secret, role, prefix).await?;
+        Ok(secret)
+    }
+
+    /// As [`create_token`](Self::create_token), with a [random](Secret::random) secret that was stored before. So it is not
+    /// lost if the outcome is unknown.
+    ///
+    /// # Errors
+    ///
+    /// As [`admin`](Self::admin).
+    pub async fn add_token(&self, secret: &Secret, role: TokenRole, prefix: &str) -> Result<(), ClientError> {
+        let request = NewToken { digest: secret.digest().to_string(), role, prefix: prefix.to_owned() };
+        let Done { .. } = self.post("/v1/admin/create-token", &request, Kind::Write).await?;
+        Ok(())
+    }
+
+    /// Revokes an access token.
+    ///
+    /// # Errors
+    ///
+    /// As [`admin`](Self::admin).
+    pub async fn revoke_token(&self, id: TokenId) -> Result<(), ClientError> {
+        let request = RevokeRequest { id: id.to_string() };
+        let Done { .. } = self.post("/v1/admin/revoke-token", &request, Kind::Write).await?;
+        Ok(())
+    }
+
+    /// Returns all access tokens, without their secrets.
+    ///
+    /// # Errors
+    ///
+    /// As [`status`](Self::status).
+    pub async fn tokens(&self) -> Result<Vec<TokenInfo>, ClientError> {
+        let TokenList { tokens } = self.admin("list-tokens", &json!({})).await?;
+        Ok(tokens)
+    }
+}

@@ -1,0 +1,928 @@
+//! Options of the command `serve`, from flags and from a TOML file with the same names.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::http::uri::Authority;
+use quorate_node::address::{ADDRESS_BYTES_MAX, check_address};
+use quorate_node::secret::{HIDDEN, shown, shown_file};
+use quorate_node::site;
+use quorate_node::tls::TlsFiles;
+use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
+use serde::de::Error as _;
+use serde::{Deserialize, Serialize};
+
+use crate::secret::without_value;
+
+/// Default address to listen on for clients.
+pub const LISTEN: &str = "127.0.0.1:7400";
+
+/// Default address to listen on for other members.
+pub const PEER_LISTEN: &str = "127.0.0.1:7500";
+/// The same in earlier versions. Members know a node by its address, so their directories keep it.
+const PEER_LISTEN_BEFORE: &str = "127.0.0.1:7401";
+/// Maximum size of a configuration file in bytes.
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// The file in a data directory with the address for other members, if none was given when it was created.
+const PEER_LISTEN_FILE: &str = "peer-listen";
+
+/// Time to wait for a previous process that still uses the peer address or the data directory. Before it exits, such a
+/// process finishes its requests and transfers leadership.
+const PREDECESSOR_MAX: Duration = Duration::from_secs(15);
+
+/// Maximum number of a machine.
+const MACHINE_MAX: u64 = 1_000_000_000;
+
+/// Number of scheduled backups to keep, by default.
+const BACKUPS_KEPT: usize = 24;
+
+/// Maximum size of a command. Must be the same on every node. Two of the largest values of the key-value server fit, with a key.
+#[doc(hidden)]
+pub const COMMAND_BYTES_MAX: usize = 2065 * 1024;
+
+/// Invalid address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "give it as host:port, for example {LISTEN}, with an IPv6 address in brackets: [::1]:7400, in at most {ADDRESS_BYTES_MAX} bytes"
+)]
+pub struct AddressError;
+
+/// Options as given by the user; each may be missing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, clap::Parser)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[command(name = "serve")]
+pub struct Options {
+    /// Id of this node: not zero, unique in the cluster, never reused
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<u64>,
+    /// Number of this machine, instead of --id. A new data directory gets an id that begins with it, so that a machine that lost
+    /// its disk can join again and take the place of its former node
+    #[arg(long, value_name = "NUMBER", conflicts_with = "id")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<u64>,
+    /// Data directory of this node; created if it does not exist
+    #[arg(long, value_name = "DIR")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data: Option<PathBuf>,
+    /// Where this node keeps its state [default: as before; a new node keeps it in memory]
+    #[arg(long, value_name = "PLACE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<StatePlace>,
+    /// Address to listen on for clients [default: 127.0.0.1:7400]
+    #[arg(long, value_name = "HOST:PORT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listen: Option<String>,
+    /// Address to listen on for other members [default: 127.0.0.1:7500]
+    #[arg(long, value_name = "HOST:PORT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_listen: Option<String>,
+    /// Address that clients use for this node, if not --listen
+    #[arg(long, value_name = "HOST:PORT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<String>,
+    /// Address that other members use for this node, if not --peer-listen
+    #[arg(long, value_name = "HOST:PORT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_advertise: Option<String>,
+    /// Zone of this node: the name of what fails as a whole, such as a rack or a data centre [default: as before]
+    #[arg(long, value_name = "NAME")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// How much this node should lead: the greater, the more [default: as before; 0 for a new node]
+    #[arg(long, value_name = "NUMBER")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<u8>,
+    /// Only store the log, and no state: for a small third machine. With a new data directory; later starts need not
+    /// repeat it
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub log_only: bool,
+    /// With an empty data directory: bootstrap a cluster, or join the one of the nodes in --join. The command `init` does the
+    /// same once, and can't be repeated by mistake
+    #[arg(long, hide = true)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub init: bool,
+    /// Peer addresses of members; may include this node. A node without a cluster joins theirs as soon as it exists,
+    /// and votes once it has caught up. A node with a cluster uses them to find members that have moved, and keeps its role
+    #[arg(long, value_name = "HOST:PORT,...")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub join: Option<String>,
+    /// With --join: join as a learner, which receives the log but does not vote
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub learner: bool,
+    /// Heartbeat interval of the leader [default: 100]
+    #[arg(long, value_name = "MS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub heartbeat_ms: Option<u64>,
+    /// Minimum election timeout, at least five heartbeat intervals [default: 500]
+    #[arg(long, value_name = "MS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub election_min_ms: Option<u64>,
+    /// Maximum election timeout [default: twice the minimum]
+    #[arg(long, value_name = "MS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub election_max_ms: Option<u64>,
+    /// Timeout of a request, including retries between nodes [default: 10000]
+    #[arg(long, value_name = "MS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_timeout_ms: Option<u64>,
+    /// Number of log entries between snapshots [default: 100000]
+    #[arg(long, value_name = "ENTRIES")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_every: Option<u64>,
+    /// Number of log entries to keep even if a snapshot covers them, for members that lag a little; not with a state on
+    /// disk, whose log is limited by its size [default: 10000]
+    #[arg(long, value_name = "ENTRIES")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_keep: Option<u64>,
+    /// Log entry to skip because no member can apply it, as named in the error of the stopped nodes; start every member
+    /// with this option once
+    #[arg(long, value_name = "INDEX:CHECKSUM,...")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skip_entry: Option<String>,
+    /// Take a backup of this node at this interval, such as 1h or 30m; needs --backup-to
+    #[arg(long, value_name = "INTERVAL")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_every: Option<String>,
+    /// Number of scheduled backups to keep, or 0 for all; those of other clusters are never deleted [default: 24]
+    #[arg(long, value_name = "BACKUPS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_keep: Option<usize>,
+    /// Directory for scheduled backups, preferably on another machine; one per node
+    #[arg(long, value_name = "DIR")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_to: Option<PathBuf>,
+    /// Serve clients over HTTPS with this certificate; `tls issue` writes one that fits
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cert: Option<PathBuf>,
+    /// Private key of --cert
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<PathBuf>,
+    /// Serve clients only with access tokens. If this file exists, its token becomes the first one, with the role admin, unless
+    /// the cluster has tokens. Otherwise a new admin token is created and written to it, also if all others are lost
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub admin_token: Option<PathBuf>,
+    /// Certificate of this node for other members, as `tls issue` writes it
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_cert: Option<PathBuf>,
+    /// Private key of --peer-cert
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_key: Option<PathBuf>,
+    /// Certificates of the authorities whose nodes are accepted as members
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_ca: Option<PathBuf>,
+    /// Lists of revoked certificates, one for each authority in --peer-ca
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_crl: Option<PathBuf>,
+    /// Let members connect without TLS on any address, not only on this machine; everyone who can connect can then read
+    /// and change all data
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub insecure_peers: bool,
+    /// Send traces of requests to the OpenTelemetry collector at this address, by OTLP over HTTP, usually on port 4318
+    #[arg(long, value_name = "HOST:PORT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trace_to: Option<String>,
+    /// With --trace-to: trace one request in this many, or none with 0; the same on every node [default: 1]
+    #[arg(long, value_name = "REQUESTS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trace_one_in: Option<u64>,
+}
+
+/// Validated options, with defaults filled in.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Id of this node.
+    pub id: u64,
+    /// Data directory.
+    pub data: PathBuf,
+    /// Where the node keeps its state.
+    pub state: StatePlace,
+    /// Address to listen on for clients.
+    pub listen: String,
+    /// Address that clients use for this node, if not `listen`.
+    pub advertise: Option<String>,
+    /// Peer addresses of members.
+    pub join: Vec<String>,
+    /// Whether the node joins as a learner.
+    pub learner: bool,
+    /// Certificate and private key for clients. `None` without HTTPS.
+    pub https: Option<(PathBuf, PathBuf)>,
+    /// File with the access token of the operator, or for a new one.
+    pub admin_token: Option<PathBuf>,
+    /// When to take backups, if at all.
+    pub backups: Option<Schedule>,
+    /// Where to send traces, if at all.
+    pub tracing: Option<Tracing>,
+    /// The address for other members, if it is the default.
+    peer_listen: Option<String>,
+    builder: Builder,
+}
+
+/// Where a node keeps its state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum StatePlace {
+    /// In memory; fastest, but the whole state must fit
+    Memory,
+    /// In a file in the data directory, which may be much larger than the memory
+    Disk,
+}
+
+/// When to take backups, and how many to keep.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Schedule {
+    /// Interval between backups.
+    pub every: Duration,
+    /// Number of backups to keep, at least one.
+    pub keep: usize,
+    /// Directory for the backups; created if it does not exist.
+    pub to: PathBuf,
+}
+
+/// Which requests to trace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tracing {
+    /// Address of an OpenTelemetry collector.
+    pub to: String,
+    /// One request in this many is traced. Not zero.
+    pub one_in: u64,
+}
+
+/// Why the options are invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// The file cannot be read.
+    #[error("cannot read the configuration {}: {error}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The I/O error.
+        error: std::io::Error,
+    },
+    /// The file is not TOML, or a value has the wrong type.
+    #[error("{}: {error}", path.display())]
+    Syntax {
+        /// The file.
+        path: PathBuf,
+        /// The parse error.
+        error: Box<toml::de::Error>,
+    },
+    /// The file has an unknown key.
+    #[error(
+        "{}: there is no option {key:?}{}",
+        path.display(),
+        suggestion.map(|name| format!(": did you mean {name:?}?")).unwrap_or_default()
+    )]
+    UnknownKey {
+        /// The file.
+        path: PathBuf,
+        /// The key.
+        key: String,
+        /// The most similar option.
+        suggestion: Option<&'static str>,
+    },
+    /// An option is set in the file and on the command line.
+    #[error("{key} is given in {} and as --{key}: remove one of them", path.display())]
+    GivenTwice {
+        /// The file.
+        path: PathBuf,
+        /// The option.
+        key: String,
+    },
+    /// An option without a default is missing.
+    #[error("{0} is missing: give --{0}, or {0} in the configuration file")]
+    Missing(&'static str),
+    /// Clients and members have the same address.
+    #[error("listen and peer-listen are both {0}: clients and members need a port each")]
+    SamePort(String),
+    /// Invalid address.
+    #[error("{name} is {value:?}: {error}")]
+    Address {
+        /// The option.
+        name: &'static str,
+        /// The given value.
+        value: String,
+        /// The expected format.
+        error: AddressError,
+    },
+    /// Other machines cannot connect to the address.
+    #[error(
+        "{listen} is {value}, which others cannot connect to: give --{advertise} with an address that reaches this node"
+    )]
+    Unspecified {
+        /// The option that holds the address.
+        listen: &'static str,
+        /// The address.
+        value: String,
+        /// The option to set instead.
+        advertise: &'static str,
+    },
+    /// Invalid interval.
+    #[error("{name} is {value:?}: give a number and a unit, such as 90s, 30m, 1h or 1d")]
+    Interval {
+        /// The option.
+        name: &'static str,
+        /// The given value.
+        value: String,
+    },
+    /// An option is missing that another one needs.
+    #[error("{given} is given, but not {missing}: give --{missing} too")]
+    Incomplete {
+        /// The given option.
+        given: &'static str,
+        /// The missing one.
+        missing: &'static str,
+    },
+    /// The node rejects a value.
+    #[error(transparent)]
+    Node(#[from] quorate_node::ConfigError),
+}
+
+impl Options {
+    /// Fills in missing options from a file.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] for the first problem found.
+    pub fn with_file(self, path: &Path) -> Result<Self, ConfigError> {
+        let read = |error| ConfigError::Read { path: shown_file(path).to_owned(), error };
+        let text = input::read(path, FILE_BYTES_MAX).map_err(read)?;
+        self.with_text(path, &text)
+    }
+
+    /// Like [`with_file`](Self::with_file), with the content of the file given as `text`.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] for the first problem found.
+    pub fn with_text(self, path: &Path, text: &str) -> Result<Self, ConfigError> {
+        let text = text.trim_start_matches(input::MARK);
+        let syntax = |error| ConfigError::Syntax { path: path.to_owned(), error: without_text(error, text) };
+        let mut table: toml::Table = toml::from_str(text).map_err(syntax)?;
+        if let Some(key) = table.keys().find(|key| !NAMES.contains(&key.as_str())) {
+            let (path, key) = (path.to_owned(), shown(key).to_owned());
+            let suggestion = closest(&key);
+            return Err(ConfigError::UnknownKey { path, key, suggestion });
+        }
+        if let Some(join) = table.get("join").and_then(listed) {
+            table.insert("join".to_owned(), join.into());
+        } else {
+            // Check the types here, while the parser still knows the line of each value.
+            toml::from_str::<Self>(text).map_err(syntax)?;
+        }
+        for (key, value) in toml::Table::try_from(self).unwrap_or_default() {
+            if table.insert(key.clone(), value).is_some() {
+                return Err(ConfigError::GivenTwice { path: path.to_owned(), key });
+            }
+        }
+        table.try_into().map_err(syntax)
+    }
+
+    /// Fills in defaults and validates the options.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError`] for the first invalid option.
+    pub fn settings(self) -> Result<Settings, ConfigError> {
+        let data = at_home(self.data).ok_or(ConfigError::Missing("data"))?;
+        let id = node_id(self.id, self.machine, &data)?;
+        let listen = self.listen.unwrap_or_else(|| LISTEN.to_owned());
+        let default = self.peer_listen.is_none().then(|| default_peer_listen(&data));
+        let peer_listen = self.peer_listen.or_else(|| default.clone()).unwrap_or_default();
+        if listen == peer_listen && !listen.ends_with(":0") {
+            return Err(ConfigError::SamePort(shown(&listen).to_owned()));
+        }
+        reachable("listen", &listen, "advertise", self.advertise.as_deref())?;
+        reachable("peer-listen", &peer_listen, "peer-advertise", self.peer_advertise.as_deref())?;
+        let join = addresses("join", self.join.as_deref())?;
+        let heartbeat = self.heartbeat_ms.unwrap_or(100);
+        let election_min = self.election_min_ms.unwrap_or(500);
+        let election_max = self.election_max_ms.unwrap_or_else(|| election_min.saturating_mul(2));
+        let mut builder = Node::builder(id, &data, &peer_listen)
+            .uninitialized()
+            .bind_timeout(PREDECESSOR_MAX)
+            .command_bytes_max(COMMAND_BYTES_MAX)
+            .heartbeat(Duration::from_millis(heartbeat))
+            .election_timeout(Duration::from_millis(election_min), Duration::from_millis(election_max));
+        if self.init {
+            builder = builder.bootstrap();
+        }
+        builder = given(builder, self.peer_advertise, Builder::advertise_addr);
+        builder = given(builder, self.zone, Builder::zone);
+        builder = given(builder, self.priority, Builder::priority);
+        builder = given(builder, self.log_only.then_some(()), |builder, ()| builder.log_only());
+        builder =
+            given(builder, self.request_timeout_ms.map(Duration::from_millis), Builder::request_timeout);
+        builder = given(builder, self.snapshot_every, Builder::snapshot_every);
+        builder = given(builder, self.snapshot_keep, Builder::snapshot_keep);
+        let learn = if self.learner { Builder::join_as_learner } else { Builder::join };
+        builder = join.iter().fold(builder, learn);
+        for entry in self.skip_entry.iter().flat_map(|entries| input::list(entries)) {
+            builder = builder.skip_entry(entry.parse()?);
+        }
+        if self.insecure_peers {
+            builder = builder.insecure_peers();
+        }
+        if let Some(files) =
+            peer_tls([self.peer_cert, self.peer_key, self.peer_ca, self.peer_crl].map(at_home))?
+        {
+            builder = builder.tls(files);
+        }
+        builder.check()?;
+        let backups = schedule(self.backup_every, self.backup_keep, at_home(self.backup_to))?;
+        let https = https(at_home(self.cert), at_home(self.key))?;
+        let tracing = tracing(self.trace_to, self.trace_one_in)?;
+        let (advertise, learner, admin_token) = (self.advertise, self.learner, at_home(self.admin_token));
+        Ok(Settings {
+            id,
+            state: self.state.unwrap_or_else(|| StatePlace::of(&data)),
+            data,
+            listen,
+            advertise,
+            join,
+            learner,
+            https,
+            admin_token,
+            backups,
+            tracing,
+            peer_listen: default,
+            builder,
+        })
+    }
+}
+
+impl StatePlace {
+    /// Where the state of a data directory is. A new one is for a state in memory.
+    pub fn of(data_dir: &Path) -> Self {
+        if quorate_node::has_state_on_disk(data_dir) { Self::Disk } else { Self::Memory }
+    }
+}
+
+impl Settings {
+    /// Returns the builder of the node. `client_addr` is the address that clients use.
+    pub fn builder(&self, client_addr: &str) -> Builder {
+        self.builder.clone().client_addr(client_addr)
+    }
+
+    /// Keeps the default address for members in the data directory, which exists now. So it stays the same if another
+    /// version has another default. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those of the disk.
+    pub fn keep_peer_address(&self) -> io::Result<()> {
+        let file = self.data.join(PEER_LISTEN_FILE);
+        match &self.peer_listen {
+            Some(address) if !site::fs::exists(&file) => site::fs::write(file, format!("{address}\n")),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// An error of the parser without the line and the value that it would show: they may be secret, or the file may be a key.
+fn without_text(mut error: toml::de::Error, text: &str) -> Box<toml::de::Error> {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let line = before.map(|before| format!(" at line {}", before.split('\n').count())).unwrap_or_default();
+    // Without its input, the error names the option instead.
+    error.set_input(None);
+    let cause = error.to_string().replacen(error.message(), &without_value(error.message()), 1);
+    let cause = cause.trim_end().replace('\n', " ");
+    Box::new(toml::de::Error::custom(format!("TOML parse error{line}: {cause}")))
+}
+
+fn node_id(id: Option<u64>, machine: Option<u64>, data: &Path) -> Result<u64, ConfigError> {
+    match (id, machine) {
+        (Some(_), Some(_)) => Err(Invalid::Conflict { first: "id", second: "machine" }.into()),
+        (None, Some(value)) if !(1..=MACHINE_MAX).contains(&value) => {
+            Err(Invalid::OutOfRange { name: "machine", value, min: 1, max: MACHINE_MAX }.into())
+        }
+        (None, Some(machine)) => Ok(id_on_machine(machine, data)),
+        (id, None) => id.ok_or(ConfigError::Missing("id")),
+    }
+}
+
+/// A list of addresses.
+fn addresses(name: &'static str, list: Option<&str>) -> Result<Vec<String>, ConfigError> {
+    // A password may contain commas, and then its pieces do not look secret.
+    if list.is_some_and(|list| list.contains('@')) {
+        return Err(ConfigError::Address { name, value: HIDDEN.to_owned(), error: AddressError });
+    }
+    let bare = |text: &str| {
+        let text =
+            ["http://", "https://"].iter().find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text);
+        text.trim_end_matches('/').to_owned()
+    };
+    let list = list.iter().flat_map(|list| input::list(list)).map(bare);
+    list.map(|text| address(name, &text).map(|_| text)).collect()
+}
+
+/// An array of texts as one text with commas.
+fn listed(value: &toml::Value) -> Option<String> {
+    let texts: Option<Vec<&str>> = value.as_array()?.iter().map(toml::Value::as_str).collect();
+    Some(texts?.join(","))
+}
+
+/// Replaces `~` at the beginning of a path by the home directory, as shells do for most arguments. A folder of that name that
+/// exists is kept.
+fn at_home(path: Option<PathBuf>) -> Option<PathBuf> {
+    let path = path?;
+    match (path.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(rest), Some(home)) if !Path::new("~").exists() => Some(home.join(rest)),
+        _ => Some(path),
+    }
+}
+
+/// The address for members if none is given.
+fn default_peer_listen(data: &Path) -> String {
+    match input::read(&data.join(PEER_LISTEN_FILE), FILE_BYTES_MAX) {
+        Ok(address) => address.trim().to_owned(),
+        Err(_) if site::fs::exists(data.join("identity")) => PEER_LISTEN_BEFORE.to_owned(),
+        Err(_) => PEER_LISTEN.to_owned(),
+    }
+}
+
+/// Names of all options in the file.
+const NAMES: [&str; 34] = [
+    "id",
+    "machine",
+    "data",
+    "state",
+    "listen",
+    "peer-listen",
+    "advertise",
+    "peer-advertise",
+    "zone",
+    "priority",
+    "log-only",
+    "init",
+    "join",
+    "learner",
+    "heartbeat-ms",
+    "election-min-ms",
+    "election-max-ms",
+    "request-timeout-ms",
+    "snapshot-every",
+    "snapshot-keep",
+    "skip-entry",
+    "backup-every",
+    "backup-keep",
+    "backup-to",
+    "cert",
+    "key",
+    "admin-token",
+    "peer-cert",
+    "peer-key",
+    "peer-ca",
+    "peer-crl",
+    "insecure-peers",
+    "trace-to",
+    "trace-one-in",
+];
+
+/// Sets an option of the node, if it is given.
+fn given<T>(builder: Builder, value: Option<T>, set: impl FnOnce(Builder, T) -> Builder) -> Builder {
+    match value {
+        Some(value) => set(builder, value),
+        None => builder,
+    }
+}
+
+fn https(cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
+    match (cert, key) {
+        (Some(cert), Some(key)) => Ok(Some((cert, key))),
+        (Some(_), None) => Err(ConfigError::Incomplete { given: "cert", missing: "key" }),
+        (None, Some(_)) => Err(ConfigError::Incomplete { given: "key", missing: "cert" }),
+        (None, None) => Ok(None),
+    }
+}
+
+fn tracing(to: Option<String>, one_in: Option<u64>) -> Result<Option<Tracing>, ConfigError> {
+    match (to, one_in) {
+        // One in none.
+        (Some(_), Some(0)) => Ok(None),
+        (Some(to), one_in) => {
+            address("trace-to", &to)?;
+            Ok(Some(Tracing { to, one_in: one_in.unwrap_or(1) }))
+        }
+        (None, Some(_)) => Err(ConfigError::Incomplete { given: "trace-one-in", missing: "trace-to" }),
+        (None, None) => Ok(None),
+    }
+}
+
+fn peer_tls([cert, key, ca, crl]: [Option<PathBuf>; 4]) -> Result<Option<TlsFiles>, ConfigError> {
+    let incomplete = |given, missing| Err(ConfigError::Incomplete { given, missing });
+    match (cert, key, ca) {
+        (Some(cert), Some(key), Some(ca)) => Ok(Some(TlsFiles { cert, key, ca, crl })),
+        (None, None, None) if crl.is_some() => incomplete("peer-crl", "peer-cert"),
+        (None, None, None) => Ok(None),
+        (None, Some(_), _) => incomplete("peer-key", "peer-cert"),
+        (None, None, Some(_)) => incomplete("peer-ca", "peer-cert"),
+        (Some(_), None, _) => incomplete("peer-cert", "peer-key"),
+        (Some(_), Some(_), None) => incomplete("peer-cert", "peer-ca"),
+    }
+}
+
+fn schedule(
+    every: Option<String>,
+    keep: Option<usize>,
+    to: Option<PathBuf>,
+) -> Result<Option<Schedule>, ConfigError> {
+    let incomplete = |given, missing| Err(ConfigError::Incomplete { given, missing });
+    match (every, to) {
+        (Some(every), Some(to)) => {
+            let Some(interval) = interval(&every) else {
+                return Err(ConfigError::Interval { name: "backup-every", value: every });
+            };
+            let keep = keep.map_or(BACKUPS_KEPT, |keep| if keep == 0 { usize::MAX } else { keep });
+            Ok(Some(Schedule { every: interval, keep, to }))
+        }
+        (Some(_), None) => incomplete("backup-every", "backup-to"),
+        (None, Some(_)) => incomplete("backup-to", "backup-every"),
+        (None, None) if keep.is_some() => incomplete("backup-keep", "backup-every"),
+        (None, None) => Ok(None),
+    }
+}
+
+/// Parses a number with a unit: seconds, minutes, hours or days.
+fn interval(text: &str) -> Option<Duration> {
+    let (at, unit) = text.char_indices().next_back()?;
+    let seconds = match unit {
+        's' => 1,
+        'm' => 60,
+        'h' => 3600,
+        'd' => 86_400,
+        _ => return None,
+    };
+    let number: u32 = text.get(..at)?.parse().ok().filter(|number| *number > 0)?;
+    Some(Duration::from_secs(u64::from(number).saturating_mul(seconds)))
+}
+
+/// Returns the most similar option, if it is similar enough to suggest.
+fn closest(key: &str) -> Option<&'static str> {
+    let key = key.replace('_', "-").to_lowercase();
+    let (distance, name) = NAMES.into_iter().map(|name| (distance(&key, name), name)).min()?;
+    (distance <= name.len().div_ceil(3)).then_some(name)
+}
+
+/// Levenshtein distance: characters to insert, delete or replace to turn one text into the other.
+fn distance(from: &str, to: &str) -> usize {
+    let mut row: Vec<usize> = (0..=to.chars().count()).collect();
+    for (above, a) in from.chars().enumerate() {
+        let mut left = above.saturating_add(1);
+        let mut corner = above;
+        let mut next = vec![left];
+        for (b, &up) in to.chars().zip(row.iter().skip(1)) {
+            let replaced = corner.saturating_add(usize::from(a != b));
+            left = replaced.min(left.saturating_add(1)).min(up.saturating_add(1));
+            corner = up;
+            next.push(left);
+        }
+        row = next;
+    }
+    row.last().copied().unwrap_or(0)
+}
+
+/// Parses the address of a node: `host:port` or `http://host:port/`.
+///
+/// # Errors
+///
+/// [`AddressError`] for anything else.
+pub fn server_address(value: &str) -> Result<String, AddressError> {
+    let value = value.trim();
+    let address = value.strip_prefix("http://").unwrap_or(value).trim_end_matches('/');
+    match host_and_port(address) {
+        Some((_, port)) if port > 0 => Ok(address.to_owned()),
+        _ => Err(AddressError),
+    }
+}
+
+/// Splits `host:port`. Rejects an IPv6 address without brackets, because its last group would be read as the port.
+fn host_and_port(address: &str) -> Option<(String, u16)> {
+    check_address("address", address).ok()?;
+    let authority: Authority = address.parse().ok()?;
+    Some((authority.host().to_owned(), authority.port_u16()?))
+}
+
+fn address(name: &'static str, value: &str) -> Result<(String, u16), ConfigError> {
+    host_and_port(value).ok_or_else(|| ConfigError::Address {
+        name,
+        value: shown(value).to_owned(),
+        error: AddressError,
+    })
+}
+
+fn reachable(
+    listen: &'static str,
+    value: &str,
+    advertise: &'static str,
+    advertised: Option<&str>,
+) -> Result<(), ConfigError> {
+    let (host, _) = address(listen, value)?;
+    if let Some(advertised) = advertised {
+        address(advertise, advertised)?;
+        return Ok(());
+    }
+    let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
+    if ip.is_some_and(|ip| ip.is_unspecified()) {
+        return Err(ConfigError::Unspecified { listen, value: value.to_owned(), advertise });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory as _, Parser as _};
+
+    use super::*;
+
+    fn flags() -> Vec<String> {
+        let command = Options::command();
+        command.get_arguments().filter_map(|flag| flag.get_long()).map(str::to_owned).collect()
+    }
+
+    fn given(flags: &str) -> Options {
+        Options::try_parse_from(std::iter::once("serve").chain(flags.split_whitespace())).unwrap()
+    }
+
+    fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.toml");
+        std::fs::write(&path, text).unwrap();
+        (dir, path)
+    }
+
+    fn error(flags: &str, text: &str) -> String {
+        let (_dir, path) = file(text);
+        given(flags).with_file(&path).and_then(Options::settings).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn flags_and_file_have_the_same_names() {
+        assert_eq!(flags(), NAMES);
+        let text = "id = 1\ndata = \"d\"\nstate = \"disk\"\nlisten = \"l:1\"\npeer-listen = \"p:1\"\nadvertise = \"a:1\"\n\
+             peer-advertise = \"b:1\"\ninit = true\njoin = \"b:1,c:1\"\nlearner = true\nheartbeat-ms = 1\nelection-min-ms = 5\n\
+             election-max-ms = 9\nrequest-timeout-ms = 7\nsnapshot-every = 8\nsnapshot-keep = 3\n\
+             skip-entry = \"5:0a,6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
+             cert = \"x\"\nkey = \"y\"\nadmin-token = \"t\"\npeer-cert = \"c\"\npeer-key = \"k\"\npeer-ca = \"a\"\npeer-crl = \"l\"\ninsecure-peers = true\n\
+             trace-to = \"t:1\"\ntrace-one-in = 9\n";
+        let (_dir, path) = file(text);
+        let from_file = Options::default().with_file(&path).unwrap();
+        let from_flags = given(
+            "--id 1 --data d --state disk --listen l:1 --peer-listen p:1 --advertise a:1 --peer-advertise b:1 --init --join b:1,c:1 \
+             --learner --heartbeat-ms 1 --election-min-ms 5 --election-max-ms 9 --request-timeout-ms 7 \
+             --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,6:0b --backup-every 30m \
+             --backup-keep 5 --backup-to b --cert x --key y --admin-token t --peer-cert c --peer-key k --peer-ca a --peer-crl l --insecure-peers \
+             --trace-to t:1 --trace-one-in 9",
+        );
+        assert_eq!(from_file, from_flags);
+        let settings = from_file.settings().unwrap();
+        let expected = Schedule { every: Duration::from_secs(1800), keep: 5, to: "b".into() };
+        assert_eq!((settings.state, settings.backups), (StatePlace::Disk, Some(expected)));
+        assert_eq!(settings.tracing, Some(Tracing { to: "t:1".into(), one_in: 9 }));
+    }
+
+    /// Others know a member by its address.
+    #[test]
+    fn a_directory_keeps_the_default_address_that_it_began_with() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = |is_new: bool| {
+            let settings = given(&format!("--id 1 --data {}", dir.path().display())).settings().unwrap();
+            if is_new {
+                std::fs::write(dir.path().join("identity"), "").unwrap();
+            }
+            settings.keep_peer_address().unwrap();
+            settings.peer_listen.unwrap()
+        };
+        assert_eq!([start(true), start(false)], [PEER_LISTEN, PEER_LISTEN]);
+        // An earlier version has left no address.
+        std::fs::remove_file(dir.path().join(PEER_LISTEN_FILE)).unwrap();
+        assert_eq!([start(false), start(false)], [PEER_LISTEN_BEFORE, PEER_LISTEN_BEFORE]);
+    }
+
+    #[test]
+    fn the_file_fills_in_what_the_flags_leave_out() {
+        let (_dir, path) = file("id = 3\nlisten = \"localhost:9000\"");
+        let settings = given("--data here").with_file(&path).unwrap().settings().unwrap();
+        assert_eq!((settings.id, settings.listen.as_str()), (3, "localhost:9000"));
+        assert_eq!(settings.data, Path::new("here"));
+    }
+
+    #[test]
+    fn the_address_of_a_server_is_taken_as_it_is_printed_and_nothing_else() {
+        for (given, address) in [
+            ("127.0.0.1:7400", "127.0.0.1:7400"),
+            ("http://node1:7400/", "node1:7400"),
+            ("[::1]:7400", "[::1]:7400"),
+        ] {
+            assert_eq!(server_address(given).as_deref(), Ok(address));
+        }
+        for given in [
+            "",
+            "node1",
+            "127.0.0.1",
+            "::1:7400",
+            "[::1]",
+            ":7400",
+            "a:0",
+            "a:99999",
+            "a b:1",
+            "u@a:1",
+            "https://a:1",
+        ] {
+            assert_eq!(server_address(given), Err(AddressError), "{given:?}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_read_as_people_write_it() {
+        let settings = |text: &str| {
+            let (_dir, path) = file(&format!("\u{feff}id = 1\r\n{text}"));
+            given("--data d").with_file(&path).unwrap().settings().unwrap()
+        };
+        let join = ["a:1", "b:2"];
+        for list in [
+            "\"a:1, b:2,\"",
+            "[\"a:1\", \"b:2\"]",
+            "\"http://a:1/,http://b:2\"",
+            "'a:1; b:2'",
+            "'''\ra:1\rb:2\r'''",
+        ] {
+            assert_eq!(settings(&format!("join = {list}")).join, join, "{list}");
+        }
+        let backups = settings("backup-every = \"1h\"\nbackup-to = \"b\"\nbackup-keep = 0").backups.unwrap();
+        assert_eq!(backups.keep, usize::MAX, "none is deleted");
+        assert_eq!(settings("trace-to = \"t:1\"\ntrace-one-in = 0").tracing, None);
+        let home = settings("admin-token = \"~/admin.token\"").admin_token.unwrap();
+        assert_eq!(home, std::env::home_dir().unwrap().join("admin.token"));
+        let text = error("--data d", "id = 1\njoin = [1]");
+        assert!(text.contains("line 2"), "{text}");
+    }
+
+    #[test]
+    fn a_misspelt_key_is_refused_with_a_suggestion() {
+        assert!(error("", "lisen = \"a:1\"").contains("no option \"lisen\": did you mean \"listen\"?"));
+        assert!(error("", "election_min_ms = 4").contains("did you mean \"election-min-ms\"?"));
+        assert!(error("", "heartbeat = 4").contains("did you mean \"heartbeat-ms\"?"));
+        let unlike = error("", "colour = 4");
+        assert!(unlike.contains("no option \"colour\"") && !unlike.contains("did you mean"), "{unlike}");
+    }
+
+    #[test]
+    fn an_option_in_both_places_is_refused() {
+        let text = error("--id 1", "id = 1");
+        assert!(text.contains("id is given in") && text.contains("as --id: remove one"), "{text}");
+    }
+
+    #[test]
+    fn what_makes_no_sense_names_the_rule() {
+        let id = "--id 1 --data d";
+        for (flags, text, says) in [
+            ("--data d", "", "id is missing: give --id"),
+            ("--id 1", "", "data is missing: give --data"),
+            (id, "join = \"a:1,b\"", "join is \"b\": give it as host:port"),
+            (id, "listen = \"a:1\"\npeer-listen = \"a:1\"", "listen and peer-listen are both a:1"),
+            (id, "listen = \"nowhere\"", "listen is \"nowhere\": give it as host:port"),
+            (id, "listen = \"::1:7400\"", "in brackets: [::1]:7400"),
+            (id, "join = \"::1:7400\"", "in brackets: [::1]:7400"),
+            (id, "listen = \"0.0.0.0:1\"", "give --advertise"),
+            (id, "peer-listen = \"[::]:1\"", "give --peer-advertise"),
+            (id, "heartbeat-ms = 100\nelection-min-ms = 100", "100 ms"),
+            (id, "heartbeat-ms = 0", "must be between 1 and"),
+            (id, "election-min-ms = 900\nelection-max-ms = 800", "900 ms to 800 ms"),
+            (id, "heartbeat-ms = \"fast\"", "heartbeat-ms"),
+            (id, "skip-entry = \"512\"", "INDEX:CHECKSUM"),
+            (id, "backup-every = \"1h\"", "give --backup-to too"),
+            (id, "backup-to = \"b\"", "give --backup-every too"),
+            (id, "backup-to = \"b\"\nbackup-every = \"0h\"", "such as 90s, 30m, 1h or 1d"),
+            (id, "backup-to = \"b\"\nbackup-every = \"й\"", "such as 90s, 30m, 1h or 1d"),
+            (id, "cert = \"c\"", "give --key too"),
+            (id, "key = \"c\"", "give --cert too"),
+            (id, "peer-cert = \"c\"", "give --peer-key too"),
+            (id, "peer-ca = \"c\"", "give --peer-cert too"),
+            (id, "peer-crl = \"c\"", "give --peer-cert too"),
+            (id, "peer-cert = \"c\"\npeer-key = \"c\"", "give --peer-ca too"),
+            (id, "trace-to = \"http://t:4318\"", "trace-to is \"http://t:4318\": give it as host:port"),
+            (id, "trace-one-in = 9", "give --trace-to too"),
+            (id, "id 3", "TOML parse error"),
+            ("--id 0 --data d", "", "id is 0"),
+        ] {
+            let error = error(flags, text);
+            assert!(error.contains(says), "{flags} {text}: {error}");
+        }
+        let missing = given(id).with_file(Path::new("no/such/file")).unwrap_err().to_string();
+        assert!(missing.contains("cannot read the configuration no/such/file"), "{missing}");
+    }
+}

@@ -1,0 +1,193 @@
+//! HTTP server of a node: the routes of its application, admin API, metrics and health checks, all usable with `curl`, and a page for
+//! browsers.
+//!
+//! A request passes `listener`, `websites`, `authorize` and `admit`, and then reaches its handler, which `routes` names. `error` has
+//! all error responses.
+
+mod admin;
+mod admit;
+pub mod app;
+pub mod authorize;
+mod backup;
+mod body;
+pub mod error;
+mod head;
+pub mod headers;
+pub mod json;
+mod listener;
+pub mod memory;
+mod metrics;
+mod pace;
+mod page;
+pub mod query;
+mod reconnect;
+pub mod routes;
+mod vouch;
+mod websites;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{StatusCode, header};
+use axum::middleware::from_fn;
+use axum::routing::get;
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate_node::tls::ServerTls;
+use tokio::net::TcpListener;
+use tokio::sync::watch::{Receiver, Sender};
+use tokio::task::JoinHandle;
+
+use self::app::App;
+use self::authorize::Authorizer;
+use self::error::ApiError;
+use self::listener::Limits;
+pub use self::listener::Port;
+use self::memory::Memory;
+use self::websites::SiteGuard;
+use crate::application::{Hosted, Profile};
+use crate::backups::Backups;
+
+/// Delay before a retry that an overloaded server suggests.
+pub const RETRY_AFTER_MS: u64 = 100;
+
+/// The header that tells nginx to pass a stream on as it comes.
+pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
+
+/// HTTP server of a node, which runs from the start of the process.
+///
+/// A node reads its log before it starts, which may take minutes. Until `open`, the server responds that
+/// the process is alive and the node is starting.
+#[derive(Debug)]
+pub struct Server {
+    routes: Arc<Routes>,
+    closing: Sender<bool>,
+    serving: JoinHandle<()>,
+    memory: Arc<Memory>,
+    backups: Arc<Backups>,
+    /// Whether clients wait for the first access token.
+    is_locked: Arc<AtomicBool>,
+    /// Whether only this machine can connect.
+    is_local: bool,
+}
+
+/// Routers for the states of the server.
+#[derive(Debug)]
+struct Routes {
+    profile: &'static Profile,
+    node: OnceLock<(SiteGuard, Router)>,
+    starting: Router,
+    full: Router,
+}
+
+impl Server {
+    /// Serves clients on this socket, over HTTP.
+    pub fn start(listener: TcpListener) -> Self {
+        Self::start_with(Port::Tcp(listener), None, &Profile::PLAIN)
+    }
+
+    /// Serves clients on this socket, over HTTPS.
+    pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
+        Self::start_with(Port::Tcp(listener), Some(tls), &Profile::PLAIN)
+    }
+
+    #[doc(hidden)]
+    pub fn start_with(listener: Port, tls: Option<ServerTls>, profile: &'static Profile) -> Self {
+        let routes = Arc::new(Routes::new(profile));
+        let is_local = listener.address().is_ok_and(|address| address.ip().is_loopback());
+        let closing = Sender::new(false);
+        let limits = Limits::default();
+        let memory = Memory::allowed();
+        let serving =
+            listener::serve(listener, tls, routes.clone(), limits, memory.clone(), closing.subscribe());
+        let serving = TokioRuntime::spawn(serving);
+        let (backups, is_locked) = Default::default();
+        Self { routes, closing, serving, memory, backups, is_locked, is_local }
+    }
+
+    /// Passes requests to the node from now on. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn host(&self, hosted: Arc<dyn Hosted>) {
+        self.routes.node.get_or_init(|| {
+            let guard = SiteGuard::new(&hosted.node().member().client_addr, self.is_local);
+            let authorizer = Authorizer::new(hosted.tokens(), self.is_locked.clone());
+            let app = App::new(
+                hosted,
+                self.routes.profile,
+                authorizer,
+                self.memory.clone(),
+                self.backups.clone(),
+                self.closing.subscribe(),
+            );
+            (guard, routes::router(app))
+        });
+    }
+
+    /// Rejects clients while the cluster has no access token, until [`unlock`](Self::unlock). Only requests that form a cluster
+    /// or show how it is are served without a token. To be called before `open`.
+    pub fn lock(&self) {
+        self.is_locked.store(true, Ordering::SeqCst);
+    }
+
+    /// Lets every client do everything again while the cluster has no access token.
+    pub fn unlock(&self) {
+        self.is_locked.store(false, Ordering::SeqCst);
+    }
+
+    /// The results of scheduled backups, which the metrics show.
+    #[doc(hidden)]
+    pub fn backups(&self) -> Arc<Backups> {
+        self.backups.clone()
+    }
+
+    /// Stops accepting connections, ends streams and tasks, and waits for the requests in progress.
+    pub async fn close(self) {
+        self.closing.send_replace(true);
+        if let Err(error) = self.serving.await {
+            tracing::warn!(%error, "the HTTP server failed while shutting down");
+        }
+    }
+}
+
+impl Routes {
+    fn new(profile: &'static Profile) -> Self {
+        let starting = routes::files(profile)
+            .route("/healthz", get(async || "starting\n"))
+            .route("/readyz", get(async || (StatusCode::SERVICE_UNAVAILABLE, "starting\n")))
+            .route("/metrics", get(metrics::render_starting))
+            .fallback(async || ApiError::starting());
+        let full = Router::new().fallback(async || ApiError::full());
+        Self { profile, node: OnceLock::new(), starting, full }
+    }
+
+    /// Answers every request with this error, and closes its connection.
+    fn refusing(error: fn() -> ApiError) -> Self {
+        let router = Router::new().fallback(async move || ([(header::CONNECTION, "close")], error()));
+        Self { profile: &Profile::PLAIN, node: OnceLock::new(), starting: router.clone(), full: router }
+    }
+
+    /// Returns the router for a request. Health checks work on every connection, so that a process is not killed for
+    /// having too many clients.
+    fn of<B>(&self, request: &Request<B>, is_served: bool) -> Router {
+        let router = match self.node.get() {
+            _ if !is_served && !["/healthz", "/readyz"].contains(&request.uri().path()) => self.full.clone(),
+            Some((guard, node)) => match guard.check(request.method(), request.headers()) {
+                Ok(()) => node.clone(),
+                Err(error) => Router::new().fallback(async || error),
+            },
+            None => self.starting.clone(),
+        };
+        if reconnect::is_event_source(request, self.profile) {
+            router.layer(from_fn(reconnect::as_event))
+        } else {
+            router
+        }
+    }
+}
+
+pub async fn closed(mut closing: Receiver<bool>) {
+    // An error means that the sender was dropped, which also closes the server.
+    let _ = closing.wait_for(|closing| *closing).await;
+}

@@ -1,0 +1,203 @@
+//! Admin API: bootstrap, join, change members and tokens, transfer leadership, take snapshots, get the status.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+use axum::routing::post;
+use axum::{Json, Router};
+use quorate_node::address::check_address;
+use quorate_node::sessions::RequestId;
+use quorate_node::site::Site;
+use quorate_node::{Member, MemberKind, Node, NodeId, QuorumStatus};
+
+use super::app::{App, Caller, Requested, time_limit};
+use super::authorize::{Admin, Grant};
+use super::error::ApiError;
+use super::json::Sent;
+use super::query::Params;
+use crate::access::{Digest, Token};
+use crate::api::{
+    AttributesRequest, Done, JoinRequest, MemberId, NewMember, NewToken, ReplaceRequest, RevokeRequest,
+    RuleRequest, SnapshotReply, StatusReply, TokenInfo, TokenList, VotersRequest,
+};
+use crate::application::{TokenChange, TokenRequest};
+
+type Answer<T> = Result<Json<T>, ApiError>;
+
+const DONE: Json<Done> = Json(Done { ok: true });
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/init", post(init))
+        .route("/join", post(join))
+        .route("/add-learner", post(add_learner))
+        .route("/promote", post(promote))
+        .route("/remove", post(remove))
+        .route("/replace", post(replace))
+        .route("/change-membership", post(change_membership))
+        .route("/set-attributes", post(set_attributes))
+        .route("/set-rule", post(set_rule))
+        .route("/transfer-leader", post(transfer_leader))
+        .route("/snapshot", post(snapshot))
+        .route("/create-token", post(create_token))
+        .route("/revoke-token", post(revoke_token))
+        .route("/list-tokens", post(list_tokens))
+}
+
+/// Returns the status of this node, or with `node=ID` that of another member, as it reports it to this one. With `leader=true`, the
+/// members are those known to the leader.
+pub(super) async fn status(State(app): State<App>, Caller(node): Caller, uri: Uri) -> Answer<StatusReply> {
+    let mut params = Params::of(&uri)?;
+    let (from_leader, other) = (params.flag("leader")?, params.number("node")?);
+    params.finish()?;
+    let members = if from_leader { node.fetch_members().await? } else { node.members() };
+    if let Some(id) = other.filter(|id| *id != node.status().id) {
+        let report = node.cluster_status().await.nodes.into_iter().find(|report| report.status.id == id);
+        let Some(report) = report else { return Err(ApiError::silent(id)) };
+        let (version, revision) = (report.status.version.clone(), report.status.applied.unwrap_or(0));
+        return Ok(Json(StatusReply { version, node: report.status, members, keys: 0, revision }));
+    }
+    let (keys, revision) = app.hosted.size().unwrap_or_else(|| (0, node.applied().unwrap_or(0)));
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    Ok(Json(StatusReply { version, node: node.status(), members, keys, revision }))
+}
+
+/// Returns which voters must agree, as the leader knows it. With `explain=true`, also which losses they survive.
+pub(super) async fn quorum(Caller(node): Caller, uri: Uri) -> Answer<QuorumStatus> {
+    let mut params = Params::of(&uri)?;
+    let is_explained = params.flag("explain")?;
+    params.finish()?;
+    let (_, mut quorum) = node.survey().await;
+    if is_explained {
+        let node = node.untyped();
+        let explained = Site::default().blocking(move || node.explain_quorum()).await;
+        quorum.explanation = explained.map_err(ApiError::failed)?;
+    }
+    Ok(Json(quorum))
+}
+
+async fn init(Caller(node): Caller) -> Answer<Done> {
+    node.bootstrap().await?;
+    Ok(DONE)
+}
+
+async fn join(Caller(node): Caller, Sent(JoinRequest { member }): Sent<JoinRequest>) -> Answer<Done> {
+    check_address("member", &member).map_err(ApiError::invalid)?;
+    node.join_as_learner(&[member]).await?;
+    Ok(DONE)
+}
+
+async fn add_learner(Admin(node): Admin, Sent(body): Sent<NewMember>) -> Answer<Done> {
+    let (id, member) = described(body)?;
+    node.add_learner(id, member).await?;
+    Ok(DONE)
+}
+
+async fn promote(Admin(node): Admin, Sent(body): Sent<MemberId>) -> Answer<Done> {
+    node.promote(body.id).await?;
+    Ok(DONE)
+}
+
+async fn remove(Admin(node): Admin, Sent(body): Sent<MemberId>) -> Answer<Done> {
+    node.remove(body.id).await?;
+    Ok(DONE)
+}
+
+async fn replace(
+    Admin(node): Admin,
+    Sent(ReplaceRequest { old, new }): Sent<ReplaceRequest>,
+) -> Answer<Done> {
+    let (id, member) = described(new)?;
+    match node.replace_with(old, id, member).await {
+        Ok(()) => Ok(DONE),
+        Err(error) => Err(ApiError::from(error).with_note(what_remains(&node, id).await)),
+    }
+}
+
+/// What a failed replacement has changed: the new node may have been added.
+async fn what_remains(node: &Node<()>, id: NodeId) -> Option<String> {
+    let members = node.fetch_members().await.ok()?.members;
+    let is_learner = members.iter().any(|member| member.id == id && member.kind == MemberKind::Learner);
+    is_learner.then(|| format!("node {id} is a learner now: repeat the command, or remove that node"))
+}
+
+async fn change_membership(
+    Admin(node): Admin,
+    Sent(VotersRequest { voters }): Sent<VotersRequest>,
+) -> Answer<Done> {
+    node.set_voters(voters).await?;
+    Ok(DONE)
+}
+
+async fn set_attributes(
+    Admin(node): Admin,
+    Sent(AttributesRequest { id, attributes }): Sent<AttributesRequest>,
+) -> Answer<Done> {
+    node.set_attributes(id, attributes).await?;
+    Ok(DONE)
+}
+
+async fn set_rule(Admin(node): Admin, Sent(body): Sent<RuleRequest>) -> Answer<Done> {
+    node.set_quorum_rule(body.rule).await?;
+    Ok(DONE)
+}
+
+async fn transfer_leader(Admin(node): Admin, Sent(body): Sent<MemberId>) -> Answer<Done> {
+    node.transfer_leader(body.id).await?;
+    Ok(DONE)
+}
+
+async fn snapshot(Caller(node): Caller) -> Answer<SnapshotReply> {
+    let index = node.snapshot().await?;
+    Ok(Json(SnapshotReply { index }))
+}
+
+async fn create_token(
+    State(app): State<App>,
+    headers: HeaderMap,
+    grant: Grant,
+    Requested(id): Requested,
+    Sent(NewToken { digest, role, prefix }): Sent<NewToken>,
+) -> Answer<Done> {
+    let digest: Digest = digest.parse().map_err(ApiError::invalid)?;
+    change_tokens(&app, &headers, &grant, id, TokenChange::Create(Token { digest, role, prefix })).await
+}
+
+async fn revoke_token(
+    State(app): State<App>,
+    headers: HeaderMap,
+    grant: Grant,
+    Requested(id): Requested,
+    Sent(body): Sent<RevokeRequest>,
+) -> Answer<Done> {
+    let token =
+        body.id.parse().map_err(|error| ApiError::invalid(format!("the id of the token: {error}")))?;
+    change_tokens(&app, &headers, &grant, id, TokenChange::Revoke(token)).await
+}
+
+/// The read that checks the admin has also brought the tokens up to date.
+async fn list_tokens(State(app): State<App>, _: Admin) -> Json<TokenList> {
+    Json(TokenList { tokens: app.authorizer.tokens().iter().map(TokenInfo::from).collect() })
+}
+
+async fn change_tokens(
+    app: &App,
+    headers: &HeaderMap,
+    grant: &Grant,
+    id: Option<RequestId>,
+    change: TokenChange,
+) -> Answer<Done> {
+    let within = time_limit(headers)?.unwrap_or(Duration::MAX);
+    app.hosted.change_tokens(TokenRequest { change, by: grant.id(), id, within }).await??;
+    Ok(DONE)
+}
+
+fn described(new: NewMember) -> Result<(NodeId, Member), ApiError> {
+    let NewMember { id, uid, peer_addr, client_addr } = new;
+    // The node checks the other address. It does not know what clients connect to.
+    if !client_addr.is_empty() {
+        check_address("client_addr", &client_addr).map_err(ApiError::invalid)?;
+    }
+    Ok((id, Member { client_addr, ..Member::new(uid, peer_addr) }))
+}

@@ -1,0 +1,143 @@
+//! What handlers get: the node, the client's time limit, and the id that it gave to a write.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::response::Response;
+use quorate_node::sessions::RequestId;
+use quorate_node::{LeadershipWatch, Node};
+use tokio::sync::watch::Receiver;
+
+use super::authorize::Authorizer;
+use super::error::ApiError;
+use super::memory::Memory;
+use super::page::Live;
+use super::vouch::Vouchers;
+use crate::api::{CLUSTER_HEADER, LEADER_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
+use crate::application::{Hosted, Profile};
+use crate::backups::Backups;
+
+/// State shared by all request handlers. Each request clones it several times.
+#[derive(Clone)]
+pub struct App(Arc<Shared>);
+
+pub struct Shared {
+    pub node: Node<()>,
+    pub(super) hosted: Arc<dyn Hosted>,
+    pub(super) profile: &'static Profile,
+    pub authorizer: Authorizer,
+    pub(super) vouchers: Vouchers,
+    pub(super) leadership: LeadershipWatch,
+    pub(super) memory: Arc<Memory>,
+    pub(super) live: Live,
+    pub(super) backups: Arc<Backups>,
+    pub closing: Receiver<bool>,
+}
+
+impl App {
+    pub(super) fn new(
+        hosted: Arc<dyn Hosted>,
+        profile: &'static Profile,
+        authorizer: Authorizer,
+        memory: Arc<Memory>,
+        backups: Arc<Backups>,
+        closing: Receiver<bool>,
+    ) -> Self {
+        let node = hosted.node().clone();
+        Self(Arc::new(Shared {
+            authorizer,
+            vouchers: Vouchers::new(&node, hosted.tokens()),
+            leadership: node.leadership(),
+            node,
+            hosted,
+            profile,
+            memory,
+            live: Live::default(),
+            backups,
+            closing,
+        }))
+    }
+
+    /// Names the leader in a response, so that the client can go there.
+    pub(super) fn with_leader(&self, mut response: Response) -> Response {
+        if let Some(address) = self.elsewhere() {
+            response.headers_mut().insert(LEADER_HEADER, address);
+            let cluster = self.node.cluster_id().and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+            response.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
+        }
+        response
+    }
+
+    /// Returns the client address of the leader, if that is another node with which this one has contact.
+    fn elsewhere(&self) -> Option<HeaderValue> {
+        // The leader itself answers most requests, and needs no closer look.
+        self.leadership.current().filter(|leader| !leader.here)?;
+        let address = self.node.leader()?.member?.client_addr;
+        if address.is_empty() { None } else { HeaderValue::try_from(address).ok() }
+    }
+}
+
+impl Deref for App {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
+    }
+}
+
+/// The node, with the time limit that the client sent for this request.
+pub(super) struct Caller(pub(super) Node<()>);
+
+impl FromRequestParts<App> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+        let limit = time_limit(&parts.headers)?;
+        Ok(Self(limit.map_or_else(|| app.node.clone(), |limit| app.node.with_timeout(limit))))
+    }
+}
+
+/// The time limit that the client sent for a request.
+pub fn time_limit(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+    let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(None) };
+    match value.to_str().ok().and_then(|value| value.parse().ok()) {
+        Some(ms) => Ok(Some(Duration::from_millis(ms))),
+        None => {
+            Err(ApiError::invalid(format!("{TIMEOUT_HEADER} is {value:?}: give a number of milliseconds")))
+        }
+    }
+}
+
+/// The id that the client gave to a write.
+pub struct Requested(pub Option<RequestId>);
+
+impl FromRequestParts<App> for Requested {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+        let Some(value) = parts.headers.get(REQUEST_HEADER) else { return Ok(Self(None)) };
+        Ok(Self(Some(request_id(&app.node, value.to_str().unwrap_or_default()).await?)))
+    }
+}
+
+/// Parses the id of a write.
+///
+/// A client does not know a log index before its first write. It is told one, and nothing is proposed: later, the write
+/// could not be told from a late copy.
+pub async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiError> {
+    let id: RequestId =
+        text.parse().map_err(|error| ApiError::invalid(format!("{REQUEST_HEADER} is {text:?}: {error}")))?;
+    if id.after > 0 {
+        return Ok(id);
+    }
+    let applied = || node.applied().unwrap_or(0);
+    if applied() == 0 {
+        // A new leader writes an entry of its own before it can answer.
+        node.read(|_| ()).await?;
+    }
+    Err(ApiError::expired(applied(), "the request id names no log index yet"))
+}

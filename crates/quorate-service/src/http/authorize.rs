@@ -1,0 +1,218 @@
+//! Whether the access token of a client has the role that its request needs.
+//!
+//! A request is checked when it arrives. The key-value server checks its keys later, against the tokens that exist then.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::extract::{FromRequestParts, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use quorate_node::{Node, ReadError};
+use subtle::ConstantTimeEq as _;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use super::RETRY_AFTER_MS;
+use super::app::{App, Caller, time_limit};
+use super::error::ApiError;
+use super::routes::Gate;
+use crate::access::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
+use crate::application::TokenSource;
+use crate::secret::digest_of;
+
+/// Maximum time to ask the leader about a token that this node does not know.
+const ASK_MAX: Duration = Duration::from_millis(800);
+
+/// Maximum number of such questions at a time, so that wrong tokens cost the cluster little. Further requests wait.
+const QUESTIONS_MAX: usize = 16;
+
+/// Maximum time for which a health check of a log-only node asks others about its client. Probes often give up after a second.
+const VOUCH_MAX: Duration = Duration::from_millis(150);
+
+/// Checks the tokens of requests.
+pub struct Authorizer {
+    tokens: TokenSource,
+    /// Whether clients wait for the first token.
+    is_locked: Arc<AtomicBool>,
+    questions: Semaphore,
+}
+
+/// The token of a request, which was valid when the request arrived. `None` if the cluster had no tokens.
+#[derive(Debug, Clone)]
+pub struct Grant(pub Option<Arc<Token>>);
+
+/// The node, for a client that may change the cluster.
+pub(super) struct Admin(pub(super) Node<()>);
+
+/// Rejects a request without a sufficient token, before its body is read.
+pub(super) async fn authorize(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+    let (app, terms) = (&gate.app, gate.terms(&request));
+    if let Some(role) = terms.role {
+        // It does not know the tokens of the cluster.
+        if app.node.is_log_only() && app.node.cluster_id().is_some() {
+            // Every token may read these. `member replace` asks for the status of the new node, also when it is repeated.
+            if !["/metrics", "/v1/status"].contains(&request.uri().path()) {
+                return app.with_leader(ApiError::from(ReadError::LogOnly).into_response());
+            }
+            return match app.vouchers.admit(&app.node, presented(request.headers())).await {
+                Ok(()) => next.run(request).await,
+                Err(error) => app.with_leader(error.into_response()),
+            };
+        }
+        match app.authorizer.admit(&app.node, request.headers(), role).await {
+            Ok(Grant(None)) if !terms.is_served_locked && app.authorizer.is_locked.load(Ordering::SeqCst) => {
+                return ApiError::locked().into_response();
+            }
+            Ok(grant) => request.extensions_mut().insert(grant),
+            Err(error) => return error.into_response(),
+        };
+    }
+    next.run(request).await
+}
+
+/// Whether a health check may tell this client its reasons. They name files and addresses, and that of a stop may quote a command.
+pub(super) async fn may_see_details(app: &App, headers: &HeaderMap) -> bool {
+    let digest = presented(headers);
+    if app.node.is_log_only() && app.node.cluster_id().is_some() {
+        return matches!(timeout(VOUCH_MAX, app.vouchers.admit(&app.node, digest)).await, Ok(Ok(())));
+    }
+    let tokens = app.authorizer.tokens();
+    tokens.is_empty() || digest.is_some_and(|digest| find(&tokens, &digest).is_some())
+}
+
+impl Authorizer {
+    pub(super) fn new(tokens: TokenSource, is_locked: Arc<AtomicBool>) -> Self {
+        Self { tokens, is_locked, questions: Semaphore::new(QUESTIONS_MAX) }
+    }
+
+    pub(super) fn tokens(&self) -> Tokens {
+        (self.tokens)()
+    }
+
+    async fn admit(&self, node: &Node<()>, headers: &HeaderMap, role: TokenRole) -> Result<Grant, ApiError> {
+        let Some(digest) = presented(headers) else {
+            self.tokens().of_client(None)?;
+            return Ok(Grant(None));
+        };
+        let known = find(&self.tokens(), &digest);
+        let grant = match known {
+            Some(token) => Grant(Some(token)),
+            None => self.ask(node, &digest).await?,
+        };
+        if let Some(token) = &grant.0 {
+            // Keys are checked later.
+            token.permits(role, &token.prefix)?;
+        }
+        Ok(grant)
+    }
+
+    /// Looks for a token in the newest state. It may have been created a moment ago, on another node.
+    async fn ask(&self, node: &Node<()>, digest: &Digest) -> Result<Grant, ApiError> {
+        let asked = async {
+            let _place = self.questions.acquire().await;
+            node.read_within(|()| (), ASK_MAX).await
+        };
+        match timeout(ASK_MAX, asked).await {
+            // This node has the newest tokens now.
+            Ok(Ok(())) => {
+                let tokens = self.tokens();
+                match find(&tokens, digest) {
+                    None if !tokens.is_empty() => Err(AccessError::Unknown.into()),
+                    found => Ok(Grant(found)),
+                }
+            }
+            // A cluster without tokens ignores those of its clients, also while it has no leader.
+            _ if self.tokens().is_empty() => Ok(Grant(None)),
+            Ok(Err(error)) => Err(error.into()),
+            Err(_) => {
+                let error = "this node does not know the access token, and could not ask the leader in time: try again";
+                Err(ApiError::overloaded(RETRY_AFTER_MS, error))
+            }
+        }
+    }
+
+    /// Checks that the token of a stream was not revoked.
+    pub fn check(&self, grant: &Grant) -> Result<(), AccessError> {
+        grant.check(&self.tokens())
+    }
+}
+
+impl Grant {
+    pub fn id(&self) -> Option<TokenId> {
+        self.0.as_ref().map(|token| token.digest.id())
+    }
+
+    /// Checks that the token still exists as it was.
+    pub fn check(&self, tokens: &Tokens) -> Result<(), AccessError> {
+        let found = tokens.of_client(self.id())?;
+        if found == self.0.as_ref() { Ok(()) } else { Err(AccessError::Unknown) }
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Grant {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts.extensions.get().cloned().ok_or_else(|| AccessError::Missing.into())
+    }
+}
+
+impl FromRequestParts<App> for Admin {
+    type Rejection = ApiError;
+
+    /// Checks the token in the newest state. This node may lag, and still know a token that was revoked, or none at all.
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+        let Caller(node) = Caller::from_request_parts(parts, app).await?;
+        let grant = Grant::from_request_parts(parts, app).await?;
+        let started = Instant::now();
+        node.read(|()| ()).await?;
+        app.authorizer.tokens().permit(grant.id(), TokenRole::Admin, "")?;
+        let left = time_limit(&parts.headers)?.map(|limit| limit.saturating_sub(started.elapsed()));
+        Ok(Self(left.map_or(node, |left| app.node.with_timeout(left))))
+    }
+}
+
+/// The digest of the token in the header `Authorization`.
+fn presented(headers: &HeaderMap) -> Option<Digest> {
+    let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| digest_of(token.trim().as_bytes()))
+}
+
+pub(super) fn find(tokens: &Tokens, digest: &Digest) -> Option<Arc<Token>> {
+    let token = tokens.get(digest.id())?;
+    bool::from(token.digest.0.ct_eq(&digest.0)).then(|| token.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::secret::Secret;
+
+    #[test]
+    fn a_token_is_found_by_its_whole_digest() {
+        let mut tokens = Tokens::default();
+        let secret = Secret::random();
+        tokens
+            .create(Token { digest: secret.digest(), role: TokenRole::Admin, prefix: String::new() })
+            .unwrap();
+        assert!(find(&tokens, &secret.digest()).is_some());
+        let mut similar = secret.digest();
+        similar.0[31] ^= 1;
+        assert_eq!(similar.id(), secret.digest().id());
+        assert!(find(&tokens, &similar).is_none());
+    }
+
+    #[test]
+    fn only_a_bearer_token_counts() {
+        let of = |value: &str| {
+            let headers = [(header::AUTHORIZATION, value.parse().unwrap())].into_iter().collect();
+            presented(&headers)
+        };
+        assert_eq!(of("bearer  abc "), Some(digest_of(b"abc")));
+        assert!(of("Basic abc").is_none() && of("abc").is_none() && presented(&HeaderMap::new()).is_none());
+    }
+}

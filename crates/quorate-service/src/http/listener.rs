@@ -1,0 +1,662 @@
+//! Client connections, limited by the available descriptors. Idle and stalled ones are closed.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderValue, header};
+use axum::response::Response;
+use futures_util::StreamExt as _;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use quorate_node::site::{Duplex, Listener, Site};
+use quorate_node::tls::ServerTls;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::body::{Arriving, Patience};
+use super::error::ApiError;
+use super::head::HeadSize;
+use super::memory::Memory;
+use super::pace::Pace;
+use super::{Routes, closed};
+use crate::api::CONNECTION_IDLE_MAX;
+use crate::descriptors::Connections;
+
+/// Maximum time for a connection beyond the limit to send its request.
+const REFUSAL_IDLE_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum number of bytes that wait in the system to be sent. Without a limit, a slow reader holds megabytes there, which count
+/// against the memory of a container.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 64 * 1024;
+
+/// Maximum time for the head of a request, from its first byte.
+const HEAD_MAX: Duration = Duration::from_secs(30);
+
+/// How long a client may take to send a body. The largest one arrives in time at 256 kbit/s.
+const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(30);
+const UPLOAD_MAX: Duration = Duration::from_secs(300);
+
+/// Maximum time of a TLS handshake.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of bytes buffered per connection and direction. Fits a request head with the longest key, escaped.
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum size of the rest of a request that is read and dropped after an early response, in bytes.
+const REST_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Maximum time for that.
+const REST_MAX: Duration = Duration::from_secs(60);
+
+/// Pause after a connection could not be accepted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// First bytes of an HTTP/2 connection. Members use HTTP/2 with each other, clients do not.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
+
+/// Response to an HTTP/2 connection.
+const WRONG_PROTOCOL: &[u8] =
+    b"WrongProtocol: this is a client port, which speaks HTTP/1.1; members of the cluster use the peer port\n";
+
+/// Limits on client connections.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    connections: Connections,
+    idle_max: Duration,
+    head_max: Duration,
+    patience: Patience,
+    handshake_max: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections: Connections::allowed(),
+            idle_max: CONNECTION_IDLE_MAX,
+            head_max: HEAD_MAX,
+            patience: Patience { silence_max: UPLOAD_PAUSE_MAX, upload_max: UPLOAD_MAX },
+            handshake_max: HANDSHAKE_MAX,
+        }
+    }
+}
+
+/// Where clients connect.
+pub enum Port {
+    Tcp(TcpListener),
+    /// On a simulated machine. Its connections have no TLS.
+    Site(Listener),
+}
+
+enum Accepted {
+    Tcp(TcpStream),
+    Site(Box<dyn Duplex>),
+}
+
+impl Port {
+    pub(crate) async fn bind(address: &str) -> io::Result<Self> {
+        match Site::default() {
+            site if site.is_simulated() => site.listen(address).await.map(Self::Site),
+            _ => TcpListener::bind(address).await.map(Self::Tcp),
+        }
+    }
+
+    pub(crate) fn address(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Tcp(listener) => listener.local_addr(),
+            Self::Site(listener) => Ok(listener.address),
+        }
+    }
+
+    async fn accept(&mut self) -> io::Result<(Accepted, IpAddr)> {
+        match self {
+            Self::Tcp(listener) => {
+                listener.accept().await.map(|(tcp, client)| (Accepted::Tcp(tcp), client.ip()))
+            }
+            Self::Site(listener) => {
+                let incoming = listener.incoming.next().await.ok_or(io::ErrorKind::NotConnected)??;
+                let client: SocketAddr = incoming.address.parse().map_err(io::Error::other)?;
+                Ok((Accepted::Site(incoming.connection.await?.stream), client.ip()))
+            }
+        }
+    }
+}
+
+/// Serves connections until `closing` is true, then waits for the requests in progress.
+pub(super) async fn serve(
+    mut port: Port,
+    tls: Option<ServerTls>,
+    routes: Arc<Routes>,
+    limits: Limits,
+    memory: Arc<Memory>,
+    closing: watch::Receiver<bool>,
+) {
+    let places = Arc::new(Semaphore::new(limits.connections.served));
+    let refusals = Arc::new(Semaphore::new(limits.connections.refused));
+    let url_advice = routes.profile.url_advice;
+    let mut connections = JoinSet::new();
+    let mut is_failing = false;
+    let mut closed = pin!(closed(closing.clone()));
+    loop {
+        // Further connections wait in the queue of the operating system, where they use no descriptor of this process.
+        let accepted = async {
+            let refusal = refusals.clone().acquire_owned().await.ok();
+            (refusal, port.accept().await)
+        };
+        let (refusal, accepted) = tokio::select! {
+            biased;
+            () = &mut closed => break,
+            accepted = accepted => accepted,
+        };
+        while connections.try_join_next().is_some() {}
+        match accepted {
+            Ok((accepted, client)) => {
+                is_failing = false;
+                let place = places.clone().try_acquire_owned().ok();
+                let is_served = place.is_some();
+                if !is_served {
+                    memory.note_rejection();
+                }
+                let (permit, pace) = (place.or(refusal), Pace::new(memory.clone()));
+                let (tls, routes, closing) = (tls.clone(), routes.clone(), closing.clone());
+                connections.spawn(async move {
+                    let secured = match accepted {
+                        Accepted::Tcp(tcp) => {
+                            secure(tcp, tls.as_ref(), routes, limits.handshake_max, closing.clone()).await
+                        }
+                        Accepted::Site(stream) => Some((stream, routes)),
+                    };
+                    if let Some((stream, routes)) = secured {
+                        let connection = Connection::new(stream, client, &limits, pace, url_advice);
+                        converse(connection, routes, &limits, is_served, closing).await;
+                    }
+                    drop(permit);
+                });
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!(%error, "cannot accept client connections; trying again");
+                }
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+    drop(port);
+    while connections.join_next().await.is_some() {}
+}
+
+/// Completes the TLS handshake, if the server uses TLS. A client without TLS is told to use it.
+async fn secure(
+    tcp: TcpStream,
+    tls: Option<&ServerTls>,
+    routes: Arc<Routes>,
+    handshake_max: Duration,
+    closing: watch::Receiver<bool>,
+) -> Option<(Box<dyn Duplex>, Arc<Routes>)> {
+    if let Err(error) = tcp.set_nodelay(true) {
+        tracing::debug!(%error, "cannot set TCP_NODELAY; responses on this connection may be delayed");
+    }
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(&tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT; this connection may use more memory");
+    }
+    let Some(tls) = tls else { return Some((Box::new(tcp), routes)) };
+    let accept = async {
+        let mut first = [0];
+        tcp.peek(&mut first).await?;
+        let accepted: (Box<dyn Duplex>, _) = if first[0].is_ascii_uppercase() {
+            (Box::new(tcp), Arc::new(Routes::refusing(ApiError::needs_https)))
+        } else {
+            (Box::new(tls.accept(tcp).await?), routes)
+        };
+        io::Result::Ok(accepted)
+    };
+    let accepted = tokio::select! {
+        accepted = timeout(handshake_max, accept) => accepted,
+        () = closed(closing) => return None,
+    };
+    match accepted.unwrap_or_else(|late| Err(late.into())) {
+        Ok(accepted) => Some(accepted),
+        Err(error) => {
+            tracing::debug!(%error, "the TLS handshake with a client failed");
+            None
+        }
+    }
+}
+
+/// Serves the requests of a connection. One that is not served is beyond the limit and gets a single response.
+async fn converse(
+    mut stream: Connection,
+    routes: Arc<Routes>,
+    limits: &Limits,
+    is_served: bool,
+    closing: watch::Receiver<bool>,
+) {
+    let has_rest = Arc::new(AtomicBool::new(false));
+    let ended = answer(&mut stream, routes, limits, is_served, &has_rest, closing.clone()).await;
+    // A request that cannot be parsed has no known end.
+    let is_unparsed = ended.as_ref().is_err_and(hyper::Error::is_parse) || stream.head_size.is_too_large();
+    if let Err(error) = ended {
+        tracing::debug!(%error, "a client connection failed");
+    }
+    if is_unparsed || has_rest.load(Ordering::Relaxed) {
+        // Health checks need the few places beyond the limit.
+        let rest_max = if is_served { REST_MAX } else { REFUSAL_IDLE_MAX };
+        tokio::select! {
+            _ = timeout(rest_max, drop_rest(&mut *stream.stream)) => {}
+            () = closed(closing) => {}
+        }
+    }
+}
+
+/// Serves requests until the connection ends. `has_rest` is true if the last response was sent before its request was read.
+async fn answer(
+    stream: &mut Connection,
+    routes: Arc<Routes>,
+    limits: &Limits,
+    is_served: bool,
+    has_rest: &Arc<AtomicBool>,
+    closing: watch::Receiver<bool>,
+) -> hyper::Result<()> {
+    let (patience, client, turn) = (limits.patience, stream.client, stream.turn.clone());
+    let answer = service_fn(move |mut request: hyper::Request<Incoming>| {
+        turn.fetch_add(1, Ordering::Relaxed);
+        request.extensions_mut().insert(client);
+        let (routes, has_rest, turn) = (routes.of(&request, is_served), has_rest.clone(), turn.clone());
+        async move {
+            let request = request.map(|body| Arriving::body(Body::new(body), patience, &has_rest));
+            let mut response = TowerToHyperService::new(routes).call(request).await?;
+            let has_rest = has_rest.load(Ordering::Relaxed);
+            complete_head(&mut response, has_rest);
+            // The rest of a body is not the head of another request.
+            turn.fetch_add(u64::from(!has_rest), Ordering::Relaxed);
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        // This timeout also applies between requests.
+        .header_read_timeout(if is_served { limits.idle_max } else { REFUSAL_IDLE_MAX })
+        .keep_alive(is_served)
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), answer);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        ended = connection.as_mut() => ended,
+        () = closed(closing) => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    }
+}
+
+/// Adds the headers that all responses have.
+fn complete_head(response: &mut Response, has_rest: bool) {
+    let headers = response.headers_mut();
+    // Some caches keep responses that do not forbid it, and would return old values for linearizable reads.
+    headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    if has_rest {
+        headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+}
+
+/// Reads what a client still sends after an early response, and drops it. If the connection was closed at once, the client
+/// would fail to send the rest, and most clients then never read the response.
+async fn drop_rest(stream: &mut dyn Duplex) -> io::Result<()> {
+    // Shows the client that nothing follows the response.
+    stream.shutdown().await?;
+    let mut buffer = vec![0; BUFFER_BYTES_MAX];
+    let mut left = REST_BYTES_MAX;
+    while left > 0 {
+        let read = stream.read(&mut buffer).await?;
+        left = if read == 0 { 0 } else { left.saturating_sub(read) };
+    }
+    Ok(())
+}
+
+/// An accepted connection, which fails if its client reads too slowly, or does not complete the head of a request.
+struct Connection {
+    stream: Box<dyn Duplex>,
+    client: IpAddr,
+    first: bool,
+    /// Grows when a request is passed on, and when its response begins. So it is odd in between, and else the client sends the
+    /// head of a request.
+    turn: Arc<AtomicU64>,
+    head_max: Duration,
+    /// Runs while a head arrives in this turn.
+    head: Option<(u64, Pin<Box<Sleep>>)>,
+    head_size: HeadSize,
+    url_advice: &'static str,
+    pace: Pace,
+}
+
+impl Connection {
+    fn new(
+        stream: Box<dyn Duplex>,
+        client: IpAddr,
+        limits: &Limits,
+        pace: Pace,
+        url_advice: &'static str,
+    ) -> Self {
+        let (turn, head_size) = Default::default();
+        Self {
+            stream,
+            client,
+            first: true,
+            turn,
+            head_max: limits.head_max,
+            head: None,
+            head_size,
+            url_advice,
+            pace,
+        }
+    }
+
+    /// Returns the result of a read, or an error if the client takes too long for the head of a request.
+    fn arrived(&mut self, context: &mut Context<'_>, result: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
+        let turn = self.turn.load(Ordering::Relaxed);
+        self.head.take_if(|(begun, _)| *begun != turn);
+        if turn % 2 == 1 {
+            return result;
+        }
+        if result.is_ready() {
+            let head_max = self.head_max;
+            self.head.get_or_insert_with(|| (turn, Box::pin(sleep(head_max))));
+        } else if let Some((_, head)) = &mut self.head {
+            return head.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()));
+        }
+        result
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(context, buf);
+        if self.first && result.is_ready() {
+            self.first = false;
+            if buf.filled().get(before..).is_some_and(|read| read.starts_with(HTTP2_PREFACE)) {
+                // Ignore errors: the connection is closed in any case.
+                let _ = Pin::new(&mut self.stream).poll_write(context, WRONG_PROTOCOL);
+                tracing::warn!("rejected HTTP/2 on the client port; members must use the peer port");
+                return Poll::Ready(Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "HTTP/2 on the client port",
+                )));
+            }
+        }
+        let (turn, read) =
+            (self.turn.load(Ordering::Relaxed), buf.filled().get(before..).unwrap_or_default());
+        let url_advice = self.url_advice;
+        if let Some(refusal) = self.head_size.add(turn, if turn % 2 == 0 { read } else { &[] }, url_advice) {
+            // While an earlier response waits for the client, this one would land in the middle of it.
+            if !self.pace.is_waiting() {
+                let _ = Pin::new(&mut self.stream).poll_write(context, &refusal);
+            }
+            buf.set_filled(before);
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the head is too large")));
+        }
+        self.arrived(context, result)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.pace.written(context, result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.pace.written(context, result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::extract::rejection::BytesRejection;
+    use axum::response::IntoResponse as _;
+    use bytes::Bytes;
+    use quorate_node::tls::Authority;
+
+    use super::*;
+    use crate::application::Profile;
+
+    const NEVER: Duration = Duration::from_secs(3600);
+    const BRIEF: Duration = Duration::from_millis(50);
+
+    const PATIENT: Limits = Limits {
+        connections: Connections { served: 8, refused: 1 },
+        idle_max: NEVER,
+        head_max: NEVER,
+        patience: Patience { silence_max: NEVER, upload_max: NEVER },
+        handshake_max: NEVER,
+    };
+
+    /// Starts a server with these limits, whose node is still starting.
+    async fn start(limits: Limits) -> (std::net::SocketAddr, watch::Sender<bool>) {
+        start_with(limits, None).await
+    }
+
+    async fn start_with(
+        limits: Limits,
+        tls: Option<ServerTls>,
+    ) -> (std::net::SocketAddr, watch::Sender<bool>) {
+        start_routes(limits, tls, Routes::new(&Profile::PLAIN)).await
+    }
+
+    async fn start_routes(
+        limits: Limits,
+        tls: Option<ServerTls>,
+        routes: Routes,
+    ) -> (std::net::SocketAddr, watch::Sender<bool>) {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = tcp.local_addr().unwrap();
+        let (closing, closed) = watch::channel(false);
+        tokio::spawn(serve(Port::Tcp(tcp), tls, Arc::new(routes), limits, Memory::allowed(), closed));
+        (address, closing)
+    }
+
+    async fn ask(tcp: &mut TcpStream, path: &str) -> String {
+        tcp.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).await.unwrap();
+        let mut answer = vec![0; 4096];
+        let read = tcp.read(&mut answer).await.unwrap();
+        String::from_utf8_lossy(&answer[..read]).into_owned()
+    }
+
+    #[tokio::test]
+    async fn a_connection_beyond_the_maximum_is_told_so_and_can_still_probe() {
+        let connections = Connections { served: 2, refused: 3 };
+        let limits = Limits { connections, ..PATIENT };
+        let (address, _closing) = start(limits).await;
+        let mut served = Vec::new();
+        for _ in 0..2 {
+            let mut tcp = TcpStream::connect(address).await.unwrap();
+            assert!(ask(&mut tcp, "/v1/status").await.contains("\"starting\""));
+            served.push(tcp);
+        }
+        for _ in 0..10 {
+            let mut late = TcpStream::connect(address).await.unwrap();
+            let answer = ask(&mut late, "/v1/status").await;
+            assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("\"overloaded\""), "{answer}");
+            assert!(answer.contains("retry-after: 1") && answer.contains("connection: close"), "{answer}");
+        }
+        let mut probe = TcpStream::connect(address).await.unwrap();
+        assert!(ask(&mut probe, "/healthz").await.starts_with("HTTP/1.1 200"));
+        assert!(ask(&mut served[0], "/v1/status").await.contains("\"starting\""), "it is still served");
+        served.pop();
+        // The server sees the end of a connection a moment later.
+        loop {
+            let mut next = TcpStream::connect(address).await.unwrap();
+            if ask(&mut next, "/v1/status").await.contains("\"starting\"") {
+                break;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_head_that_is_too_large_is_told_the_limit() {
+        let (address, _closing) = start(PATIENT).await;
+        let long = "a".repeat(1_000_000);
+        for (request, status, limit) in [
+            (format!("GET /{long} HTTP/1.1\r\n\r\n"), 414, "65534 bytes with the headers: send long"),
+            (format!("GET / HTTP/1.1\r\na: {long}\r\n\r\n"), 431, "65534 bytes"),
+            (format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101)), 431, "100 headers"),
+            // A body that is not read is no head.
+            (
+                format!("PUT /a HTTP/1.1\r\ncontent-length: 2000000\r\n\r\n{}", "a\n".repeat(1_000_000)),
+                503,
+                "starting",
+            ),
+        ] {
+            let mut tcp = TcpStream::connect(address).await.unwrap();
+            assert!(ask(&mut tcp, "/healthz").await.starts_with("HTTP/1.1 200"));
+            tcp.write_all(request.as_bytes()).await.unwrap();
+            let mut answer = String::new();
+            tcp.read_to_string(&mut answer).await.unwrap();
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && answer.contains(limit), "{answer}");
+            assert_eq!(answer.matches("HTTP/1.1").count(), 1, "{answer}");
+        }
+    }
+
+    #[tokio::test]
+    async fn idle_connections_are_closed() {
+        let limits = Limits { idle_max: Duration::from_secs(1), ..PATIENT };
+        let (address, _closing) = start(limits).await;
+        let mut silent = TcpStream::connect(address).await.unwrap();
+        assert_eq!(silent.read(&mut [0; 64]).await.unwrap(), 0, "without a request");
+        let mut idle = TcpStream::connect(address).await.unwrap();
+        assert!(ask(&mut idle, "/healthz").await.starts_with("HTTP/1.1 200"));
+        assert_eq!(idle.read(&mut [0; 64]).await.unwrap(), 0, "after a response");
+    }
+
+    #[tokio::test]
+    async fn a_client_that_does_not_complete_the_head_of_a_request_loses_its_connection() {
+        let (address, _closing) = start(Limits { head_max: BRIEF, ..PATIENT }).await;
+        for requests in 0..2 {
+            let mut tcp = TcpStream::connect(address).await.unwrap();
+            for _ in 0..requests {
+                assert!(ask(&mut tcp, "/healthz").await.starts_with("HTTP/1.1 200"));
+            }
+            tcp.write_all(b"GET /healthz HT").await.unwrap();
+            assert_eq!(tcp.read(&mut [0; 64]).await.unwrap(), 0, "after {requests} requests");
+        }
+    }
+
+    /// The client continues after a pause, and reads the response at the end, as most do.
+    #[tokio::test]
+    async fn a_client_whose_upload_stalled_is_told_so() {
+        let upload = async |body: Result<Bytes, BytesRejection>| match body {
+            Ok(_) => "complete".into_response(),
+            Err(error) => ApiError::from(error).into_response(),
+        };
+        let routes = Routes { starting: Router::new().fallback(upload), ..Routes::new(&Profile::PLAIN) };
+        let patience = Patience { silence_max: Duration::from_secs(1), ..PATIENT.patience };
+        let (address, _closing) = start_routes(Limits { patience, ..PATIENT }, None, routes).await;
+        let mut tcp = TcpStream::connect(address).await.unwrap();
+        tcp.write_all(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1000\r\n\r\nbegin").await.unwrap();
+        // The response is there, and the client is still sending.
+        tcp.readable().await.unwrap();
+        tcp.write_all(&[b'v'; 995]).await.unwrap();
+        let mut answer = String::new();
+        tcp.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("sent nothing for 1 s"), "{answer}");
+        assert!(answer.contains("connection: close"), "{answer}");
+    }
+
+    #[tokio::test]
+    async fn a_client_that_takes_too_long_for_its_upload_is_told_so() {
+        let upload = async |body: Result<Bytes, BytesRejection>| body.map_err(ApiError::from);
+        let routes = Routes { starting: Router::new().fallback(upload), ..Routes::new(&Profile::PLAIN) };
+        let patience = Patience { upload_max: BRIEF, ..PATIENT.patience };
+        let (address, _closing) = start_routes(Limits { patience, ..PATIENT }, None, routes).await;
+        let mut tcp = TcpStream::connect(address).await.unwrap();
+        tcp.write_all(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").await.unwrap();
+        let (mut reader, mut writer) = tcp.split();
+        let (mut answer, mut sent) = (String::new(), 0);
+        let sending = async {
+            while writer.write_all(b"v").await.is_ok() {
+                sent += 1;
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            read = reader.read_to_string(&mut answer) => drop(read.unwrap()),
+            () = sending => {}
+        }
+        assert!(answer.contains("took longer than 0 s"), "after {sent} bytes: {answer}");
+    }
+
+    /// etcd had no limit for the time of a handshake (GHSA-6vch).
+    #[tokio::test]
+    async fn a_client_that_does_not_complete_its_handshake_loses_its_connection() {
+        let dir = tempfile::tempdir().unwrap();
+        let issued = Authority::create().unwrap().issue(1, "main", &[], 1).unwrap();
+        let [cert, key] = ["cert", "key"].map(|name| dir.path().join(name));
+        std::fs::write(&cert, issued.certificate).unwrap();
+        std::fs::write(&key, issued.key).unwrap();
+        let connections = Connections { served: 1, refused: 1 };
+        let limits = Limits { connections, handshake_max: BRIEF, ..PATIENT };
+        let (address, _closing) = start_with(limits, Some(ServerTls::open(&cert, &key).unwrap())).await;
+        // More than the limit: each gives its place back.
+        for _ in 0..4 {
+            let mut silent = TcpStream::connect(address).await.unwrap();
+            assert_eq!(silent.read(&mut [0; 64]).await.unwrap(), 0);
+        }
+        // The server runs on this thread. So the request is there before its time begins.
+        let mut plain = std::net::TcpStream::connect(address).unwrap();
+        let request = b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+        std::io::Write::write_all(&mut plain, request).unwrap();
+        plain.set_nonblocking(true).unwrap();
+        let mut plain = TcpStream::from_std(plain).unwrap();
+        let mut answer = Vec::new();
+        plain.read_to_end(&mut answer).await.unwrap();
+        let answer = String::from_utf8(answer).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("needs_https"), "{answer}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_reads_nothing_loses_its_connection() {
+        let ((stream, _client), pace) = (tokio::io::duplex(1024), Pace::new(Memory::allowed()));
+        let mut connection = Connection::new(Box::new(stream), [127, 0, 0, 1].into(), &PATIENT, pace, "");
+        assert_eq!(connection.write_all(&[0; 2048]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+}

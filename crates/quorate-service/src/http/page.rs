@@ -1,0 +1,202 @@
+//! `/`: a page that shows the cluster in a browser, and `/v1/live`: the events that it shows.
+//!
+//! The page continues with another member if the one that served it dies. So members let each other's pages read
+//! `/v1/live`, and nothing else.
+//!
+//! The three files of the page are compiled into the program, and load nothing from other servers. The node asks all members for
+//! their status, so the page also works where a browser reaches a single member. The history is kept in the browser.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use futures_util::stream;
+use quorate_node::{ClusterStatus, LeadershipWatch, Members, Node, QuorumStatus};
+use serde::Serialize;
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use super::app::App;
+use super::authorize::Grant;
+use super::error::ApiError;
+use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
+
+/// Maximum number of concurrent event streams.
+const STREAMS_MAX: usize = 64;
+
+/// Interval of events. A change of the leader is reported at once.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Maximum age of an event that several streams share. So the members are asked a few times a second, however many pages
+/// are open.
+const SHARED_MAX: Duration = Duration::from_millis(250);
+
+/// What the page may load: its own files, and events of any member. Members can join after the page was loaded, so their
+/// addresses are not listed.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+                              connect-src http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// State shared by all event streams of a node.
+#[derive(Debug, Clone)]
+pub(super) struct Live {
+    places: Arc<Semaphore>,
+    newest: Arc<Mutex<Option<(Instant, Bytes)>>>,
+}
+
+/// The data of an event.
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    status: ClusterStatus,
+    quorum: QuorumStatus,
+}
+
+/// One event stream.
+struct Events {
+    app: App,
+    grant: Grant,
+    leadership: LeadershipWatch,
+    begun: bool,
+    _place: OwnedSemaphorePermit,
+}
+
+/// The files of the page. They contain no data, so they need no permission.
+pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    let file = |kind: &'static str, text: &'static str| {
+        get(async move || {
+            let headers = [
+                (header::CONTENT_TYPE, kind),
+                (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+                (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+                (header::REFERRER_POLICY, "no-referrer"),
+                (header::CACHE_CONTROL, "no-cache"),
+            ];
+            (headers, text)
+        })
+    };
+    Router::new()
+        .route("/", file("text/html; charset=utf-8", include_str!("page/page.html")))
+        .route("/page.css", file("text/css; charset=utf-8", include_str!("page/page.css")))
+        .route("/page.js", file("text/javascript; charset=utf-8", include_str!("page/page.js")))
+}
+
+/// Sends the [status of the cluster](quorate_node::ClusterStatus), with its quorums, as a server-sent event, each second and
+/// when the leader changes.
+pub(super) async fn live(State(app): State<App>, grant: Grant, headers: HeaderMap) -> Response {
+    let members = app.node.members();
+    let mut response = match app.live.places.clone().try_acquire_owned() {
+        Ok(place) => {
+            let events =
+                Events { leadership: app.leadership.clone(), app, grant, begun: false, _place: place };
+            let headers = [(header::CONTENT_TYPE, "text/event-stream")];
+            let body = stream::unfold(events, |mut events| async move {
+                let event = events.next().await?;
+                Some((Ok::<_, Infallible>(event), events))
+            });
+            (UNBUFFERED, headers, Body::from_stream(body)).into_response()
+        }
+        Err(_) => {
+            let error = format!("{STREAMS_MAX} pages show this node, which is the limit: use another node");
+            ApiError::overloaded(RETRY_AFTER_MS, error).into_response()
+        }
+    };
+    share(&mut response, &headers, &members);
+    response
+}
+
+/// Lets the pages of members send a token with their request for events. Browsers ask for this first.
+pub(super) async fn preflight(State(app): State<App>, headers: HeaderMap) -> Response {
+    let mut response = StatusCode::NO_CONTENT.into_response();
+    response
+        .headers_mut()
+        .insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("authorization"));
+    share(&mut response, &headers, &app.node.members());
+    response
+}
+
+/// Lets a browser pass the response to the page that asked for it, if a member served that page.
+fn share(response: &mut Response, asked: &HeaderMap, members: &Members) {
+    let headers = response.headers_mut();
+    headers.insert(header::VARY, HeaderValue::from_static("origin"));
+    if let Some(origin) = asked.get(header::ORIGIN)
+        && members.members.iter().any(|member| is_served_at(origin, &member.member.client_addr))
+    {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+    }
+}
+
+/// Whether a page with this origin comes from this address. Browsers leave out the standard port.
+fn is_served_at(origin: &HeaderValue, address: &str) -> bool {
+    let Some((scheme, host)) = origin.to_str().ok().and_then(|origin| origin.split_once("://")) else {
+        return false;
+    };
+    let standard = match scheme {
+        "http" => ":80",
+        "https" => ":443",
+        _ => return false,
+    };
+    !host.is_empty() && (host == address || address.strip_suffix(standard) == Some(host))
+}
+
+impl Default for Live {
+    fn default() -> Self {
+        Self { places: Arc::new(Semaphore::new(STREAMS_MAX)), newest: Arc::default() }
+    }
+}
+
+impl Live {
+    /// The present event.
+    async fn event(&self, node: &Node<()>) -> Bytes {
+        // The others wait for the one that asks the members, and share its event.
+        let mut newest = self.newest.lock().await;
+        if let Some((_, event)) = newest.as_ref().filter(|(taken, _)| taken.elapsed() < SHARED_MAX) {
+            return event.clone();
+        }
+        let (status, quorum) = node.survey().await;
+        let status = serde_json::to_string(&Shown { status, quorum });
+        let event = Bytes::from(format!("data: {}\n\n", status.unwrap_or_else(|error| error.to_string())));
+        *newest = Some((Instant::now(), event.clone()));
+        event
+    }
+}
+
+impl Events {
+    async fn next(&mut self) -> Option<Bytes> {
+        if std::mem::replace(&mut self.begun, true) {
+            tokio::select! {
+                biased;
+                () = closed(self.app.closing.clone()) => return None,
+                Ok(_) = self.leadership.changed() => {}
+                () = sleep(PERIOD) => {}
+            }
+        }
+        self.app.authorizer.check(&self.grant).ok()?;
+        Some(self.app.live.event(&self.app.node).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pages_of_members_are_trusted() {
+        let is_served = |origin: &str, address| is_served_at(&origin.try_into().unwrap(), address);
+        assert!(is_served("http://127.0.0.1:7400", "127.0.0.1:7400"));
+        assert!(is_served("https://db.example", "db.example:443"));
+        assert!(is_served("http://[::1]", "[::1]:80"));
+        for origin in ["null", "http://", "http://127.0.0.1", "http://127.0.0.1:74", "file://127.0.0.1:7400"]
+        {
+            assert!(!is_served(origin, "127.0.0.1:7400"), "{origin}");
+            assert!(!is_served(origin, ""), "{origin}");
+        }
+        assert!(!is_served("http://db.example", "db.example:443"));
+    }
+}

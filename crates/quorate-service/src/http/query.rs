@@ -1,0 +1,113 @@
+//! Strict parsing of parameters in a request line: invalid UTF-8 is rejected, not replaced.
+
+use axum::extract::{FromRequest, Request};
+use axum::http::{Method, Uri};
+
+use super::error::ApiError;
+use super::json::whole_body;
+
+/// Maximum number of parameters of a request. No route knows as many.
+const PARAMETERS_MAX: usize = 16;
+
+/// Query parameters. Each is taken once; a parameter left at the end is unknown.
+#[derive(Debug)]
+pub struct Params(Vec<(String, String)>);
+
+/// The parameters in the URL, and in the body of a POST, as a form sends them.
+impl<S: Send + Sync> FromRequest<S> for Params {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let params = Self::of(request.uri())?;
+        if request.method() != Method::POST {
+            return Ok(params);
+        }
+        let body = whole_body(request, state).await?;
+        params.with(std::str::from_utf8(&body).map_err(|_| not_utf8())?)
+    }
+}
+
+impl Params {
+    pub fn of(uri: &Uri) -> Result<Self, ApiError> {
+        Self(Vec::new()).with(uri.query().unwrap_or(""))
+    }
+
+    fn with(self, query: &str) -> Result<Self, ApiError> {
+        let Self(mut params) = self;
+        for part in query.split('&').filter(|part| !part.is_empty()) {
+            if params.len() >= PARAMETERS_MAX {
+                let error =
+                    format!("there are more than {PARAMETERS_MAX} parameters: write a & in a value as %26");
+                return Err(ApiError::invalid(error));
+            }
+            let (name, value) = part.split_once('=').unwrap_or((part, ""));
+            let name = decode(name, true)?;
+            if params.iter().any(|(other, _)| *other == name) {
+                return Err(ApiError::invalid(format!(
+                    "the parameter {name:?} is given twice: give it once"
+                )));
+            }
+            params.push((name, decode(value, true)?));
+        }
+        Ok(Self(params))
+    }
+
+    pub fn take(&mut self, name: &str) -> Option<String> {
+        let at = self.0.iter().position(|(other, _)| other == name)?;
+        Some(self.0.swap_remove(at).1)
+    }
+
+    /// True for `name`, `name=true` and `name=1`.
+    pub fn flag(&mut self, name: &str) -> Result<bool, ApiError> {
+        match self.take(name).as_deref() {
+            None | Some("false" | "0") => Ok(false),
+            Some("" | "true" | "1") => Ok(true),
+            Some(other) => Err(ApiError::invalid(format!("{name} is {other:?}: give true or false"))),
+        }
+    }
+
+    pub fn number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
+        let Some(text) = self.take(name) else { return Ok(None) };
+        let number = text.parse();
+        number.map(Some).map_err(|_| ApiError::invalid(format!("{name} is {text:?}: give a whole number")))
+    }
+
+    /// Rejects the request if parameters are left.
+    pub fn finish(self) -> Result<(), ApiError> {
+        match self.0.first() {
+            None => Ok(()),
+            Some((name, _)) => {
+                Err(ApiError::invalid(format!("there is no parameter {name:?} here: remove it")))
+            }
+        }
+    }
+}
+
+/// Decodes percent-encoding. In a query, `+` is a space.
+pub fn decode(text: &str, query: bool) -> Result<String, ApiError> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.bytes();
+    while let Some(byte) = rest.next() {
+        bytes.push(match byte {
+            b'+' if query => b' ',
+            b'%' => match (rest.next().and_then(digit), rest.next().and_then(digit)) {
+                (Some(high), Some(low)) => high << 4 | low,
+                _ => {
+                    return Err(ApiError::invalid(
+                        "a % is not followed by two hexadecimal digits: write it as %25",
+                    ));
+                }
+            },
+            other => other,
+        });
+    }
+    String::from_utf8(bytes).map_err(|_| not_utf8())
+}
+
+fn not_utf8() -> ApiError {
+    ApiError::invalid("the path or a parameter is not UTF-8: encode it as text, for example in base64")
+}
+
+fn digit(byte: u8) -> Option<u8> {
+    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+}

@@ -1,0 +1,207 @@
+//! The routes: their handlers, and what each needs.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, MatchedPath, Request, State};
+use axum::handler::Handler as _;
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use quorate_node::show::escaped;
+use quorate_node::{Alarm, Role};
+
+use super::admit::{admit, count};
+use super::app::App;
+use super::authorize::{authorize, may_see_details};
+use super::error::ApiError;
+use super::query::Params;
+use super::{admin, backup, metrics, page};
+use crate::access::TokenRole;
+use crate::application::Profile;
+
+/// Maximum size of a request body. The largest command fits, in base64 or escaped.
+pub const JSON_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// Time that a readiness check waits for the leader. Probes often give up after a second.
+const READY_WITHIN: Duration = Duration::from_millis(800);
+
+/// What health checks say in place of a reason, to a client without a token.
+const NO_DETAILS: &str = "send an access token for the details";
+
+/// What a request needs from its client and from the server.
+#[derive(Debug, Clone, Copy)]
+pub struct Terms {
+    /// The role that a token must have. `None` if the request needs no token.
+    pub role: Option<TokenRole>,
+    /// Whether it is served while clients wait for the first access token: it forms a cluster, or shows how it is.
+    pub is_served_locked: bool,
+    /// Maximum size of the body, in bytes.
+    pub body_max: usize,
+    /// Whether it changes nothing, so that it can still be rejected if there is no memory for its response.
+    pub is_read: bool,
+    /// Memory to reserve for a stream, in bytes: the piece that it prepares.
+    pub piece_bytes: usize,
+}
+
+/// The state of the layers in front of some routes.
+#[derive(Clone)]
+pub(super) struct Gate {
+    pub(super) app: App,
+    table: TermsTable,
+}
+
+/// Returns the terms for a method and a route. The route is empty if no path has matched exactly.
+pub type TermsTable = fn(&Method, &str) -> Terms;
+
+impl Terms {
+    /// The terms of an ordinary request with this method.
+    pub fn new(method: &Method, role: Option<TokenRole>) -> Self {
+        let is_read = [Method::GET, Method::HEAD].contains(method);
+        Self { role, is_served_locked: false, body_max: JSON_BYTES_MAX, is_read, piece_bytes: 0 }
+    }
+
+    /// A route that is not listed needs an admin, so that a new one is not open by mistake.
+    fn of_operators(method: &Method, route: &str) -> Self {
+        let role = match route {
+            // Browsers send no token with the question whether they may send one.
+            "/v1/live" if *method == Method::OPTIONS => None,
+            "/v1/status" | "/v1/quorum" | "/v1/live" | "/metrics" => Some(TokenRole::Read),
+            _ => Some(TokenRole::Admin),
+        };
+        Self {
+            is_served_locked: ["/v1/admin/init", "/v1/admin/join", "/v1/status", "/metrics"].contains(&route),
+            piece_bytes: if route == "/v1/backup" { backup::PIECE_BYTES } else { 0 },
+            ..Self::new(method, role)
+        }
+    }
+}
+
+impl Gate {
+    pub(super) fn terms(&self, request: &Request) -> Terms {
+        (self.table)(
+            request.method(),
+            request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str),
+        )
+    }
+}
+
+pub(super) fn router(app: App) -> Router {
+    let without_parameters = Router::new()
+        .nest("/v1/admin", admin::routes())
+        .route("/v1/backup", get(backup::backup))
+        .route("/v1/live", get(page::live).options(page::preflight));
+    let admitted = Router::new()
+        .route("/v1/status", get(admin::status))
+        .route("/v1/quorum", get(admin::quorum))
+        .merge(strict(without_parameters, &app));
+    let metrics = Router::new()
+        .route("/metrics", get(metrics::render).layer(from_fn_with_state(app.clone(), count)))
+        .method_not_allowed_fallback(no_method)
+        .layer(from_fn_with_state(Gate { app: app.clone(), table: Terms::of_operators }, authorize));
+    // An unknown path needs any token.
+    let unknown = Gate { app: app.clone(), table: |method, _| Terms::new(method, Some(TokenRole::Read)) };
+    guard(admitted, &app, Terms::of_operators)
+        .merge(metrics)
+        .merge(files(app.profile))
+        .route("/healthz", get(healthz))
+        .route("/readyz", get(readyz))
+        .merge(app.hosted.routes(&app).with_state(()))
+        .fallback(no_route.layer(from_fn_with_state(unknown, authorize)))
+        .method_not_allowed_fallback(no_method)
+        .with_state(app)
+}
+
+/// Puts the check of tokens and the admission in front of routes.
+pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, table: TermsTable) -> Router<S> {
+    let gate = Gate { app: app.clone(), table };
+    routes
+        .layer(from_fn_with_state(gate.clone(), admit))
+        .method_not_allowed_fallback(no_method)
+        .layer(from_fn_with_state(gate, authorize))
+}
+
+/// For routes that take JSON, and no parameters.
+pub fn strict<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App) -> Router<S> {
+    routes
+        .layer(DefaultBodyLimit::max(JSON_BYTES_MAX))
+        .route_layer(from_fn_with_state(app.profile, refuse_parameters))
+}
+
+/// The files of the page, and the description of the interface. They contain no data, so they need no token.
+pub(super) fn files<S: Clone + Send + Sync + 'static>(profile: &Profile) -> Router<S> {
+    let Some(description) = profile.description else { return page::routes() };
+    let headers = [
+        (header::CONTENT_TYPE, "application/json"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
+    page::routes().route("/openapi.json", get((headers, description)))
+}
+
+/// Rejects a request to a route that knows no parameters and no conditions, if it has some. It would otherwise do something
+/// else than its client believes.
+async fn refuse_parameters(
+    State(profile): State<&'static Profile>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let conditions = [header::IF_MATCH, header::IF_NONE_MATCH];
+    if let Err(error) = Params::of(request.uri()).and_then(Params::finish) {
+        return error.into_response();
+    }
+    match conditions.iter().find(|name| request.headers().contains_key(*name)) {
+        Some(name) if request.method() == Method::POST => {
+            ApiError::invalid(format!("{name} has no effect here: {}", profile.condition_advice))
+                .into_response()
+        }
+        _ => next.run(request).await,
+    }
+}
+
+/// Health check: the process is alive and its node runs.
+async fn healthz(State(app): State<App>, headers: HeaderMap) -> Response {
+    let Some(reason) = app.node.stop_reason() else { return "ok\n".into_response() };
+    let text = match may_see_details(&app, &headers).await {
+        true => format!("{}\n", escaped(&reason.to_string())),
+        false => format!("stopped: {NO_DETAILS}\n"),
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+}
+
+/// Readiness check: the node has caught up with a leader, and its disks work. Lists the alarms; most do not make it fail.
+async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
+    let role = app.node.role();
+    if matches!(role, Role::Uninitialized | Role::Stopped) {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{role}\n")).into_response();
+    }
+    let (ready, alarms) = (app.node.ready(READY_WITHIN).await, app.node.status().alarms);
+    let is_told = (ready.is_err() || !alarms.is_empty()) && may_see_details(&app, &headers).await;
+    let (status, verdict) = match ready {
+        Ok(()) => (StatusCode::OK, "ok".to_owned()),
+        Err(error) if is_told => (StatusCode::SERVICE_UNAVAILABLE, escaped(&error.to_string()).into_owned()),
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {NO_DETAILS}")),
+    };
+    let line = |alarm: &Alarm| {
+        format!("{}: {}\n", alarm.kind, escaped(if is_told { &alarm.text } else { NO_DETAILS }))
+    };
+    (status, format!("{verdict}\n{}", alarms.iter().map(line).collect::<String>())).into_response()
+}
+
+async fn no_route(State(app): State<App>, request: Request) -> ApiError {
+    let (path, paths) = (request.uri().path(), app.profile.paths);
+    ApiError::new(
+        StatusCode::NOT_FOUND,
+        "no_route",
+        format!(
+            "unknown path {path}: {paths}, /v1/backup, /v1/status, /v1/quorum, /v1/live, /v1/admin/…, \
+             /metrics, /healthz, /readyz, and / for browsers"
+        ),
+    )
+}
+
+async fn no_method(method: Method, request: Request) -> ApiError {
+    let path = request.uri().path();
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "no_method", format!("{method} is not supported on {path}"))
+}
