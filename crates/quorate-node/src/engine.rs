@@ -20,6 +20,7 @@ use crate::state::on_disk::Machines;
 use crate::types::builder::Builder;
 use crate::types::change::Change;
 use crate::types::error::{BootstrapError, JoinError, MembershipError, ProposeError, ReadError, StartError};
+use crate::types::history::History;
 use crate::types::leadership::Leader;
 use crate::types::member::{Member, NodeId};
 use crate::types::status::Members;
@@ -42,6 +43,12 @@ impl Engine {
         machines: Machines,
     ) -> BoxFuture<'static, Result<Running, StartError>> {
         Box::pin(start(options, machines))
+    }
+
+    pub(crate) fn history(&self, span: Duration) -> BoxFuture<'_, History> {
+        // Ten minutes of a busy member take longer to tell than a few seconds.
+        let within = (span / 20).clamp(Duration::from_millis(500), Duration::from_secs(2));
+        Box::pin(self.0.records().gather(span, within))
     }
 
     pub(crate) fn propose(

@@ -9,6 +9,7 @@ mod damage;
 pub(crate) mod fitness;
 pub(crate) mod hand_over;
 mod held;
+pub(crate) mod history;
 pub(crate) mod joining;
 pub(crate) mod leadership;
 pub(crate) mod members;
@@ -42,6 +43,7 @@ use self::damage::StateRepair;
 use self::fitness::Fitness;
 use self::hand_over::HandOver;
 use self::held::Copies;
+use self::history::Records;
 use self::joining::Joining;
 use self::leadership::Leadership;
 use self::members::Changes;
@@ -104,6 +106,7 @@ pub(crate) struct Group {
     clocks: Clocks,
     questions: Questions,
     checks: Checks,
+    records: Arc<Records>,
 }
 
 /// Lets callers and observers reach rooms.
@@ -128,6 +131,7 @@ impl Group {
         let leadership = Arc::new(Leadership::new(replica.clone(), limits.learner_lag));
         let (me, leader, others) = (|| replica.clone(), || leadership.clone(), || peers.clone());
         let strangers = Arc::new(Strangers::new(me(), others(), reports, given()));
+        let records = Arc::new(Records::new(me(), others(), space.clone()));
         let fitness = Arc::new(Fitness::new(
             me(),
             leader(),
@@ -136,6 +140,7 @@ impl Group {
             space.clone(),
             repair.clone(),
             certificates,
+            records.clone(),
         ));
         let hand_over = Arc::new(HandOver::new(me(), leader(), others(), fitness.clone()));
         let reads = Arc::new(Reads::new(me(), leader(), others()));
@@ -181,6 +186,7 @@ impl Group {
             members,
             backups,
             copies,
+            records,
         })
     }
 
@@ -202,6 +208,7 @@ impl Group {
         clocks: Clocks,
         questions: Questions,
         checks: Checks,
+        records: Records,
     }
 
     /// Serves other nodes until this one stops, or the sender of `handles` is dropped. The result turns true when all is closed.

@@ -30,6 +30,7 @@ use crate::types::change::Change;
 use crate::types::error::{
     BootstrapError, JoinError, MembershipError, NotAccepted, ProposeError, ReadError, StartError, StopReason,
 };
+use crate::types::history::History;
 use crate::types::leadership::{Leader, LeadershipWatch};
 use crate::types::member::{ClusterId, Member, NodeId};
 use crate::types::metrics::Metrics;
@@ -349,7 +350,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Raises an alarm of the application while `check` returns a text for it: what is wrong, and what to do.
     ///
-    /// `check` is called whenever the [status](Self::status) is read, so it must not block.
+    /// `check` is called whenever the [status](Self::status) is read, and once a second, so it must not block.
     pub fn raise_while(&self, kind: AlarmKind, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
         self.engine.checks().add(kind, Arc::new(check));
     }
@@ -399,6 +400,19 @@ impl<S: StateMachine> Node<S> {
     /// As [`cluster_status`](Self::cluster_status), together with the quorums as the leader sees them.
     pub async fn survey(&self) -> (ClusterStatus, QuorumStatus) {
         survey(&self.engine).await
+    }
+
+    /// What the members remember of the last `span`. `Duration::MAX` gives all: ten minutes of load, and a hundred events.
+    ///
+    /// Works on any node, also without a leader. Waits up to two seconds for members that do not respond. Cancellation safe.
+    pub async fn history(&self, span: Duration) -> History {
+        self.engine.history(span).await
+    }
+
+    /// Tells this node that a [`backup`](Self::backup) was stored `age` ago, for its [`history`](Self::history).
+    /// [`backup_to`](Self::backup_to) does this itself.
+    pub fn note_backup(&self, age: Duration) {
+        self.engine.records().note_backup(age);
     }
 
     /// Which voters must agree, as known to this node. Only the leader knows whether enough of them respond.
@@ -671,7 +685,9 @@ impl<S: StateMachine> Node<S> {
     pub async fn backup_to(&self, file: impl Into<PathBuf>) -> Result<BackupInfo, BackupError> {
         let (file, backup) = (file.into(), self.backup().await?);
         let written = Site::default().blocking(move || backup.write_to(file)).await;
-        written.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()))
+        let info =
+            written.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()));
+        info.inspect(|_| self.note_backup(Duration::ZERO))
     }
 
     /// Waits until the node has stopped, and returns the reason. Cancellation safe.

@@ -1,9 +1,10 @@
-//! What a node tells its operator: status, alarms, and metrics. All are plain functions of what the rooms report.
+//! What a node tells its operator: status, alarms, metrics and history. All are plain functions of what the rooms report.
 
 mod alarms;
 pub(crate) mod explain;
 pub(crate) mod prometheus;
 pub(crate) mod quorum;
 pub(crate) mod ready;
+pub(crate) mod recorder;
 pub(crate) mod status;
 pub(crate) mod survey;

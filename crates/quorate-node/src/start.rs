@@ -20,7 +20,7 @@ use crate::disk::{joining, log_only};
 use crate::group::replica::Replica;
 use crate::group::roster::{NodeRoster, Reports};
 use crate::group::{Group, Parts};
-use crate::observe::survey;
+use crate::observe::{recorder, survey};
 use crate::site::certificates::Certificates;
 use crate::site::life::Life;
 use crate::site::listen::listen;
@@ -59,6 +59,7 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
     let (is_fresh, is_founder) = (identity.cluster_id().is_none(), identity.is_founder());
     let mut running = open(&options, machines, identity).await?;
     running.group.start_work();
+    running.group.replica().life().spawn(recorder::record(running.group.clone()));
     let entered = enter(&running.group, &options, is_fresh, is_founder).await;
     if entered.is_err() {
         running.group.replica().life().stop(StopReason::Shutdown);

@@ -5,6 +5,7 @@ pub(crate) mod attributes;
 pub(crate) mod builder;
 pub(crate) mod change;
 pub(crate) mod error;
+pub(crate) mod history;
 pub(crate) mod leadership;
 pub(crate) mod member;
 pub(crate) mod metrics;

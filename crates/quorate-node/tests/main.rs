@@ -9,6 +9,7 @@ mod commands;
 mod common;
 mod damage;
 mod edges;
+mod history;
 mod identity;
 mod life;
 mod many;

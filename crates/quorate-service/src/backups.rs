@@ -107,6 +107,7 @@ impl Backups {
         let age = newest.map(|newest| newest.elapsed().unwrap_or_default());
         if let Some((newest, age)) = newest.zip(age) {
             self.succeeded(newest, age);
+            node.note_backup(age);
         }
         let mut due = age.map_or(Duration::ZERO, |age| schedule.every.saturating_sub(age));
         loop {
@@ -115,6 +116,7 @@ impl Backups {
             match take(node, schedule).await {
                 Ok((file, info)) => {
                     self.succeeded(SystemTime::now(), Duration::ZERO);
+                    node.note_backup(Duration::ZERO);
                     tracing::info!(file = %file.display(), index = info.index, bytes = info.bytes, "took a backup");
                 }
                 // The node has joined, and has no data yet.

@@ -28,7 +28,7 @@ const HOUSES: &[House] = &[
         src: "crates/quorate-node/src/group/",
         floors: &[
             &["replica", "messages", "wire", "roster"],
-            &["leadership", "strangers", "space", "clocks", "calendars"],
+            &["leadership", "strangers", "space", "clocks", "calendars", "history"],
             &["fitness", "reads", "held", "questions", "time"],
             &["hand_over", "proposals", "backups"],
             &["members", "damage", "timers"],

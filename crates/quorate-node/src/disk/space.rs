@@ -85,6 +85,16 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
+    /// The size of the state, and of the log that was applied since.
+    pub(crate) fn data(&self) -> u64 {
+        self.state.saturating_add(self.grown)
+    }
+
+    /// Free space on the fullest disk.
+    pub(crate) fn least_free(&self) -> u64 {
+        self.log_free.map_or(self.free, |free| free.min(self.free))
+    }
+
     /// Log growth until the next snapshot: the size of the state, so that snapshots write no more to the disk than
     /// the log does.
     fn log_bytes(&self) -> u64 {

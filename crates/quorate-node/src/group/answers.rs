@@ -30,7 +30,11 @@ impl Answers {
     async fn tell(&self, group: &Group, topic: Topic, body: &[u8]) -> Result<Bytes, CallRefusal> {
         let json = match topic {
             Topic::Report => (self.report)(group),
-            Topic::Fitness => serde_json::to_vec(&group.fitness.told()),
+            Topic::Fitness => {
+                group.records.hear(body);
+                serde_json::to_vec(&group.fitness.told())
+            }
+            Topic::History => group.records.answer(body),
             Topic::Reach => serde_json::to_vec(&group.fitness.voters_in_reach().await),
             Topic::Application => {
                 return group.questions.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
@@ -45,7 +49,7 @@ impl CallHandler for Answers {
         Box::pin(async move {
             let group =
                 || self.group.upgrade().ok_or(CallRefusal::Overloaded { retry_after: Duration::ZERO });
-            let topics = [Topic::Report, Topic::Fitness, Topic::Application, Topic::Reach];
+            let topics = [Topic::Report, Topic::Fitness, Topic::Application, Topic::Reach, Topic::History];
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
                 return self.tell(&*group()?, topic, &body).await;
             }

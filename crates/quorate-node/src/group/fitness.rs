@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::flaws::{Flaw, Flaws, Grade};
 use crate::disk::repair::Repair;
 use crate::disk::space::Space;
+use crate::group::history::Records;
 use crate::group::leadership::Leadership;
 use crate::group::messages::{Miss, Peers, To, Topic};
 use crate::group::replica::Replica;
@@ -36,12 +37,14 @@ pub(crate) struct Fitness {
     space: Arc<Space>,
     repair: Arc<Repair>,
     certificates: Arc<Certificates>,
+    records: Arc<Records>,
     marks: Mutex<Flaws>,
     /// The last answer of each member.
     others: Mutex<BTreeMap<NodeId, Flaws>>,
 }
 
 impl Fitness {
+    #[expect(clippy::too_many_arguments, reason = "a room names the rooms that it uses")]
     pub(super) fn new(
         replica: Arc<Replica>,
         leadership: Arc<Leadership>,
@@ -50,6 +53,7 @@ impl Fitness {
         space: Arc<Space>,
         repair: Arc<Repair>,
         certificates: Arc<Certificates>,
+        records: Arc<Records>,
     ) -> Self {
         Self {
             replica,
@@ -59,6 +63,7 @@ impl Fitness {
             space,
             repair,
             certificates,
+            records,
             marks: Mutex::default(),
             others: Mutex::default(),
         }
@@ -169,9 +174,9 @@ impl Fitness {
         answers.await.into_iter().flatten().collect()
     }
 
-    /// Asks a member for its flaws, and notes them.
+    /// Asks a member for its flaws, and notes them. The question carries the newest records of this node.
     pub(super) async fn ask(&self, to: To<'_>, within: Duration) -> Result<Flaws, Miss> {
-        let flaws = match self.peers.ask_about(to, Topic::Fitness, within).await {
+        let flaws = match self.peers.ask_with(to, Topic::Fitness, self.records.news(), within).await {
             // An earlier version tells at most whether its disk is full.
             Err(Miss::Unknown(_)) => {
                 let is_full = self.peers.has_room(to, within).await == Some(false);

@@ -54,6 +54,8 @@ pub(crate) enum Topic {
     Application = 102,
     /// The ids of the voters that a node reaches and that would vote.
     Reach = 103,
+    /// What a node remembers.
+    History = 110,
 }
 
 /// Where to send a request that a node did not handle, and never will: it does not lead, or cannot act as the leader now.
@@ -279,7 +281,18 @@ impl Peers {
         topic: Topic,
         within: Duration,
     ) -> Result<T, Miss> {
-        let answer = self.call(to, topic as u32, Bytes::new(), within).await?;
+        self.ask_with(to, topic, Bytes::new(), within).await
+    }
+
+    /// The same, with a body.
+    pub(super) async fn ask_with<T: DeserializeOwned>(
+        &self,
+        to: To<'_>,
+        topic: Topic,
+        body: Bytes,
+        within: Duration,
+    ) -> Result<T, Miss> {
+        let answer = self.call(to, topic as u32, body, within).await?;
         serde_json::from_slice(&answer).map_err(|error| Miss::Unanswered(error.to_string()))
     }
 

@@ -103,7 +103,7 @@ fn report(group: &Group) -> Report {
     Report { node, members: group.leadership().members(), quorum, flaws: Some(group.fitness().own()) }
 }
 
-fn buckets(latencies: &Latencies) -> Buckets {
+pub(super) fn buckets(latencies: &Latencies) -> Buckets {
     let mut below = 0_u64;
     let mut buckets = Buckets::new();
     for (bound, count) in latencies.cumulative() {

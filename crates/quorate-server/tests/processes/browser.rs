@@ -48,6 +48,12 @@ impl Browser {
             .arg(program)
             // A container often has neither the rights that the sandbox needs, nor much shared memory.
             .args(["--headless", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"])
+            .args([
+                "--no-first-run",
+                "--disable-background-networking",
+                "--disable-component-update",
+                "--disable-sync",
+            ])
             // The tests have their own certificate authorities.
             .args(["--hide-scrollbars", "--remote-debugging-pipe", "--ignore-certificate-errors"])
             .arg(format!("--user-data-dir={}", profile.path().display()))
@@ -88,16 +94,20 @@ impl Browser {
         self.until(&format!("[...{found}].some(found => found.textContent.includes('{text}'))")).await;
     }
 
-    /// The page as a PNG, with this width, down to the end of its element `main`.
-    pub(crate) async fn picture(&mut self, width: u32, scheme: &str) -> Vec<u8> {
+    pub(crate) async fn resize(&mut self, width: u64, height: u64) {
+        let size = json!({"width": width, "height": height, "deviceScaleFactor": 1.5, "mobile": false});
+        self.call("Emulation.setDeviceMetricsOverride", size).await;
+    }
+
+    /// The page as a PNG, with this width, down to the fifth event.
+    pub(crate) async fn picture(&mut self, width: u64, scheme: &str) -> Vec<u8> {
         let look = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         self.call("Emulation.setEmulatedMedia", look).await;
-        let mut size = json!({"width": width, "height": 100, "deviceScaleFactor": 1.5, "mobile": false});
-        self.call("Emulation.setDeviceMetricsOverride", size.clone()).await;
-        let end = "Math.ceil(document.querySelector('main').getBoundingClientRect().bottom) + 24";
+        self.resize(width, 100).await;
+        let end =
+            "Math.ceil(document.querySelector('#events li:nth-child(5)').getBoundingClientRect().bottom) + 1";
         let measured = self.call("Runtime.evaluate", json!({"expression": end})).await;
-        size["height"] = measured["result"]["value"].clone();
-        self.call("Emulation.setDeviceMetricsOverride", size).await;
+        self.resize(width, measured["result"]["value"].as_u64().unwrap()).await;
         let picture = self.call("Page.captureScreenshot", json!({"format": "png"})).await;
         STANDARD.decode(picture["data"].as_str().unwrap()).unwrap()
     }

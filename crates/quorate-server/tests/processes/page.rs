@@ -8,10 +8,10 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::browser::Browser;
-use crate::cluster::{Cluster, LONG, Writer, program, signal, stderr};
+use crate::cluster::{Cluster, LONG, Server, Writer, program, signal, stderr, until};
 
 /// Width of the picture, in pixels of the page.
-const PICTURE_WIDTH: u32 = 1000;
+const PICTURE_WIDTH: u64 = 1100;
 
 /// The page comes from the leader, which is then killed. So the page has to continue with another member.
 #[tokio::test]
@@ -23,7 +23,7 @@ async fn the_page_shows_how_another_node_takes_over() {
     let address = cluster.server(leader).client_addr.clone();
     browser.open(&format!("http://{address}/")).await;
     browser.until_shown("h1", "The cluster works").await;
-    browser.until_shown("#summary", &format!("Node {leader} leads in term")).await;
+    browser.until_shown("#summary", "leads in term").await;
     browser.until_shown("#summary", "3 of 3 voters respond: 1 more may fail.").await;
     browser.until("window.kept = document.querySelector('#members h2')").await;
     browser.until_shown("#source", &address).await;
@@ -33,7 +33,7 @@ async fn the_page_shows_how_another_node_takes_over() {
     cluster.server(leader).kill().await;
     browser.until_shown("#events li", &format!("Node {leader} stopped responding")).await;
     browser.until_shown("#members .silent h2", &format!("Node {leader}")).await;
-    browser.until_shown("#members .silent dl", "Last seen").await;
+    browser.until_shown("#nodes .silent [data-label=Seen]", " ago").await;
     browser.until_shown("#summary", "2 of 3 voters respond: if one more fails, writes fail.").await;
     browser.until_shown("#alarms", &format!("Node {leader} does not respond")).await;
 
@@ -43,17 +43,58 @@ async fn the_page_shows_how_another_node_takes_over() {
     // Otherwise, people could not select a text.
     browser.until("window.kept.isConnected").await;
 
-    for id in 1..=3 {
+    cluster.fresh(4).await;
+    cluster.join(4).await.unwrap();
+    browser.until_shown("#events li", "Node 4 was added").await;
+    the_past_is_shown(&mut browser, cluster.server(4), leader).await;
+
+    for id in 1..=4 {
         cluster.server(id).kill().await;
     }
     browser.until_shown("#source", "Everything below is from").await;
 }
 
-/// An election is too short to be watched reliably. So Node.js, if it is installed, calls the functions of the page.
+/// Opens the page of a member that has joined after the leader was killed and restarted.
+async fn the_past_is_shown(browser: &mut Browser, new: &Server, killed: u64) {
+    browser.open(&format!("http://{}/", new.client_addr)).await;
+    browser.until("window.kept === undefined").await;
+    for event in [
+        &format!("Node {killed} stopped responding"),
+        "took over from node",
+        "no other node can be elected",
+        "ended after",
+        &format!("Node {killed} was restarted"),
+    ] {
+        browser.until_shown("#events li", event).await;
+    }
+    browser
+        .until("document.querySelector('#events').textContent.split('Node 4 was added').length === 2")
+        .await;
+    browser.until("document.querySelector('#members rect.silent') && document.querySelectorAll('#nodes tbody tr').length === 4").await;
+    // The chart of the load begins before the leader was killed.
+    let begin = |selector| format!("document.querySelector('{selector}').getBBox().x");
+    browser.until(&format!("{} < {}", begin("#figures .first"), begin("#members rect.silent"))).await;
+    browser.until_shown("#nodes [data-label=Data]", "iB").await;
+    browser.until_shown("#nodes [data-label=Backup]", "none").await;
+    let backup = async || fetch_backup(new).await.is_ok();
+    until("a backup is taken", backup).await;
+    browser.until_shown("#nodes [data-label=Backup]", " ago").await;
+    browser
+        .until(
+            "(past.value = 60, past.dispatchEvent(new Event('input')), past.ariaValueText.includes('Load'))",
+        )
+        .await;
+    browser.resize(320, 600).await;
+    browser.until("document.documentElement.scrollWidth <= 320").await;
+}
+
+async fn fetch_backup(server: &Server) -> reqwest::Result<bytes::Bytes> {
+    reqwest::get(format!("http://{}/v1/backup", server.client_addr)).await?.error_for_status()?.bytes().await
+}
+
+/// An election is too short to be watched reliably.
 #[tokio::test]
 async fn the_page_tells_an_election_from_an_outage() {
-    let page =
-        include_str!("../../../quorate-service/src/http/page/page.js").strip_suffix("main();\n").unwrap();
     let cases = r#"
         const voters = (...roles) => roles.map((role, index) => ({ id: index + 1, kind: "voter", role }));
         const print = (at, leader, could_elect, known) => {
@@ -68,12 +109,41 @@ async fn the_page_tells_an_election_from_an_outage() {
         print(500, 1, false, [{ ...voters("leader")[0], node: { alarms: [{ kind: "no_space" }] } }]);
         print(500, 2, true, voters("follower", "leader", "follower"));
     "#;
+    let expected = "Writes wait|\nWrites fail|\nWrites fail|\nThe cluster works|\nWrites fail|\n\
+                    The cluster works|No alarms: there is nothing to do.\n";
+    prints(cases, expected).await;
+}
+
+/// Several nodes notice the same change, each at its own time.
+#[tokio::test]
+async fn the_page_lists_each_event_once() {
+    let cases = r#"
+        const run = (node, start, ...events) => {
+          const numbered = events.map(([at_ms, event, rest], number) => ({ number, at_ms, event, ...rest }));
+          remember({ node, incarnation: 1, samples: [], events: numbered }, start);
+        };
+        const [first, second] = [{ member: 1, term: 2 }, { member: 2, term: 3 }];
+        const [alarm, learner] = [{ alarm: "no_leader", text: "<b>" }, { member: 4, kind: "learner" }];
+        run(1, 0, [10, "elected", first], [1000, "added", learner], [5000, "silent", { member: 4 }]);
+        run(2, -500, [600, "elected", first], [1900, "added", learner], [20500, "raised", alarm], [24500, "elected", second],
+          [25500, "ended", alarm], [27000, "silent", { member: 4 }], [27000, "silent", { member: 1 }], [28000, "unknown"]);
+        run(3, 0, [20400, "raised", alarm], [24100, "elected", second], [30000, "elected", first], [31000, "removed", { member: 4 }]);
+        for (const { text, detail = "" } of story()) console.log(`${text}|${detail}`);
+    "#;
+    let expected = "Node 1 leads|term 2\nNode 4 was added as a learner|\nNode 4 stopped responding|\n\
+                    Nodes 2, 3: <b>|ended after 5 s\nNode 2 took over from node 1|term 3\nNode 1 stopped responding|\n\
+                    Node 4 was removed|\n";
+    prints(cases, expected).await;
+}
+
+/// Lets Node.js, if it is installed, call the functions of the page.
+async fn prints(cases: &str, expected: &str) {
+    let page =
+        include_str!("../../../quorate-service/src/http/page/page.js").strip_suffix("main();\n").unwrap();
     let script = format!("const location = {{}};\n{page}{cases}");
     let Ok(output) = Command::new("node").args(["-e", &script]).output().await else {
         return eprintln!("not tested: Node.js is not installed");
     };
-    let expected = "Writes wait|\nWrites fail|\nWrites fail|\nThe cluster works|\nWrites fail|\n\
-                    The cluster works|No alarms: there is nothing to do.\n";
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{}", stderr(&output));
 }
 
@@ -128,8 +198,9 @@ async fn the_demo_can_be_watched() {
 async fn take_picture(page: &str) {
     let mut browser = Browser::start().await.expect("Chromium takes the picture");
     browser.open(page).await;
-    browser.until("document.querySelector('#members rect')?.getAttribute('x') < 0").await;
-    let ends_now = "Number(bar.getAttribute('x')) + Number(bar.getAttribute('width')) > 119";
+    browser.until_shown("#axis", "4 minutes ago").await;
+    browser.until("document.querySelector('#members rect').getAttribute('x') < 35").await;
+    let ends_now = "Number(bar.getAttribute('x')) + Number(bar.getAttribute('width')) > 239";
     let is_down = format!("{ends_now} && bar.getAttribute('width') > 7");
     browser.until(&format!("[...document.querySelectorAll('rect.silent')].some(bar => {is_down})")).await;
     for scheme in ["light", "dark"] {

@@ -1,12 +1,13 @@
 //! `/v1/backup`: a backup, sent while it is read from the disk.
 
 use std::io::{self, Read as _};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{TryStreamExt as _, stream};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::{Backup, BackupError};
@@ -31,6 +32,13 @@ pub(super) async fn backup(Admin(node): Admin) -> Result<Response, ApiError> {
             Ok(Some(Err(error))) => Some((Err(error), None)),
             Ok(None) => None,
             Err(error) => Some((Err(io::Error::other(error)), None)),
+        }
+    });
+    let mut left = length;
+    let pieces = pieces.inspect_ok(move |piece| {
+        left = left.saturating_sub(piece.len() as u64);
+        if left == 0 {
+            node.note_backup(Duration::ZERO);
         }
     });
     let headers = [

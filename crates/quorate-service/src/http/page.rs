@@ -4,7 +4,7 @@
 //! `/v1/live`, and nothing else.
 //!
 //! The three files of the page are compiled into the program, and load nothing from other servers. The node asks all members for
-//! their status, so the page also works where a browser reaches a single member. The history is kept in the browser.
+//! their status, so the page also works where a browser reaches a single member. The nodes keep the history.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_node::{ClusterStatus, LeadershipWatch, Members, Node, QuorumStatus};
+use quorate_node::{ClusterStatus, History, LeadershipWatch, Members, Node, QuorumStatus};
 use serde::Serialize;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
@@ -38,6 +38,10 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// are open.
 const SHARED_MAX: Duration = Duration::from_millis(250);
 
+/// The past that each event repeats, so that a late event leaves no gap. The second event of a stream has the whole history: the
+/// first one should not wait for it.
+const RECENT: Duration = Duration::from_secs(10);
+
 /// What the page may load: its own files, and events of any member. Members can join after the page was loaded, so their
 /// addresses are not listed.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
@@ -47,8 +51,12 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
 #[derive(Debug, Clone)]
 pub(super) struct Live {
     places: Arc<Semaphore>,
-    newest: Arc<Mutex<Option<(Instant, Bytes)>>>,
+    recent: Arc<Newest>,
+    whole: Arc<Newest>,
 }
+
+/// The newest event of a kind, and when it was made.
+type Newest = Mutex<Option<(Instant, Bytes)>>;
 
 /// The data of an event.
 #[derive(Serialize)]
@@ -56,6 +64,7 @@ struct Shown {
     #[serde(flatten)]
     status: ClusterStatus,
     quorum: QuorumStatus,
+    history: History,
 }
 
 /// One event stream.
@@ -63,7 +72,7 @@ struct Events {
     app: App,
     grant: Grant,
     leadership: LeadershipWatch,
-    begun: bool,
+    sent: u64,
     _place: OwnedSemaphorePermit,
 }
 
@@ -87,14 +96,13 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
         .route("/page.js", file("text/javascript; charset=utf-8", include_str!("page/page.js")))
 }
 
-/// Sends the [status of the cluster](quorate_node::ClusterStatus), with its quorums, as a server-sent event, each second and
+/// Sends the [status of the cluster](quorate_node::ClusterStatus), with its quorums and its history, as a server-sent event, each second and
 /// when the leader changes.
 pub(super) async fn live(State(app): State<App>, grant: Grant, headers: HeaderMap) -> Response {
     let members = app.node.members();
     let mut response = match app.live.places.clone().try_acquire_owned() {
         Ok(place) => {
-            let events =
-                Events { leadership: app.leadership.clone(), app, grant, begun: false, _place: place };
+            let events = Events { leadership: app.leadership.clone(), app, grant, sent: 0, _place: place };
             let headers = [(header::CONTENT_TYPE, "text/event-stream")];
             let body = stream::unfold(events, |mut events| async move {
                 let event = events.next().await?;
@@ -147,20 +155,21 @@ fn is_served_at(origin: &HeaderValue, address: &str) -> bool {
 
 impl Default for Live {
     fn default() -> Self {
-        Self { places: Arc::new(Semaphore::new(STREAMS_MAX)), newest: Arc::default() }
+        Self { places: Arc::new(Semaphore::new(STREAMS_MAX)), recent: Arc::default(), whole: Arc::default() }
     }
 }
 
 impl Live {
     /// The present event.
-    async fn event(&self, node: &Node<()>) -> Bytes {
+    async fn event(&self, node: &Node<()>, is_whole: bool) -> Bytes {
+        let (newest, span) = if is_whole { (&self.whole, Duration::MAX) } else { (&self.recent, RECENT) };
         // The others wait for the one that asks the members, and share its event.
-        let mut newest = self.newest.lock().await;
+        let mut newest = newest.lock().await;
         if let Some((_, event)) = newest.as_ref().filter(|(taken, _)| taken.elapsed() < SHARED_MAX) {
             return event.clone();
         }
-        let (status, quorum) = node.survey().await;
-        let status = serde_json::to_string(&Shown { status, quorum });
+        let ((status, quorum), history) = tokio::join!(biased; node.survey(), node.history(span));
+        let status = serde_json::to_string(&Shown { status, quorum, history });
         let event = Bytes::from(format!("data: {}\n\n", status.unwrap_or_else(|error| error.to_string())));
         *newest = Some((Instant::now(), event.clone()));
         event
@@ -169,7 +178,8 @@ impl Live {
 
 impl Events {
     async fn next(&mut self) -> Option<Bytes> {
-        if std::mem::replace(&mut self.begun, true) {
+        self.sent = self.sent.saturating_add(1);
+        if self.sent > 2 {
             tokio::select! {
                 biased;
                 () = closed(self.app.closing.clone()) => return None,
@@ -178,7 +188,7 @@ impl Events {
             }
         }
         self.app.authorizer.check(&self.grant).ok()?;
-        Some(self.app.live.event(&self.app.node).await)
+        Some(self.app.live.event(&self.app.node, self.sent == 2).await)
     }
 }
 

@@ -1,39 +1,52 @@
-// Reads events of one member at a time, keeps those of the last minutes, and shows them. Texts and elements that stay the
+// Reads events of one member at a time, joins the history that they bring, and shows it. Texts and elements that stay the
 // same are left alone, so that people can select and use them.
 
-/** Seconds that the charts show. */
-const SPAN = 120;
+/** Seconds that the charts can show. They use the shortest span that holds all that is known. */
+const SPANS = [120, 240, 600];
 /** Milliseconds without an event, or without a leader, after which the page continues with another member. */
 const SILENCE_MAX = 4000;
 /** Milliseconds for which the leader's last contact with a member counts as present. */
 const CONTACT_MAX = 1500;
 /** Milliseconds for which a write waits for a leader, by default. */
 const ELECTION_MAX = 10000;
+/** Milliseconds within which all members notice the same change. */
+const NOTICE_MAX = 3000;
 /** Number of entries in the list of events. */
-const EVENTS_MAX = 30;
+const EVENTS_MAX = 100;
+/** Number of runs that are kept. */
+const RUNS_MAX = 128;
 /** Alarms about the node that raises them. Others name the node that they are about. */
 const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "repairing", "damaged_state", "snapshot_failed", "certificate", "backup"];
 
-/** What the charts show: one entry for each event of the server, the newest last. */
-const samples = [];
-/** What happened while the page was open, the newest first. */
-const happened = [];
-/** When each member responded for the last time, and its log at that time. */
+/** What each process of a node has recorded. Its times count from `start`, which is on the clock of the browser. */
+const runs = new Map();
+/** The last report of each member, and its time. */
 const seen = new Map();
+/** What the charts show: one slot for each second, the newest last. */
+let slots = [];
+/** The list of events, the oldest first. */
+let happened = [];
+/** The time of the slot that the reader points at; null for the present. */
+let pointed = null;
+let cluster = null;
 /** Where members serve clients. The page reads from the first; if that fails, from the next. */
 let origins = [location.origin];
 let failures = 0;
 /** When the cluster lost its leader. */
 let leaderless = null;
-const opened = new Date();
+/** When the last event came. */
+let heard = null;
 
 const $ = (selector) => document.querySelector(selector);
 const number = (value) => (value == null ? "–" : Math.round(value).toLocaleString("en"));
 const clock = (time) => new Date(time).toLocaleTimeString();
+const sum = (values) => values.reduce((sum, value) => sum + value, 0);
+const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 // Reading
 
 async function main() {
+  followPointer();
   for (;;) {
     let problem;
     try {
@@ -44,9 +57,8 @@ async function main() {
     origins.push(origins.shift());
     failures++;
     if (failures < origins.length) continue;
-    const newest = samples.at(-1);
-    document.body.classList.toggle("old", newest !== undefined);
-    say("#source", newest ? `Everything below is from ${clock(newest.at)}. Trying again…` : "Trying again…");
+    document.body.classList.toggle("old", heard !== null);
+    say("#source", heard ? `Everything below is from ${clock(heard)}. Trying again…` : "Trying again…");
     tell(problem ? "Not ready" : "No member responds", problem ?? "Check that the nodes run, and the network to them.");
     await new Promise((resume) => setTimeout(resume, 500));
   }
@@ -65,6 +77,9 @@ async function follow(origin) {
     await askForToken();
     return follow(origin);
   }
+  // A log-only node has no events, but names the leader.
+  const leader = response.headers.get("quorate-leader");
+  if (!response.ok && leader) origins = [...new Set([...origins, `${location.protocol}//${leader}`])];
   if (!response.ok) throw new Error("refused", { cause: (await response.json()).error });
   const begun = Date.now();
   let text = "";
@@ -108,97 +123,202 @@ function askForToken() {
 
 // Understanding
 
-function show({ members, nodes: reports, quorum = { rule: "majority", attributes: {} } }, origin) {
-  const at = Date.now();
+function show({ members, nodes: reports, quorum = { rule: "majority", attributes: {} }, history }, origin) {
+  const at = (heard = Date.now());
   const nodes = reports.map((report) => report.status);
   const newest = nodes.reduce((newest, node) => (node.term > newest.term ? node : newest));
   const leader = nodes.find((node) => node.role === "leader" && node.term === newest.term)?.id ?? null;
   const known = members.members.map((member) => {
     const node = nodes.find((node) => node.id === member.id);
-    return { ...member, node, role: roleOf(member, node), zone: quorum.attributes[member.id]?.zone };
+    const [attributes, resources] = [quorum.attributes[member.id], history?.resources[member.id]];
+    return { ...member, node, role: roleOf(member, node), attributes, resources };
   });
-  for (const { id, node, last_contact_ms, matched } of known) {
-    if (node) seen.set(id, { at, log: node.last_log });
-    else if (!seen.has(id) && last_contact_ms !== null) seen.set(id, { at: at - last_contact_ms, log: matched });
-  }
-  const roles = new Map(known.map((member) => [member.id, member.role]));
-  const sample = { at, leader, term: newest.term, roles, reports, quorum };
-  // Events can follow each other quickly, so compare with one that is about a second older.
-  const earlier = samples.findLast((earlier) => at - earlier.at > 900);
-  for (const kind of ["writes", "reads"]) sample[kind] = earlier ? load(kind, earlier, sample) : {};
-  note(sample);
-  samples.push(sample);
-  while (at - samples[0].at > (SPAN + 5) * 1000) samples.shift();
+  // Another cluster may have the same addresses and ids.
+  if (cluster !== null && newest.cluster_id !== cluster) [runs, seen].forEach((map) => map.clear());
+  cluster = newest.cluster_id;
+  for (const run of history?.runs ?? []) remember(run, at - history.now_ms + run.start_ms);
+  for (const report of reports) observe(report, known, at);
+  forget(at);
+  slots = timeline(at, nodes, known);
+  happened = story();
+  const led = slots.findLast((slot) => slot.hasLeader) ?? slots.find((slot) => slot.isKnown);
+  leaderless = leader === null ? Math.min(leaderless ?? at, led?.at ?? at) : null;
 
   const addresses = known.map((member) => member.member.client_addr).filter((address) => address !== "");
   const others = addresses.map((address) => `${location.protocol}//${address}`);
   origins = [...new Set([origin, ...others, location.origin])];
   failures = 0;
 
-  draw(sample, known, nodes, members.joint, origin);
+  draw({ at, leader, term: newest.term, quorum }, known, nodes, members.joint, origin);
 }
 
-/** Adds what has changed since the last sample to the list of events. */
-function note(sample) {
-  const { at, leader, term, roles } = sample;
-  const add = (text, detail = "") => happened.unshift({ at, text, detail });
-  const last = samples.at(-1);
-  if (!last) {
-    leaderless = leader === null ? at : null;
-    return;
+/** Adds a piece of a run. */
+function remember({ node, incarnation, samples, events, isObserved = false }, start) {
+  const key = `${node} ${incarnation} ${isObserved}`;
+  const run = runs.get(key) ?? { node, incarnation, isObserved, start, samples: new Map(), events: new Map() };
+  runs.set(key, run);
+  // Each event is delayed a little differently, which should not move the charts.
+  if (Math.abs(start - run.start) > NOTICE_MAX) run.start = start;
+  for (const sample of samples) {
+    if (sample.until_ms > (run.samples.get(sample.from_ms)?.until_ms ?? 0)) run.samples.set(sample.from_ms, sample);
   }
-  for (const [id, role] of roles) {
-    const before = last.roles.get(id);
-    const start = (sample) => sample.reports.find((report) => report.status.id === id)?.status.incarnation;
-    const earlier = samples.findLast((earlier) => start(earlier) !== undefined);
-    if (before === undefined) add(`Node ${id} is a new member`);
-    else if (role === "silent" && before !== "silent") add(`Node ${id} stopped responding`);
-    else if (earlier && start(sample) > start(earlier)) add(`Node ${id} was restarted`);
-    else if (role !== "silent" && before === "silent") add(`Node ${id} responds again`);
-  }
-  for (const id of last.roles.keys()) if (!roles.has(id)) add(`Node ${id} was removed`);
-
-  const led = samples.findLast((earlier) => earlier.leader !== null);
-  sample.elected = leader !== null && led !== undefined && term > led.term;
-  if (leader === null && leaderless === null) {
-    leaderless = at;
-    add("The cluster has no leader");
-  } else if (leader !== null && leaderless !== null) {
-    const outage = ((at - leaderless) / 1000).toFixed(1);
-    leaderless = null;
-    add(`Node ${leader} leads after ${outage} s without a leader`, `term ${term}`);
-  } else if (sample.elected) {
-    const text = leader === led.leader ? "leads again" : `took over from node ${led.leader}`;
-    add(`Node ${leader} ${text}`, `term ${term}`);
-  }
-  happened.splice(EVENTS_MAX);
+  for (const event of events) run.events.set(event.number, event);
+  run.end = Math.max(run.end ?? 0, samples.at(-1)?.until_ms ?? 0, events.at(-1)?.at_ms ?? 0);
 }
 
-/** The rate and the latencies of one kind of requests between two events, of all nodes together. */
-function load(kind, earlier, sample) {
-  const buckets = {};
-  for (const report of sample.reports) {
-    const before = earlier.reports.find((before) => before.status.id === report.status.id);
-    // A node that was restarted counts from zero.
-    if (before?.status.incarnation !== report.status.incarnation) continue;
-    for (const [bound, count] of Object.entries(report[kind])) {
-      buckets[bound] = (buckets[bound] ?? 0) + count - (before[kind][bound] ?? 0);
+/** Notes a report. Members of earlier versions record nothing, so the page makes their samples while it is open. */
+function observe(report, known, at) {
+  const { id, incarnation, role, leader, committed } = report.status;
+  const before = seen.get(id);
+  if (at - before?.at < 900) return;
+  seen.set(id, { at, ...report });
+  if (known.some((member) => member.id === id && member.resources)) return;
+  if (before?.status.incarnation !== incarnation || at - before.at > SILENCE_MAX) return;
+  const since = (kind) =>
+    Object.fromEntries(Object.entries(report[kind]).map(([bound, count]) => [bound, count - (before[kind][bound] ?? 0)]));
+  const led = role === "leader" ? known : [];
+  const lag = led.filter((member) => member.role !== "silent" && member.lag !== null).map(({ id, lag }) => [id, lag]);
+  const silent = led.filter((member) => member.role === "silent").map(({ id }) => id);
+  const commits = Math.max(0, committed - (before.status.committed ?? committed));
+  const load = { commits, writes: since("writes"), reads: since("reads"), failures: 0 };
+  const sample = { from_ms: before.at, until_ms: at, role, leader, ...load, lag: Object.fromEntries(lag), silent };
+  remember({ node: id, incarnation, samples: [sample], events: [], isObserved: true }, 0);
+}
+
+function forget(at) {
+  for (const { start, samples, events } of runs.values()) {
+    for (const [key, sample] of samples) if (at - start - sample.until_ms > (SPANS.at(-1) + 5) * 1000) samples.delete(key);
+    const newest = Math.max(...events.keys());
+    for (const key of events.keys()) if (key <= newest - EVENTS_MAX) events.delete(key);
+  }
+  const byEnd = [...runs].sort(([, one], [, other]) => one.start + one.end - other.start - other.end);
+  for (const [key] of byEnd.slice(0, -RUNS_MAX)) runs.delete(key);
+}
+
+/** The cluster in each second, from the samples of all nodes. */
+function timeline(at, nodes, known) {
+  // Each node takes its samples at another moment. The last second must have them all.
+  const ends = nodes.map(({ id }) => lastSample(id));
+  const end = Math.floor(Math.max(at - NOTICE_MAX, Math.min(at, ...ends)) / 1000) * 1000;
+  const begin = end - SPANS.at(-1) * 1000;
+  const seconds = Array.from({ length: SPANS.at(-1) + 1 }, () => new Map());
+  for (const { node, start, samples, isObserved } of runs.values()) {
+    const index = (ms) => Math.floor((start + ms - begin) / 1000);
+    for (const sample of samples.values()) {
+      for (const second of seconds.slice(Math.max(0, index(sample.from_ms) + 1), Math.max(0, index(sample.until_ms) + 1))) {
+        if (!isObserved || !second.has(node)) second.set(node, sample);
+      }
     }
   }
-  const count = Object.values(buckets).reduce((sum, count) => sum + count, 0);
-  const rate = (count * 1000) / (sample.at - earlier.at);
-  return { rate, median: quantile(buckets, count * 0.5), most: quantile(buckets, count * 0.99) };
+  const first = seconds.findIndex((second) => second.size > 0);
+  const span = SPANS.find((span) => first < 0 || first >= SPANS.at(-1) - span);
+  let before;
+  return seconds.map((second, index) => (before = slot(begin + index * 1000, second, known, before))).slice(-span - 1);
+}
+
+/** When the last record of a node ends; 0 if there is none. */
+function lastSample(id) {
+  return Math.max(0, ...[...runs.values()].filter(({ node }) => node === id).map(({ start, end }) => start + end));
+}
+
+/** One second of the cluster, from the sample of each node. */
+function slot(at, byNode, known, before) {
+  const samples = [...byNode.values()];
+  if (samples.length === 0) return { at, writes: {}, reads: {}, roles: new Map(), byNode };
+  const rate = (sample, count) => (count * 1000) / (sample.until_ms - sample.from_ms);
+  const load = (kind) => {
+    const buckets = {};
+    for (const sample of samples) {
+      for (const [bound, count] of Object.entries(sample[kind])) buckets[bound] = (buckets[bound] ?? 0) + rate(sample, count);
+    }
+    const all = sum(Object.values(buckets));
+    return { rate: all, median: quantile(buckets, all * 0.5), most: quantile(buckets, all * 0.99) };
+  };
+  const leading = samples.find(({ role }) => role === "leader");
+  // A follower that catches up commits more than the cluster does.
+  const witnesses = leading ? [leading] : samples.filter(({ leader }) => leader !== null);
+  const commits = witnesses.length === 0 ? 0 : Math.min(...witnesses.map((sample) => rate(sample, sample.commits)));
+  const [slowest, lag] = Object.entries(leading?.lag ?? {}).sort(([, one], [, other]) => other - one)[0] ?? [];
+  const roleThen = (id) => {
+    if (byNode.has(id)) return byNode.get(id).role;
+    if (leading?.silent.includes(id)) return "silent";
+    if (samples.some(({ leader }) => leader === id)) return "leader";
+    if (leading?.lag[id] !== undefined) return "follower";
+    // A member that has led or recorded until now is gone.
+    const last = before?.roles.get(id);
+    return last === "leader" || before?.byNode.has(id) ? "silent" : last;
+  };
+  const roles = new Map(known.map(({ id }) => [id, roleThen(id)]));
+  const failed = sum(samples.map((sample) => rate(sample, sample.failures)));
+  const [writes, reads, hasLeader] = [load("writes"), load("reads"), witnesses.length > 0];
+  return { at, isKnown: true, hasLeader, commits, writes, reads, failed, lag, slowest, roles, byNode };
 }
 
 /** The latency in milliseconds that this number of requests did not exceed. */
 function quantile(buckets, rank) {
-  let lower = 0;
   // Object.entries returns numeric keys in ascending order.
   for (const [bound, count] of Object.entries(buckets)) {
-    if (count > 0 && count >= rank) return (lower + ((bound - lower) * rank) / count) / 1000;
+    // Empty buckets are missing, so the lower bound is not known. It is about 70 % of the upper one.
+    if (count > 0 && count >= rank) return (bound * (0.7 + (0.3 * rank) / count)) / 1000;
     rank -= count;
-    lower = Number(bound);
   }
+}
+
+/** The events of all nodes as one list, the oldest first. What several nodes have noticed is listed once. */
+function story() {
+  const events = [...runs.values()].flatMap((run) =>
+    [...run.events.values()].map((event) => ({ ...event, run, at: run.start + event.at_ms })),
+  );
+  const rows = [];
+  const [kinds, silent, raised] = [new Map(), new Set(), new Map()];
+  let led;
+  for (const event of events.sort((one, other) => one.at - other.at)) {
+    const { at, run, member, term, kind, text } = event;
+    const add = (type, text, detail) => rows.push({ key: `${run.node} ${run.incarnation} ${event.number}`, at, type, text, detail });
+    const alarm = `${run.node} ${run.incarnation} ${text}`;
+    switch (event.event) {
+      case "started":
+        silent.delete(run.node);
+        add("member", `Node ${run.node} was ${run.incarnation > 1 ? "restarted" : "started"}`);
+        break;
+      case "elected":
+        if (led && (term - led.term || member - led.member) <= 0) break;
+        if (!led) add("leader", `Node ${member} leads`, `term ${term}`);
+        else add("election", `Node ${member} ${member === led.member ? "leads again" : `took over from node ${led.member}`}`, `term ${term}`);
+        led = event;
+        break;
+      case "added":
+      case "became":
+        if (event.event === "added" ? kinds.has(member) : [kind, null].includes(kinds.get(member))) break;
+        kinds.set(member, kind);
+        add("member", `Node ${member} ${event.event === "added" ? "was added as" : "became"} a ${kind}`);
+        break;
+      case "removed":
+        if (kinds.get(member) !== null) add("member", `Node ${member} was removed`);
+        kinds.set(member, null);
+        break;
+      case "silent":
+        // A new leader notices again what the last one knew.
+        if (!(silent.has(member) && at - led?.at < ELECTION_MAX)) add("silent", `Node ${member} stopped responding`);
+        silent.add(member);
+        break;
+      case "responds":
+        if (silent.delete(member)) add("member", `Node ${member} responds again`);
+        break;
+      case "raised": {
+        const isShared = (row) => row.alarm?.text === text && at - row.at < NOTICE_MAX && !row.alarm.ids.includes(run.node);
+        if (!rows.some(isShared)) add("alarm");
+        const row = rows.find(isShared) ?? rows.at(-1);
+        row.alarm = { kind: event.alarm, text, ids: [...(row.alarm?.ids ?? []), run.node].sort((one, other) => one - other) };
+        row.text = alarmText(row.alarm);
+        raised.set(alarm, row);
+        break;
+      }
+      case "ended":
+        if (raised.has(alarm)) raised.get(alarm).detail = `ended after ${age(at - raised.get(alarm).at)}`;
+    }
+  }
+  return rows.slice(-EVENTS_MAX);
 }
 
 /** The role of a member, or "silent" if neither this node nor the leader heard from it. */
@@ -213,43 +333,17 @@ function roleOf(member, node) {
 function draw(sample, known, nodes, isJoint, origin) {
   document.body.classList.remove("old");
   say("#source", `Live from ${new URL(origin).host}`);
-  const noCluster = `Bootstrap one with quorate init, or let node ${nodes[0].id} join one with quorate join.`;
+  const noCluster = `Bootstrap one with the command init, or let node ${nodes[0].id} join one with the command join.`;
   const [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : verdict(sample, known, isJoint);
   tell(headline, summary);
   const alarms = alarmsOf(nodes);
   say("#advice", advice(headline, known, alarms));
   // A screen reader reads the list again when it changes.
   keep($("#alarms"), alarms, (text) => text, () => document.createElement("li"), say);
-  const { writes, reads } = sample;
-  const figures = [
-    {
-      name: "Requests",
-      value: number(writes.rate),
-      unit: "writes/s",
-      details: [`${number(reads.rate)} read requests/s`],
-      lines: [(sample) => sample.writes.rate, (sample) => sample.reads.rate],
-      height: (rate, highest) => rate / highest,
-      scale: (highest) => [[1, number(highest)]],
-    },
-    {
-      name: "Latency",
-      value: duration(writes.median),
-      unit: "median write",
-      details: [
-        `99 % within ${duration(writes.most)}`,
-        `Reads: ${duration(reads.median)} (99 %: ${duration(reads.most)})`,
-      ],
-      lines: [(sample) => sample.writes.median, (sample) => sample.writes.most],
-      // From 0.1 ms to 10 s. Each tenfold is a fifth of the height, so that an outage does not flatten the rest.
-      height: (ms) => Math.min(1, Math.max(0, Math.log10(ms * 10) / 5)),
-      scale: () => [[1, "10 s"], [0.6, "100 ms"], [0.2, "1 ms"]],
-    },
-  ];
-  keep($("#figures"), figures, ({ name }) => name, () => copy("#figure"), drawFigure);
   keep($("#members"), known, ({ id }) => id, () => copy("#member"), drawMember);
-  const none = { at: opened, text: "Nothing has happened since you opened this page.", detail: "" };
-  const events = happened.length > 0 ? happened : [none];
-  keep($("#events ol"), events, ({ at, text }) => `${Number(at)} ${text}`, () => copy("#event"), drawEvent);
+  drawCharts();
+  keep($("#nodes tbody"), known, ({ id }) => id, () => copy("#node"), drawNode);
+  keep($("#events ol"), [...happened].reverse(), ({ key }) => key, () => copy("#event"), drawEvent);
 }
 
 /** Whether the cluster works, and what it can bear. */
@@ -303,10 +397,11 @@ function alarmsOf(nodes) {
       raised.set(text, { kind, ids: [...(raised.get(text)?.ids ?? []), node.id] });
     }
   }
-  return [...raised].map(([text, { kind, ids }]) => {
-    if (OWN_ALARMS.includes(kind)) return `Node${ids.length > 1 ? "s" : ""} ${ids.join(", ")}: ${text}`;
-    return text[0].toUpperCase() + text.slice(1);
-  });
+  return [...raised].map(([text, { kind, ids }]) => alarmText({ kind, text, ids }));
+}
+
+function alarmText({ kind, text, ids }) {
+  return OWN_ALARMS.includes(kind) ? `Node${ids.length > 1 ? "s" : ""} ${ids.join(", ")}: ${text}` : sentence(text);
 }
 
 function duration(ms) {
@@ -314,106 +409,205 @@ function duration(ms) {
   return ms < 1000 ? `${ms.toFixed(ms < 10 ? 1 : 0)} ms` : `${(ms / 1000).toFixed(1)} s`;
 }
 
-/** Draws a number with a chart of two lines: a solid one for the number, and a dashed one for its first detail. */
+function age(ms) {
+  const units = [[86400, "days"], [3600, "h"], [60, "min"]];
+  const [seconds, unit] = units.find(([seconds]) => ms >= seconds * 2000) ?? [1, "s"];
+  return `${Math.round(ms / 1000 / seconds)} ${unit}`;
+}
+
+function size(bytes) {
+  if (bytes == null) return "–";
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
+  const value = bytes / 1024 ** power;
+  return `${value.toFixed(power > 0 && value < 10 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** Lets a pointer over the charts, or the slider below them, choose the second whose numbers are shown. */
+function followPointer() {
+  const point = (index) => {
+    pointed = index < slots.length - 1 ? (slots[index]?.at ?? null) : null;
+    drawCharts();
+  };
+  const slider = $("#axis input");
+  slider.oninput = () => point(slider.valueAsNumber);
+  slider.onblur = () => point(-1);
+  for (const charts of [$("#figures"), $("#members")]) {
+    charts.onpointerleave = () => point(-1);
+    charts.onpointermove = ({ clientX }) => {
+      const { left, width } = $("#figures svg").getBoundingClientRect();
+      point(Math.round(((clientX - left) / width) * (slots.length - 1)));
+    };
+  }
+}
+
+function drawCharts() {
+  if (pointed < slots[0].at) pointed = null;
+  const index = pointed === null ? slots.length - 1 : Math.min(x(pointed), slots.length - 1);
+  const { at, commits, writes, reads, failed, lag, slowest, roles } = slots[index];
+  const linear = {
+    height: (value, highest) => value / highest,
+    scale: (highest) => [[1, number(highest)], [0, "0"]],
+  };
+  const figures = [
+    {
+      name: "Load",
+      value: number(commits),
+      unit: "writes/s",
+      details: [`${number(reads.rate)} read requests/s`, failed > 0 ? `${number(failed)} requests/s failed` : ""],
+      lines: [(slot) => slot.commits, (slot) => slot.reads.rate],
+      ...linear,
+    },
+    {
+      name: "Latency",
+      value: duration(writes.median),
+      unit: "median write",
+      details: [
+        writes.most ? `99 % within ${duration(writes.most)}` : "",
+        reads.most ? `Reads: ${duration(reads.median)} (99 %: ${duration(reads.most)})` : "",
+      ],
+      lines: [(slot) => slot.writes.median, (slot) => slot.writes.most],
+      // From 0.1 ms to 10 s. Each tenfold is a fifth of the height, so that an outage does not flatten the rest.
+      height: (ms) => Math.min(1, Math.max(0, Math.log10(ms * 10) / 5)),
+      scale: () => [[1, "10 s"], [0.6, "100 ms"], [0.2, "1 ms"]],
+    },
+    {
+      name: "Lag",
+      value: number(lag),
+      unit: lag === 1 ? "entry" : "entries",
+      details: ["", lag > 0 ? `Node ${slowest} is furthest behind` : "Of the members that respond"],
+      lines: [(slot) => slot.lag],
+      ...linear,
+    },
+  ];
+  keep($("#figures"), figures, ({ name }) => name, () => copy("#figure"), drawFigure);
+  for (const row of $("#members").children) drawShapes(row, lane(Number(row.dataset.key)));
+
+  const span = slots.length - 1;
+  const [begin, middle, end] = document.querySelectorAll("#axis span");
+  say(begin, `${span / 60} minutes ago`);
+  say(middle, `${span / 120} min`);
+  say(end, "now");
+  say("#axis b", pointed === null ? "" : clock(at));
+  const slider = Object.assign($("#axis input"), { max: span, value: index });
+  const leader = [...roles].find(([, role]) => role === "leader")?.[0];
+  const values = figures.map(({ name, value, unit }) => `${name} ${value} ${unit}`);
+  const spoken = [clock(at), ...values, leader ? `node ${leader} leads` : "no leader"].join(", ");
+  // A screen reader would repeat a text that changes each second.
+  if (slider.dataset.at !== String(pointed)) slider.setAttribute("aria-valuetext", pointed === null ? "now" : spoken);
+  slider.dataset.at = pointed;
+}
+
+/** Draws a number with its chart: a filled line for the number, and a thin one for its first detail. */
 function drawFigure(row, { name, value, unit, details, lines, height, scale }) {
   say(row.querySelector("h2"), name);
   say(row.querySelector("b"), value);
   say(row.querySelector("small"), unit);
-  row.querySelectorAll(".detail").forEach((detail, index) => say(detail, details[index] ?? ""));
-  const highest = Math.max(1, ...samples.flatMap((sample) => lines.map((line) => line(sample) ?? 0)));
+  row.querySelectorAll(".detail").forEach((detail, index) => say(detail, details[index]));
+  const highest = roundUp(Math.max(10, ...slots.flatMap((slot) => lines.map((line) => line(slot) ?? 0))));
   const y = (part) => (38 - part * 36).toFixed(2);
-  const point = (line, sample) => `${x(sample.at)} ${y(height(line(sample), highest))}`;
   const marks = scale(highest);
-  const shapes = marks.map(([part]) => shape("path", "mark", { d: `M0 ${y(part)}H${SPAN}` }));
+  const shapes = marks.map(([part]) => shape("path", "mark", { d: `M0 ${y(part)}H${slots.length}` }));
   lines.forEach((line, index) => {
-    for (const run of runs(samples, (sample) => line(sample) !== undefined)) {
-      const path = run.map((sample) => point(line, sample)).join("L");
-      const [from, to] = [x(run[0].at), x(run.at(-1).at)];
-      if (index === 0) shapes.push(shape("path", "area", { d: `M${from} 40L${path}L${to} 40Z` }));
-      shapes.push(shape("path", index === 0 ? "first" : "second", { d: `M${path}` }));
+    let [stroke, area] = ["", ""];
+    for (const part of parts((slot) => line(slot) !== undefined).filter(({ key }) => key)) {
+      const points = part.slots.map((slot) => `${x(slot.at)} ${y(height(line(slot), highest))}`).join("L");
+      stroke += `M${points}h0`;
+      area += `M${x(part.slots[0].at)} ${y(0)}L${points}V${y(0)}Z`;
     }
+    if (index === 0) shapes.push(shape("path", "area", { d: area }), shape("path", "first", { d: stroke }));
+    else shapes.splice(-1, 0, shape("path", "second", { d: stroke }));
   });
-  row.querySelector("svg").replaceChildren(...shapes, ...elections());
+  drawShapes(row, shapes);
   keep(row.querySelector(".scale"), marks, ([part]) => part, () => document.createElement("span"), (mark, [part, text]) => {
     mark.style.top = `${(y(part) / 40) * 100}%`;
     say(mark, text);
   });
 }
 
-/** Splits a list where elements are not accepted, and leaves those out. */
-function runs(list, accepts) {
-  const runs = [[]];
-  for (const element of list) {
-    if (accepts(element)) runs.at(-1).push(element);
-    else if (runs.at(-1).length > 0) runs.push([]);
-  }
-  return runs.filter((run) => run.length > 0);
+/** The next round number, so that a scale changes seldom. */
+function roundUp(value) {
+  const step = 10 ** Math.floor(Math.log10(value)) / 2;
+  return Math.ceil(value / step) * step;
 }
 
-function drawMember(row, member) {
-  const { id, node, role, zone } = member;
+/** Splits the slots where their key changes. */
+function parts(keyOf) {
+  const parts = [];
+  for (const slot of slots) {
+    const key = keyOf(slot);
+    if (parts.length === 0 || parts.at(-1).key !== key) parts.push({ key, slots: [] });
+    parts.at(-1).slots.push(slot);
+  }
+  return parts;
+}
+
+/** Fills the chart of a row, and marks elections and the second that the reader points at. */
+function drawShapes(row, shapes) {
+  const elections = happened.filter(({ type }) => type === "election").map(({ at }) => `M${x(at)} 0V40`);
+  const marks = [shape("path", "election", { d: elections.join("") })];
+  if (pointed !== null) marks.push(shape("path", "pointed", { d: `M${x(pointed)} 0V40` }));
+  row.querySelector("svg").setAttribute("viewBox", `0 0 ${slots.length - 1} 40`);
+  row.querySelector("svg").replaceChildren(...shapes, ...marks);
+}
+
+function drawMember(row, { id, role }) {
   row.className = role;
   say(row.querySelector("h2"), `Node ${id}`);
   say(row.querySelector(".role"), role === "silent" ? "does not respond" : role);
-  const link = row.querySelector("a");
-  say(link, member.member.client_addr);
-  link.href = `${location.protocol}//${member.member.client_addr}/`;
-  const last = seen.get(id);
-  const contact = member.last_contact_ms === null ? "–" : `${number(member.last_contact_ms)} ms`;
-  const facts = node
-    ? [
-        ["Term", number(node.term)],
-        ["Log", number(node.last_log)],
-        ["Applied", number(node.applied)],
-        ["Lag", number(member.lag)],
-        ["Last contact", member.leader ? "–" : contact],
-        ["Version", node.version || "–"],
-      ]
-    : [
-        ["Last seen", last ? clock(last.at) : "never"],
-        ["Log then", number(last?.log)],
-        ["Lag", number(member.lag)],
-      ];
-  if (zone) facts.push(["Zone", zone]);
-  keep(row.querySelector("dl"), facts, ([name]) => name, () => copy("#fact"), (pair, [name, value]) => {
-    say(pair.querySelector("dt"), name);
-    say(pair.querySelector("dd"), value);
-  });
-  row.querySelector("svg").replaceChildren(...lane(id), ...elections());
 }
 
 /** The roles of a member: a high bar while it leads, a low one while it follows, a thin line while it is silent. */
 function lane(id) {
-  const heights = { leader: 32, silent: 3 };
-  const bars = [];
-  let begin = 0;
-  samples.forEach((sample, index) => {
-    const role = sample.roles.get(id);
-    const next = samples[index + 1];
-    const isSeen = next !== undefined && next.at - sample.at < SILENCE_MAX;
-    if (isSeen && next.roles.get(id) === role) return;
-    // The next sample begins where this role ends, unless the page heard nothing in between.
-    const [from, to] = [x(samples[begin].at), x(isSeen ? next.at : sample.at)];
-    begin = index + 1;
-    const height = heights[role] ?? 10;
-    if (role) bars.push(shape("rect", role, { x: from, y: 20 - height / 2, width: (to - from).toFixed(2), height }));
+  const heights = { leader: 32, silent: 4 };
+  return parts((slot) => slot.roles.get(id))
+    .filter(({ key }) => key && key !== "uninitialized")
+    .map(({ key, slots }) => {
+      const height = heights[key] ?? 12;
+      return shape("rect", key, { x: x(slots[0].at) - 1, y: 20 - height / 2, width: slots.length, height });
+    });
+}
+
+function drawNode(row, { id, node, role, kind, attributes, resources, member, matched, lag, last_contact_ms }) {
+  row.className = role;
+  say(row.querySelector("b"), `Node ${id}`);
+  const link = row.querySelector("a");
+  say(link, member.client_addr);
+  link.href = `${location.protocol}//${member.client_addr}/`;
+  const last = Math.max(seen.get(id)?.at ?? 0, lastSample(id), last_contact_ms === null ? 0 : heard - last_contact_ms);
+  const contact = last > 0 ? `${age(Math.max(0, heard - last))} ago` : "unknown";
+  const backup = resources?.backup_age_ms == null ? "none" : `${age(resources.backup_age_ms)} ago`;
+  const cells = [
+    [attributes?.log_only ? `log-only ${kind}` : kind, attributes?.zone].filter(Boolean).join(", zone "),
+    role === "silent" ? contact : "now",
+    number((node ?? seen.get(id)?.status)?.last_log ?? matched),
+    number(node?.applied),
+    number(lag),
+    size(resources?.data_bytes),
+    size(resources?.free_bytes),
+    size(resources?.memory_bytes),
+    resources && !attributes?.log_only ? backup : "–",
+    node?.version || "–",
+  ];
+  const headings = document.querySelectorAll("#nodes thead th");
+  cells.forEach((text, index) => {
+    const cell = row.cells[index + 1] ?? row.insertCell();
+    cell.dataset.label = headings[index + 1].textContent;
+    say(cell, text);
   });
-  return bars;
 }
 
-function elections() {
-  return samples.filter((sample) => sample.elected).map(({ at }) => shape("path", "election", { d: `M${x(at)} 0V40` }));
-}
-
-function drawEvent(row, { at, text, detail }) {
-  say(row.querySelector("time"), clock(at));
+function drawEvent(row, { at, type, text, detail = "" }) {
+  const date = new Date(at);
+  const day = date.toLocaleDateString(undefined, { month: "short", day: "numeric" });
+  row.className = type;
+  say(row.querySelector("time"), date.toDateString() === new Date().toDateString() ? clock(at) : `${day}, ${clock(at)}`);
   say(row.querySelector("p"), text);
   say(row.querySelector("span"), detail);
 }
 
-/** The place of a time in a chart: one unit a second, with the present at the right. */
+/** The place of a time in a chart: one unit a second. */
 function x(at) {
-  return Number((SPAN - (Date.now() - at) / 1000).toFixed(2));
+  return (at - slots[0].at) / 1000;
 }
 
 function shape(name, kind, attributes) {

@@ -1,0 +1,177 @@
+//! Looks at this node once a second, and records its load and what has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::metrics::Latencies;
+use tokio::time::sleep;
+
+use crate::group::Group;
+use crate::observe::status::{operations, status};
+use crate::observe::survey::{Buckets, buckets};
+use crate::types::alarm::{Alarm, AlarmKind};
+use crate::types::history::{Happened, Sample};
+use crate::types::member::NodeId;
+use crate::types::metrics::Metrics;
+use crate::types::status::{MemberKind, Members, Role, Status};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum duration of a sample. After a longer one, the process was paused, and knows nothing about that time.
+const SAMPLE_MS_MAX: u64 = 3000;
+/// Maximum time that a member has to tell all that it remembers.
+const INHERIT_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of characters of an alarm that are kept.
+const TEXT_CHARS_MAX: usize = 400;
+
+/// The node as it was at the last look.
+#[derive(Default)]
+struct Recorder {
+    at_ms: u64,
+    metrics: Metrics,
+    /// `None` until the node has contact with a leader: before, it does not know what is committed.
+    committed: Option<u64>,
+    members: BTreeMap<NodeId, MemberKind>,
+    silent: BTreeSet<NodeId>,
+    alarms: Vec<Alarm>,
+}
+
+/// Records the history of a node.
+pub(crate) async fn record(group: Arc<Group>) {
+    let looks = async {
+        let mut recorder = Recorder { members: kinds(&group.leadership().members()), ..Recorder::default() };
+        loop {
+            sleep(INTERVAL).await;
+            recorder.look(&group);
+        }
+    };
+    let inherit = async {
+        // A node that joins knows the members only then.
+        drop(group.leadership().watch().wait_for(Option::is_some).await);
+        sleep(INTERVAL).await;
+        group.records().inherit(INHERIT_MAX).await;
+    };
+    let _: (Infallible, (), ()) = tokio::join!(biased; looks, elections(&group), inherit);
+}
+
+/// Notes each leader at once, because it may lead for less than a second.
+async fn elections(group: &Group) {
+    let (mut leaders, mut last) = (group.leadership().watch(), None);
+    loop {
+        let leader = leaders.borrow_and_update().as_ref().map(|leader| (leader.term, leader.id));
+        if let Some((term, member)) = leader.filter(|_| leader != last) {
+            group.records().note(Happened::Elected { member, term });
+            last = leader;
+        }
+        if leaders.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+impl Recorder {
+    fn look(&mut self, group: &Group) {
+        let (status, members, records) = (status(group), group.leadership().members(), group.records());
+        let (now_ms, metrics) = (records.now_ms(), operations(group));
+        let silent = match status.role {
+            Role::Leader => group.leadership().silent(&group.replica().metrics()),
+            _ => BTreeSet::new(),
+        };
+        let mut events = self.of_members(&status, &members);
+        events.extend(self.of_silence(&status, &members, &silent));
+        events.extend(self.of_alarms(&status.alarms));
+        events.into_iter().for_each(|what| records.note(what));
+
+        let failures = |metrics: &Metrics| metrics.failed_writes.saturating_add(metrics.failed_reads);
+        let responding = members.members.iter().filter(|member| !silent.contains(&member.id));
+        let sample = Sample {
+            from_ms: self.at_ms,
+            until_ms: now_ms,
+            role: status.role,
+            leader: status.leader,
+            commits: status.committed.zip(self.committed).map_or(0, |(now, then)| now.saturating_sub(then)),
+            writes: filled(&metrics.writes.since(&self.metrics.writes)),
+            reads: filled(&metrics.reads.since(&self.metrics.reads)),
+            failures: failures(&metrics).saturating_sub(failures(&self.metrics)),
+            lag: responding.filter_map(|member| Some((member.id, member.lag?))).collect(),
+            silent,
+        };
+        if now_ms.saturating_sub(self.at_ms) <= SAMPLE_MS_MAX {
+            records.sample(sample);
+        }
+        self.committed = status.committed.filter(|_| self.committed.or(status.leader).is_some());
+        (self.at_ms, self.metrics) = (now_ms, metrics);
+    }
+
+    fn of_members(&mut self, status: &Status, members: &Members) -> Vec<Happened> {
+        let before = std::mem::replace(&mut self.members, kinds(members));
+        // A node that joins learns of changes that are long past.
+        if !before.contains_key(&status.id) && status.role != Role::Leader {
+            return Vec::new();
+        }
+        let changed = self.members.iter().filter_map(|(&member, &kind)| match before.get(&member) {
+            None => Some(Happened::Added { member, kind }),
+            Some(was) => (*was != kind).then_some(Happened::Became { member, kind }),
+        });
+        let removed = before.keys().filter(|id| !self.members.contains_key(id));
+        changed.chain(removed.map(|&member| Happened::Removed { member })).collect()
+    }
+
+    fn of_silence(&mut self, status: &Status, members: &Members, silent: &BTreeSet<NodeId>) -> Vec<Happened> {
+        if status.role != Role::Leader {
+            self.silent.clear();
+            return Vec::new();
+        }
+        let mut events = Vec::new();
+        self.silent.retain(|id| self.members.contains_key(id));
+        for member in &members.members {
+            if silent.contains(&member.id) {
+                events
+                    .extend(self.silent.insert(member.id).then_some(Happened::Silent { member: member.id }));
+            } else if member.last_contact_ms.is_some() && self.silent.remove(&member.id) {
+                events.push(Happened::Responds { member: member.id });
+            }
+        }
+        events
+    }
+
+    fn of_alarms(&mut self, alarms: &[Alarm]) -> Vec<Happened> {
+        let before = std::mem::take(&mut self.alarms);
+        let mut events = Vec::new();
+        // Silent members have events of their own.
+        for Alarm { kind, text } in alarms.iter().filter(|alarm| alarm.kind != AlarmKind::SilentMember) {
+            let alarm = Alarm { kind: *kind, text: text.chars().take(TEXT_CHARS_MAX).collect() };
+            if self.alarms.iter().any(|known| is_same(known, &alarm)) {
+                continue;
+            }
+            let known = before.iter().find(|known| is_same(known, &alarm));
+            if known.is_none() {
+                events.push(Happened::Raised { alarm: *kind, text: alarm.text.clone() });
+            }
+            self.alarms.push(known.cloned().unwrap_or(alarm));
+        }
+        let ended = before.into_iter().filter(|known| !self.alarms.iter().any(|alarm| is_same(known, alarm)));
+        events.extend(ended.map(|Alarm { kind, text }| Happened::Ended { alarm: kind, text }));
+        events
+    }
+}
+
+fn kinds(members: &Members) -> BTreeMap<NodeId, MemberKind> {
+    members.members.iter().map(|member| (member.id, member.kind)).collect()
+}
+
+/// Whether two alarms are about one condition. Texts change while it lasts, for example by a number of minutes. Only the words
+/// tell the alarms of an application apart.
+fn is_same(one: &Alarm, other: &Alarm) -> bool {
+    let words = |alarm: &Alarm| alarm.text.replace(|letter: char| !letter.is_alphabetic(), "");
+    one.kind == other.kind && (one.kind != AlarmKind::Other || words(one) == words(other))
+}
+
+/// The buckets that are not empty.
+fn filled(latencies: &Latencies) -> Buckets {
+    match latencies.count() {
+        0 => Buckets::new(),
+        _ => buckets(latencies).into_iter().filter(|(_, count)| *count > 0).collect(),
+    }
+}
