@@ -67,6 +67,17 @@ impl<'a> View<'a> {
         Ok(self.state.watch(self.covered(prefix)?, after))
     }
 
+    /// Returns a lease and its keys, if it exists. The token must cover the prefix of the lease.
+    #[cfg(feature = "http")]
+    pub(crate) fn lease(
+        &self,
+        id: u64,
+    ) -> Result<Option<(crate::leases::Lease, Vec<Arc<str>>)>, AccessError> {
+        let leases = self.state.leases();
+        let Some(lease) = leases.get(id) else { return Ok(None) };
+        self.permits(&lease.prefix).map(|()| Some((lease.clone(), leases.keys_of(id))))
+    }
+
     fn permits(&self, key: &str) -> Result<(), AccessError> {
         self.token.as_ref().map_or(Ok(()), |token| token.permits(TokenRole::Read, key))
     }

@@ -15,6 +15,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::machine::{Command, Expect};
+pub use crate::requests::{LeaseInfo, PrefixDeleted, TTL_MS_MAX, Transacted, TransactionRequest};
 
 /// Response header: revision of the value that was read.
 pub const REVISION_HEADER: &str = "quorate-revision";
@@ -266,7 +267,9 @@ impl Write {
 
 /// Decodes at most [`BATCH_MAX`] elements. A decoded write takes far more memory than its shortest JSON, so the limit for
 /// the body is not enough.
-fn limited<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+pub(crate) fn limited<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
     struct Limited<T>(PhantomData<T>);
 
     impl<'de, T: Deserialize<'de>> Visitor<'de> for Limited<T> {

@@ -6,6 +6,7 @@ mod dataset;
 mod demo;
 mod dump;
 mod kv;
+mod leases;
 mod load;
 mod migrate;
 #[cfg(feature = "testing")]
@@ -45,15 +46,22 @@ enum Command {
     Put(kv::PutArgs),
     /// Print the value of a key
     Get(kv::GetArgs),
-    /// Delete a key
+    /// Delete a key, or all keys with a prefix
     Delete(kv::DeleteArgs),
     /// Print keys and values in key order
     Range(kv::RangeArgs),
     /// Set a key only if its current value is as expected (compare-and-set)
     Cas(kv::CasArgs),
+    /// Write several keys at once, if several comparisons hold
+    Transaction(kv::TransactionArgs),
+    /// Grant, renew, revoke or show a lease, whose keys are deleted when it ends
+    #[command(subcommand)]
+    Lease(leases::LeaseCommand),
+    /// Wait for a lock, and hold it while a program runs
+    Lock(leases::LockArgs),
     /// Print changes as they happen
     Watch(kv::WatchArgs),
-    /// Print keys and values as text, to edit or to load them elsewhere
+    /// Print permanent keys and their values as text, to edit or to load them elsewhere
     Dump(dump::DumpArgs),
     /// Set the keys in a text file that `dump` printed
     Load(dump::LoadArgs),
@@ -71,7 +79,7 @@ impl Command {
             Self::Service(command) => command.reach(),
             Self::Dump(args) if args.from.is_some() => Reach::Offline,
             Self::Migrate(_) | Self::Demo(_) => Reach::Offline,
-            Self::Watch(_) | Self::Dump(_) | Self::Load(_) | Self::Bench(_) => Reach::Long,
+            Self::Watch(_) | Self::Lock(_) | Self::Dump(_) | Self::Load(_) | Self::Bench(_) => Reach::Long,
             _ => Reach::Short,
         }
     }
@@ -111,6 +119,9 @@ async fn carry_out(global: &Global, command: Command) -> Result<(), Failure> {
         Command::Delete(args) => kv::delete(global, args).await,
         Command::Range(args) => kv::range(global, args).await,
         Command::Cas(args) => kv::cas(global, args).await,
+        Command::Transaction(args) => kv::transaction(global, args).await,
+        Command::Lease(command) => leases::run(global, command).await,
+        Command::Lock(args) => leases::lock(global, args).await,
         Command::Watch(args) => kv::watch(global, args).await,
         Command::Dump(args) => dump::dump(global, args).await,
         Command::Load(args) => dump::load(global, args).await,

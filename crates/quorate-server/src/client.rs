@@ -2,6 +2,8 @@
 //! applied once, however often it is sent.
 
 mod gather;
+mod leases;
+mod lock;
 mod shared;
 mod watch;
 
@@ -16,6 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::gather::{Lanes, Operation, Way};
+pub use self::lock::{KeptLease, Lock};
 pub use self::watch::WatchStream;
 use crate::api::{CasRequest, Deleted, ErrorBody, Outcome, Pair, REVISION_HEADER, RangePage, Written};
 use crate::machine::{Command, Expect, KEY_BYTES_MAX, KeyError, Value};

@@ -8,11 +8,13 @@ mod authorize;
 mod conditions;
 mod error;
 mod kv;
+mod leases;
 mod query;
 mod routes;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod testing;
+mod transaction;
 mod watch;
 
 use std::sync::Arc;

@@ -49,16 +49,20 @@ pub mod docs {
 }
 #[cfg(feature = "http")]
 pub mod http;
+mod leases;
 pub mod machine;
 #[cfg(feature = "http")]
 pub mod node;
 #[cfg(feature = "http")]
 pub mod old_store;
+#[cfg(feature = "http")]
+mod requests;
 mod rules;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub use http::testing;
 mod snapshot;
+mod transaction;
 pub mod watch;
 
 use quorate_service::{access as tokens, budget};

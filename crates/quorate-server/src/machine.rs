@@ -1,7 +1,7 @@
 //! Replicated state machine: an ordered map of keys to values, and the commands that change it.
 //!
 //! A revision is the log index of a command that changed something. Revisions increase, and are the same on every node.
-//! A compare-and-set can expect a revision, and a watch can start after one.
+//! A compare-and-set can expect a revision, and a watch can start after one. All changes of one command have the same revision.
 
 use std::convert::Infallible;
 use std::io::{self, Read, Write};
@@ -10,14 +10,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use quorate_node::{Snapshot, StateMachine};
+use quorate_node::{Snapshot, StateMachine, Time};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::watch;
 
+use crate::leases::Leases;
+pub use crate::leases::{EXPIRING_BYTES_MAX, EXPIRING_MAX, LEASE_BYTES_MAX, LEASE_KEYS_MAX};
 use crate::rules::{self, Data};
+pub use crate::rules::{PREFIX_BYTES_MAX, PREFIX_KEYS_MAX};
 use crate::snapshot;
 use crate::tokens::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
+pub use crate::transaction::{
+    Comparison, Expiry, OPERATIONS_MAX, Operation, Rejection, TRANSACTION_BYTES_MAX, Transaction,
+};
 use crate::watch::{Change, Feed, Watcher};
 
 /// Maximum length of a key in bytes. Such a key fits into a request line even if every byte is percent-encoded.
@@ -26,15 +32,20 @@ pub const KEY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of a value in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The newest snapshot format that this program writes and reads. Version 1 has no tokens. It is still written if there
-/// are none, so that older members can read it.
-pub const SNAPSHOT_VERSION: u32 = 2;
+/// The newest snapshot format that this program writes and reads. Version 1 has no tokens, and version 2 no leases or keys
+/// that expire. The oldest version that holds the state is written, so that older members can read it.
+pub const SNAPSHOT_VERSION: u32 = 3;
 
 /// The key-value state machine.
 #[derive(Debug, Default)]
 pub struct KeyValue {
     map: OrdMap<Arc<str>, Value>,
     revision: u64,
+    leases: Leases,
+    /// The time of the last entry with a stamp. The node sets it.
+    now: Time,
+    /// The changes of the entry that is being applied.
+    changes: Vec<Change>,
     feed: Feed,
     /// The access tokens, for all who have to check them.
     tokens: Arc<watch::Sender<Tokens>>,
@@ -97,6 +108,27 @@ pub enum Command {
         /// The new value; `None` deletes the key.
         value: Option<Bytes>,
     },
+    /// Applies several writes at one revision, if all comparisons hold.
+    ///
+    /// The response is [`Response::Written`], with the previous revision of the last key that changed; [`Response::Done`] if no key
+    /// changed; or a [`Rejection`].
+    Transaction(Transaction),
+    /// Deletes the first keys with this prefix, up to [`PREFIX_KEYS_MAX`] and [`PREFIX_BYTES_MAX`].
+    ///
+    /// The response is [`Response::Done`] if there is no such key, [`Response::Written`] if all were deleted, and
+    /// [`Response::Deleted`] if more are left. In both, `previous` is the number of deleted keys.
+    DeletePrefix(String),
+    /// Creates a lease. The response is [`Response::Written`], with the id of the lease as `revision`, or a [`Rejection`].
+    GrantLease {
+        /// Time from the grant, and from each renewal, to the end of the lease, in milliseconds of cluster time.
+        ttl_ms: u64,
+        /// The lease holds only keys with this prefix. A token must cover the prefix to use the lease.
+        prefix: String,
+    },
+    /// Starts the time to live of a lease again, unless it is overdue. The response is [`Response::Done`] or a [`Rejection`].
+    RenewLease(u64),
+    /// Ends a lease, and deletes its keys. The response is [`Response::Done`] or a [`Rejection`].
+    RevokeLease(u64),
 }
 
 /// The commands that [`Command::As`] can contain. If it could contain itself, decoding a long chain would overflow the
@@ -130,6 +162,14 @@ enum Plain {
         condition: Condition,
         value: Option<Bytes>,
     },
+    Transaction(Transaction),
+    DeletePrefix(String),
+    GrantLease {
+        ttl_ms: u64,
+        prefix: String,
+    },
+    RenewLease(u64),
+    RevokeLease(u64),
 }
 
 fn plain<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<Command>, D::Error> {
@@ -170,7 +210,7 @@ pub enum Revisions {
     These(Vec<u64>),
 }
 
-/// Result of a command.
+/// Result of a command. Transactions, deletions by prefix and commands for leases say at their [`Command`] what the variants mean.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// The key was set.
@@ -201,6 +241,7 @@ pub enum Response {
 pub struct Frozen {
     map: OrdMap<Arc<str>, Value>,
     revision: u64,
+    leases: Leases,
     tokens: Tokens,
 }
 
@@ -220,6 +261,10 @@ pub(crate) trait Readable: Sync {
 
     /// As [`KeyValue::range`].
     fn range(&self, range: &Range) -> Page;
+
+    /// The leases, and the keys that expire.
+    #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only the HTTP interface shows them"))]
+    fn leases(&self) -> &Leases;
 
     /// As [`KeyValue::watch`].
     fn watch(&self, prefix: String, after: Option<u64>) -> Watcher;
@@ -300,7 +345,7 @@ impl KeyValue {
     pub fn of_pairs(pairs: impl IntoIterator<Item = (String, String)>, revision: u64) -> Self {
         let value = |value: String| Value { bytes: value.into(), revision };
         let map = pairs.into_iter().map(|(key, bytes)| (Arc::from(key), value(bytes))).collect();
-        Self { map, revision, feed: Feed::starting_after(revision), tokens: Arc::default() }
+        Self { map, revision, feed: Feed::starting_after(revision), ..Self::default() }
     }
 
     /// Returns the value of a key.
@@ -346,7 +391,13 @@ impl KeyValue {
 
     fn changed(&mut self, change: Change) {
         self.revision = change.revision;
-        self.feed.push(change);
+        self.changes.push(change);
+    }
+
+    /// Passes the changes of an entry to the watchers, all at once.
+    fn publish(&mut self) {
+        self.feed.push(&self.changes);
+        self.changes.clear();
     }
 }
 
@@ -406,6 +457,18 @@ impl Data for KeyValue {
         Ok(Some(value.revision))
     }
 
+    fn page(&mut self, range: &Range) -> Result<Page, Infallible> {
+        Ok(self.range(range))
+    }
+
+    fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
+    fn leases_mut(&mut self) -> &mut Leases {
+        &mut self.leases
+    }
+
     fn tokens(&self) -> impl Deref<Target = Tokens> {
         self.tokens.borrow()
     }
@@ -436,6 +499,10 @@ impl Readable for KeyValue {
         self.range(range)
     }
 
+    fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
     fn watch(&self, prefix: String, after: Option<u64>) -> Watcher {
         self.watch(prefix, after)
     }
@@ -460,11 +527,35 @@ impl StateMachine for KeyValue {
     type Command = Command;
     type Response = Response;
 
-    const COMMAND_VERSION: u32 = 2;
+    const COMMAND_VERSION: u32 = 3;
+    const WAKE_VERSION: u32 = 3;
 
     fn apply(&mut self, index: u64, command: Command) -> Response {
-        let Ok(response) = rules::apply(self, index, command);
+        let Ok(response) = rules::apply(self, index, self.now, command);
+        self.publish();
         response
+    }
+
+    fn clock(&mut self) -> Option<&mut Time> {
+        Some(&mut self.now)
+    }
+
+    /// Other commands get no stamp, so a cluster in which nothing expires writes what older versions read.
+    fn needs_time(command: &Command) -> bool {
+        match command {
+            Command::As { command, .. } => Self::needs_time(command),
+            Command::Transaction(transaction) => transaction.expiring().next().is_some(),
+            command => matches!(command, Command::GrantLease { .. } | Command::RenewLease(_)),
+        }
+    }
+
+    fn next_wake(&self) -> Option<Time> {
+        self.leases.next_end()
+    }
+
+    fn wake(&mut self, index: u64) {
+        let Ok(()) = rules::wake(self, index, self.now);
+        self.publish();
     }
 
     /// Continues after the last revision that a client of the old cluster may have seen. So watches that start at such a
@@ -478,9 +569,16 @@ impl StateMachine for KeyValue {
     fn frees_space(command: &Command) -> bool {
         match command {
             Command::As { command, .. } => Self::frees_space(command),
+            Command::Transaction(Transaction { writes, .. }) => {
+                !writes.is_empty() && writes.iter().all(|write| write.value().is_none())
+            }
             command => matches!(
                 command,
-                Command::Delete { .. } | Command::WriteIf { value: None, .. } | Command::RevokeToken(_)
+                Command::Delete { .. }
+                    | Command::WriteIf { value: None, .. }
+                    | Command::RevokeToken(_)
+                    | Command::DeletePrefix(_)
+                    | Command::RevokeLease(_)
             ),
         }
     }
@@ -493,30 +591,50 @@ impl StateMachine for KeyValue {
         }
     }
 
-    /// Version 0 has no tokens, and version 1 no [`Command::WriteIf`].
+    /// Version 0 has no tokens, version 1 no [`Command::WriteIf`], and version 2 no transactions, leases or deletion by prefix.
     fn command_version(command: &Command) -> u32 {
         match command {
             Command::Put { .. } | Command::Delete { .. } | Command::Cas { .. } => 0,
             Command::As { command, .. } => Self::command_version(command).max(1),
             Command::CreateToken(_) | Command::RevokeToken(_) | Command::AddAdmin(_) => 1,
             Command::WriteIf { .. } => 2,
+            Command::Transaction(_)
+            | Command::DeletePrefix(_)
+            | Command::GrantLease { .. }
+            | Command::RenewLease(_)
+            | Command::RevokeLease(_) => 3,
         }
     }
 }
 
 impl Command {
-    /// The role that a client needs for this command, and the key that its token must cover. `None` for a command that does
-    /// not come from a client.
-    pub(crate) fn need(&self) -> Option<(TokenRole, &str)> {
+    /// Checks that a token has the role for this command, and covers the keys and the prefix that it names.
+    pub(crate) fn permitted(&self, token: &Token) -> Result<(), AccessError> {
         match self {
-            Self::Put { key, .. }
-            | Self::Delete { key }
-            | Self::Cas { key, .. }
-            | Self::WriteIf { key, .. } => Some((TokenRole::Write, key)),
-            Self::As { command, .. } => command.need(),
-            Self::CreateToken(_) | Self::RevokeToken(_) => Some((TokenRole::Admin, "")),
-            Self::AddAdmin(_) => None,
+            Self::As { command, .. } => command.permitted(token),
+            Self::CreateToken(_) | Self::RevokeToken(_) | Self::AddAdmin(_) => {
+                token.permits(TokenRole::Admin, "")
+            }
+            Self::DeletePrefix(prefix) | Self::GrantLease { prefix, .. } => {
+                token.permits(TokenRole::Write, prefix)
+            }
+            _ => self.keys().chain([&*token.prefix]).try_for_each(|key| token.permits(TokenRole::Write, key)),
         }
+    }
+
+    /// The keys that the command names.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
+        let (key, transaction) = match KeyValue::requested(self) {
+            Some(
+                Self::Put { key, .. }
+                | Self::Delete { key }
+                | Self::Cas { key, .. }
+                | Self::WriteIf { key, .. },
+            ) => (Some(&**key), None),
+            Some(Self::Transaction(transaction)) => (None, Some(transaction)),
+            _ => (None, None),
+        };
+        key.into_iter().chain(transaction.into_iter().flat_map(Transaction::keys))
     }
 }
 
@@ -524,28 +642,30 @@ impl Snapshot for KeyValue {
     type Frozen = Frozen;
 
     fn freeze(&self) -> Frozen {
-        Frozen { map: self.map.clone(), revision: self.revision, tokens: self.tokens().clone() }
+        let (map, leases) = (self.map.clone(), self.leases.clone());
+        Frozen { map, revision: self.revision, leases, tokens: self.tokens().clone() }
     }
 
     fn write_snapshot(frozen: Frozen, out: &mut dyn Write) -> io::Result<()> {
-        let Frozen { map, revision, tokens } = &frozen;
-        snapshot::begin(out, *revision, map.len() as u64, tokens)?;
+        let Frozen { map, revision, leases, tokens } = &frozen;
+        snapshot::begin(out, *revision, map.len() as u64, leases, tokens)?;
         for (key, value) in map {
             snapshot::write_pair(out, key, value.revision, &value.bytes)?;
         }
-        snapshot::end(out, tokens)
+        snapshot::end(out, leases, tokens)
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
         let mut map = OrdMap::new();
-        let (revision, tokens) = snapshot::read(input, |key, value| {
+        let (revision, leases, tokens) = snapshot::read(input, |key, value, _| {
             map.insert(key, value);
             Ok(())
         })?;
         // Watches of revoked tokens end before the new state can be seen.
         self.tokens.send_replace(tokens);
         self.feed.restart(revision);
-        Ok(Self { map, revision, feed: self.feed.clone(), tokens: self.tokens.clone() })
+        let (feed, tokens) = (self.feed.clone(), self.tokens.clone());
+        Ok(Self { map, revision, leases, now: self.now, changes: Vec::new(), feed, tokens })
     }
 }
 
@@ -711,9 +831,9 @@ mod tests {
     fn a_newer_snapshot_and_an_absurd_length_are_refused_by_name() {
         let bytes = snapshot(&machine(&["a"]));
         let mut newer = bytes.clone();
-        newer[8] = 3;
+        newer[8] = 4;
         let error = KeyValue::default().read_snapshot(&mut newer.as_slice()).unwrap_err().to_string();
-        assert!(error.contains("format 3") && error.contains("up to 2"), "{error}");
+        assert!(error.contains("format 4") && error.contains("up to 3"), "{error}");
         let mut huge = bytes;
         huge[28..36].fill(0xff);
         let error = KeyValue::default().read_snapshot(&mut huge.as_slice()).unwrap_err().to_string();

@@ -1,12 +1,14 @@
 //! The bytes of a snapshot. A state in memory and one on disk write the same, so their nodes can send each other snapshots, and
 //! each can restore the backups of the other.
 //!
-//! Magic, version, revision, number of pairs; then for each pair, in key order: length of the key, length of the value, revision,
-//! key, value; then the tokens. Integers are little-endian. The surrounding file has its own checksum.
+//! Magic, version, revision, number of pairs; the leases, from version 3 on; then for each pair, in key order: length of the key, length
+//! of the value, revision, key, value; then the tokens, from version 2 on. Integers are little-endian. The surrounding file has its own
+//! checksum.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+use crate::leases::Leases;
 use crate::machine::{KEY_BYTES_MAX, SNAPSHOT_VERSION, VALUE_BYTES_MAX, Value, check_key};
 use crate::tokens::{Tokens, array, invalid, length};
 
@@ -14,12 +16,18 @@ use crate::tokens::{Tokens, array, invalid, length};
 const MAGIC: [u8; 8] = *b"quoratkv";
 
 /// Writes what comes before the pairs.
-pub(crate) fn begin(out: &mut dyn Write, revision: u64, pairs: u64, tokens: &Tokens) -> io::Result<()> {
+pub(crate) fn begin(
+    out: &mut dyn Write,
+    revision: u64,
+    pairs: u64,
+    leases: &Leases,
+    tokens: &Tokens,
+) -> io::Result<()> {
     out.write_all(&MAGIC)?;
-    let version = if tokens.is_empty() { 1 } else { SNAPSHOT_VERSION };
-    out.write_all(&version.to_le_bytes())?;
+    out.write_all(&version(leases, tokens).to_le_bytes())?;
     out.write_all(&revision.to_le_bytes())?;
-    out.write_all(&pairs.to_le_bytes())
+    out.write_all(&pairs.to_le_bytes())?;
+    if leases.is_empty() { Ok(()) } else { leases.write(out) }
 }
 
 /// Writes one pair.
@@ -32,15 +40,24 @@ pub(crate) fn write_pair(out: &mut dyn Write, key: &str, revision: u64, value: &
 }
 
 /// Writes what comes after the pairs.
-pub(crate) fn end(out: &mut dyn Write, tokens: &Tokens) -> io::Result<()> {
-    if tokens.is_empty() { Ok(()) } else { tokens.write(out) }
+pub(crate) fn end(out: &mut dyn Write, leases: &Leases, tokens: &Tokens) -> io::Result<()> {
+    if version(leases, tokens) == 1 { Ok(()) } else { tokens.write(out) }
 }
 
-/// Reads a snapshot, and passes its pairs to `add`, in key order. Returns its revision and its tokens.
+/// The oldest version that holds a state.
+fn version(leases: &Leases, tokens: &Tokens) -> u32 {
+    match (leases.is_empty(), tokens.is_empty()) {
+        (true, true) => 1,
+        (true, false) => 2,
+        (false, _) => 3,
+    }
+}
+
+/// Reads a snapshot, and passes its pairs to `add`, in key order, with the leases. Returns its revision, its leases and its tokens.
 pub(crate) fn read(
     input: &mut dyn Read,
-    mut add: impl FnMut(Arc<str>, Value) -> io::Result<()>,
-) -> io::Result<(u64, Tokens)> {
+    mut add: impl FnMut(Arc<str>, Value, &Leases) -> io::Result<()>,
+) -> io::Result<(u64, Leases, Tokens)> {
     if array(input)? != MAGIC {
         return Err(invalid("this is not a snapshot of the key-value server"));
     }
@@ -52,6 +69,7 @@ pub(crate) fn read(
     }
     let revision = u64::from_le_bytes(array(input)?);
     let pairs = u64::from_le_bytes(array(input)?);
+    let leases = if version > 2 { Leases::read(input)? } else { Leases::default() };
     let mut last: Option<Arc<str>> = None;
     for _ in 0..pairs {
         let (key, value) = read_pair(input)?;
@@ -59,9 +77,9 @@ pub(crate) fn read(
             return Err(invalid("the keys in the snapshot are not in order"));
         }
         last = Some(key.clone());
-        add(key, value)?;
+        add(key, value, &leases)?;
     }
-    Ok((revision, if version > 1 { Tokens::read(input)? } else { Tokens::default() }))
+    Ok((revision, leases, if version > 1 { Tokens::read(input)? } else { Tokens::default() }))
 }
 
 /// Reads one pair. Checks the lengths before it allocates memory for them.

@@ -73,6 +73,25 @@ fn code<T: std::fmt::Debug>(result: Result<T, ClientError>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lease_belongs_to_the_tokens_that_cover_its_prefix() {
+    let cluster = Cluster::start().await;
+    let (admin, _) = cluster.admin().await;
+    let client = async |role, prefix| admin.with_token(&admin.create_token(role, prefix).await.unwrap());
+    let (owner, reader) = (client(TokenRole::Write, "a/").await, client(TokenRole::Read, "").await);
+    let other = client(TokenRole::Write, "b/").await;
+    let lock = owner.lock("a/lock", b"owner", Duration::from_secs(3600)).await.unwrap();
+    let id = lock.lease().id();
+    let shown = reader.lease(id).await.unwrap().unwrap();
+    assert_eq!((&*shown.prefix, shown.keys), ("a/", vec!["a/lock".to_owned()]));
+    assert_eq!(
+        [code(other.lease(id).await), code(other.revoke_lease(id).await), code(reader.renew_lease(id).await)],
+        ["forbidden"; 3]
+    );
+    assert!(admin.revoke_lease(id).await.unwrap());
+    lock.lost().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stolen_token_gets_nothing_once_it_is_revoked() {
     let cluster = Cluster::start().await;
     let (admin, _) = cluster.admin().await;

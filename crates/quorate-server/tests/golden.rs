@@ -7,9 +7,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quorate_log::golden;
-use quorate_node::{Snapshot, StateMachine};
+use quorate_node::{Snapshot, StateMachine, Time};
 use quorate_server::access::{AccessError, Digest, Token, TokenId, TokenRole};
-use quorate_server::machine::{Command, Condition, Expect, KeyValue, Response, Revisions, SNAPSHOT_VERSION};
+use quorate_server::machine::{
+    Command, Comparison, Condition, Expect, Expiry, KeyValue, Operation, Rejection, Response, Revisions,
+    SNAPSHOT_VERSION, Transaction,
+};
 
 fn folder(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(version)
@@ -84,6 +87,46 @@ fn conditional_commands() -> Vec<(Command, Response)> {
     ]
 }
 
+/// The commands that are new in version 3. They leave a lease with a key, and a key with a time to live.
+fn lease_commands() -> Vec<(Command, Response)> {
+    let put = |key: &str, expiry| Operation::Put { key: key.into(), value: "1".into(), expiry };
+    let transaction = |expect, writes| {
+        Command::Transaction(Transaction { comparisons: vec![Comparison::new("a".into(), expect)], writes })
+    };
+    let grant = Command::GrantLease { ttl_ms: 300, prefix: "b/".into() };
+    let writes = vec![
+        Operation::Delete { key: "d".into() },
+        put("a", Some(Expiry::AfterMs(200))),
+        put("b/é", Some(Expiry::Lease(1))),
+        put("c", None),
+    ];
+    let by = Command::As { token: ADMIN.id(), command: Box::new(Command::RevokeLease(1)) };
+    vec![
+        (grant.clone(), Response::Written { revision: 1, previous: None }),
+        (transaction(Expect::Absent, writes), Response::Written { revision: 2, previous: None }),
+        (transaction(Expect::Value("2".into()), Vec::new()), Rejection::Comparison(0).into()),
+        (
+            transaction(Expect::Revision(2), vec![put("c", Some(Expiry::Lease(1)))]),
+            Rejection::OutsideLease.into(),
+        ),
+        (Command::DeletePrefix("c".into()), Response::Written { revision: 5, previous: Some(1) }),
+        (Command::RenewLease(1), Response::Done),
+        (grant, Response::Written { revision: 7, previous: None }),
+        (Command::RevokeLease(7), Response::Done),
+        (Command::RenewLease(7), Rejection::NoLease.into()),
+        (by, Response::Refused(AccessError::Unknown)),
+    ]
+}
+
+/// All rejections that have a code of their own.
+const REJECTIONS: [Rejection; 5] = [
+    Rejection::NoLease,
+    Rejection::OutsideLease,
+    Rejection::LeaseFull,
+    Rejection::TooMany,
+    Rejection::Invalid,
+];
+
 /// All errors in the order in which responses number them.
 fn access_errors() -> [AccessError; 10] {
     [
@@ -133,11 +176,20 @@ fn each_version_is_written_as_its_golden_files() {
         state.apply(index, command);
     }
     let state = [("state".to_owned(), snapshot(&state))].into();
-    golden::check(&folder(&format!("state-{SNAPSHOT_VERSION}")), &state).unwrap();
+    golden::check(&folder("state-2"), &state).unwrap();
     let mut commands = encoded(token_commands());
     commands.insert("errors".into(), postcard::to_stdvec(&access_errors()).unwrap());
     golden::check(&folder("command-1"), &commands).unwrap();
-    let commands = encoded(conditional_commands());
+    golden::check(&folder("command-2"), &encoded(conditional_commands())).unwrap();
+
+    let mut state = KeyValue::default();
+    for (index, (command, _)) in (1..).zip(lease_commands()) {
+        state.apply(index, command);
+    }
+    let state = [("state".to_owned(), snapshot(&state))].into();
+    golden::check(&folder(&format!("state-{SNAPSHOT_VERSION}")), &state).unwrap();
+    let mut commands = encoded(lease_commands());
+    commands.insert("rejections".into(), postcard::to_stdvec(&REJECTIONS.map(Response::from)).unwrap());
     golden::check(&folder(&format!("command-{}", KeyValue::COMMAND_VERSION)), &commands).unwrap();
 }
 
@@ -158,6 +210,13 @@ fn a_state_of_each_version_is_read() {
     let tokens: Vec<_> = second.tokens().iter().cloned().collect();
     let admin = Token { digest: ADMIN, role: TokenRole::Admin, prefix: String::new() };
     assert_eq!(tokens, [admin, Token { digest: WRITER, role: TokenRole::Write, prefix: "b/".into() }]);
+    let mut third = read("state-3");
+    for (index, key, end) in [(11, "a", 200), (12, "b/é", 300)] {
+        assert_eq!((third.get(key).unwrap().revision, third.next_wake()), (2, Some(Time::from_millis(end))));
+        *third.clock().unwrap() = Time::from_millis(end);
+        third.wake(index);
+        assert_eq!(third.get(key), None);
+    }
 }
 
 #[test]
@@ -165,6 +224,10 @@ fn commands_of_each_version_are_read_and_have_the_same_effect() {
     replay("command-0", commands().into_iter().zip(RESPONSES));
     replay("command-1", token_commands());
     replay("command-2", conditional_commands());
+    replay("command-3", lease_commands());
+    let codes: [Response; 5] =
+        postcard::from_bytes(&golden::read(&folder("command-3")).unwrap()["rejections"]).unwrap();
+    assert_eq!(codes.each_ref().map(Rejection::of), REJECTIONS.map(Some));
     let errors = &golden::read(&folder("command-1")).unwrap()["errors"];
     assert_eq!(postcard::from_bytes(errors), Ok(access_errors()));
 }

@@ -7,6 +7,7 @@ mod openapi;
 mod page;
 mod requests;
 mod streams;
+mod transactions;
 
 use std::time::Duration;
 

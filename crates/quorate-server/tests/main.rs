@@ -6,5 +6,8 @@ mod client;
 mod gathering;
 mod golden;
 mod http;
+mod leases;
+#[cfg(all(feature = "disk", feature = "testing"))]
+mod locks;
 #[cfg(feature = "disk")]
 mod power;

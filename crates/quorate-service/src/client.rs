@@ -450,7 +450,8 @@ impl ClientError {
     fn after(self, write: Option<&sessions::Request<'_>>) -> Self {
         match self {
             Self::Refused(body)
-                if body.code != "mismatch" && write.is_some_and(sessions::Request::is_in_doubt) =>
+                if !["mismatch", "no_lease", "lease_limit"].contains(&&*body.code)
+                    && write.is_some_and(sessions::Request::is_in_doubt) =>
             {
                 Self::OutcomeUnknown { cause: body.error }
             }
@@ -494,6 +495,10 @@ impl<'a> Call<'a> {
             .header(TIMEOUT_HEADER, within.as_millis().to_string());
         if let Some(id) = id {
             request = request.header(REQUEST_HEADER, id.to_string());
+        }
+        if self.kind == Kind::Stream {
+            // Tells a watch from that of an older client, which cannot follow a revision with several changes.
+            request = request.header(header::USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
         }
         let mut bytes = Bytes::new();
         if let Some((body, content_type)) = &self.body {

@@ -262,6 +262,7 @@ pub fn node_entry(index: u64) -> Vec<u8> {
             expect: quorate_server::machine::Expect::Absent,
             value: Bytes::from_static(b"\xff\0"),
         },
+        4 => Command::GrantLease { ttl_ms: 9, prefix: "b/".to_owned() },
         _ => put("c", ""),
     };
     let payload: EntryPayload<Envelope, u64, Member> = if index == 0 {
@@ -298,6 +299,10 @@ fn requests() -> Vec<Vec<u8>> {
         (1, "/v1/range?limit=1000"),
         (2, "/v1/watch?prefix=a&after=12"),
         (3, r#"{"key": "k", "expect": {"value": {"text": "a"}}, "value": {"base64": "/wA="}}"#),
+        (2, "/v1/watch?after=12-3"),
+        (3, r#"{"expect": [{"key": "k", "expect": "absent"}], "writes": [{"delete": {"key": "k"}}]}"#),
+        (3, r#"{"writes": [{"put": {"key": "k", "value": {"text": "v"}, "lease": 1}}]}"#),
+        (3, r#"{"writes": [{"put": {"key": "k", "value": {"text": "v"}, "ttl_ms": 9}}]}"#),
         (5, r#"{"key": "k", "expect": "absent", "value": {"text": "v"}}"#),
         (5, r#"{"key": "k", "expect": {"revision": 3}, "value": {"text": "v"}}"#),
         (6, r#"{"member": "host:1"}"#),

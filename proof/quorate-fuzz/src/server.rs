@@ -3,11 +3,13 @@
 use std::path::Path;
 
 use quorate_server::api::{
-    BatchRequest, Blob, CasRequest, ErrorBody, Expected, JoinRequest, MemberId, NewMember, NewToken,
-    RangePage, ReplaceRequest, StatusReply, VotersRequest, WatchEvent, Written,
+    BatchRequest, Blob, CasRequest, ErrorBody, Expected, JoinRequest, LeaseInfo, MemberId, NewMember,
+    NewToken, RangePage, ReplaceRequest, StatusReply, TransactionRequest, VotersRequest, WatchEvent, Written,
 };
 use quorate_server::config::Options;
-use quorate_server::machine::{Command, Expect, KEY_BYTES_MAX, KeyValue, Range, VALUE_BYTES_MAX, check_key};
+use quorate_server::machine::{
+    Command, Expect, KEY_BYTES_MAX, KeyValue, Range, Rejection, VALUE_BYTES_MAX, check_key,
+};
 use quorate_server::testing;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,7 +39,10 @@ pub fn request(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match kind % 16 {
         0..=2 => line(*kind % 16, bytes),
-        3 => cas(bytes),
+        3 => {
+            cas(bytes);
+            transaction(bytes);
+        }
         4 => json::<Blob>(bytes),
         5 => {
             json::<CasRequest>(bytes);
@@ -48,7 +53,10 @@ pub fn request(data: &[u8]) {
             json::<NewMember>(bytes);
             json::<NewToken>(bytes);
         }
-        8 => json::<MemberId>(bytes),
+        8 => {
+            json::<MemberId>(bytes);
+            json::<LeaseInfo>(bytes);
+        }
         9 => json::<ReplaceRequest>(bytes),
         10 => json::<VotersRequest>(bytes),
         11 => json::<ErrorBody>(bytes),
@@ -115,6 +123,19 @@ fn cas(bytes: &[u8]) {
     if let Expect::Value(value) = expect {
         assert!(value.len() <= VALUE_BYTES_MAX);
     }
+}
+
+/// The state accepts the form of each transaction that the server accepts, and its snapshot can be read afterwards.
+fn transaction(bytes: &[u8]) {
+    use quorate_node::{Snapshot as _, StateMachine as _};
+    json::<TransactionRequest>(bytes);
+    let Ok(command) = testing::transaction(bytes) else { return };
+    let mut machine = KeyValue::default();
+    machine.apply(1, Command::GrantLease { ttl_ms: 1, prefix: String::new() });
+    assert_ne!(Rejection::of(&machine.apply(2, command)), Some(Rejection::Invalid));
+    let mut snapshot = Vec::new();
+    KeyValue::write_snapshot(machine.freeze(), &mut snapshot).unwrap();
+    assert_eq!(machine.read_snapshot(&mut snapshot.as_slice()).unwrap().len(), machine.len());
 }
 
 fn json<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) {

@@ -27,7 +27,6 @@ const INTERNAL: &[&str] = &[
     "server/client",
     "server/disk",
     "server/node.rs DISK_READS_MAX",
-    "server/watch.rs BATCH_",
     "service/cli/files.rs LINKS_MAX",
     "service/cli/logger.rs",
     "service/cli/traces.rs",

@@ -64,7 +64,7 @@ pub(crate) struct LoadArgs {
     file: PathBuf,
 }
 
-/// Prints all pairs of one moment, in key order. Keeps only a part of them in memory.
+/// Prints all permanent pairs of one moment, in key order. Keeps only a part of them in memory.
 pub(crate) async fn dump(global: &Global, args: DumpArgs) -> Result<(), Failure> {
     let mut to = args.to.map(|to| OutputFile::create(&to, PRIVATE)).transpose()?;
     let mut downloaded = None;
@@ -84,13 +84,18 @@ pub(crate) async fn dump(global: &Global, args: DumpArgs) -> Result<(), Failure>
         text.clear();
         printed
     };
-    let mut printed = Ok(());
+    let (mut printed, mut expiring) = (Ok(()), 0_u64);
     let print_all = |input: &mut dyn Read| {
         // The file is open now. Without its name, its space is free again however this process ends.
         drop(downloaded);
         let mut text = Vec::new();
-        snapshot::read(input, |key, Value { bytes, revision }| {
+        snapshot::read(input, |key, Value { bytes, revision }, leases| {
             if !key.starts_with(&args.prefix) {
+                return Ok(());
+            }
+            // `load` would make a lock permanent.
+            if leases.expires(&key) {
+                expiring += 1;
                 return Ok(());
             }
             let pair = Pair { key: key.to_string(), value: Blob::from(&*bytes), revision };
@@ -109,6 +114,9 @@ pub(crate) async fn dump(global: &Global, args: DumpArgs) -> Result<(), Failure>
     // An error of the output also ends the reading.
     printed?;
     read?;
+    if expiring > 0 && !global.json {
+        output::note(&format!("keys that expire are left out: {expiring}; `quorate backup` keeps them"));
+    }
     to.map_or(Ok(()), OutputFile::finish)
 }
 

@@ -1,19 +1,27 @@
-//! Key-value commands: `put`, `get`, `delete`, `range`, `cas`, `watch`.
+//! Key-value commands: `put`, `get`, `delete`, `range`, `cas`, `transaction`, `watch`.
 
-use std::io::{self, IsTerminal as _, Read as _};
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use quorate_node::input::Lines;
+use quorate_node::secret::shown_file;
 
-use crate::api::{Blob, Pair, WatchEvent};
+use crate::api::{Blob, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::leases::ExpiryArgs;
 use crate::cli::{Global, output};
 use crate::client::{Consistency, RangeQuery};
 use crate::machine::{Expect, VALUE_BYTES_MAX, check_key};
 
 /// Longer than the default request timeout of the nodes, so that their error response still arrives.
-const TIMEOUT: Duration = Duration::from_secs(12);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Maximum size of the file with a transaction, in bytes.
+const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
@@ -22,6 +30,8 @@ pub(crate) struct PutArgs {
     /// The value; `-` reads it from standard input
     #[arg(allow_hyphen_values = true)]
     value: String,
+    #[command(flatten)]
+    expiry: ExpiryArgs,
 }
 
 #[derive(Debug, Args)]
@@ -37,6 +47,16 @@ pub(crate) struct GetArgs {
 pub(crate) struct DeleteArgs {
     /// The key
     key: String,
+    /// Delete all keys that begin with KEY; more than 1,000 go in several steps
+    #[arg(long)]
+    prefix: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TransactionArgs {
+    /// JSON: {"expect": [{"key": "a", "expect": "absent"}], "writes": [{"put": {"key": "a", "value": {"text": "1"}}},
+    /// {"delete": {"key": "b"}}]}. - is standard input
+    file: PathBuf,
 }
 
 #[derive(Debug, Args)]
@@ -75,6 +95,8 @@ pub(crate) struct CasArgs {
     /// Only if the key has this value
     #[arg(long, value_name = "VALUE", group = "expected", allow_hyphen_values = true)]
     expect: Option<String>,
+    #[command(flatten)]
+    expiry: ExpiryArgs,
 }
 
 #[derive(Debug, Args)]
@@ -89,7 +111,11 @@ pub(crate) struct WatchArgs {
 
 pub(crate) async fn put(global: &Global, args: PutArgs) -> Result<(), Failure> {
     checked(&args.key)?;
-    let written = global.client(TIMEOUT).put(&args.key, value(args.value)?).await?;
+    let (client, value) = (global.client(TIMEOUT), value(args.value)?);
+    let written = match args.expiry.expiry() {
+        Some(expiry) => client.put_expiring(&args.key, value, expiry).await?,
+        None => client.put(&args.key, value).await?,
+    };
     if global.json { output::json(&written) } else { output::line(&format!("revision {}", written.revision)) }
 }
 
@@ -108,6 +134,9 @@ pub(crate) async fn get(global: &Global, args: GetArgs) -> Result<(), Failure> {
 
 pub(crate) async fn delete(global: &Global, args: DeleteArgs) -> Result<(), Failure> {
     checked(&args.key)?;
+    if args.prefix {
+        return delete_prefix(global, &args.key).await;
+    }
     let deleted = global.client(TIMEOUT).delete(&args.key).await?;
     if global.json {
         output::json(&deleted)?;
@@ -116,6 +145,68 @@ pub(crate) async fn delete(global: &Global, args: DeleteArgs) -> Result<(), Fail
         None => Err(not_found(&args.key)),
         Some(_) if global.json => Ok(()),
         Some(revision) => output::line(&format!("deleted the value of revision {revision}")),
+    }
+}
+
+async fn delete_prefix(global: &Global, prefix: &str) -> Result<(), Failure> {
+    let (client, mut all) =
+        (global.client(TIMEOUT), PrefixDeleted { more: true, ..PrefixDeleted::default() });
+    while all.more {
+        let part = client.delete_prefix(prefix).await.map_err(|error| match all.deleted {
+            0 => Failure::from(error),
+            deleted => Failure::other(format!("{deleted} keys were deleted, and more may be left: {error}")),
+        })?;
+        all = PrefixDeleted { deleted: all.deleted.saturating_add(part.deleted), ..part };
+    }
+    if global.json {
+        output::json(&all)
+    } else {
+        output::line(&format!("deleted {} keys", output::thousands(all.deleted)))
+    }
+}
+
+pub(crate) async fn transaction(
+    global: &Global,
+    TransactionArgs { file }: TransactionArgs,
+) -> Result<(), Failure> {
+    let request = read_transaction(&file).map_err(|cause| {
+        Failure::new(
+            Exit::Usage,
+            "invalid",
+            format!("cannot read a transaction from {}: {cause}", shown_file(&file).display()),
+        )
+    })?;
+    transact(global, &request).await
+}
+
+fn read_transaction(file: &Path) -> Result<TransactionRequest, String> {
+    let input: Box<dyn Read> = match file == Path::new("-") {
+        true => Box::new(io::stdin()),
+        false => Box::new(File::open(file).map_err(|error| error.to_string())?),
+    };
+    let mut text = String::new();
+    for line in Lines::new(input, FILE_BYTES_MAX) {
+        text.extend([&line.map_err(|error| error.to_string())?, "\n"]);
+        if text.len() as u64 > FILE_BYTES_MAX {
+            return Err(format!("it has more than {FILE_BYTES_MAX} bytes"));
+        }
+    }
+    // The text of the error may quote the file, which may be the wrong one and hold a secret.
+    serde_json::from_str(&text).map_err(|error| {
+        format!(
+            "line {}, column {} is not as `quorate transaction --help` shows",
+            error.line(),
+            error.column()
+        )
+    })
+}
+
+async fn transact(global: &Global, request: &TransactionRequest) -> Result<(), Failure> {
+    let transacted = global.client(TIMEOUT).transaction(request).await?;
+    match transacted.revision {
+        _ if global.json => output::json(&transacted),
+        Some(revision) => output::line(&format!("revision {revision}")),
+        None => output::line("the comparisons hold, and no key has changed"),
     }
 }
 
@@ -143,7 +234,12 @@ pub(crate) async fn cas(global: &Global, args: CasArgs) -> Result<(), Failure> {
         (None, Some(value)) => Expect::Value(value.into()),
         (None, None) => Expect::Absent,
     };
-    let written = global.client(TIMEOUT).cas(&args.key, &expect, &value(args.value)?).await?;
+    let value = value(args.value)?;
+    if let Some(expiry) = args.expiry.expiry() {
+        let request = TransactionRequest::default().expect(&args.key, &expect);
+        return transact(global, &request.put_expiring(&args.key, &value, expiry)).await;
+    }
+    let written = global.client(TIMEOUT).cas(&args.key, &expect, &value).await?;
     if global.json { output::json(&written) } else { output::line(&format!("revision {}", written.revision)) }
 }
 
@@ -187,7 +283,7 @@ fn value(given: String) -> Result<Bytes, Failure> {
     Ok(bytes.into())
 }
 
-fn checked(key: &str) -> Result<(), Failure> {
+pub(super) fn checked(key: &str) -> Result<(), Failure> {
     check_key(key).map_err(|error| Failure::new(Exit::Usage, "invalid_key", error))
 }
 

@@ -12,11 +12,14 @@ use crate::api::{ErrorBody, PROGRESS_HEADER, WatchEvent};
 /// Maximum size of an event: a pair of the largest size, escaped.
 const EVENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// Maximum size of the events of one revision: the keys of a deletion by prefix, escaped.
+const REVISION_BYTES_MAX: usize = 32 * 1024 * 1024;
+
 /// Number of progress intervals without data after which the client tries another server: this one has lost its
 /// cluster, or the client has lost the server.
 const PERIODS_MAX: u32 = 3;
 
-/// Stream of changes to keys with a prefix.
+/// Stream of changes to keys with a prefix. The changes of one revision follow each other, and no error comes between them.
 #[derive(Debug)]
 pub struct WatchStream {
     client: Client,
@@ -34,12 +37,17 @@ struct Connection {
     response: Response,
     heard: Instant,
     silence_max: Duration,
+    /// The changes of a revision whose last one has not arrived yet, and the size of their events.
+    begun: Vec<WatchEvent>,
+    begun_bytes: usize,
 }
 
 /// Content of one server-sent event.
 enum Block {
     /// All changes up to this revision were sent.
     Progress(u64),
+    /// A change after which its revision has more.
+    Part(WatchEvent),
     Change(WatchEvent),
     Failed(ErrorBody),
     Nothing,
@@ -50,10 +58,10 @@ impl WatchStream {
         Self { client, prefix, after, connection: None, buffer: Vec::new(), ready: VecDeque::new() }
     }
 
-    /// Returns the revision up to which no change was missed. `None` before the first response, unless the watch was
+    /// Returns the revision up to which all changes were returned. `None` before the first response, unless the watch was
     /// created with a revision.
     pub fn revision(&self) -> Option<u64> {
-        self.after
+        self.ready.front().map(|event| event.revision().saturating_sub(1)).or(self.after)
     }
 
     /// Waits until the watch has started on a server, so that no later change is missed.
@@ -86,7 +94,7 @@ impl WatchStream {
     }
 
     async fn advance(&mut self) -> Result<(), ClientError> {
-        let Some(Connection { server, response, heard, silence_max }) = &mut self.connection else {
+        let Some(Connection { server, response, heard, silence_max, .. }) = &mut self.connection else {
             self.connection = Some(self.connect().await?);
             self.buffer.clear();
             return Ok(());
@@ -131,17 +139,33 @@ impl WatchStream {
             return Err(ClientError::Protocol { server, cause: "the progress header is missing".to_owned() });
         };
         let silence_max = Duration::from_millis(period.into()).saturating_mul(PERIODS_MAX);
-        Ok(Connection { server, response, heard: Instant::now(), silence_max })
+        Ok(Connection {
+            server,
+            response,
+            heard: Instant::now(),
+            silence_max,
+            begun: Vec::new(),
+            begun_bytes: 0,
+        })
     }
 
     fn take_blocks(&mut self) -> Result<(), ClientError> {
         while let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\n\n") {
             let block: Vec<u8> = self.buffer.drain(..end.saturating_add(2)).collect();
-            match parse(&block).map_err(|cause| self.nonsense(cause))? {
+            let parsed = parse(&block).map_err(|cause| self.nonsense(cause))?;
+            let Some(Connection { begun, begun_bytes, .. }) = &mut self.connection else { break };
+            match parsed {
                 Block::Progress(revision) => self.after = self.after.max(Some(revision)),
+                Block::Part(_) if *begun_bytes > REVISION_BYTES_MAX => {
+                    return Err(self.nonsense(format!("a revision of more than {REVISION_BYTES_MAX} bytes")));
+                }
+                Block::Part(event) => {
+                    *begun_bytes += block.len();
+                    begun.push(event);
+                }
                 Block::Change(event) => {
-                    self.after = Some(event.revision());
-                    self.ready.push_back(event);
+                    (self.after, *begun_bytes) = (Some(event.revision()), 0);
+                    self.ready.extend(begun.drain(..).chain([event]));
                 }
                 // Reconnect. The next server reports whether the watch can resume.
                 Block::Failed(body) if ["stopped", "too_slow", "dropped"].contains(&body.code.as_str()) => {
@@ -177,18 +201,24 @@ fn parse(block: &[u8]) -> Result<Block, String> {
     let text = std::str::from_utf8(block).map_err(|error| error.to_string())?;
     let mut name = "";
     let mut data = "";
+    let mut is_part = false;
     for line in text.lines() {
         if let Some(value) = line.strip_prefix("event:") {
             name = value.trim();
         } else if let Some(value) = line.strip_prefix("data:") {
             data = value.trim_start();
+        } else if let Some(value) = line.strip_prefix("id:") {
+            is_part = value.contains('-');
         }
     }
     match name {
         "start" | "progress" => {
             data.parse().map(Block::Progress).map_err(|_| format!("{data:?} is not a revision"))
         }
-        "change" => serde_json::from_str(data).map(Block::Change).map_err(|error| error.to_string()),
+        "change" => {
+            let block = if is_part { Block::Part } else { Block::Change };
+            serde_json::from_str(data).map(block).map_err(|error| error.to_string())
+        }
         "error" => serde_json::from_str(data).map(Block::Failed).map_err(|error| error.to_string()),
         _ => Ok(Block::Nothing),
     }

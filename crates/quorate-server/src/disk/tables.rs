@@ -14,15 +14,18 @@ use imbl::OrdMap;
 use lsm_tree::Slice;
 
 use crate::disk::tree::Tree;
+use crate::leases::Leases;
 use crate::machine::TooLarge;
 use crate::tokens::{Tokens, invalid};
 use crate::watch::Change;
 
-/// The version of what is stored.
-const FORMAT: u64 = 1;
+/// The newest version of what is stored. Version 1 has no [`LEASES`], and is written while nothing expires.
+const FORMAT: u64 = 2;
 
 /// The key of a pair follows. The value begins with the revision.
 const PAIR: u8 = b'k';
+/// All leases and keys that expire, as in a snapshot. Absent if there are none.
+const LEASES: &[u8] = b"l";
 /// The key of a note follows, which the node stores with the data.
 const NOTE: u8 = b'n';
 /// The [format](FORMAT), the newest revision, the number of keys, and the size of the pairs.
@@ -101,6 +104,7 @@ pub(super) struct Summary {
     /// Size of all keys and values.
     pub(super) bytes: u64,
     pub(super) revision: u64,
+    pub(super) leases: Leases,
     pub(super) tokens: Tokens,
 }
 
@@ -109,6 +113,7 @@ pub(super) struct Summary {
 pub(super) struct Changes {
     pub(super) pairs: OrdMap<Arc<str>, Change>,
     pub(super) notes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    pub(super) has_new_leases: bool,
     pub(super) has_new_tokens: bool,
     /// The state after them.
     pub(super) summary: Summary,
@@ -153,33 +158,37 @@ impl Tables {
     ///
     /// After a [lack of space](crate::disk::files::is_lack_of_space), nothing has changed. All other errors are final.
     pub(super) fn write(&self, changes: &Changes) -> io::Result<()> {
-        let Changes { pairs, notes, has_new_tokens, summary } = changes;
+        let Changes { pairs, notes, has_new_leases, has_new_tokens, summary } = changes;
         let pairs = pairs.iter().map(|(key, Change { revision, value, .. })| {
             (name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)))
         });
+        let leases = has_new_leases.then(|| summary.written_leases()).transpose()?;
+        let leases = leases.map(|leases| (LEASES.into(), leases));
         let notes = notes.iter().map(|(key, value)| (name(NOTE, key), value.clone()));
         let numbers = (NUMBERS.into(), Some(summary.numbers()));
         let tokens = has_new_tokens.then(|| summary.written_tokens()).transpose()?;
         let tokens = tokens.map(|tokens| (TOKENS.into(), Some(tokens)));
-        let mut rows = pairs.chain(notes).chain([numbers]).chain(tokens);
+        let mut rows = pairs.chain(leases).chain(notes).chain([numbers]).chain(tokens);
         self.store.add(&mut rows, changes.stored_bytes(), summary.stored_bytes())
     }
 
-    /// Stores all pairs of a new state. `read` passes them to its argument, in order, and returns the revision and the tokens.
+    /// Stores all pairs of a new state. `read` passes them to its argument, in order, and returns the revision, the leases and
+    /// the tokens.
     pub(super) fn fill(
         &self,
-        read: impl FnOnce(&mut dyn FnMut(&str, u64, &[u8]) -> io::Result<()>) -> io::Result<(u64, Tokens)>,
+        read: impl FnOnce(&mut dyn FnMut(&str, u64, &[u8]) -> io::Result<()>) -> io::Result<(u64, Leases, Tokens)>,
     ) -> io::Result<Summary> {
         let (mut read, mut summary) = (Some(read), Summary::default());
         self.store.fill(&mut |put| {
             let (mut keys, mut bytes) = (0_u64, 0_u64);
             let Some(read) = read.take() else { return Err(io::ErrorKind::UnexpectedEof.into()) };
-            let (revision, tokens) = read(&mut |key, revision, value| {
+            let (revision, leases, tokens) = read(&mut |key, revision, value| {
                 keys = keys.saturating_add(1);
                 bytes = bytes.saturating_add(pair_bytes(key, value));
                 put(name(PAIR, key.as_bytes()), encode(revision, value))
             })?;
-            summary = Summary { keys, bytes, revision, tokens };
+            summary = Summary { keys, bytes, revision, leases, tokens };
+            summary.written_leases()?.map_or(Ok(()), |leases| put(LEASES.into(), leases))?;
             put(NUMBERS.into(), summary.numbers())?;
             put(TOKENS.into(), summary.written_tokens()?)?;
             Ok(summary.stored_bytes())
@@ -201,13 +210,15 @@ impl Changes {
             .iter()
             .map(|(key, change)| pair_bytes(key, change.value.as_deref().unwrap_or_default()));
         let notes = self.notes.values().map(|value| value.as_ref().map_or(0, Vec::len) as u64);
-        pairs.chain(notes).map(|bytes| bytes.saturating_add(PAIR_BYTES)).sum()
+        let leases = self.has_new_leases.then(|| self.summary.leases.written_bytes());
+        pairs.chain(leases).chain(notes).map(|bytes| bytes.saturating_add(PAIR_BYTES)).sum()
     }
 
     /// Adds changes that came later.
     pub(super) fn append(&mut self, later: Self) {
         self.pairs.extend(later.pairs);
         self.notes.extend(later.notes);
+        self.has_new_leases |= later.has_new_leases;
         self.has_new_tokens |= later.has_new_tokens;
         self.summary = later.summary;
     }
@@ -264,16 +275,24 @@ impl Pairs {
         let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_le_bytes(*number));
         let mut next = || numbers.next().ok_or_else(|| invalid("the numbers of the state are incomplete"));
         let format = next()?;
-        if format != FORMAT {
+        if !(1..=FORMAT).contains(&format) {
             let error = format!(
-                "{} has format {format}, this program reads {FORMAT}; run the version that wrote it, or a newer one",
+                "{} has format {format}, this program reads up to {FORMAT}; run the version that wrote it, or a newer one",
                 path.display()
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, error));
         }
         let (revision, keys, bytes) = (next()?, next()?, next()?);
         let tokens = self.0.get(TOKENS)?.map(|tokens| Tokens::read(&mut &*tokens)).transpose()?;
-        Ok(Summary { keys, bytes, revision, tokens: tokens.unwrap_or_default() })
+        let leases = if format > 1 { self.0.get(LEASES)? } else { None };
+        let leases = leases.map(|leases| Leases::read(&mut &*leases)).transpose()?;
+        Ok(Summary {
+            keys,
+            bytes,
+            revision,
+            leases: leases.unwrap_or_default(),
+            tokens: tokens.unwrap_or_default(),
+        })
     }
 }
 
@@ -293,7 +312,14 @@ impl Row {
 
 impl Summary {
     fn numbers(&self) -> Vec<u8> {
-        [FORMAT, self.revision, self.keys, self.bytes].map(u64::to_le_bytes).concat()
+        let format = if self.leases.is_empty() { 1 } else { FORMAT };
+        [format, self.revision, self.keys, self.bytes].map(u64::to_le_bytes).concat()
+    }
+
+    fn written_leases(&self) -> io::Result<Option<Vec<u8>>> {
+        let mut bytes = Vec::new();
+        self.leases.write(&mut bytes)?;
+        Ok((!self.leases.is_empty()).then_some(bytes))
     }
 
     fn written_tokens(&self) -> io::Result<Vec<u8>> {
@@ -302,9 +328,10 @@ impl Summary {
         Ok(bytes)
     }
 
-    /// Size of the pairs in files without outdated data.
+    /// Size of the pairs and the leases in files without outdated data.
     fn stored_bytes(&self) -> u64 {
-        self.bytes.saturating_add(self.keys.saturating_mul(PAIR_BYTES))
+        let pairs = self.bytes.saturating_add(self.keys.saturating_mul(PAIR_BYTES));
+        pairs.saturating_add(self.leases.written_bytes())
     }
 }
 
@@ -343,7 +370,11 @@ mod tests {
         assert_eq!(decode(&stored).unwrap(), (258, &b"value"[..]));
         assert!(decode(b"short").is_err());
         assert_eq!((name(PAIR, b"key"), name(NOTE, b"key")), (b"kkey".to_vec(), b"nkey".to_vec()));
-        assert_eq!((NUMBERS, TOKENS), (&b"s"[..], &b"t"[..]));
+        assert_eq!([LEASES, NUMBERS, TOKENS], [b"l", b"s", b"t"]);
+        let mut summary = summary;
+        assert_eq!(summary.written_leases().unwrap(), None);
+        summary.leases.grant(1, 1, "", Default::default()).unwrap();
+        assert_eq!(summary.numbers()[0], 2, "an older version would make the keys permanent");
     }
 
     #[test]
@@ -355,7 +386,7 @@ mod tests {
         filling.finish().unwrap();
         drop(tables);
         let error = Tables::open(dir.path()).map(|_| ()).unwrap_err();
-        assert!(error.to_string().contains("has format 2, this program reads 1"), "{error}");
+        assert!(error.to_string().contains("has format 3, this program reads up to 2"), "{error}");
         assert_ne!(error.kind(), io::ErrorKind::InvalidData, "the node would fetch another state");
     }
 }

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use bytes::Bytes;
 
 use super::error::ApiError;
-use crate::machine::{Command, Condition, Expect, Revisions};
+use crate::machine::{Command, Comparison, Condition, Expect, Expiry, Operation, Revisions, Transaction};
 
 /// End of the tag of a value in JSON.
 const JSON_SUFFIX: &str = "-json";
@@ -87,6 +87,14 @@ impl Conditions {
             Some(expect) => Command::Cas { key, expect, value },
             None => Command::WriteIf { key, condition, value: Some(value) },
         }
+    }
+
+    /// The command that sets a key that expires under these conditions.
+    pub(super) fn put_expiring(&self, key: String, value: Bytes, expiry: Expiry) -> Command {
+        let condition = Some(self.of_write()).filter(|condition| *condition != Condition::default());
+        let comparison = condition.map(|condition| Comparison { key: key.clone(), condition, value: None });
+        let writes = vec![Operation::Put { key, value, expiry: Some(expiry) }];
+        Command::Transaction(Transaction { comparisons: Vec::from_iter(comparison), writes })
     }
 
     /// The command that deletes a key under these conditions.

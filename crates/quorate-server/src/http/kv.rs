@@ -15,15 +15,17 @@ use super::conditions::{Conditions, Verdict, entity_tag};
 use super::error::{ApiError, response_full, unreceived};
 use super::headers::wants_json;
 use super::json::Sent;
+use super::leases::expiry;
 use super::memory::Reserved;
 use super::query::{Params, key};
+use super::transaction::rejected;
 use crate::access::{AccessError, View};
 use crate::api::{
     BatchReply, BatchRequest, BatchResult, Blob, CasRequest, Deleted, ErrorBody, Pair, RANGE_BYTES_MAX,
     RANGE_LIMIT_MAX, REVISION_HEADER, RangePage, ReadRequest, Write, Written,
 };
 use crate::machine::{
-    Command, Expect, Range, Readable, Response as Applied, VALUE_BYTES_MAX, Value, check_key,
+    Command, Expect, Range, Readable, Rejection, Response as Applied, VALUE_BYTES_MAX, Value, check_key,
 };
 
 /// Default number of pairs in a page.
@@ -90,9 +92,22 @@ pub(super) async fn put(
 ) -> Result<Response, ApiError> {
     let mut params = Params::of(&uri)?;
     let key = key(&uri, &mut params)?;
+    let expiry = expiry(params.number("ttl_ms")?, params.number("lease")?)?;
     params.finish()?;
-    let command = grant.command(conditions.put(key, body.map_err(unreceived)?))?;
-    let written = written(node.propose_for_client(id, command).await?)?;
+    let value = body.map_err(unreceived)?;
+    let command = match expiry {
+        Some(expiry) => conditions.put_expiring(key, value, expiry),
+        None => conditions.put(key, value),
+    };
+    let applied = node.propose_for_client(id, grant.command(command)?).await?;
+    let written = match expiry.and(Rejection::of(&applied)) {
+        Some(Rejection::Comparison(_)) => {
+            let error = "the key is not as expected: read it and try again";
+            return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, "mismatch", error));
+        }
+        Some(_) => return Err(rejected(applied)),
+        None => written(applied)?,
+    };
     let entity_tag = entity_tag(written.revision, false);
     let mut response = Json(written).into_response();
     response.headers_mut().extend(tagged(entity_tag));
@@ -136,7 +151,7 @@ pub(super) fn cas_command(CasRequest { key, expect, value }: CasRequest) -> Resu
     Ok(Command::Cas { key, expect, value })
 }
 
-fn check_value(value: &Bytes) -> Result<(), ApiError> {
+pub(super) fn check_value(value: &Bytes) -> Result<(), ApiError> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(ApiError::too_large(value.len(), VALUE_BYTES_MAX));
     }

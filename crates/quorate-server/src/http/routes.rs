@@ -8,7 +8,7 @@ use quorate_service::application::Profile;
 use quorate_service::http::routes::{JSON_BYTES_MAX, Terms, guard, strict};
 
 use super::app::App;
-use super::{kv, watch};
+use super::{kv, leases, transaction, watch};
 use crate::access::TokenRole;
 use crate::api::{BATCH_FORMAT, BATCH_HEADER};
 use crate::config::COMMAND_BYTES_MAX;
@@ -16,7 +16,8 @@ use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 pub(crate) static PROFILE: Profile = Profile {
     has_keys: true,
-    paths: "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/watch",
+    paths: "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \
+            /v1/leases, /v1/watch",
     event_paths: &["/v1/watch"],
     url_advice: ", and 16384 bytes for a key: use a shorter key, or send the parameters of a range as the body of POST /v1/range",
     condition_advice: "write one key with PUT or DELETE, or give the condition to /v1/cas as \"expect\"",
@@ -32,9 +33,11 @@ const _: () =
 pub(super) fn terms(method: &Method, route: &str) -> Terms {
     let is_read = [Method::GET, Method::HEAD].contains(method);
     let role = match route {
-        "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" if is_read => TokenRole::Read,
+        "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/leases/{id}" if is_read => TokenRole::Read,
         "/v1/range" | "/v1/read" | "/v1/watch" => TokenRole::Read,
         "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/cas" | "/v1/batch" => TokenRole::Write,
+        "/v1/transaction" | "/v1/delete-prefix" => TokenRole::Write,
+        "/v1/leases" | "/v1/leases/{id}" | "/v1/leases/{id}/renew" => TokenRole::Write,
         _ => TokenRole::Admin,
     };
     Terms {
@@ -48,7 +51,12 @@ pub(super) fn router(app: App) -> Router {
     let without_parameters = Router::new()
         .route("/v1/cas", post(kv::cas))
         .route("/v1/batch", post(kv::batch))
-        .route("/v1/read", post(kv::read_many));
+        .route("/v1/read", post(kv::read_many))
+        .route("/v1/transaction", post(transaction::transaction))
+        .route("/v1/delete-prefix", post(transaction::delete_prefix))
+        .route("/v1/leases", post(leases::grant))
+        .route("/v1/leases/{id}", get(leases::inspect).delete(leases::revoke))
+        .route("/v1/leases/{id}/renew", post(leases::renew));
     let keys = get(kv::get).put(kv::put).delete(kv::delete).layer(DefaultBodyLimit::max(VALUE_BYTES_MAX));
     let routes = Router::new()
         .route("/v1/kv", keys.clone())

@@ -8,6 +8,7 @@ use super::error::ApiError;
 use super::json::without_mark;
 use super::kv::{cas_command, range_of, wanted};
 use super::query::Params;
+use super::transaction::transaction_command;
 use super::watch::watched;
 use crate::api::{CasRequest, ErrorBody};
 use crate::machine::{Command, Range};
@@ -24,7 +25,15 @@ pub fn range(uri: &str) -> Option<Result<(Range, bool), ErrorBody>> {
 
 /// Parses the prefix to watch, and the revision to start after.
 pub fn watch(uri: &str) -> Option<Result<(String, Option<u64>), ErrorBody>> {
-    parsed(uri, watched)
+    parsed(uri, |uri| watched(uri).map(|(prefix, after)| (prefix, after.map(|after| after.revision))))
+}
+
+/// Parses a transaction.
+///
+/// # Errors
+/// The error response that the client would get.
+pub fn transaction(bytes: &[u8]) -> Result<Command, ErrorBody> {
+    transaction_command(body(bytes)?).map_err(ApiError::body)
 }
 
 /// Parses a compare-and-set.

@@ -1,7 +1,8 @@
 //! `/v1/watch`: changes as server-sent events. All slow clients share one memory limit.
 //!
 //! The id of an event is the revision up to which the client then has all changes. A client that reconnects sends the last
-//! id that it has seen in the header `Last-Event-ID`, as browsers do, and continues there.
+//! id that it has seen in the header `Last-Event-ID`, as browsers do, and continues there. Within a revision with
+//! several changes, the id also counts those that were sent: `41-2` is two changes after revision 41.
 //!
 //! The name of a change event comes last. If an event has to be cut off in the middle, the server ends it with a name
 //! that no client knows, and with the id of the event before. Clients then ignore it, and read the next event as usual.
@@ -9,7 +10,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::fmt::{self, Write as _};
+use std::mem;
+use std::num::ParseIntError;
 use std::pin::Pin;
+use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,6 +22,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, Stream};
 use quorate_node::Node;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -28,7 +33,7 @@ use super::error::ApiError;
 use super::query::Params;
 use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
 use crate::access::AccessError;
-use crate::api::{Blob, PROGRESS_HEADER, Pair, WatchEvent};
+use crate::api::{Blob, PROGRESS_HEADER, Pair, TIMEOUT_HEADER, WatchEvent};
 use crate::budget::Buffer;
 use crate::machine::Readable;
 use crate::watch::{Change, WatchError, Watcher};
@@ -55,6 +60,13 @@ pub(super) struct Watches {
     unread: Arc<Unread>,
 }
 
+/// The id of an event: the client has all changes up to a revision, and some of the next revision that it watches.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct EventId {
+    pub(super) revision: u64,
+    further: usize,
+}
+
 /// Events that clients have not read yet.
 #[derive(Debug, Default)]
 struct Unread(Mutex<Pages>);
@@ -73,14 +85,14 @@ struct Page {
     number: u64,
     sent: usize,
     /// Where each event that was not sent completely ends in the text, and its id.
-    ends: VecDeque<(usize, u64)>,
+    ends: VecDeque<(usize, EventId)>,
 }
 
 /// The text of one or more events.
 #[derive(Debug, Default)]
 struct Text {
     text: String,
-    ends: VecDeque<(usize, u64)>,
+    ends: VecDeque<(usize, EventId)>,
 }
 
 /// Event stream of one watch.
@@ -90,7 +102,13 @@ struct Events {
     watcher: Watcher,
     page: Option<Page>,
     /// The id of the last event that was sent completely.
-    last_id: u64,
+    last_id: EventId,
+    /// Number of changes of the first revision that the client has from an earlier watch.
+    known: usize,
+    /// See [`needs_single_changes`].
+    is_single: bool,
+    /// Whether the page ends before a revision that such a client cannot follow.
+    is_blocked: bool,
     confirmed: Pin<Box<dyn Future<Output = bool> + Send>>,
     ended: bool,
     _place: OwnedSemaphorePermit,
@@ -114,18 +132,34 @@ pub(super) async fn watch(
     // Linearizable: the watch starts after every write acknowledged before, and not on a node that lost its cluster.
     let client = grant.clone();
     let start = move |state: &dyn Readable| {
-        let watcher = client.view(state)?.watch(&prefix, after)?;
-        Ok::<_, AccessError>((watcher, state.revision()))
+        let watch = || client.view(state)?.watch(&prefix, after.map(|after| after.revision));
+        Ok::<_, AccessError>((watch()?, watch()?, state.revision()))
     };
-    let (watcher, newest) = node.query(false, start).await??;
+    let (watcher, mut ahead, newest) = node.query(false, start).await??;
     watcher.check()?;
-    let last_id = watcher.revision();
-    if last_id > newest {
-        return Err(unknown_revision(last_id, newest));
+    let (known, is_single) = (after.map_or(0, |after| after.further), needs_single_changes(&headers));
+    let last_id = EventId { revision: watcher.revision(), further: known };
+    if last_id.revision > newest {
+        return Err(unknown_revision(last_id.revision, newest));
+    }
+    if is_single && ahead.next().now_or_never().transpose()?.is_some_and(|changes| singles(&changes) == 0) {
+        return Err(several_changes());
     }
     let page = Some(app.watches.unread.keep(Text::of_start(last_id)));
     let confirmed = confirm(Node::clone(&app.node));
-    let events = Events { app, grant, watcher, page, last_id, confirmed, ended: false, _place: place };
+    let events = Events {
+        app,
+        grant,
+        watcher,
+        page,
+        last_id,
+        known,
+        is_single,
+        is_blocked: false,
+        confirmed,
+        ended: false,
+        _place: place,
+    };
     let headers = [
         (header::CONTENT_TYPE.as_str(), "text/event-stream".to_owned()),
         (PROGRESS_HEADER, PROGRESS_PERIOD.as_millis().to_string()),
@@ -142,8 +176,29 @@ fn unknown_revision(after: u64, newest: u64) -> ApiError {
     ApiError::new(StatusCode::GONE, "dropped", error)
 }
 
+/// Whether this is the Rust client of a version without transactions, which sends a timeout and no user agent. It ignores ids,
+/// and resumes after the revision of its last change. So a connection that breaks within a revision would lose the rest unnoticed.
+fn needs_single_changes(headers: &HeaderMap) -> bool {
+    headers.contains_key(TIMEOUT_HEADER) && !headers.contains_key(header::USER_AGENT)
+}
+
+/// The number of changes before the first revision that has several.
+fn singles(changes: &[Change]) -> usize {
+    revisions(changes).take_while(|changes| changes.len() == 1).count()
+}
+
+fn revisions(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
+    changes.chunk_by(|one, next| one.revision == next.revision)
+}
+
+fn several_changes() -> ApiError {
+    let error = "the next revision has several changes, which this client cannot follow: read the range again, and watch from \
+                 its revision; a newer client, or one that sends a user-agent, gets such changes";
+    ApiError::new(StatusCode::GONE, "dropped", error)
+}
+
 /// The id of the last event that the client has seen, if it reconnects.
-fn last_event(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+fn last_event(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
     let Some(value) = headers.get(LAST_EVENT_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
     let id = value.to_str().ok().and_then(|value| value.trim().parse().ok());
     id.map(Some).ok_or_else(|| {
@@ -151,11 +206,13 @@ fn last_event(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     })
 }
 
-/// Parses the prefix to watch, and the revision to start after.
-pub(super) fn watched(uri: &Uri) -> Result<(String, Option<u64>), ApiError> {
+/// Parses the prefix to watch, and the revision or the event to start after.
+pub(super) fn watched(uri: &Uri) -> Result<(String, Option<EventId>), ApiError> {
     let mut params = Params::of(uri)?;
     let prefix = params.take("prefix").unwrap_or_default();
-    let after = params.number("after")?;
+    let invalid =
+        |text| ApiError::invalid(format!("after is {text:?}: give a whole number, or the id of an event"));
+    let after = params.take("after").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
     params.finish()?;
     Ok((prefix, after))
 }
@@ -198,13 +255,20 @@ impl Events {
             if self.ended {
                 return None;
             }
+            if self.is_blocked {
+                return Some(self.end(several_changes()));
+            }
             let text = tokio::select! {
                 biased;
                 () = closed(self.app.closing.clone()) => return Some(self.end(WatchError::Stopped)),
                 error = self.app.authorizer.revoked(&self.grant) => return Some(self.end(error)),
                 _ = self.app.node.stopped() => return Some(self.end(WatchError::Stopped)),
                 changes = self.watcher.next() => match changes {
-                    Ok(changes) => Text::of_changes(changes),
+                    Ok(changes) => {
+                        let count = if self.is_single { singles(&changes) } else { changes.len() };
+                        self.is_blocked = count < changes.len();
+                        Text::of_changes(changes.get(..count).unwrap_or_default(), mem::take(&mut self.known))
+                    }
                     Err(error) => return Some(self.end(error)),
                 },
                 is_confirmed = &mut self.confirmed => {
@@ -212,7 +276,7 @@ impl Events {
                     if !is_confirmed {
                         continue;
                     }
-                    Text::of_progress(self.watcher.revision())
+                    Text::of_progress(EventId { revision: self.watcher.revision(), further: self.known })
                 }
             };
             self.page = Some(self.app.watches.unread.keep(text));
@@ -229,8 +293,26 @@ impl Events {
 }
 
 /// Ends an event that may have been cut off, so that clients ignore it and its id.
-fn cut(last_id: u64) -> String {
+fn cut(last_id: EventId) -> String {
     format!("\nevent: cut\nid: {last_id}\n\n")
+}
+
+impl FromStr for EventId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        let (revision, further) = text.split_once('-').unwrap_or((text, "0"));
+        Ok(Self { revision: revision.parse()?, further: further.parse()? })
+    }
+}
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self { revision, further: 0 } => write!(f, "{revision}"),
+            Self { revision, further } => write!(f, "{revision}-{further}"),
+        }
+    }
 }
 
 impl Default for Watches {
@@ -284,7 +366,7 @@ impl Page {
     }
 
     /// The id of the last event that was completed since the last call.
-    fn last_id(&mut self) -> Option<u64> {
+    fn last_id(&mut self) -> Option<EventId> {
         // If only the last line break is missing, that of `cut` completes the event.
         let sent = self.sent.saturating_add(1);
         let unsent = self.ends.partition_point(|(end, _)| *end <= sent);
@@ -302,38 +384,46 @@ impl Drop for Page {
 }
 
 impl Text {
-    fn of_changes(changes: Vec<Change>) -> Self {
+    /// The events for whole revisions, without the first `known` changes of the first one.
+    fn of_changes(changes: &[Change], mut known: usize) -> Self {
         let mut text = Self::default();
-        for Change { key, value, revision } in changes {
-            let key = key.to_string();
-            let event = match value {
-                Some(bytes) => WatchEvent::Put(Pair { key, value: Blob::from(&*bytes), revision }),
-                None => WatchEvent::Delete { key, revision },
-            };
-            let data = serde_json::to_string(&event).unwrap_or_else(|error| error.to_string());
-            text.add(format_args!("data: {data}\nid: {revision}\nevent: change\n\n"), revision);
+        for changes in revisions(changes) {
+            for (number, change) in (1..).zip(changes).skip(mem::take(&mut known)) {
+                let (key, revision) = (change.key.to_string(), change.revision);
+                let id = match number == changes.len() {
+                    true => EventId { revision, further: 0 },
+                    false => EventId { revision: revision.saturating_sub(1), further: number },
+                };
+                let event = match &change.value {
+                    Some(bytes) => WatchEvent::Put(Pair { key, value: Blob::from(&**bytes), revision }),
+                    None => WatchEvent::Delete { key, revision },
+                };
+                let data = serde_json::to_string(&event).unwrap_or_else(|error| error.to_string());
+                text.add(format_args!("data: {data}\nid: {id}\nevent: change\n\n"), id);
+            }
         }
         text
     }
 
-    /// The first event, and one that has its revision as an id: a client may lose its connection before the first change.
-    fn of_start(revision: u64) -> Self {
-        let mut text = Self { text: format!("event: start\ndata: {revision}\n\n"), ends: VecDeque::new() };
-        text.add_progress(revision);
+    /// The first event, and one that has an id: a client may lose its connection before the first change.
+    fn of_start(id: EventId) -> Self {
+        let mut text =
+            Self { text: format!("event: start\ndata: {}\n\n", id.revision), ends: VecDeque::new() };
+        text.add_progress(id);
         text
     }
 
-    fn of_progress(revision: u64) -> Self {
+    fn of_progress(id: EventId) -> Self {
         let mut text = Self::default();
-        text.add_progress(revision);
+        text.add_progress(id);
         text
     }
 
-    fn add_progress(&mut self, revision: u64) {
-        self.add(format_args!("id: {revision}\nevent: progress\ndata: {revision}\n\n"), revision);
+    fn add_progress(&mut self, id: EventId) {
+        self.add(format_args!("id: {id}\nevent: progress\ndata: {}\n\n", id.revision), id);
     }
 
-    fn add(&mut self, event: fmt::Arguments<'_>, id: u64) {
+    fn add(&mut self, event: fmt::Arguments<'_>, id: EventId) {
         // Writing to a string does not fail.
         let _ = self.text.write_fmt(event);
         self.ends.push_back((self.text.len(), id));
@@ -392,11 +482,12 @@ mod tests {
         for moved in 0..200 {
             let changes =
                 (101..300).map(|revision| change(revision, if revision == 101 { moved } else { 10 }));
-            let mut page = unread.keep(Text::of_changes(changes.collect()));
+            let mut page = unread.keep(Text::of_changes(&changes.collect::<Vec<_>>(), 0));
             let piece = page.piece().unwrap().unwrap();
             let last_id = page.last_id().unwrap();
             let piece = std::str::from_utf8(&piece).unwrap();
             let (changes, reconnects) = browse(&format!("{piece}{}", cut(last_id)));
+            let last_id = last_id.revision;
             assert_eq!((changes.last().copied(), reconnects), (Some(last_id), Some(last_id)), "{moved}");
             assert!(changes.is_sorted() && changes.len() as u64 == last_id - 100);
             let is_complete = piece.ends_with("\n\n");

@@ -96,6 +96,19 @@ async fn responses_have_the_fields_that_are_described() {
         let (_, value) = server.json(method, path, body).await;
         compare(&document, &document["components"]["schemas"][name], &value, name);
     }
+    let (_, granted) = server.post("/v1/leases", json!({"ttl_ms": 3_600_000})).await;
+    let lease = format!("/v1/leases/{}", granted["id"]);
+    let put = json!({"put": {"key": "d", "value": {"text": "1"}, "lease": granted["id"]}});
+    let transaction = json!({"expect": [{"key": "d", "expect": "absent"}], "writes": [put]});
+    for (name, value) in [
+        ("TransactionRequest", transaction.clone()),
+        ("Transacted", server.post("/v1/transaction", transaction).await.1),
+        ("LeaseInfo", server.json(Method::GET, &lease, "").await.1),
+        ("PrefixDeleted", server.post("/v1/delete-prefix", json!({"prefix": "d"})).await.1),
+        ("LeaseGranted", granted),
+    ] {
+        compare(&document, &document["components"]["schemas"][name], &value, name);
+    }
     server.stop().await;
 }
 

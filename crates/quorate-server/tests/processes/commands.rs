@@ -47,6 +47,43 @@ async fn a_value_comes_from_standard_input_up_to_its_limit() {
 }
 
 #[tokio::test]
+async fn transactions_and_prefixes_work_from_a_shell_and_a_dump_has_no_key_that_expires() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    let text = r#"{"expect": [{"key": "a/1", "expect": "absent"}],
+        "writes": [{"put": {"key": "a/1", "value": {"text": "1"}}}, {"put": {"key": "a/2", "value": {"text": "2"}, "ttl_ms": 3600000}}]}"#;
+    for (input, code) in [(text, 0), (text, 4), ("secret", 2)] {
+        let output = fed(server, &["transaction", "-"], input.into()).await;
+        assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
+    }
+    let dump = server.quorate(&["dump"]).await;
+    assert_eq!(serde_json::from_slice::<Value>(&dump.stdout).unwrap()["key"], "a/1");
+    assert!(stderr(&dump).contains("keys that expire are left out: 1"), "{}", stderr(&dump));
+    assert_eq!(json(server, &["delete", "--prefix", "a/"]).await["deleted"], 2);
+    server.fails(4, &["lease", "renew", "1"]).await;
+    server.fails(4, &["put", "a", "1", "--lease", "1"]).await;
+}
+
+#[tokio::test]
+async fn a_program_runs_only_while_it_has_the_lock() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    let lock = |script| ["lock", "l", "--ttl", "3600", "--", "sh", "-c", script];
+    assert!(server.fails(1, &lock("exit 3")).await.contains("exit status: 3"));
+    let mut holder = command(server, &lock("echo $QUORATE_LOCK_REVISION; exec cat"));
+    let mut holder = holder.stdin(Stdio::piped()).spawn().unwrap();
+    let (_input, mut lines) = (holder.stdin.take(), BufReader::new(holder.stdout.take().unwrap()).lines());
+    let token = lines.next_line().await.unwrap().unwrap();
+    assert_eq!(json(server, &["get", "l"]).await["revision"].to_string(), token);
+    server.ok(&["delete", "l"]).await;
+    let ended = tokio::time::timeout(LONG, holder.wait_with_output()).await.expect("it hangs").unwrap();
+    assert!(stderr(&ended).contains("the lock was lost, so sh was killed"), "{}", stderr(&ended));
+    assert_eq!(lines.next_line().await.unwrap(), None);
+    server.ok(&lock("true")).await;
+    server.fails(4, &["get", "l"]).await;
+}
+
+#[tokio::test]
 async fn every_answer_is_there_as_json() {
     let cluster = Cluster::of(1).await;
     let server = &cluster.servers[0];

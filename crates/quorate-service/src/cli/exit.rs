@@ -103,7 +103,11 @@ impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         match &error {
             ClientError::Refused(body) => {
-                let exit = if body.code == "mismatch" { Exit::NotFound } else { Exit::Failed };
+                let exit = if ["mismatch", "no_lease"].contains(&&*body.code) {
+                    Exit::NotFound
+                } else {
+                    Exit::Failed
+                };
                 Self::new(exit, &body.code, &error)
             }
             ClientError::NotAccepted { .. } => Self::new(Exit::NotAccepted, "not_accepted", error),

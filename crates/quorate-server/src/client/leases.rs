@@ -1,0 +1,105 @@
+//! Requests for transactions, deletions by prefix, keys that expire, and leases.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use serde::de::DeserializeOwned;
+
+use super::{Call, Client, ClientError, Kind};
+use crate::api::{Done, Written};
+use crate::machine::Expiry;
+use crate::requests::{
+    LeaseGranted, LeaseInfo, LeaseRequest, PrefixDeleted, PrefixRequest, Transacted, TransactionRequest,
+};
+
+impl Client {
+    /// Applies all writes at one revision, if all comparisons hold.
+    ///
+    /// # Errors
+    ///
+    /// As [`put_expiring`](Self::put_expiring). [`ClientError::Refused`] has the code `mismatch` if a comparison does not hold.
+    pub async fn transaction(&self, request: &TransactionRequest) -> Result<Transacted, ClientError> {
+        self.post("/v1/transaction", request, Kind::Write, None).await
+    }
+
+    /// Deletes the keys with a prefix at one revision, up to [a limit](crate::machine::PREFIX_KEYS_MAX). Repeat the call while the
+    /// response says that there are more.
+    ///
+    /// # Errors
+    ///
+    /// As [`put`](Self::put). An empty prefix is refused.
+    pub async fn delete_prefix(&self, prefix: &str) -> Result<PrefixDeleted, ClientError> {
+        self.post("/v1/delete-prefix", &PrefixRequest { prefix: prefix.to_owned() }, Kind::Write, None).await
+    }
+
+    /// Sets a key that is deleted after a time, or when a lease ends.
+    ///
+    /// # Errors
+    ///
+    /// As [`put`](Self::put). [`ClientError::Refused`] has the code `no_lease` if the lease has ended.
+    pub async fn put_expiring(
+        &self,
+        key: &str,
+        value: Bytes,
+        expiry: Expiry,
+    ) -> Result<Written, ClientError> {
+        let (name, number) = match expiry {
+            Expiry::AfterMs(ms) => ("ttl_ms", ms.to_string()),
+            Expiry::Lease(id) => ("lease", id.to_string()),
+        };
+        let (query, body) = (vec![("key", key), (name, &number)], Some((value, "application/octet-stream")));
+        self.json(&Call { method: Method::PUT, path: "/v1/kv", query, body, kind: Kind::Write }, None).await
+    }
+
+    /// Creates a lease that ends after `ttl`, unless it is renewed. Returns its id. [`keep_lease`](Self::keep_lease) also renews it.
+    ///
+    /// # Errors
+    ///
+    /// As [`put`](Self::put).
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<u64, ClientError> {
+        let request = LeaseRequest { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX), prefix: None };
+        let LeaseGranted { id, .. } = self.post("/v1/leases", &request, Kind::Write, None).await?;
+        Ok(id)
+    }
+
+    /// Starts the time to live of a lease again. Returns `false` if the lease has ended.
+    ///
+    /// # Errors
+    ///
+    /// As [`put`](Self::put).
+    pub async fn renew_lease(&self, id: u64) -> Result<bool, ClientError> {
+        Ok(self.of_lease::<Done>(Method::POST, &format!("/v1/leases/{id}/renew")).await?.is_some())
+    }
+
+    /// Ends a lease, and deletes its keys. Returns `false` if the lease had ended before.
+    ///
+    /// # Errors
+    ///
+    /// As [`put`](Self::put).
+    pub async fn revoke_lease(&self, id: u64) -> Result<bool, ClientError> {
+        Ok(self.of_lease::<Done>(Method::DELETE, &format!("/v1/leases/{id}")).await?.is_some())
+    }
+
+    /// Returns a lease and its keys, unless it has ended.
+    ///
+    /// # Errors
+    ///
+    /// As [`get`](Self::get).
+    pub async fn lease(&self, id: u64) -> Result<Option<LeaseInfo>, ClientError> {
+        self.of_lease(Method::GET, &format!("/v1/leases/{id}")).await
+    }
+
+    /// Sends a request without a body. Returns `None` if the lease has ended.
+    async fn of_lease<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> Result<Option<T>, ClientError> {
+        let kind = if method == Method::GET { Kind::Read } else { Kind::Write };
+        match self.json(&Call { method, path, query: Vec::new(), body: None, kind }, None).await {
+            Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(None),
+            other => other.map(Some),
+        }
+    }
+}

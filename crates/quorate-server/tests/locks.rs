@@ -1,0 +1,186 @@
+//! Locks and expiry, with servers and clients on simulated machines. Node 1 has its state in memory, the others on disk.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_node::testing::{Process, World};
+use quorate_node::{MemberKind, MemberStatus};
+use quorate_server::api::{TransactionRequest, WatchEvent};
+use quorate_server::cli::simulated::{self, Console};
+use quorate_server::client::{Client, ClientError, Consistency, Lock};
+use quorate_server::machine::{Expect, Expiry};
+use tokio::sync::{mpsc, oneshot};
+
+const TTL: Duration = Duration::from_secs(6);
+
+/// Time in which the cluster has deleted what is overdue, and told its watches.
+const SOON: Duration = Duration::from_millis(500);
+
+/// The machine of the client that holds a lock first.
+const HOLDER: [u8; 4] = [10, 0, 0, 9];
+
+struct Cluster {
+    nodes: Vec<Process>,
+    client: Client,
+    world: World,
+}
+
+fn client() -> Client {
+    Client::new((1..=3).map(|id| format!("10.0.0.{id}:7400")), Duration::from_secs(30))
+}
+
+impl Cluster {
+    fn start(seed: u64) -> Self {
+        let mut cluster = Self { nodes: Vec::new(), client: client(), world: World::new(seed) };
+        cluster.nodes = (1..=3)
+            .map(|id| cluster.serve(id, if id == 1 { "--init" } else { "--join 10.0.0.1:7500" }))
+            .collect();
+        let voters = |members: Vec<MemberStatus>| {
+            members.iter().filter(|member| member.kind == MemberKind::Voter).count()
+        };
+        while voters(cluster.world.block_on(cluster.client.status(true)).unwrap().members.members) < 3 {
+            cluster.pass(SOON);
+        }
+        cluster
+    }
+
+    fn serve(&self, id: u8, flags: &str) -> Process {
+        let state = if id == 1 { "memory" } else { "disk" };
+        let addresses = format!("--listen 10.0.0.{id}:7400 --peer-listen 10.0.0.{id}:7500 --insecure-peers");
+        let process = self.world.machine([10, 0, 0, id]).start();
+        drop(
+            process
+                .run(command(&format!("serve --id {id} --data /data --state {state} {addresses} {flags}"))),
+        );
+        process
+    }
+
+    fn pass(&self, time: Duration) {
+        self.world.block_on(World::pass(time));
+    }
+
+    /// Takes the lock in a process of its own.
+    fn hold(&self) -> (Process, Arc<Lock>) {
+        let process = self.world.machine(HOLDER).start();
+        let lock = process.run(async { Arc::new(client().lock("lock", b"first", TTL).await.unwrap()) });
+        (process, self.world.block_on(lock).unwrap())
+    }
+
+    fn has(&self, key: &str) -> bool {
+        self.world.block_on(self.client.get(key, Consistency::Linearizable)).unwrap().is_some()
+    }
+}
+
+/// Runs `quorate`, which must succeed. Returns what it has printed.
+fn command(line: &str) -> impl Future<Output = String> + Send + use<> {
+    let ((stop, terminate), (hang_up, hangups)) = (oneshot::channel(), mpsc::unbounded_channel());
+    let printed = Arc::new(Mutex::new(String::new()));
+    let shared = printed.clone();
+    let print =
+        Box::new(move |_, bytes: &[u8]| shared.lock().unwrap().push_str(&String::from_utf8_lossy(bytes)));
+    let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+    let main = simulated::main(&arguments, Console { print, terminate, hangups });
+    async move {
+        let (code, _signals) = (main.await, (stop, hang_up));
+        let printed = printed.lock().unwrap().clone();
+        assert_eq!(code, 0, "{printed}");
+        printed
+    }
+}
+
+#[test]
+fn a_lock_outlasts_the_leader_and_is_free_when_its_holder_has_died() {
+    let cluster = Cluster::start(1);
+    let (Cluster { world, client, .. }, (holder, first)) = (&cluster, cluster.hold());
+    cluster.nodes[0].halt();
+    cluster.pass(2 * TTL);
+    cluster.nodes[0].resume();
+    assert!(world.block_on(client.try_lock("lock", b"second", TTL)).unwrap().is_none());
+
+    holder.kill();
+    let died = world.elapsed();
+    let second = world.block_on(client.lock("lock", b"second", TTL)).unwrap();
+    let waited = world.elapsed() - died;
+    assert!(TTL / 2 < waited && waited < TTL + SOON, "{waited:?}");
+    assert!(second.revision() > first.revision());
+    let fenced = |lock: &Lock| {
+        let write =
+            TransactionRequest::default().expect("lock", &Expect::Revision(lock.revision())).put("a", b"1");
+        world.block_on(client.transaction(&write))
+    };
+    assert!(matches!(fenced(&first), Err(ClientError::Refused(body)) if body.code == "mismatch"));
+    fenced(&second).unwrap();
+    world.block_on(second.release()).unwrap();
+    assert!(!cluster.has("lock"));
+}
+
+#[test]
+fn a_holder_learns_of_its_loss_before_another_client_gets_the_lock() {
+    let cluster = Cluster::start(2);
+    let (Cluster { world, client, .. }, (holder, first)) = (&cluster, cluster.hold());
+    cluster.pass(TTL / 2);
+    (1..=3).for_each(|id| world.cut(HOLDER, [10, 0, 0, id]));
+    let lost = holder.run(async move { (first.lost().await, first.lease().is_lost()) });
+    assert_eq!(world.block_on(lost), Some(((), true)));
+    assert!(cluster.has("lock"));
+
+    // An operator takes the lock from the next holder, whose lease goes on.
+    let second = world.block_on(client.lock("lock", b"second", TTL)).unwrap();
+    world.block_on(async {
+        client.put("lock/other", "1".into()).await.unwrap();
+        assert!(tokio::time::timeout(SOON, second.lost()).await.is_err());
+        client.put("lock", "operator".into()).await.unwrap();
+        tokio::time::timeout(SOON, second.lost()).await.unwrap();
+        assert!(!second.lease().is_lost());
+        second.release().await.unwrap();
+    });
+    assert!(cluster.has("lock"));
+}
+
+#[test]
+fn keys_expire_on_time_after_a_power_failure_of_all_nodes() {
+    let mut cluster = Cluster::start(3);
+    let run = |line: &str| cluster.world.block_on(command(&format!("-s 10.0.0.2:7400 {line}")));
+    let begun = cluster.world.elapsed();
+    let lease = run("lease grant 12");
+    run(&format!("put a 1 --lease {lease}"));
+    run(&format!("cas b 1 --absent --lease {lease}"));
+    assert!(run(&format!("lease show {lease}")).ends_with("of 12 seconds left; keys: 2\na\nb\n"));
+    run("put short 1 --ttl 2");
+    (1..=2).for_each(|id| drop(cluster.world.block_on(command(&format!("-s 10.0.0.{id}:7400 snapshot")))));
+    (1..=3).for_each(|id| cluster.world.machine([10, 0, 0, id]).fail_power());
+    cluster.pass(Duration::from_secs(3));
+    cluster.nodes = (1..=3).map(|id| cluster.serve(id, "")).collect();
+    assert!(cluster.has("a"));
+    cluster.pass(2 * SOON);
+    assert!(!cluster.has("short"));
+
+    let clients = [1, 2, 3].map(|id| cluster.client.pinned(&format!("10.0.0.{id}:7400")));
+    let mut watches = clients.map(|client| client.watch("", None));
+    watches.iter_mut().for_each(|watch| cluster.world.block_on(watch.started()).unwrap());
+    let seen = watches.map(|mut watch| [(); 2].map(|()| cluster.world.block_on(watch.next()).unwrap()));
+    let deleted =
+        ["a", "b"].map(|key| WatchEvent::Delete { key: key.into(), revision: seen[0][0].revision() });
+    assert!(seen.iter().all(|seen| *seen == deleted), "{seen:?}");
+    let lasted = (cluster.world.elapsed() - begun).as_secs_f64();
+    assert!((11.8..13.0).contains(&lasted), "{lasted}");
+}
+
+#[test]
+fn a_key_of_a_backup_still_expires() {
+    let cluster = Cluster::start(4);
+    let expiry = Expiry::AfterMs(TTL.as_millis() as u64);
+    cluster.world.block_on(cluster.client.put_expiring("a", "1".into(), expiry)).unwrap();
+    let operator = cluster.world.machine([10, 0, 0, 4]).start();
+    for line in
+        ["-s 10.0.0.1:7400 backup --to /backup", "restore --from /backup --id 4 --data /data --state disk"]
+    {
+        cluster.world.block_on(operator.run(command(line))).unwrap();
+    }
+    cluster.nodes.iter().for_each(Process::kill);
+    let nodes = vec![cluster.serve(4, "")];
+    let restored = Cluster { nodes, client: cluster.client.pinned("10.0.0.4:7400"), world: cluster.world };
+    assert!(restored.has("a"));
+    restored.pass(TTL + SOON);
+    assert!(!restored.has("a"));
+}
