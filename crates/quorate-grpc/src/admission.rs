@@ -72,7 +72,7 @@ impl Admission {
     ) -> Self {
         Self {
             identity,
-            boot: rand::random(),
+            boot: crate::backoff::random_id(),
             roster,
             protocol,
             message_size_max,

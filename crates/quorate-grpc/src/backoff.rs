@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use rand::RngExt as _;
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
 
 /// Delays that double from `min` to `max`. Each is shortened at random by up to half, so that nodes that lost a peer at
 /// the same moment do not reconnect at the same moment.
@@ -21,8 +22,13 @@ pub(crate) fn delay_after(failures: u32, min: Duration, max: Duration) -> Durati
     jittered(min.saturating_mul(1 << doublings).min(max))
 }
 
+/// A number that no other process draws. In a simulation, it follows from the seed.
+pub(crate) fn random_id() -> u128 {
+    (u128::from(TokioRuntime::random_u64()) << 64) | u128::from(TokioRuntime::random_u64())
+}
+
 fn jittered(whole: Duration) -> Duration {
-    whole.mul_f64(rand::rng().random_range(0.5..=1.0))
+    whole.mul_f64(1.0 - f64::from(TokioRuntime::random_u64() as u32) / f64::from(u32::MAX) / 2.0)
 }
 
 #[cfg(test)]

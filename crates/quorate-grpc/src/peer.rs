@@ -225,9 +225,10 @@ impl Peer {
             peer.finish_dial(kind, &result);
             result
         };
-        let dial = dial.boxed().shared();
+        // Only the task holds the peer. If the lane did, a runtime that ends during the attempt would never free the node's state.
+        let ended = self.connect_error("this node is shutting down");
+        let dial = TokioRuntime::spawn(dial).map(|result| result.unwrap_or(Err(ended))).boxed().shared();
         *lane = Lane::Dialing(dial.clone());
-        TokioRuntime::spawn(dial.clone());
         Ok(dial)
     }
 

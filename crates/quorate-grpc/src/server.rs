@@ -86,6 +86,7 @@ impl Transport {
             .serve_with_incoming(admitted_stream);
         let mut serving = pin!(serving);
         let ended = tokio::select! {
+            biased;
             () = shutdown => Ok(()),
             () = accept_all(self, incoming, admitted) => {
                 Err(io::Error::new(io::ErrorKind::BrokenPipe, "no more connections can arrive"))

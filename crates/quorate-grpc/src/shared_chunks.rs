@@ -85,7 +85,7 @@ impl<S: SnapshotSource> Own<S> {
     /// Nothing yet, to be compared with a snapshot of `length` bytes.
     pub(crate) fn new(length: u64) -> Self {
         let mean = to_usize(length.div_ceil(CHUNKS_USUAL)).clamp(MEAN_MIN, MEAN_MAX);
-        Self { key: rand::random(), mean, state: None, unfinished: Vec::new() }
+        Self { key: crate::backoff::random_id().to_le_bytes(), mean, state: None, unfinished: Vec::new() }
     }
 
     /// As [`new`](Self::new), with the state of the receiver. Reads all of it. Blocks.

@@ -1,7 +1,7 @@
 //! Receives snapshots: first into a partial file per sender, which an interrupted transfer resumes, then into the state
 //! machine, for as long as that takes.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use quorate::impls::TokioRuntime;
 use quorate::storage::{Snapshot, SnapshotMeta};
 use quorate::type_config::alias::{CommittedLeaderIdOf, SnapshotMetaOf, VoteOf};
 use quorate::vote::RaftVote as _;
-use tokio::sync::{mpsc, watch};
+use quorate::watch;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
 
@@ -44,7 +45,7 @@ pub(crate) struct Inbox<C: RaftTypeConfig, P, F: SnapshotFiles> {
     raft: Arc<P>,
     files: Arc<F>,
     /// With the latest vote of each sender.
-    slots: Mutex<HashMap<String, (VoteOf<C>, Arc<Slot<F>>)>>,
+    slots: Mutex<BTreeMap<String, (VoteOf<C>, Arc<Slot<F>>)>>,
 }
 
 /// The incoming snapshot of one sender. The newest transfer takes over: an older one, which may hang on a dead
@@ -332,7 +333,7 @@ where
                     Err(fatal) => Err(TransportError::Stopped { message: fatal.to_string() }),
                 }
             };
-            let _ = sender.send(Some(install.await));
+            sender.send_replace(Some(install.await));
         });
         Ok(outcome)
     }

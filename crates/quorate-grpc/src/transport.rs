@@ -1,6 +1,6 @@
 //! [`Transport`]: the connections of one node, and its calls to others.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub struct Transport {
 
 /// The nodes that this one connects to, by their ids.
 #[derive(Default)]
-pub(crate) struct Peers(Mutex<HashMap<String, Arc<Peer>>>);
+pub(crate) struct Peers(Mutex<BTreeMap<String, Arc<Peer>>>);
 
 impl Transport {
     /// Creates the transport of the node `identity`, over plain TCP.
@@ -187,7 +187,7 @@ impl Peers {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<String, Arc<Peer>>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Arc<Peer>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -33,8 +33,9 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::watch;
 use quorate_grpc::{Incoming, Transport};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use self::answers::{Answers, Reporter};
 use self::backups::Backups;
@@ -287,6 +288,7 @@ impl Group {
     async fn supervise(&self, mut handles: watch::Receiver<()>) {
         let life = self.replica.life();
         life.stop(tokio::select! {
+            biased;
             reason = life.stopping() => reason,
             // Nothing is ever sent. The channel closes when the last handle is dropped.
             _ = handles.changed() => StopReason::Shutdown,

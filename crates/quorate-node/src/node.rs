@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::sessions::RequestId;
-use tokio::sync::watch;
+use quorate::watch;
 
 use crate::disk::backup::{Backup, BackupError, BackupInfo};
 use crate::engine::Engine;

@@ -41,6 +41,7 @@ pub(crate) async fn brings(work: impl Future<Output = ()>, condition: impl Fn() 
     World::pass(Duration::from_secs(5)).await;
     assert!(!condition(), "it holds without the work");
     tokio::select! {
+        biased;
         () = work => {}
         () = until(&condition) => {}
     }

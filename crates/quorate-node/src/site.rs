@@ -21,7 +21,7 @@ pub(crate) mod simulated;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use futures_util::stream::BoxStream;
@@ -70,6 +70,11 @@ impl Site {
     /// A random number that no other machine draws.
     pub fn random_id(&self) -> u128 {
         (u128::from(self.random()) << 64) | u128::from(self.random())
+    }
+
+    /// The interval of a background check on this machine. A simulation may stretch it, so that its time passes at less cost.
+    pub(crate) fn paced(&self, interval: Duration) -> Duration {
+        interval.saturating_mul(self.0.pace())
     }
 
     /// Runs work that waits for the disk, or takes long. Fails if the work panics.

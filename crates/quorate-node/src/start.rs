@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::storage::RaftLogStorage as _;
+use quorate::watch;
 use quorate::{Config, SnapshotPolicy, StepDownPolicy};
 use quorate_grpc::{Transport, TransportOptions};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::disk::identity::Identity;
@@ -151,6 +151,8 @@ fn transport(
     roster: NodeRoster,
     security: &Security,
 ) -> Transport {
+    let usual = TransportOptions::default();
+    let keep_alive_interval = options.site.paced(usual.keep_alive_interval);
     Transport::with_connector(
         quorate_grpc::Identity {
             node_id: options.id.to_string(),
@@ -159,7 +161,7 @@ fn transport(
             address: member.peer_addr.clone(),
         },
         Arc::new(roster),
-        TransportOptions { connections_max: PEER_CONNECTIONS_MAX, ..TransportOptions::default() },
+        TransportOptions { connections_max: PEER_CONNECTIONS_MAX, keep_alive_interval, ..usual },
         security.connector(),
     )
 }

@@ -22,4 +22,5 @@ mod repair;
 mod simulated;
 mod simulated_site;
 mod space;
+mod test_cluster;
 mod tls;

@@ -27,6 +27,8 @@ use quorate_rt::{
 };
 use tokio::{sync, task, time};
 
+#[doc(hidden)]
+pub mod ordered_watch;
 mod watch;
 
 pub use watch::{TokioWatch, TokioWatchReceiver, TokioWatchRef, TokioWatchSender};
@@ -106,6 +108,10 @@ impl AsyncRuntime for TokioRuntime {
         rand::rng()
     }
 
+    fn random_u64() -> u64 {
+        RANDOM.get().map_or_else(rand::random, |random| random())
+    }
+
     /// # Panics
     ///
     /// If the operating system cannot provide the threads or the event queue.
@@ -149,6 +155,7 @@ type SpawnWork = fn(Work) -> task::JoinHandle<Box<dyn Any + Send>>;
 
 thread_local! {
     static BLOCKING: Cell<SpawnWork> = const { Cell::new(task::spawn_blocking) };
+    static RANDOM: Cell<Option<fn() -> u64>> = const { Cell::new(None) };
 }
 
 impl TokioRuntime {
@@ -156,6 +163,12 @@ impl TokioRuntime {
     #[doc(hidden)]
     pub fn replace_spawn_blocking(spawn: SpawnWork) -> SpawnWork {
         BLOCKING.replace(spawn)
+    }
+
+    /// Replaces the source of this thread's random numbers, and returns the previous one. `None` is the system's. For simulators.
+    #[doc(hidden)]
+    pub fn replace_random(random: Option<fn() -> u64>) -> Option<fn() -> u64> {
+        RANDOM.replace(random)
     }
 }
 

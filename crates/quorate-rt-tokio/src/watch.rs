@@ -11,7 +11,8 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use quorate_rt::watch::SendError;
 use quorate_rt::{OptionalSend, OptionalSync, RecvError, Watch, WatchReceiver, WatchSender};
-use tokio::sync::watch;
+
+use crate::ordered_watch as watch;
 
 /// Channels of tokio that keep only the latest value.
 pub struct TokioWatch;
@@ -72,7 +73,7 @@ impl Drop for View<'_> {
 }
 
 impl<'a, T> TokioWatchRef<'a, T> {
-    fn new(value: &watch::Ref<'_, Arc<T>>, views: &'a Views) -> Self {
+    fn new(value: &tokio::sync::watch::Ref<'_, Arc<T>>, views: &'a Views) -> Self {
         Self { value: Arc::clone(value), changed: value.has_changed(), _view: View(views) }
     }
 

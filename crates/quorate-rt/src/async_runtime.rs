@@ -80,6 +80,12 @@ pub trait AsyncRuntime: Debug + 'static {
     /// A random number generator for immediate use. Do not store it.
     fn thread_rng() -> Self::ThreadLocalRng;
 
+    /// A number from [`thread_rng`](Self::thread_rng), unless a simulator has replaced that.
+    #[doc(hidden)]
+    fn random_u64() -> u64 {
+        rand::Rng::next_u64(&mut Self::thread_rng())
+    }
+
     /// Creates a runtime with `threads` worker threads.
     fn new(threads: usize) -> Self;
 

@@ -49,6 +49,9 @@ pub use quorate_macros as openraft_macros;
 pub use quorate_macros::add_async_trait;
 pub use quorate_rt::{AsyncRuntime, Instant, WatchSender};
 #[cfg(feature = "tokio-rt")]
+#[doc(hidden)]
+pub use quorate_rt_tokio::ordered_watch as watch;
+#[cfg(feature = "tokio-rt")]
 #[deprecated(note = "depend on `quorate-rt-tokio`")]
 pub use quorate_rt_tokio::{TokioInstant, TokioRuntime};
 

@@ -201,10 +201,15 @@ fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// A folder that is removed at the end.
-struct Temporary(PathBuf);
+pub(crate) struct Temporary(PathBuf);
 
 impl Temporary {
-    fn new() -> io::Result<Self> {
+    #[cfg(feature = "testing")]
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn new() -> io::Result<Self> {
         let folder = std::env::temp_dir().join(format!("quorate-check-{:032x}", rand::random::<u128>()));
         fs::create_dir(&folder)?;
         Ok(Self(folder))

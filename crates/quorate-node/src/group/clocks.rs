@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::group::messages::Peers;
 use crate::group::replica::Replica;
+use crate::site::Site;
 use crate::types::member::{Member, NodeId};
 
 /// Interval at which a leader reads the clocks of the voters.
@@ -73,7 +74,7 @@ impl Clocks {
     /// Reads the clocks of the other voters while this node leads.
     pub(crate) async fn compare(&self) {
         loop {
-            sleep(INTERVAL).await;
+            sleep(Site::default().paced(INTERVAL)).await;
             let metrics = self.replica.metrics();
             if !metrics.state.is_leader() {
                 self.lock().clear();

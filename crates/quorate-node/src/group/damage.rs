@@ -19,6 +19,7 @@ use crate::group::backups::Backups;
 use crate::group::messages::{Peers, UNEXPECTED_RESPONSE};
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
+use crate::site::Site;
 use crate::state::apply::LogReader;
 use crate::state::on_disk::Prepared;
 use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
@@ -73,7 +74,7 @@ impl StateRepair {
                     }
                 }
                 if helpers.is_empty() {
-                    sleep(CHECK_INTERVAL).await;
+                    sleep(Site::default().paced(CHECK_INTERVAL)).await;
                 } else if timeout(pause, self.until_damaged(false)).await.is_err() {
                     pause = pause.saturating_mul(2).min(PAUSE_MAX);
                 }
@@ -89,7 +90,7 @@ impl StateRepair {
             if damage.is_some() == is_damaged {
                 return damage.and_then(|damage| damage.cause().map(str::to_owned));
             }
-            sleep(CHECK_INTERVAL).await;
+            sleep(Site::default().paced(CHECK_INTERVAL)).await;
         }
     }
 
@@ -133,6 +134,7 @@ impl StateRepair {
             self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.pause() })).await;
         let Some(applied) = paused.map_err(|error| error.to_string())? else { return Ok(()) };
         let fetched = tokio::select! {
+            biased;
             fetched = self.fetch_state(id, member, applied) => fetched,
             _ = self.until_damaged(false) => Err("the leader has sent a snapshot".to_owned()),
         };

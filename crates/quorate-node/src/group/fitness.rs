@@ -20,6 +20,7 @@ use crate::group::history::Records;
 use crate::group::leadership::Leadership;
 use crate::group::messages::{Miss, Peers, To, Topic};
 use crate::group::replica::Replica;
+use crate::site::Site;
 use crate::site::certificates::Certificates;
 use crate::site::probe::Probes;
 use crate::state::settings::Settings;
@@ -130,7 +131,8 @@ impl Fitness {
     /// Keeps the flaws of the others current, and the library informed.
     pub(super) async fn keep_current(&self) {
         // The library hands over to a preferred voter after some election timeouts. Its flaws must be known by then.
-        let interval = ASK_INTERVAL_MAX.min(self.replica.timeouts().election_max);
+        let interval_max = Site::default().paced(ASK_INTERVAL_MAX);
+        let interval = interval_max.min(self.replica.timeouts().election_max);
         let asking = async {
             loop {
                 sleep(interval).await;
@@ -141,7 +143,7 @@ impl Fitness {
         // A member that is slow to answer must not delay new attributes.
         let telling = async {
             loop {
-                sleep(ASK_INTERVAL_MAX).await;
+                sleep(interval_max).await;
                 self.tell_standings();
             }
         };

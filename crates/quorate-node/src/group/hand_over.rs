@@ -16,6 +16,7 @@ use crate::group::fitness::{ASK_INTERVAL_MAX, Fitness, Flaw, Flaws, Grade};
 use crate::group::leadership::{Leadership, Progress};
 use crate::group::messages::{Changed, Elsewhere, Peers, Topic};
 use crate::group::replica::Replica;
+use crate::site::Site;
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 use crate::types::error::{MembershipError, StopReason};
@@ -51,8 +52,9 @@ impl HandOver {
     /// Hands leadership over whenever this node has a flaw.
     pub(super) async fn keep_leader_fit(&self) {
         let (mut next, mut pause, mut logged) = (Instant::now(), PAUSE_MIN, self.fitness.own());
+        let interval = Site::default().paced(CHECK_INTERVAL);
         loop {
-            sleep(CHECK_INTERVAL).await;
+            sleep(interval).await;
             let own = self.fitness.own();
             if own != logged && !own.has(Flaw::Stopping) {
                 log(&own);
@@ -205,6 +207,7 @@ impl HandOver {
             std::future::pending().await
         };
         let is_taken = tokio::select! {
+            biased;
             () = self.leadership.until(|leader| leader.id != self.replica.id()) => true,
             () = attempts => false,
             () = sleep(self.replica.timeouts().election_max.saturating_mul(2)) => false,

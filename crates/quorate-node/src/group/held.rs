@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use crate::group::leadership::{Leadership, Progress};
 use crate::group::messages::{Elsewhere, Held, Miss, Peers};
 use crate::group::replica::Replica;
+use crate::site::Site;
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::{SnapshotMetaOf, Vote};
 use crate::types::member::NodeId;
@@ -31,7 +32,7 @@ impl Copies {
     /// On a log-only node: tells the library again and again which entries it need not keep.
     pub(super) async fn keep_current(&self) {
         while self.replica.is_log_only() {
-            sleep(INTERVAL).await;
+            sleep(Site::default().paced(INTERVAL)).await;
             if let Some((id, member)) = self.leadership.known().filter(|(id, _)| *id != self.replica.id())
                 && let Ok(held) = self.peers.held((id, &member), self.replica.timeouts().election_max).await
             {
@@ -104,6 +105,7 @@ mod tests {
             };
             let is_purged = || small.replica.metrics().purged.is_some_and(|purged| purged.index == last);
             tokio::select! {
+                biased;
                 () = purging => {}
                 () = brings(small.copies.keep_current(), is_purged) => {}
             }

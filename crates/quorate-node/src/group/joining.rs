@@ -166,6 +166,7 @@ impl Joining {
                 told = cause;
             }
             tokio::select! {
+                biased;
                 () = self.agreed_to_bootstrap.notified() => pause = PAUSE_MIN,
                 () = tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))) => {
                     pause = pause.saturating_mul(2).min(PAUSE_MAX);

@@ -12,8 +12,8 @@ use std::time::Duration;
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::errors::{ForwardReason, ForwardToLeader};
 use quorate::type_config::alias::LeaderIdOf;
+use quorate::watch;
 use quorate::{Instant as _, RaftMetrics, ServerState};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub(super) use self::ask::{Asked, Attempts};
@@ -67,6 +67,7 @@ impl Leadership {
             self.contact.know(&membership);
             self.publish(leader.borrow_and_update().as_ref(), &membership);
             tokio::select! {
+                biased;
                 Ok(()) = leader.changed() => {}
                 Ok(()) = server.changed() => {}
                 else => return std::future::pending().await,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver as _;
-use tokio::sync::watch;
+use quorate::watch;
 use tokio::time::timeout;
 
 use crate::disk::repair::Repair;
@@ -105,6 +105,7 @@ impl Repairs {
                 noted = Some(voters);
             }
             tokio::select! {
+                biased;
                 () = self.replica.state().wait_applied_index(awaited.unwrap_or(0)), if awaited.is_some() => {}
                 changed = server.changed() => if changed.is_err() {
                     return;

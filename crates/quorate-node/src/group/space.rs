@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::disk::space::Space;
 use crate::group::messages::Peers;
 use crate::group::replica::Replica;
+use crate::site::Site;
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::Snapshots;
@@ -80,8 +81,9 @@ impl SpaceKeeper {
         let now = Instant::now();
         let quorum = Quorum { next: now, last: None, failed_checks: 0 };
         let mut attempts = Attempts { next: now, pause: PAUSE_MIN, grown: 0, failed_checks: 0, quorum };
+        let interval = Site::default().paced(CHECK_INTERVAL);
         loop {
-            sleep(CHECK_INTERVAL).await;
+            sleep(interval).await;
             if let Some(missing) = self.replica.identity().missing() {
                 let missing = missing.display();
                 let cause = format!(
@@ -91,7 +93,7 @@ impl SpaceKeeper {
                 return self.replica.life().stop(StopReason::Fatal { cause });
             }
             self.check_space(&mut attempts).await;
-            self.snapshots.age(CHECK_INTERVAL, self.space.is_full());
+            self.snapshots.age(interval, self.space.is_full());
         }
     }
 

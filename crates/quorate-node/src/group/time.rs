@@ -85,7 +85,7 @@ impl ClusterTime {
     /// Tells the members the time, and follows their calendars, while this node leads a cluster that uses time.
     pub(crate) async fn keep_time(&self) {
         loop {
-            sleep(INTERVAL).await;
+            sleep(Site::default().paced(INTERVAL)).await;
             let term = self.term().filter(|_| self.estimate().is_some());
             match term {
                 Some(term) if matches!(self.stamp(INTERVAL).await, Ok(Ok(_))) => self.tell(term).await,

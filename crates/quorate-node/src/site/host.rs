@@ -22,6 +22,10 @@ pub(super) trait Host: Send + Sync + RefUnwindSafe {
     fn uptime(&self) -> Duration;
     fn random(&self) -> u64;
     fn process_id(&self) -> u32;
+    /// How many times longer than usual the intervals of background checks are.
+    fn pace(&self) -> u32 {
+        1
+    }
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
     fn connector(&self) -> Arc<dyn Connector>;

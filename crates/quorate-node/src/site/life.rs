@@ -2,7 +2,7 @@
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use tokio::sync::watch;
+use quorate::watch;
 use tokio::task::JoinHandle;
 
 use crate::types::error::StopReason;

@@ -4,9 +4,12 @@
 //! it stops its timers. The world advances in rounds: each process runs until the end of the round, and then the network delivers
 //! what is due. A round takes a millisecond while packets move, and longer while nothing happens.
 //!
-//! The seed decides delays, the order of blocking work, what a power failure leaves, and [`Site::random`](super::Site::random).
-//! Tokio's `select!`, hash maps and the `rand` crate draw from the operating system, and Tokio also counts its runtimes. To repeat a
-//! run exactly, give it a process of its own, and answer `getrandom` from the seed.
+//! The seed decides delays, the order of blocking work, what a power failure leaves, and the random numbers of the site and of
+//! `TokioRuntime`. So a seed repeats a run of nodes. Code that runs here must avoid what draws from the operating system: `select!`
+//! without `biased`, Tokio's own watch channel (use `quorate::watch`), the order of hash maps, and the `rand` crate.
+//!
+//! Libraries still reach the system in three places. TLS draws keys, so the lengths of its messages vary. `hyper` dates its responses.
+//! `h2` forgets a stream that it has reset after a second of real time, and then answers late frames with one more packet.
 
 mod disk;
 mod machine;
@@ -15,14 +18,17 @@ mod process;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 use std::{fmt, mem};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
+use tokio::time::Instant;
 
 use self::machine::Hardware;
 pub use self::machine::Machine;
@@ -33,7 +39,7 @@ use self::process::{Kernel, Running};
 
 /// Length of a round after something has happened.
 const ROUND_MIN: Duration = Duration::from_millis(1);
-/// Length of a round while nothing happens. It is also the most that this adds to the delay of a packet.
+/// Length of a round while nothing happens, at a pace of 1. It is also the most that this adds to the delay of a packet.
 const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// Machines and the network between them. Create and drop it outside of any runtime.
@@ -69,6 +75,10 @@ struct State {
     now: Duration,
     /// The length of the next round.
     round: Duration,
+    /// The start of the present round on the clock of the process that runs. `None` between rounds.
+    begun: Option<Instant>,
+    /// See [`World::set_pace`].
+    pace: u32,
     random: SmallRng,
     machines: BTreeMap<IpAddr, Hardware>,
     network: Network,
@@ -86,6 +96,8 @@ impl World {
         let state = Shared(Arc::new(Mutex::new(State {
             now: Duration::ZERO,
             round: ROUND_MIN,
+            begun: None,
+            pace: 1,
             network: Network::new(random.random()),
             random,
             machines: BTreeMap::new(),
@@ -123,6 +135,18 @@ impl World {
         self.state.lock().now
     }
 
+    /// A digest of the run so far: the time and the connection of each packet, and the random numbers that were drawn.
+    pub fn digest(&self) -> u64 {
+        let state = self.state.lock();
+        state.network.digest() ^ state.random.clone().random::<u64>()
+    }
+
+    /// Stretches quiet rounds, and the intervals of background checks that start from now on. For nodes whose timeouts are this many
+    /// times longer than usual.
+    pub(crate) fn set_pace(&self, pace: u32) {
+        self.state.lock().pace = pace.max(1);
+    }
+
     /// The address of the machine on which the calling code runs. `None` outside of a world, and in a process that is dead: that
     /// runs until the end of the round, without any effect.
     pub fn here() -> Option<IpAddr> {
@@ -143,6 +167,41 @@ impl World {
         }
     }
 
+    /// As [`block_on`](Self::block_on), but the future runs in a process, and the machine 127.0.0.1 stands still. `None` if the
+    /// process is dead or halted.
+    ///
+    /// This process runs first in each round, and ends a long round when it sends. So its packets do not wait.
+    pub(crate) fn block_in<T>(&self, process: &Process, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        while process.is_running() {
+            let (start, end) = self.state.lock().next_round();
+            let mut processes = self.processes.borrow_mut();
+            processes.append(&mut mem::take(&mut self.state.lock().started));
+            let main = poll_fn(|context| match future.as_mut().poll(context) {
+                Poll::Pending if end - start > ROUND_MAX => {
+                    self.state.lock().network.poll_sent(context).map(|()| None)
+                }
+                polled => polled.map(Some),
+            });
+            self.state.lock().network.forget_sent();
+            let main = async {
+                let output = main.await;
+                if output.is_none() {
+                    // Lets its other tasks send too.
+                    tokio::time::sleep(ROUND_MIN).await;
+                }
+                output
+            };
+            let (output, reached) = processes.iter().find(|each| each.is(process))?.run(start, end, main);
+            drop(processes);
+            self.finish_round(start, reached);
+            if let Some(Some(output)) = output {
+                return Some(output);
+            }
+        }
+        None
+    }
+
     /// Lets virtual time pass for the caller: the future of [`block_on`](Self::block_on), or a task of a process.
     ///
     /// # Panics
@@ -150,6 +209,12 @@ impl World {
     pub async fn pass(time: Duration) {
         assert!(current().is_some(), "only code in a world has virtual time");
         tokio::time::sleep(time).await;
+    }
+
+    /// Drops the tasks of dead processes now, instead of in the next round.
+    pub(crate) fn bury(&self) {
+        let now = self.elapsed();
+        self.finish_round(now, now);
     }
 
     fn finish_round(&self, start: Duration, end: Duration) {
@@ -190,9 +255,16 @@ impl Shared {
 impl State {
     fn next_round(&mut self) -> (Duration, Duration) {
         let length = self.round;
-        self.round = length.saturating_mul(2).min(ROUND_MAX);
+        self.round = length
+            .saturating_mul(if self.pace == 1 { 2 } else { 4 })
+            .min(ROUND_MAX.saturating_mul(self.pace));
         let due = self.network.next_due().unwrap_or(Duration::MAX);
         (self.now, due.clamp(self.now + ROUND_MIN, self.now + length))
+    }
+
+    /// The time of the world, for the process that runs.
+    fn time(&self) -> Duration {
+        self.now + self.begun.map_or(Duration::ZERO, |begun| begun.elapsed())
     }
 
     fn hardware(&mut self, address: IpAddr) -> &mut Hardware {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use quorate::metrics::LatencyHistogram;
 use quorate::sessions::{Lookup, Sessions};
 use quorate::vote::RaftLeaderIdExt as _;
-use tokio::sync::watch;
+use quorate::watch;
 
 use crate::state::application::Application;
 #[cfg(feature = "testing")]

@@ -1,6 +1,6 @@
 //! Leadership as a stream of events.
 
-use tokio::sync::watch;
+use quorate::watch;
 
 use crate::types::error::StopReason;
 use crate::types::member::{Member, NodeId};

@@ -6,7 +6,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use quorate_core::Time;
-use rand::Rng;
 
 use crate::engine::host::Host;
 use crate::runtime::AsyncRuntime;
@@ -53,5 +52,5 @@ pub(crate) async fn run<C: RaftTypeConfig>(host: Arc<Host<C>>) {
 
 /// A new random number. Call this outside the lock.
 pub(crate) fn random<C: RaftTypeConfig>() -> u64 {
-    C::AsyncRuntime::thread_rng().next_u64()
+    C::AsyncRuntime::random_u64()
 }

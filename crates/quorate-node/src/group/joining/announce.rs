@@ -53,6 +53,7 @@ impl Joining {
                 answer
             };
             tokio::select! {
+                biased;
                 answer = corrected, if is_wrong => {
                     confirmed = answer.is_ok().then(Instant::now);
                     let refusal = answer.err().flatten();
@@ -152,6 +153,7 @@ impl Joining {
             let is_done = answers.iter().all(|(_, has_answered)| *has_answered);
             greeted.extend(answers.into_iter().filter(|(_, has_answered)| *has_answered).map(|(uid, _)| uid));
             tokio::select! {
+                biased;
                 changed = server.changed(), if is_done => if changed.is_err() { return },
                 () = tokio::time::sleep(pause), if !is_done => {
                     pause = pause.saturating_mul(2).min(GREETING_PAUSE_MAX);

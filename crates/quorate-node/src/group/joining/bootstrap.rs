@@ -114,6 +114,7 @@ impl Joining {
             }
         }
         tokio::select! {
+            biased;
             () = self.leadership.until(|_| true) => Ok(()),
             reason = self.replica.life().stopping() => Err(BootstrapError::Stopped(reason)),
             () = tokio::time::sleep(waited) => Err(BootstrapError::NotLeading { waited }),

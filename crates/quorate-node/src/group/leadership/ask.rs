@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use quorate::watch;
 use tokio::time::Instant;
 
 use crate::group::leadership::Leadership;
@@ -94,6 +94,7 @@ impl Leadership {
 
     async fn wait_for_leader(&self, within: Duration) {
         tokio::select! {
+            biased;
             () = self.until(|leader| leader.member.is_some()) => {}
             _ = self.replica.life().stopping() => {}
             () = tokio::time::sleep(within) => {}

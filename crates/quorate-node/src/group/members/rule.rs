@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::group::members::Changes;
+use crate::site::Site;
 use crate::types::error::MembershipError;
 
 /// Interval at which a leader compares the rule of the voters with the settings.
@@ -29,7 +30,7 @@ impl Changes {
     pub(crate) async fn keep_rule(&self) {
         let (mut next, mut pause) = (Instant::now(), PAUSE_MIN);
         loop {
-            sleep(INTERVAL).await;
+            sleep(Site::default().paced(INTERVAL)).await;
             let refusal = match self.unfinished_rule() {
                 None => {
                     (next, pause) = (Instant::now(), PAUSE_MIN);

@@ -26,6 +26,8 @@ use crate::site::Listener;
 const WINDOW_BYTES: usize = 1024 * 1024;
 /// The first port that the system chooses.
 const PORT_MIN: u16 = 32768;
+/// An odd number without a pattern, so that products spread over all bits.
+const DIGEST_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 pub(super) struct Network {
     /// The time of the last delivery.
@@ -41,6 +43,9 @@ pub(super) struct Network {
     connections: u64,
     /// Packets on their way, by the end that they go to.
     flights: BTreeMap<u64, Flight>,
+    /// Whether a packet was sent, and who waits for that.
+    sent: (bool, Option<Waker>),
+    digest: u64,
 }
 
 struct Port {
@@ -81,9 +86,21 @@ enum Packet {
 
 impl Network {
     pub(super) fn new(seed: u64) -> Self {
-        let (machines, cuts, ports, ends, flights) = Default::default();
+        let (machines, cuts, ports, ends, flights, sent) = Default::default();
         let (now, random) = (Duration::ZERO, SmallRng::seed_from_u64(seed));
-        Self { now, random, delay_max_ms: 1, machines, cuts, ports, ends, connections: 0, flights }
+        Self {
+            now,
+            random,
+            delay_max_ms: 1,
+            machines,
+            cuts,
+            ports,
+            ends,
+            connections: 0,
+            flights,
+            sent,
+            digest: 0,
+        }
     }
 
     pub(super) fn set_delay(&mut self, delay_max: Duration) {
@@ -110,6 +127,20 @@ impl Network {
         let ends: Vec<u64> =
             self.ends.iter().filter(|(_, end)| end.process == process).map(|(id, _)| *id).collect();
         ends.into_iter().for_each(|id| self.close(id));
+    }
+
+    /// A digest of the times and connections of all packets so far.
+    pub(super) fn digest(&self) -> u64 {
+        self.digest
+    }
+
+    /// Ready if a packet was sent since [`forget_sent`](Self::forget_sent).
+    pub(super) fn poll_sent(&mut self, context: &Context<'_>) -> Poll<()> {
+        if self.sent.0 { Poll::Ready(()) } else { wait(&mut self.sent.1, context) }
+    }
+
+    pub(super) fn forget_sent(&mut self) {
+        self.sent = (false, None);
     }
 
     /// The time of the next delivery.
@@ -169,6 +200,10 @@ impl Network {
         let due = self.now + Duration::from_millis(self.random.random_range(0..=self.delay_max_ms));
         let flight = self.flights.entry(id ^ 1).or_insert_with(|| Flight { route, packets: VecDeque::new() });
         flight.packets.push_back((due, packet));
+        self.digest =
+            (self.digest.rotate_left(23) ^ (id << 40) ^ due.as_millis() as u64).wrapping_mul(DIGEST_FACTOR);
+        self.sent.0 = true;
+        wake(&mut self.sent.1);
     }
 
     fn close(&mut self, id: u64) {

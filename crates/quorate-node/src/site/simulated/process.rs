@@ -109,6 +109,17 @@ impl Process {
     pub fn is_alive(&self) -> bool {
         self.kernel.is_alive()
     }
+
+    /// Whether it is alive, and not halted.
+    pub(crate) fn is_running(&self) -> bool {
+        self.is_alive() && !self.is_halted.load(Ordering::Relaxed)
+    }
+
+    /// Runs a function at once, with the site and the clock of this process.
+    pub(crate) fn with<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _runtime = self.runtime.enter();
+        self.kernel.enter(work)
+    }
 }
 
 impl fmt::Debug for Process {
@@ -130,9 +141,13 @@ impl Running {
         self.process.clone()
     }
 
-    /// Runs the tasks for a round, unless the process is halted. Returns whether it still lives.
+    pub(super) fn is(&self, process: &Process) -> bool {
+        self.process.kernel.id == process.kernel.id
+    }
+
+    /// Runs the tasks for a round, unless the process is halted or has run already. Returns whether it still lives.
     pub(super) fn follow(&self, start: Duration, end: Duration) -> bool {
-        if start < end && self.process.is_alive() && !self.process.is_halted.load(Ordering::Relaxed) {
+        if start < end && self.reached.get() < Some(end) && self.process.is_running() {
             self.run(start, end, future::pending::<()>());
         }
         self.process.is_alive()
@@ -152,6 +167,7 @@ impl Running {
             if !halted.is_zero() {
                 advance(halted).await;
             }
+            self.process.kernel.state.lock().begun = Some(begun);
             tokio::select! {
                 biased;
                 output = main => (Some(output), start + begun.elapsed()),
@@ -159,6 +175,7 @@ impl Running {
             }
         };
         let (output, reached) = self.process.kernel.enter(|| runtime.block_on(round));
+        self.process.kernel.state.lock().begun = None;
         self.reached.set(Some(reached));
         (output, reached)
     }
@@ -182,15 +199,19 @@ impl Kernel {
 
     /// Runs code as that of this process.
     pub(super) fn enter<T>(self: &Arc<Self>, code: impl FnOnce() -> T) -> T {
-        struct Leave(Option<Arc<Kernel>>, fn(Work) -> JoinHandle<Box<dyn Any + Send>>);
+        struct Leave(Option<Arc<Kernel>>, fn(Work) -> JoinHandle<Box<dyn Any + Send>>, Option<fn() -> u64>);
         impl Drop for Leave {
             fn drop(&mut self) {
                 CURRENT.set(self.0.take());
                 TokioRuntime::replace_spawn_blocking(self.1);
+                TokioRuntime::replace_random(self.2);
             }
         }
-        let _leave =
-            Leave(CURRENT.replace(Some(self.clone())), TokioRuntime::replace_spawn_blocking(spawn_blocking));
+        let _leave = Leave(
+            CURRENT.replace(Some(self.clone())),
+            TokioRuntime::replace_spawn_blocking(spawn_blocking),
+            TokioRuntime::replace_random(Some(|| current().map_or(0, |kernel| kernel.random()))),
+        );
         code()
     }
 
@@ -266,12 +287,12 @@ impl Host for Kernel {
 
     fn now(&self) -> SystemTime {
         let mut state = self.state.lock();
-        let elapsed = state.now;
+        let elapsed = state.time();
         state.hardware(self.address).calendar(elapsed)
     }
 
     fn uptime(&self) -> Duration {
-        self.state.lock().now
+        self.state.lock().time()
     }
 
     fn random(&self) -> u64 {
@@ -280,6 +301,10 @@ impl Host for Kernel {
 
     fn process_id(&self) -> u32 {
         self.id
+    }
+
+    fn pace(&self) -> u32 {
+        self.state.lock().pace
     }
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
@@ -350,12 +375,13 @@ impl Host for Kernel {
 
     fn run_probe(&self, folder: &Path, probe: Probe) -> io::Result<()> {
         let (kernel, folder) = (self.clone(), folder.to_owned());
+        let interval = probe::INTERVAL.saturating_mul(self.pace());
         tokio::spawn(async move {
-            sleep(probe::INTERVAL).await;
+            sleep(interval).await;
             while probe.begin() {
                 kernel.wait_for_sync(&folder).await;
                 probe.sync();
-                sleep(probe::INTERVAL).await;
+                sleep(interval).await;
             }
         });
         Ok(())

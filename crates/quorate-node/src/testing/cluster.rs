@@ -1,0 +1,508 @@
+//! The test cluster: its members, their starts, calls of them, and the passing of time.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{fmt, thread};
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::time::{sleep, timeout};
+
+use super::program::{DATA, Program, RealFolders};
+use super::{Random, TestFailure, fail, text_of};
+use crate::node::Node;
+use crate::site::simulated::{Machine, Process, World};
+use crate::state::state_machine::StateMachine;
+use crate::types::builder::{Timeouts, millis};
+use crate::types::error::{ProposeError, ReadError, StartError, StopReason};
+use crate::types::member::NodeId;
+use crate::types::status::Role;
+
+/// Maximum number of members, with the removed ones. Each has an address in 10.0.0.0/24.
+const MEMBERS_MAX: u64 = 254;
+/// Size of each disk in bytes. It takes only as much memory as its files.
+pub(super) const DISK_BYTES: u64 = 64 * 1024 * 1024;
+/// Maximum virtual time of a call. Without it, a future that never ends would hang the test.
+const CALL_MAX: Duration = Duration::from_secs(3600);
+/// Maximum time for an election, or for a member to catch up, in election timeouts.
+const PATIENCE: u32 = 30;
+/// The heartbeat for which the intervals of background checks are chosen, in milliseconds.
+const USUAL_HEARTBEAT_MS: u64 = 100;
+
+/// Whole nodes on simulated machines, in the thread of a plain `#[test]`. See [`docs::testing`](crate::docs::testing).
+///
+/// Time is virtual, and passes only within the methods that wait. The seed decides all delays and timeouts, and what a power failure
+/// leaves. So the same calls with the same seed repeat a run.
+///
+/// # Panics
+///
+/// Methods fail the test if they name a member that does not exist, call one that does not run, or wait for an hour of virtual time.
+/// So does a panic of a [task](Program::task). A cluster cannot be used inside an async runtime.
+pub struct TestCluster<S> {
+    pub(super) program: Program<S>,
+    pub(super) machines: Machines,
+}
+
+/// The part of a cluster that stays when its program changes.
+pub(super) struct Machines {
+    pub(super) members: BTreeMap<NodeId, Member>,
+    pub(super) world: World,
+    pub(super) seed: u64,
+    pub(super) random: Random,
+    /// The links that are cut, in both directions.
+    pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
+    /// The first panic of a task.
+    panic: Arc<OnceLock<String>>,
+    /// Dropped after the engines, which the members and the world hold.
+    real_folders: RealFolders,
+}
+
+pub(super) struct Member {
+    pub(super) machine: Machine,
+    /// `None` while the member is down.
+    pub(super) running: Option<Running>,
+    pub(super) is_removed: bool,
+}
+
+pub(super) struct Running {
+    pub(super) process: Process,
+    pub(super) node: Node<()>,
+    /// The `Node` with the state of its program, which may be an earlier one.
+    typed: Box<dyn Any>,
+}
+
+/// A future that runs in the process of a member, from [`TestCluster::spawn`]. It continues if this is dropped.
+pub struct Task<T>(BoxFuture<'static, Option<T>>);
+
+impl<S: StateMachine> TestCluster<S> {
+    /// Starts `size` voters with the ids 1, 2, 3 and so on. Node 1 bootstraps the cluster, and the others join it.
+    #[track_caller]
+    pub fn start(seed: u64, size: u64, program: impl Into<Program<S>>) -> Self {
+        if tokio::runtime::Handle::try_current().is_ok() {
+            fail("a test cluster has runtimes of its own; use #[test] instead of #[tokio::test]");
+        }
+        if size == 0 {
+            fail("a test cluster needs a member");
+        }
+        let (members, cuts, panic, real_folders) = Default::default();
+        let (world, random) = (World::new(seed), Random::new(!seed));
+        let machines = Machines { members, world, seed, random, cuts, panic, real_folders };
+        let mut cluster = Self { program: program.into(), machines };
+        for _ in 0..size {
+            cluster.add_member();
+        }
+        cluster
+    }
+
+    /// Starts a node on a new machine, and returns its id when it votes.
+    #[track_caller]
+    pub fn add_member(&mut self) -> NodeId {
+        let id = self.machines.members.len() as u64 + 1;
+        if id > MEMBERS_MAX {
+            fail(format_args!("a test cluster has at most {MEMBERS_MAX} members"));
+        }
+        let machine = self.machines.world.machine(ip(id));
+        machine.disk(DATA).set_capacity(Some(DISK_BYTES));
+        self.machines.members.insert(id, Member { machine, running: None, is_removed: false });
+        self.restart(id);
+        id
+    }
+
+    /// The ids of all members, also of those that are down, but not of those that know of their removal.
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.machines.members.iter().filter(|(_, member)| !member.is_removed()).map(|(id, _)| *id).collect()
+    }
+
+    /// Virtual time since the start.
+    pub fn elapsed(&self) -> Duration {
+        self.machines.world.elapsed()
+    }
+
+    /// A digest of the run so far, with the time of each packet. Two runs with the same seed and the same calls have the same digest,
+    /// unless the application [draws from the system](crate::docs::testing#what-a-seed-repeats).
+    pub fn digest(&self) -> u64 {
+        self.machines.world.digest()
+    }
+
+    /// Proposes a command as [`Node::propose`] does, on a running member that reaches the most others.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError`], for example without a quorum.
+    #[track_caller]
+    pub fn propose(&mut self, command: S::Command) -> Result<S::Response, ProposeError> {
+        self.propose_on(self.best(), command)
+    }
+
+    /// Proposes a command on this member.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    #[track_caller]
+    pub fn propose_on(&mut self, id: NodeId, command: S::Command) -> Result<S::Response, ProposeError> {
+        self.run(id, async |node| node.propose(command).await)
+    }
+
+    /// Proposes a command on this member, and returns at once. So the next fault can meet the command in flight.
+    #[track_caller]
+    pub fn submit(&mut self, id: NodeId, command: S::Command) -> Task<Result<S::Response, ProposeError>> {
+        self.spawn(id, |node| async move { node.propose(command).await })
+    }
+
+    /// Reads as [`Node::read`] does, on a running member that reaches the most others.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError`], for example without a quorum.
+    #[track_caller]
+    pub fn read<T>(&mut self, read: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
+        self.run(self.best(), async |node| node.read(read).await)
+    }
+
+    /// Reads the present state of this member. No time passes.
+    #[track_caller]
+    pub fn read_stale<T>(&self, id: NodeId, read: impl FnOnce(&S) -> T) -> T {
+        let (process, node) = self.node(id);
+        process.with(|| node.read_stale(read))
+    }
+
+    /// Runs async code in the process of a member, and lets time pass until it is complete. For all other methods of [`Node`].
+    #[track_caller]
+    pub fn run<T>(&mut self, id: NodeId, code: impl AsyncFnOnce(&Node<S>) -> T) -> T {
+        let (process, node) = self.node(id);
+        self.machines.call(id, process, async { code(node).await })
+    }
+
+    /// Starts async code in the process of a member, and returns at once. Its panic fails the test.
+    #[track_caller]
+    pub fn spawn<F>(&mut self, id: NodeId, code: impl FnOnce(Node<S>) -> F) -> Task<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let (process, node) = self.node(id);
+        self.machines.spawn(id, process, process.with(|| code(node.clone())))
+    }
+
+    /// Lets time pass until a task is complete, and returns its output. `None` if its process has ended first.
+    #[track_caller]
+    pub fn wait<T>(&mut self, mut task: Task<T>) -> Option<T> {
+        match self.poll(CALL_MAX, |_| (&mut task.0).now_or_never()) {
+            Some(output) => output,
+            None => fail(format_args!("a task is not complete after {CALL_MAX:?} of virtual time")),
+        }
+    }
+
+    /// Lets virtual time pass.
+    #[track_caller]
+    pub fn pass(&mut self, time: Duration) {
+        let (end, slice) = (self.elapsed().saturating_add(time), self.timeouts().election_max);
+        while self.elapsed() < end {
+            self.machines.pass(slice.min(end - self.elapsed()));
+        }
+    }
+
+    /// Lets time pass until the state of a running member meets a condition. Looks at least once in each heartbeat.
+    ///
+    /// # Errors
+    ///
+    /// No state has met it `within` this time.
+    #[track_caller]
+    pub fn pass_until(
+        &mut self,
+        within: Duration,
+        mut condition: impl FnMut(&S) -> bool,
+    ) -> Result<(), TestFailure> {
+        let met = self.poll(within, |cluster| {
+            cluster.with_state().into_iter().find(|id| cluster.read_stale(*id, &mut condition))
+        });
+        met.map(drop).ok_or_else(|| self.failure(format_args!("the condition is not met within {within:?}")))
+    }
+
+    /// Lets time pass until a running member leads, and a quorum confirms that. Fails the test after 30 election timeouts.
+    #[track_caller]
+    pub fn leader(&mut self) -> NodeId {
+        match self.find_leader() {
+            Ok(id) => id,
+            Err(failure) => fail(failure),
+        }
+    }
+
+    /// Starts a member again with the present program and its data directory. Kills it first if it runs. Fails the test if the node
+    /// does not start.
+    #[track_caller]
+    pub fn restart(&mut self, id: NodeId) {
+        if let Err(error) = self.try_restart(id) {
+            fail(self.failure(format_args!("node {id} does not start: {error}")));
+        }
+    }
+
+    /// As [`restart`](Self::restart), for a start that may fail.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError`]. The member is down then.
+    #[track_caller]
+    pub fn try_restart(&mut self, id: NodeId) -> Result<(), StartError> {
+        self.kill(id);
+        let process = self.machines.member(id).machine.start();
+        let builder = process.with(|| self.program.builder(id, addr(id)));
+        let pace = millis(builder.timeouts.heartbeat) / USUAL_HEARTBEAT_MS;
+        self.machines.world.set_pace(u32::try_from(pace).unwrap_or(1));
+        let builder = match self.machines.members.len() {
+            1 => builder.bootstrap(),
+            _ => self.ids().into_iter().fold(builder, |builder, other| builder.join(addr(other))),
+        };
+        let start = async { (self.program.start)(builder, self.machines.real_folders.clone()).await };
+        let node = self.machines.call(id, &process, start).inspect_err(|_| process.kill())?;
+        for task in &self.program.tasks {
+            self.machines.spawn(id, &process, process.with(|| task(node.clone())));
+        }
+        self.machines.member(id).running =
+            Some(Running { process, node: node.untyped(), typed: Box::new(node) });
+        Ok(())
+    }
+
+    /// Replaces the program for all later starts. Members keep the old one until their [`restart`](Self::restart), so a test can stop
+    /// in the middle of an upgrade. Methods that name the state reach only members whose state has the new type.
+    pub fn deploy<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
+        TestCluster { program: program.into(), machines: self.machines }
+    }
+
+    /// [Deploys](Self::deploy) a program, and restarts the members one by one. Each stops in order, and catches up before the next.
+    #[track_caller]
+    pub fn upgrade<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
+        let mut cluster = self.deploy(program);
+        for id in cluster.ids() {
+            cluster.shutdown(id);
+            cluster.restart(id);
+            let patience = cluster.patience();
+            if let Err(error) = cluster.run(id, async |node| node.ready(patience).await) {
+                fail(cluster.failure(format_args!("node {id} is not ready after its upgrade: {error}")));
+            }
+        }
+        cluster
+    }
+
+    pub(super) fn find_leader(&mut self) -> Result<NodeId, TestFailure> {
+        let within = self.timeouts().heartbeat;
+        let found = self.poll(self.patience(), |cluster| {
+            let (id, running) = cluster.machines.leading()?;
+            cluster.machines.call(id, &running.process, running.node.ready(within)).ok()?;
+            cluster.machines.leading().map(|(id, _)| id).filter(|still| *still == id)
+        });
+        found.ok_or_else(|| {
+            self.failure(format_args!("no leader after {:?}{}", self.patience(), self.machines.report()))
+        })
+    }
+
+    /// Lets time pass until `look` finds something. Looks often at first, and then once in each heartbeat.
+    #[track_caller]
+    pub(super) fn poll<T>(
+        &mut self,
+        within: Duration,
+        mut look: impl FnMut(&Self) -> Option<T>,
+    ) -> Option<T> {
+        let (end, pause_max) = (self.elapsed().saturating_add(within), self.timeouts().heartbeat);
+        let mut pause = Duration::from_millis(1);
+        loop {
+            match look(self) {
+                None if self.elapsed() < end => self.machines.pass(pause.min(end - self.elapsed())),
+                found => return found,
+            }
+            pause = pause.saturating_mul(2).min(pause_max);
+        }
+    }
+
+    /// The running members that hold a state of the present type.
+    pub(super) fn with_state(&self) -> Vec<NodeId> {
+        let has_state = |running: &Running| running.typed.is::<Node<S>>() && !running.node.is_log_only();
+        self.machines.running().filter(|(_, running)| has_state(running)).map(|(id, _)| id).collect()
+    }
+
+    /// The member that takes calls: a leader, unless another one reaches more members.
+    #[track_caller]
+    fn best(&self) -> NodeId {
+        let leader = self.machines.leading().map(|(id, _)| id);
+        match self
+            .with_state()
+            .into_iter()
+            .rev()
+            .max_by_key(|id| (self.machines.reach(*id), Some(*id) == leader))
+        {
+            Some(id) => id,
+            None => fail(self.failure(format_args!("no member runs this program{}", self.machines.report()))),
+        }
+    }
+
+    #[track_caller]
+    fn node(&self, id: NodeId) -> (&Process, &Node<S>) {
+        let Some(Running { process, typed, .. }) =
+            self.machines.members.get(&id).and_then(|member| member.running.as_ref())
+        else {
+            fail(self.failure(format_args!("node {id} does not run{}", self.machines.report())));
+        };
+        match typed.downcast_ref() {
+            Some(node) => (process, node),
+            None => fail(self.failure(format_args!("node {id} runs an earlier program; restart it first"))),
+        }
+    }
+
+    pub(super) fn timeouts(&self) -> Timeouts {
+        self.program.timeouts()
+    }
+
+    pub(super) fn patience(&self) -> Duration {
+        self.timeouts().election_max.saturating_mul(PATIENCE)
+    }
+
+    pub(super) fn failure(&self, cause: impl fmt::Display) -> TestFailure {
+        self.machines.failure(cause)
+    }
+}
+
+impl Machines {
+    #[track_caller]
+    pub(super) fn member(&mut self, id: NodeId) -> &mut Member {
+        let count = self.members.len();
+        match self.members.get_mut(&id) {
+            Some(member) => member,
+            None => fail(format_args!("there is no node {id}; the ids are 1 to {count}")),
+        }
+    }
+
+    /// The members that are neither down, halted nor stopped.
+    pub(super) fn running(&self) -> impl Iterator<Item = (NodeId, &Running)> {
+        let all = self.members.iter().filter_map(|(id, member)| Some((*id, member.running.as_ref()?)));
+        all.filter(|(_, running)| running.process.is_running() && running.node.stop_reason().is_none())
+    }
+
+    /// The running member that leads in the greatest term, as far as it knows. No time passes.
+    pub(super) fn leading(&self) -> Option<(NodeId, &Running)> {
+        let leads = |running: &Running| running.process.with(|| running.node.role()) == Role::Leader;
+        let token = |running: &Running| running.node.leadership().current().map(|leader| leader.token());
+        self.running().filter(|(_, running)| leads(running)).max_by_key(|(_, running)| token(running))
+    }
+
+    /// Number of running members that this one reaches.
+    fn reach(&self, id: NodeId) -> usize {
+        self.running().filter(|(other, _)| !self.cuts.contains(&(id, *other))).count()
+    }
+
+    /// Lets time pass. The leader runs first, because most exchanges begin there.
+    #[track_caller]
+    pub(super) fn pass(&self, time: Duration) {
+        let passed = async { sleep(time).await };
+        match self.leading().or_else(|| self.running().next()) {
+            Some((_, running)) => _ = self.world.block_in(&running.process, passed),
+            None => self.world.block_on(passed),
+        }
+        self.repeat_panic();
+    }
+
+    #[track_caller]
+    pub(super) fn call<T>(&self, id: NodeId, process: &Process, call: impl Future<Output = T>) -> T {
+        let output = self.world.block_in(process, Box::pin(async { timeout(CALL_MAX, call).await }));
+        self.repeat_panic();
+        match output {
+            Some(Ok(output)) => output,
+            Some(Err(_)) => {
+                fail(self.failure(format_args!("a call on node {id} is not complete after {CALL_MAX:?}")))
+            }
+            None => fail(self.failure(format_args!("node {id} is halted; resume it first"))),
+        }
+    }
+
+    fn spawn<F>(&self, id: NodeId, process: &Process, task: F) -> Task<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let first = self.panic.clone();
+        let task = AssertUnwindSafe(task).catch_unwind().map(move |output| {
+            output
+                .map_err(|panic| first.set(format!("a task on node {id} panicked: {}", text_of(&*panic))))
+                .ok()
+        });
+        Task(Box::pin(process.run(task).map(Option::flatten)))
+    }
+
+    #[track_caller]
+    fn repeat_panic(&self) {
+        if let Some(panic) = self.panic.get() {
+            fail(self.failure(panic));
+        }
+    }
+
+    /// A line for each member: what it does, or why it cannot.
+    pub(super) fn report(&self) -> String {
+        let line = |(id, member): (&NodeId, &Member)| {
+            let Some(Running { process, node, .. }) = &member.running else {
+                return format!("\n  node {id} is down");
+            };
+            let state = match node.stop_reason() {
+                Some(reason) => format!("has stopped: {reason}"),
+                None if !process.is_running() => "is halted".to_owned(),
+                None => {
+                    let (status, applied) = (process.with(|| node.status()), node.applied().unwrap_or(0));
+                    let cut = self
+                        .cuts
+                        .iter()
+                        .filter(|(from, _)| from == id)
+                        .map(|(_, to)| format!(", cut from {to}"));
+                    let alarms = status.alarms.iter().map(|alarm| format!("; {}", alarm.text));
+                    format!(
+                        "is {}, has applied {applied}{}",
+                        status.role,
+                        cut.chain(alarms).collect::<String>()
+                    )
+                }
+            };
+            format!("\n  node {id} {state}")
+        };
+        self.members.iter().map(line).collect()
+    }
+
+    fn failure(&self, cause: impl fmt::Display) -> TestFailure {
+        TestFailure(format!("seed {}, after {:?}: {cause}", self.seed, self.world.elapsed()))
+    }
+}
+
+impl Member {
+    pub(super) fn is_removed(&self) -> bool {
+        let reason = self.running.as_ref().and_then(|running| running.node.stop_reason());
+        self.is_removed || matches!(reason, Some(StopReason::Removed { .. }))
+    }
+}
+
+impl Drop for Machines {
+    /// An assertion of the test does not name the seed.
+    fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!("the test cluster had seed {}, and ran for {:?}", self.seed, self.world.elapsed());
+        }
+    }
+}
+
+impl<S> fmt::Debug for TestCluster<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.machines.failure(format_args!("a test cluster{}", self.machines.report())))
+    }
+}
+
+impl<T> fmt::Debug for Task<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task").finish_non_exhaustive()
+    }
+}
+
+pub(super) fn ip(id: NodeId) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, id as u8)
+}
+
+fn addr(id: NodeId) -> String {
+    format!("{}:7001", ip(id))
+}

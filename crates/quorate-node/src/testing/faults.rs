@@ -1,0 +1,254 @@
+//! The faults of a test cluster, by hand and by seed.
+
+use std::time::Duration;
+
+use super::cluster::{DISK_BYTES, Running, TestCluster, ip};
+use super::program::DATA;
+use super::{Random, fail};
+use crate::state::state_machine::StateMachine;
+use crate::types::builder::millis;
+use crate::types::member::NodeId;
+
+/// Maximum error of a calendar that is drawn, in milliseconds: a year.
+const CLOCK_ERROR_MAX_MS: u64 = 365 * 24 * 3600 * 1000;
+
+/// A part of a drawn sequence. Each can follow any other, so a sequence stays valid if parts are left out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Fault(Fault, Target),
+    Repair,
+    Pass { ms: u64 },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    Shutdown,
+    FailPower,
+    Halt,
+    Cut,
+    FillDisk,
+    SetClock { offset_ms: i64 },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    /// The member that leads at that moment, if any.
+    Leader,
+    /// The member at this position, counted around.
+    Member(u64),
+    All,
+}
+
+impl<S: StateMachine> TestCluster<S> {
+    /// Ends the process of a member at once, as `SIGKILL` does. What it has written stays.
+    #[track_caller]
+    pub fn kill(&mut self, id: NodeId) {
+        let member = self.machines.member(id);
+        member.is_removed = member.is_removed();
+        if let Some(running) = member.running.take() {
+            let process = running.process.clone();
+            process.kill();
+            process.with(|| drop(running));
+            self.machines.world.bury();
+        }
+    }
+
+    /// Stops a member in order, as [`Node::shutdown`](crate::Node::shutdown) does, and then ends its process.
+    #[track_caller]
+    pub fn shutdown(&mut self, id: NodeId) {
+        self.resume(id);
+        if let Some(Running { process, node, .. }) = &self.machines.member(id).running {
+            let (process, node) = (process.clone(), node.clone());
+            self.machines.call(id, &process, async move { node.shutdown().await });
+        }
+        self.kill(id);
+    }
+
+    /// Cuts the power of a member's machine. What is not synced is lost or torn, and the others hear nothing of it.
+    #[track_caller]
+    pub fn fail_power(&mut self, id: NodeId) {
+        self.machines.member(id).machine.fail_power();
+        self.kill(id);
+    }
+
+    /// Halts the process of a member with all its tasks, as `SIGSTOP` or a frozen virtual machine does. Its clock goes on.
+    #[track_caller]
+    pub fn halt(&mut self, id: NodeId) {
+        self.machines.member(id).running.iter().for_each(|running| running.process.halt());
+    }
+
+    /// Lets a halted member continue.
+    #[track_caller]
+    pub fn resume(&mut self, id: NodeId) {
+        self.machines.member(id).running.iter().for_each(|running| running.process.resume());
+    }
+
+    /// Cuts the network between these members and all others, until [`heal`](Self::heal).
+    #[track_caller]
+    pub fn cut(&mut self, ids: &[NodeId]) {
+        let others: Vec<_> = self.machines.members.keys().copied().filter(|id| !ids.contains(id)).collect();
+        for &id in ids {
+            self.machines.member(id);
+            for (from, to) in others.iter().flat_map(|&other| [(id, other), (other, id)]) {
+                self.machines.world.cut(ip(from), ip(to));
+                self.machines.cuts.insert((from, to));
+            }
+        }
+    }
+
+    /// Ends all cuts of the network.
+    pub fn heal(&mut self) {
+        for (from, to) in std::mem::take(&mut self.machines.cuts) {
+            self.machines.world.mend(ip(from), ip(to));
+        }
+    }
+
+    /// Leaves no free space on a member's disk, and none comes back when the node deletes files.
+    ///
+    /// A log has allocated some space ahead, so the node may accept commands until it has noticed: within about 15 heartbeats.
+    #[track_caller]
+    pub fn fill_disk(&mut self, id: NodeId) {
+        self.machines.member(id).machine.disk(DATA).set_capacity(Some(0));
+    }
+
+    /// Gives a member's disk its 64 MiB back.
+    #[track_caller]
+    pub fn free_disk(&mut self, id: NodeId) {
+        self.machines.member(id).machine.disk(DATA).set_capacity(Some(DISK_BYTES));
+    }
+
+    /// Sets how far the calendar of a member's machine is ahead, in milliseconds; behind, if negative. Timers do not notice.
+    #[track_caller]
+    pub fn set_clock(&mut self, id: NodeId, offset_ms: i64) {
+        self.machines.member(id).machine.set_calendar_offset(offset_ms);
+    }
+
+    /// Ends all faults of network, disks and calendars, resumes halted members, and starts those that are down.
+    ///
+    /// A node that has stopped by itself stays so, for [`settle`](Self::settle) to report.
+    #[track_caller]
+    pub fn repair(&mut self) {
+        self.heal();
+        for id in self.ids() {
+            self.free_disk(id);
+            self.set_clock(id, 0);
+            self.resume(id);
+        }
+        for id in self.ids() {
+            if self.machines.member(id).running.is_none() {
+                self.restart(id);
+            }
+        }
+    }
+
+    /// Lets time pass with faults that the seed chooses, and ends with a [`repair`](Self::repair).
+    ///
+    /// All faults of this type occur, half of them on the leader. Most meet one member, some two at once, and some power failures all.
+    /// Each lasts up to three election timeouts, and a calm of up to twelve follows.
+    #[track_caller]
+    pub fn pass_with_faults(&mut self, time: Duration) {
+        let (end, election) = (self.elapsed().saturating_add(time), self.timeouts().election_max);
+        while self.elapsed() < end {
+            let size = self.ids().len() as u64;
+            let mut steps = draw_faults(&mut self.machines.random, size, election);
+            steps.push(Step::Pass { ms: self.machines.random.below(millis(election) * 12) });
+            for step in steps {
+                let left = millis(end.saturating_sub(self.elapsed()));
+                self.play(
+                    if let Step::Pass { ms } = step { Step::Pass { ms: ms.min(left) } } else { step },
+                    &mut Vec::new(),
+                );
+            }
+        }
+        self.repair();
+    }
+
+    /// Takes a step. Notes each call in `calls` before it is made, as code.
+    #[track_caller]
+    pub(super) fn play(&mut self, step: Step, calls: &mut Vec<String>) {
+        match step {
+            Step::Pass { ms } => {
+                calls.push(format!("pass(Duration::from_millis({ms}))"));
+                self.pass(Duration::from_millis(ms));
+            }
+            Step::Repair => {
+                calls.push("repair()".to_owned());
+                self.repair();
+            }
+            Step::Fault(fault, target) => {
+                for id in self.targets(target) {
+                    calls.push(fault.call(id));
+                    match fault {
+                        Fault::Kill => self.kill(id),
+                        Fault::Shutdown => self.shutdown(id),
+                        Fault::FailPower => self.fail_power(id),
+                        Fault::Halt => self.halt(id),
+                        Fault::Cut => self.cut(&[id]),
+                        Fault::FillDisk => self.fill_disk(id),
+                        Fault::SetClock { offset_ms } => self.set_clock(id, offset_ms),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Fails the test if a node has stopped by itself, because a fault would hide that.
+    #[track_caller]
+    fn targets(&self, target: Target) -> Vec<NodeId> {
+        if let Err(failure) = self.check_none_stopped() {
+            fail(failure);
+        }
+        let ids = self.ids();
+        match target {
+            Target::Leader => self.machines.leading().map(|(id, _)| id).into_iter().collect(),
+            Target::Member(position) => ids.iter().copied().cycle().skip(position as usize).take(1).collect(),
+            Target::All => ids,
+        }
+    }
+}
+
+impl Fault {
+    fn call(self, id: NodeId) -> String {
+        match self {
+            Self::Kill => format!("kill({id})"),
+            Self::Shutdown => format!("shutdown({id})"),
+            Self::FailPower => format!("fail_power({id})"),
+            Self::Halt => format!("halt({id})"),
+            Self::Cut => format!("cut(&[{id}])"),
+            Self::FillDisk => format!("fill_disk({id})"),
+            Self::SetClock { offset_ms } => format!("set_clock({id}, {offset_ms})"),
+        }
+    }
+}
+
+/// One fault or two, the time that they last, and the repair.
+pub(super) fn draw_faults(random: &mut Random, size: u64, election: Duration) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for is_first in [true, false].into_iter().take(random.pick([1, 1, 1, 2])) {
+        let member = Target::Member(random.below(size));
+        let target = random.pick([Target::Leader, member]);
+        steps.push(match random.below(10) {
+            0 => Step::Fault(Fault::FailPower, Target::All),
+            // A majority of wrong calendars would be the cluster's time.
+            1 if is_first && size >= 3 => {
+                let offset_ms = random.below(2 * CLOCK_ERROR_MAX_MS) as i64 - CLOCK_ERROR_MAX_MS as i64;
+                Step::Fault(Fault::SetClock { offset_ms }, target)
+            }
+            _ => {
+                let faults = [
+                    Fault::Kill,
+                    Fault::Shutdown,
+                    Fault::FailPower,
+                    Fault::Halt,
+                    Fault::Cut,
+                    Fault::FillDisk,
+                ];
+                Step::Fault(random.pick(faults), target)
+            }
+        });
+        steps.push(Step::Pass { ms: random.below(millis(election) * 3) });
+    }
+    steps.push(Step::Repair);
+    steps
+}

@@ -1,0 +1,169 @@
+//! What the machines of a test cluster run: a state machine, options, and the application's tasks.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures_util::future::{BoxFuture, LocalBoxFuture};
+
+use crate::disk::check::Temporary;
+use crate::node::Node;
+use crate::site::{Site, fs};
+use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::state_machine::StateMachine;
+use crate::types::builder::{Builder, Timeouts};
+use crate::types::error::StartError;
+use crate::types::member::NodeId;
+
+/// The data directory on each machine.
+pub(super) const DATA: &str = "/data";
+/// The default heartbeat. Heartbeats and background checks are most of the cost of idle time.
+const HEARTBEAT: Duration = Duration::from_secs(3);
+/// The file in the simulated folder of a state on disk that names its real folder.
+const LINK: &str = "real-folder";
+
+/// The real folders of one cluster's states on disk. They are created on demand.
+pub(super) type RealFolders = Arc<OnceLock<io::Result<Temporary>>>;
+
+type Start<S> = dyn Fn(Builder, RealFolders) -> LocalBoxFuture<'static, Result<Node<S>, StartError>>;
+
+/// What each machine of a [`TestCluster`](super::TestCluster) runs. Cheap to clone.
+///
+/// A function that returns the empty state, such as `Queue::default`, converts to a program without options and tasks.
+#[must_use = "a program does nothing until a cluster runs it"]
+pub struct Program<S> {
+    pub(super) start: Rc<Start<S>>,
+    /// Returns the state before any command. `None` for a state on disk.
+    pub(super) empty: Option<Rc<dyn Fn() -> S>>,
+    heartbeat: Duration,
+    options: Vec<Rc<dyn Fn(NodeId, Builder) -> Builder>>,
+    pub(super) tasks: Vec<Rc<dyn Fn(Node<S>) -> BoxFuture<'static, ()>>>,
+}
+
+impl<S: StateMachine> Program<S> {
+    /// A program with a state in memory. `empty` returns the state before any command, at each start of a node.
+    pub fn new(empty: impl Fn() -> S + 'static) -> Self {
+        let empty = Rc::new(empty);
+        let state = empty.clone();
+        Self {
+            start: Rc::new(move |builder, _| Box::pin(builder.start(state()))),
+            empty: Some(empty),
+            heartbeat: HEARTBEAT,
+            options: Vec::new(),
+            tasks: Vec::new(),
+        }
+    }
+
+    /// Sets the heartbeat, and scales the timeouts and background checks of the nodes with it. 3 s by default, so an election begins
+    /// after 15 to 30 s. At 100 ms, all of them are as in production, and idle time costs about 30 times as much.
+    pub fn heartbeat(mut self, interval: Duration) -> Self {
+        self.heartbeat = interval;
+        self
+    }
+
+    /// Changes the options of each node at each start. Leave its addresses and its way into the cluster as they are.
+    ///
+    /// Unlike in production, `snapshot_every` is 100 and `snapshot_keep` is 10, so that short tests write, load and send snapshots.
+    pub fn options(mut self, options: impl Fn(NodeId, Builder) -> Builder + 'static) -> Self {
+        self.options.push(Rc::new(options));
+        self
+    }
+
+    /// Adds a task, such as a worker. It begins on each node after each start, and ends with the process. Its panic fails the test.
+    ///
+    /// Tokio's timers, channels and `spawn` work there, on virtual time. Its sockets, files and threads do not.
+    pub fn task<F: Future<Output: Send> + Send + 'static>(
+        mut self,
+        task: impl Fn(Node<S>) -> F + 'static,
+    ) -> Self {
+        self.tasks.push(Rc::new(move |node| {
+            let task = task(node);
+            Box::pin(async move { drop(task.await) })
+        }));
+        self
+    }
+
+    /// The timeouts of node 1.
+    pub(super) fn timeouts(&self) -> Timeouts {
+        self.builder(1, String::new()).timeouts
+    }
+
+    /// The options of a node.
+    pub(super) fn builder(&self, id: NodeId, addr: String) -> Builder {
+        let beats = |count| self.heartbeat.saturating_mul(count);
+        let builder = Node::builder(id, DATA, addr)
+            .insecure_peers()
+            .heartbeat(beats(1))
+            .election_timeout(beats(5), beats(10))
+            .request_timeout(beats(100))
+            .join_timeout(beats(300))
+            .snapshot_every(100)
+            .snapshot_keep(10);
+        self.options.iter().fold(builder, |builder, options| options(id, builder))
+    }
+}
+
+impl<S: DiskStateMachine> Program<Disk<S>> {
+    /// A program with a state on disk. `open` is that of [`Builder::start_on_disk`].
+    ///
+    /// The log and the node's own files are simulated. The engine gets real folders in the system's temporary directory, which are
+    /// removed with the cluster. So faults do not reach the engine: a kill or a power failure closes it in order, with all its
+    /// transactions, and its disk is never full.
+    pub fn on_disk(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Self {
+        let open = Arc::new(open);
+        let start = move |builder: Builder, real: RealFolders| -> LocalBoxFuture<'static, _> {
+            let open = open.clone();
+            Box::pin(builder.start_on_disk(move |folder| open(&real_folder(&real, folder)?)))
+        };
+        Self {
+            start: Rc::new(start),
+            empty: None,
+            heartbeat: HEARTBEAT,
+            options: Vec::new(),
+            tasks: Vec::new(),
+        }
+    }
+}
+
+/// The real folder for the simulated folder of a state. A file in the simulated one names it, because the node may remove a state,
+/// and later use the same path for an empty one.
+fn real_folder(real: &RealFolders, simulated: &Path) -> io::Result<PathBuf> {
+    let all = real.get_or_init(Temporary::new).as_ref();
+    let all = all.map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot create a temporary folder: {error}"))
+    })?;
+    let link = simulated.join(LINK);
+    if !fs::exists(&link) {
+        fs::write(&link, format!("{:032x}", Site::default().random_id()))?;
+        fs::sync(&link)?;
+    }
+    let folder = all.path().join(&*String::from_utf8_lossy(&fs::read(&link)?));
+    std::fs::create_dir_all(&folder)?;
+    Ok(folder)
+}
+
+impl<S: StateMachine, F: Fn() -> S + 'static> From<F> for Program<S> {
+    fn from(empty: F) -> Self {
+        Self::new(empty)
+    }
+}
+
+impl<S> Clone for Program<S> {
+    fn clone(&self) -> Self {
+        Self {
+            start: self.start.clone(),
+            empty: self.empty.clone(),
+            heartbeat: self.heartbeat,
+            options: self.options.clone(),
+            tasks: self.tasks.clone(),
+        }
+    }
+}
+
+impl<S> fmt::Debug for Program<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Program").field("tasks", &self.tasks.len()).finish_non_exhaustive()
+    }
+}

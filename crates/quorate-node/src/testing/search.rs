@@ -1,0 +1,270 @@
+//! Draws sequences of commands and faults from seeds, and shortens one that fails.
+
+use std::fmt::{self, Debug};
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::faults::{Step, draw_faults};
+use super::settle::{Compare, difference};
+use super::{Program, Random, TestCluster, TestFailure, text_of};
+use crate::state::state_machine::StateMachine;
+use crate::types::builder::millis;
+use crate::types::error::ProposeError;
+
+/// Maximum number of runs to shorten a sequence.
+const SHRINK_RUNS_MAX: usize = 200;
+/// Average number of commands between the starts of two faults.
+const COMMANDS_PER_FAULT: u64 = 6;
+
+/// A search for commands and faults that break an application. See [`docs::testing`](crate::docs::testing#a-search).
+///
+/// Each seed starts a [`TestCluster`], and submits commands to its members while [faults](TestCluster::pass_with_faults) come and go.
+/// Then it repairs the cluster, and [settles](TestCluster::settle) it. A seed fails if that fails, if a rule is broken, or if a task
+/// or the state machine panics.
+#[must_use = "a search does nothing until it is run"]
+pub struct Search<S: StateMachine> {
+    program: Program<S>,
+    generate: Box<dyn Fn(&mut Random) -> S::Command>,
+    always: Vec<(String, Box<dyn Fn(&S) -> bool>)>,
+    finally: Vec<(String, Box<dyn Fn(&S, &[Outcome<S>]) -> bool>)>,
+    seeds: Range<u64>,
+    size: u64,
+    commands: usize,
+}
+
+/// A command that a [`Search`] has submitted, and what its caller was told.
+#[non_exhaustive]
+pub struct Outcome<S: StateMachine> {
+    /// The command.
+    pub command: S::Command,
+    /// `None` if the caller's process has ended first. The command may have been applied then.
+    pub result: Option<Result<S::Response, ProposeError>>,
+}
+
+#[derive(Clone, Copy)]
+enum Act {
+    /// Submits the command of this seed to the running member at this position, counted around.
+    Submit {
+        seed: u64,
+        position: u64,
+    },
+    Step(Step),
+}
+
+/// A run that has failed.
+struct Found {
+    /// The rule that is broken. A shorter sequence counts only if it breaks the same one.
+    rule: Option<String>,
+    cause: String,
+    calls: Vec<String>,
+}
+
+impl<S: StateMachine<Command: Debug>> Search<S> {
+    /// A search with the commands that `generate` draws. It must return the same command for the same random numbers.
+    pub fn new(
+        program: impl Into<Program<S>>,
+        generate: impl Fn(&mut Random) -> S::Command + 'static,
+    ) -> Self {
+        let (program, generate) = (program.into(), Box::new(generate));
+        Self {
+            program,
+            generate,
+            always: Vec::new(),
+            finally: Vec::new(),
+            seeds: 0..10,
+            size: 3,
+            commands: 30,
+        }
+    }
+
+    /// Adds a rule for the state of each running member. It is checked after each command, fault and pause, and at the end.
+    pub fn always(mut self, rule: &str, holds: impl Fn(&S) -> bool + 'static) -> Self {
+        self.always.push((rule.to_owned(), Box::new(holds)));
+        self
+    }
+
+    /// Adds a rule for the settled state at the end. It gets all commands in the order of their submission, which need not be the order
+    /// in which they were applied.
+    pub fn finally(mut self, rule: &str, holds: impl Fn(&S, &[Outcome<S>]) -> bool + 'static) -> Self {
+        self.finally.push((rule.to_owned(), Box::new(holds)));
+        self
+    }
+
+    /// The seeds to try. `0..10` by default.
+    pub fn seeds(mut self, seeds: Range<u64>) -> Self {
+        self.seeds = seeds;
+        self
+    }
+
+    /// Number of members. 3 by default.
+    pub fn members(mut self, size: u64) -> Self {
+        self.size = size;
+        self
+    }
+
+    /// Number of commands for each seed. 30 by default. There is about one fault for every six.
+    pub fn commands(mut self, commands: usize) -> Self {
+        self.commands = commands;
+        self
+    }
+
+    /// Tries the seeds, until one fails.
+    ///
+    /// # Errors
+    ///
+    /// The cause, and a short sequence that shows it, as code for a test. Shortening takes up to 200 more runs.
+    pub fn run(&self) -> Result<(), TestFailure>
+    where
+        S: PartialEq + Debug,
+    {
+        self.run_with(&difference)
+    }
+
+    /// As [`run`](Self::run), but compares the members as [`settle_by`](TestCluster::settle_by) does.
+    ///
+    /// # Errors
+    ///
+    /// As [`run`](Self::run).
+    pub fn run_by<V: PartialEq + Debug>(&self, view: impl Fn(&S) -> V) -> Result<(), TestFailure> {
+        self.run_with(&|left, right| difference(&view(left), &view(right)))
+    }
+
+    fn run_with(&self, compare: Compare<'_, S>) -> Result<(), TestFailure> {
+        for seed in self.seeds.clone() {
+            let acts = self.draw(seed);
+            let Err(first) = self.attempt(seed, &acts, compare) else { continue };
+            let before = first.calls.len();
+            let Found { cause, calls, .. } =
+                shrink(acts, first, |acts| self.attempt(seed, acts, compare).err());
+            let code: String = calls.iter().map(|call| format!("\n    cluster.{call};")).collect();
+            return Err(TestFailure(format!(
+                "{cause}\n\nThese {} calls of {before} show it. To repeat the search, use `.seeds({seed}..{})`.\n\n    \
+                 let mut cluster = TestCluster::start({seed}, {}, program);{code}\n",
+                calls.len(),
+                seed + 1,
+                self.size,
+            )));
+        }
+        Ok(())
+    }
+
+    fn draw(&self, seed: u64) -> Vec<Act> {
+        let (mut random, timeouts) = (Random::new(seed), self.program.timeouts());
+        let (mut acts, mut faults) = (Vec::new(), Vec::new().into_iter());
+        for _ in 0..self.commands {
+            acts.push(Act::Submit { seed: random.below(u64::MAX), position: random.below(self.size) });
+            // A command takes a few milliseconds. So the next act often meets it in flight.
+            let pause_max = random.pick([10, 100, millis(timeouts.heartbeat) * 2]);
+            acts.push(Act::Step(Step::Pass { ms: random.below(pause_max) }));
+            if faults.len() == 0 && random.below(COMMANDS_PER_FAULT / 2) == 0 {
+                faults = draw_faults(&mut random, self.size, timeouts.election_max).into_iter();
+            }
+            acts.extend(faults.next().map(Act::Step));
+        }
+        acts.extend(faults.map(Act::Step));
+        acts
+    }
+
+    fn attempt(&self, seed: u64, acts: &[Act], compare: Compare<'_, S>) -> Result<(), Found> {
+        let (mut calls, mut rule) = (Vec::new(), None);
+        let played = catch_unwind(AssertUnwindSafe(|| self.play(seed, acts, compare, &mut calls, &mut rule)));
+        let played = played.unwrap_or_else(|panic| Err(TestFailure(text_of(&*panic).to_owned())));
+        played.map_err(|TestFailure(cause)| Found { rule, cause, calls })
+    }
+
+    /// Notes each call in `calls` before it is made, and the rule that is checked in `rule`, because both may panic.
+    fn play(
+        &self,
+        seed: u64,
+        acts: &[Act],
+        compare: Compare<'_, S>,
+        calls: &mut Vec<String>,
+        rule: &mut Option<String>,
+    ) -> Result<(), TestFailure> {
+        let mut cluster = TestCluster::<S>::start(seed, self.size, self.program.clone());
+        let (command, mut submitted) = (|seed| (self.generate)(&mut Random::new(seed)), Vec::new());
+        for act in acts.iter().chain([&Act::Step(Step::Repair)]) {
+            match *act {
+                Act::Step(step) => cluster.play(step, calls),
+                Act::Submit { seed, position } => {
+                    let Some(id) = cluster.with_state().into_iter().cycle().nth(position as usize) else {
+                        continue;
+                    };
+                    calls.push(format!("submit({id}, {:?})", command(seed)));
+                    submitted.push((seed, cluster.submit(id, command(seed))));
+                }
+            }
+            self.check_always(&cluster, rule)?;
+        }
+        // `settle` alone would not wait for commands that have not reached a leader yet.
+        let begun = cluster.elapsed();
+        let outcome = |(seed, task)| Outcome { command: command(seed), result: cluster.wait(task) };
+        let outcomes: Vec<_> = submitted.into_iter().map(outcome).collect();
+        if cluster.elapsed() > begun {
+            calls.push(format!("pass(Duration::from_millis({}))", millis(cluster.elapsed() - begun)));
+        }
+        calls.push("settle()?".to_owned());
+        cluster.settle_with(compare)?;
+        self.check_always(&cluster, rule)?;
+        for (name, holds) in &self.finally {
+            let id = cluster.with_state().into_iter().take(1);
+            check(&cluster, id, name, rule, |state| holds(state, &outcomes))?;
+        }
+        Ok(())
+    }
+
+    fn check_always(&self, cluster: &TestCluster<S>, rule: &mut Option<String>) -> Result<(), TestFailure> {
+        cluster.check_none_stopped()?;
+        self.always
+            .iter()
+            .try_for_each(|(name, holds)| check(cluster, cluster.with_state(), name, rule, holds))
+    }
+}
+
+/// Checks a rule on some members. Leaves its name in `rule` unless it holds.
+fn check<S: StateMachine>(
+    cluster: &TestCluster<S>,
+    ids: impl IntoIterator<Item = u64>,
+    name: &str,
+    rule: &mut Option<String>,
+    holds: impl Fn(&S) -> bool,
+) -> Result<(), TestFailure> {
+    *rule = Some(name.to_owned());
+    if let Some(id) = ids.into_iter().find(|id| !cluster.read_stale(*id, &holds)) {
+        return Err(cluster.failure(format_args!("node {id} breaks the rule {name:?}")));
+    }
+    *rule = None;
+    Ok(())
+}
+
+/// Leaves out halves of a sequence, then quarters, and so on, as long as it fails in the same way.
+fn shrink(mut acts: Vec<Act>, mut found: Found, attempt: impl Fn(&[Act]) -> Option<Found>) -> Found {
+    let (mut length, mut runs) = (acts.len().div_ceil(2), 0);
+    while length > 0 {
+        let (mut end, before) = (acts.len(), acts.len());
+        // From the end, because what follows a failure is free to remove.
+        while end > 0 && runs < SHRINK_RUNS_MAX {
+            let (start, mut shorter) = (end.saturating_sub(length), acts.clone());
+            shorter.drain(start..end);
+            if let Some(again) = attempt(&shorter).filter(|again| again.rule == found.rule) {
+                (acts, found) = (shorter, again);
+            }
+            (end, runs) = (start, runs + 1);
+        }
+        length =
+            if length == 1 { usize::from(acts.len() < before) } else { length.min(acts.len()).div_ceil(2) };
+    }
+    found
+}
+
+impl<S: StateMachine> Debug for Search<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Search").field("seeds", &self.seeds).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine<Command: Debug, Response: Debug>> Debug for Outcome<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Outcome").field("command", &self.command).field("result", &self.result).finish()
+    }
+}
