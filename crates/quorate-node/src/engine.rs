@@ -161,6 +161,10 @@ impl Engine {
         Box::pin(ready(&self.0, within))
     }
 
+    pub(crate) fn step_down(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.0.hand_over().step_down())
+    }
+
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.0.hand_over().prepare_stop())
     }

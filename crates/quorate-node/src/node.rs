@@ -650,6 +650,12 @@ impl<S: StateMachine> Node<S> {
         self.engine.transfer_leader(to, self.request_timeout()).await
     }
 
+    /// Hands leadership to the best other voter, if this node has it. Returns whether this node is not the leader afterwards: it
+    /// stays the leader if no other voter can take over. A node with the greatest [priority](Builder::priority) gets it back later.
+    pub async fn step_down(&self) -> bool {
+        self.engine.step_down().await
+    }
+
     /// Takes a snapshot on this node. Returns the log index that it covers, once the snapshot is durable.
     ///
     /// # Errors

@@ -23,6 +23,9 @@ pub const TIMEOUT_HEADER: &str = "quorate-timeout-ms";
 /// write that is sent several times with the same id is applied once. Another write with that id is rejected (`request_reused`).
 pub const REQUEST_HEADER: &str = "quorate-request";
 
+/// Response header of a linearizable query: the log index of the state that was read.
+pub const INDEX_HEADER: &str = "quorate-index";
+
 /// Time after which a node closes an idle connection. Load balancers keep theirs open for one minute, or ten, and must close
 /// them first: a request on a connection that the node is closing fails.
 pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(620);
@@ -160,6 +163,26 @@ pub struct Done {
 pub struct SnapshotReply {
     /// Last log index that the snapshot covers.
     pub index: u64,
+}
+
+/// The next events of a feed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FeedPage<E> {
+    /// The events, in the order of the log; none if there were none for a while.
+    pub events: Vec<FeedEvent<E>>,
+    /// The index to send with the next request.
+    pub after: u64,
+}
+
+/// An event of a feed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FeedEvent<E> {
+    /// The log index of its command.
+    pub index: u64,
+    /// The event.
+    pub event: E,
 }
 
 /// Whether a failed request may have changed something.

@@ -158,13 +158,23 @@ impl Command {
 }
 
 impl Global {
+    /// Creates a client for `--server`, with the certificates, the access token and the timeout of these options.
+    ///
+    /// # Errors
+    ///
+    /// If an address needs `--ca`, or the access token cannot be read.
+    pub fn connect<S>(mut self) -> Result<Client<S>, Failure> {
+        self.prepare(Reach::Long)?;
+        Ok(self.typed_client(admin::TIMEOUT))
+    }
+
     /// Creates a client for `--server`. Its request timeout is `--timeout`, or `default` if that is not given.
     #[doc(hidden)]
     pub fn client(&self, default: Duration) -> Client {
         self.typed_client(default)
     }
 
-    pub(crate) fn typed_client<S>(&self, default: Duration) -> Client<S> {
+    fn typed_client<S>(&self, default: Duration) -> Client<S> {
         let client = Client::new(self.server.iter().cloned(), self.timeout(default));
         let client = self.ca.clone().map_or(client.clone(), |ca| client.with_tls(ca));
         let client = self.token.as_ref().map_or(client.clone(), |token| client.with_token(token));

@@ -7,6 +7,7 @@ mod connect;
 pub mod http;
 #[doc(hidden)]
 pub mod route;
+mod state;
 mod tokens;
 
 use std::fmt;

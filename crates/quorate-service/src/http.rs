@@ -58,7 +58,7 @@ pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
 /// HTTP server of a node, which runs from the start of the process.
 ///
-/// A node reads its log before it starts, which may take minutes. Until `open`, the server responds that
+/// A node reads its log before it starts, which may take minutes. Until [`open`](Self::open), the server responds that
 /// the process is alive and the node is starting.
 #[derive(Debug)]
 pub struct Server {
@@ -125,8 +125,24 @@ impl Server {
         });
     }
 
+    /// As [`host`](Self::host), and runs the background work of the application until the server closes.
+    pub(crate) fn host_and_work(&self, hosted: Arc<dyn Hosted>) {
+        if self.routes.node.get().is_some() {
+            return;
+        }
+        self.host(hosted.clone());
+        let closed = closed(self.closing.subscribe());
+        drop(TokioRuntime::spawn(async move {
+            tokio::select! {
+                biased;
+                () = closed => {}
+                cause = hosted.work() => tracing::error!(%cause, "the tasks of the application have ended"),
+            }
+        }));
+    }
+
     /// Rejects clients while the cluster has no access token, until [`unlock`](Self::unlock). Only requests that form a cluster
-    /// or show how it is are served without a token. To be called before `open`.
+    /// or show how it is are served without a token. To be called before [`open`](Self::open).
     pub fn lock(&self) {
         self.is_locked.store(true, Ordering::SeqCst);
     }

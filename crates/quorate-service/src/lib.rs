@@ -1,4 +1,6 @@
-//! The operator's half of an application of [`quorate_node`].
+//! Command line, HTTP interface and client for any application of `quorate-node`. Start with `Service`.
+//!
+#![cfg_attr(feature = "http", doc = include_str!("../docs/guide.md"))]
 // `cli::output` escapes what is printed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -28,3 +30,23 @@ pub mod descriptors;
 pub mod http;
 #[cfg(feature = "http")]
 pub mod secret;
+#[cfg(feature = "http")]
+mod service;
+
+#[cfg(feature = "http")]
+pub use {axum, clap};
+
+#[cfg(feature = "http")]
+pub use self::{
+    cli::exit::Failure,
+    cli::{Command, Global},
+    client::{Client, ClientError},
+    http::Server,
+    http::error::ApiError,
+    service::Service,
+};
+
+/// Compiles the example of the README.
+#[cfg(all(doctest, feature = "http"))]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -36,6 +36,7 @@ const INTERNAL: &[&str] = &[
     "service/http/listener.rs BUFFER_BYTES_MAX",
     "service/http/listener.rs UNSENT_BYTES_MAX",
     "service/http/vouch.rs",
+    "service/service/state.rs DISK_QUERIES_MAX",
 ];
 
 const UNITS: &[(&str, u64)] = &[("bytes", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("s", 1)];

@@ -167,6 +167,13 @@ impl HandOver {
         None
     }
 
+    /// Hands leadership to the best other voter that can lead. Returns whether this node is not the leader afterwards.
+    pub(crate) async fn step_down(&self) -> bool {
+        let handed =
+            self.hand_over_among("it was asked to step down", |_, grade| grade > Grade::Unable).await;
+        handed.unwrap_or_else(|| !self.replica.raft().is_leader())
+    }
+
     /// Hands leadership to one of these voters, before a change removes this node. Returns whether one took it.
     pub(crate) async fn hand_over_to_one_of(&self, staying: &BTreeSet<NodeId>) -> bool {
         let is_suited = |id, grade| staying.contains(&id) && grade > Grade::Unable;

@@ -371,6 +371,29 @@ pub enum StopReason {
     },
 }
 
+impl StopReason {
+    /// The exit code for a process whose node has stopped. After 3 and 8, a restart does not help.
+    ///
+    /// | code | meaning |
+    /// |---|---|
+    /// | 0 | the node was shut down |
+    /// | 1 | it failed |
+    /// | 3 | another process has its identity, or its data is an outdated copy |
+    /// | 8 | it is no longer a member |
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Shutdown => 0,
+            Self::CannotApply { .. } | Self::TooOld { .. } | Self::Fatal { .. } => 1,
+            Self::Fenced { .. } | Self::Outdated { .. } => 3,
+            Self::Removed { .. }
+            | Self::Replaced { .. }
+            | Self::UnknownNode { .. }
+            | Self::LeftBehind { .. }
+            | Self::SkipsAlone { .. } => 8,
+        }
+    }
+}
+
 /// Why a membership change was not made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]
 #[non_exhaustive]

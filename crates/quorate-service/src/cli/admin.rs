@@ -16,7 +16,7 @@ use crate::client::{Client, ClientError};
 use crate::config::server_address;
 
 /// Longer than the default request timeout of the nodes, so that their error response still arrives.
-const TIMEOUT: Duration = Duration::from_secs(12);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Timeout of commands that wait until other nodes have started or caught up.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);

@@ -164,19 +164,19 @@ impl From<StartError> for Failure {
 
 impl From<StopReason> for Failure {
     fn from(reason: StopReason) -> Self {
-        match &reason {
-            StopReason::Removed { .. } | StopReason::Replaced { .. } => {
-                Self::new(Exit::NoMember, "removed", reason)
-            }
-            StopReason::UnknownNode { .. } => Self::new(Exit::NoMember, "unknown_node", reason),
-            StopReason::Fenced { .. } => Self::new(Exit::Fenced, "fenced", reason),
-            StopReason::Outdated { .. } => Self::new(Exit::Fenced, "outdated", reason),
-            StopReason::LeftBehind { .. } => Self::new(Exit::NoMember, "left_behind", reason),
-            StopReason::SkipsAlone { .. } => Self::new(Exit::NoMember, "skips_alone", reason),
-            StopReason::CannotApply { .. } => Self::new(Exit::Failed, "cannot_apply", reason),
-            StopReason::TooOld { .. } => Self::new(Exit::Failed, "too_old", reason),
-            _ => Self::new(Exit::Failed, "stopped", reason),
-        }
+        let code = match &reason {
+            StopReason::Removed { .. } | StopReason::Replaced { .. } => "removed",
+            StopReason::UnknownNode { .. } => "unknown_node",
+            StopReason::Fenced { .. } => "fenced",
+            StopReason::Outdated { .. } => "outdated",
+            StopReason::LeftBehind { .. } => "left_behind",
+            StopReason::SkipsAlone { .. } => "skips_alone",
+            StopReason::CannotApply { .. } => "cannot_apply",
+            StopReason::TooOld { .. } => "too_old",
+            _ => "stopped",
+        };
+        let exit = [Exit::Fenced, Exit::NoMember].into_iter().find(|exit| *exit as u8 == reason.exit_code());
+        Self::new(exit.unwrap_or(Exit::Failed), code, reason)
     }
 }
 

@@ -3,7 +3,7 @@
 //! A request is checked when it arrives. The key-value server checks its keys later, against the tokens that exist then.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Request, State};
@@ -39,6 +39,10 @@ pub struct Authorizer {
     /// Whether clients wait for the first token.
     is_locked: Arc<AtomicBool>,
     questions: Semaphore,
+    /// Whether this node has caught up with a leader since its start.
+    has_caught_up: AtomicBool,
+    /// The last term in which it has caught up as the leader.
+    led: AtomicU64,
 }
 
 /// The token of a request, which was valid when the request arrived. `None` if the cluster had no tokens.
@@ -63,7 +67,14 @@ pub(super) async fn authorize(State(gate): State<Gate>, mut request: Request, ne
                 Err(error) => app.with_leader(error.into_response()),
             };
         }
-        match app.authorizer.admit(&app.node, request.headers(), role).await {
+        let mut admitted = app.authorizer.admit(&app.node, request.headers(), role).await;
+        if terms.is_checked_once
+            && let Ok(grant) = &admitted
+            && let Err(error) = app.authorizer.confirm(app, request.headers(), grant, terms.is_read).await
+        {
+            admitted = Err(error);
+        }
+        match admitted {
             Ok(Grant(None)) if !terms.is_served_locked && app.authorizer.is_locked.load(Ordering::SeqCst) => {
                 return ApiError::locked().into_response();
             }
@@ -86,7 +97,8 @@ pub(super) async fn may_see_details(app: &App, headers: &HeaderMap) -> bool {
 
 impl Authorizer {
     pub(super) fn new(tokens: TokenSource, is_locked: Arc<AtomicBool>) -> Self {
-        Self { tokens, is_locked, questions: Semaphore::new(QUESTIONS_MAX) }
+        let (has_caught_up, led) = Default::default();
+        Self { tokens, is_locked, questions: Semaphore::new(QUESTIONS_MAX), has_caught_up, led }
     }
 
     pub(super) fn tokens(&self) -> Tokens {
@@ -108,6 +120,32 @@ impl Authorizer {
             token.permits(role, &token.prefix)?;
         }
         Ok(grant)
+    }
+
+    /// Checks a grant again after this node has caught up, unless its tokens were new enough.
+    ///
+    /// A new member knows no tokens, and one that lags may know a revoked one. Both can forward a write, so only the leader admits
+    /// writes by its own tokens. Reads should work without a leader, so for them it is enough that this node knows of tokens, or
+    /// has caught up once.
+    async fn confirm(
+        &self,
+        app: &App,
+        headers: &HeaderMap,
+        grant: &Grant,
+        is_read: bool,
+    ) -> Result<(), ApiError> {
+        let term = app.leadership.current().filter(|leader| leader.here).map(|leader| leader.term);
+        let has_caught_up = self.has_caught_up.load(Ordering::Acquire);
+        let is_current = match is_read {
+            true => has_caught_up || grant.0.is_some(),
+            false => has_caught_up && term == Some(self.led.load(Ordering::Acquire)),
+        };
+        if !is_current {
+            app.node.with_timeout(time_limit(headers)?.unwrap_or(Duration::MAX)).read(|()| ()).await?;
+            self.led.fetch_max(term.unwrap_or(0), Ordering::Release);
+            self.has_caught_up.store(true, Ordering::Release);
+        }
+        Ok(self.check(grant)?)
     }
 
     /// Looks for a token in the newest state. It may have been created a moment ago, on another node.

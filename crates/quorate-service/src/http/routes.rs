@@ -37,6 +37,8 @@ pub struct Terms {
     pub role: Option<TokenRole>,
     /// Whether it is served while clients wait for the first access token: it forms a cluster, or shows how it is.
     pub is_served_locked: bool,
+    /// Whether the state machine does not check the token again, so that this node must know the newest tokens.
+    pub is_checked_once: bool,
     /// Maximum size of the body, in bytes.
     pub body_max: usize,
     /// Whether it changes nothing, so that it can still be rejected if there is no memory for its response.
@@ -59,7 +61,14 @@ impl Terms {
     /// The terms of an ordinary request with this method.
     pub fn new(method: &Method, role: Option<TokenRole>) -> Self {
         let is_read = [Method::GET, Method::HEAD].contains(method);
-        Self { role, is_served_locked: false, body_max: JSON_BYTES_MAX, is_read, piece_bytes: 0 }
+        Self {
+            role,
+            is_served_locked: false,
+            is_checked_once: false,
+            body_max: JSON_BYTES_MAX,
+            is_read,
+            piece_bytes: 0,
+        }
     }
 
     /// A route that is not listed needs an admin, so that a new one is not open by mistake.
@@ -120,6 +129,14 @@ pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, tab
         .layer(from_fn_with_state(gate.clone(), admit))
         .method_not_allowed_fallback(no_method)
         .layer(from_fn_with_state(gate, authorize))
+}
+
+/// Puts the admission in front of routes that need no token.
+pub(crate) fn public(routes: Router, app: &App) -> Router {
+    routes.layer(from_fn_with_state(
+        Gate { app: app.clone(), table: |method, _| Terms::new(method, None) },
+        admit,
+    ))
 }
 
 /// For routes that take JSON, and no parameters.

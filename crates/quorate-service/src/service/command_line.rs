@@ -1,0 +1,96 @@
+//! A service as a program.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use clap::{CommandFactory as _, Parser, Subcommand};
+use quorate_node::StateMachine;
+
+use super::Service;
+use crate::cli::exit::{CODES, Failure};
+use crate::cli::parse::parse;
+use crate::cli::{self, Command, Global};
+use crate::client::Client;
+
+#[derive(Parser)]
+#[command(after_help = CODES)]
+struct Cli<C: Subcommand> {
+    #[command(flatten)]
+    global: Global,
+    #[command(subcommand)]
+    command: Either<C>,
+}
+
+#[derive(Subcommand)]
+enum Either<C: Subcommand> {
+    #[command(flatten)]
+    Own(C),
+    #[command(flatten)]
+    Shared(Command),
+}
+
+#[derive(Subcommand)]
+enum NoCommand {}
+
+impl<S: StateMachine> Service<S> {
+    /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
+    /// [`Command`]. It starts a runtime, so call it from a plain `main`.
+    pub fn main(self) -> ExitCode {
+        self.main_with(async |command: NoCommand, _| match command {})
+    }
+
+    /// As [`main`](Self::main), with subcommands of your own. `run` gets a client for `--server`, `--ca` and `--token-file`. The
+    /// documentation of `C` becomes the first line of the help.
+    pub fn main_with<C: Subcommand>(
+        self,
+        run: impl AsyncFnOnce(C, Client<S>) -> Result<(), Failure>,
+    ) -> ExitCode {
+        let arguments: Vec<_> = std::env::args_os().collect();
+        let Cli { global, command } = self.parse(&arguments).unwrap_or_else(|error| error.exit());
+        match command {
+            Either::Own(command) => cli::finish(global.json, async { run(command, global.connect()?).await }),
+            Either::Shared(command) => self.run(global, command),
+        }
+    }
+
+    /// As [`main`](Self::main), for a program that flattens [`Global`] and [`Command`] into a parser of its own.
+    pub fn run(self, global: Global, command: Command) -> ExitCode {
+        cli::finish(global.json, self.carry_out(global, command))
+    }
+
+    /// As [`main`](Self::main), with this console in place of the process. Not a stable API.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub async fn main_on(self, arguments: Vec<String>, console: cli::simulated::Console) -> u8 {
+        let arguments: Vec<OsString> =
+            [self.name.into()].into_iter().chain(arguments.into_iter().map(Into::into)).collect();
+        let parsed =
+            self.parse::<NoCommand>(&arguments).map(|Cli { global, command: Either::Shared(command) }| {
+                (global.json, Box::pin(self.carry_out(global, command)))
+            });
+        cli::simulated::finish(console, parsed).await
+    }
+
+    fn parse<C: Subcommand>(&self, arguments: &[OsString]) -> Result<Cli<C>, clap::Error> {
+        let about = C::augment_subcommands(clap::Command::new(self.name)).get_about().cloned();
+        let hide = |name| move |command: clap::Command| command.mut_arg(name, |argument| argument.hide(true));
+        // The state has one place, and no keys.
+        let command = Cli::<C>::command()
+            .name(self.name)
+            .about(about.unwrap_or_else(|| "A replicated service".into()))
+            .mut_subcommand("serve", hide("state"))
+            .mut_subcommand("restore", hide("state"))
+            .mut_subcommand("token", |token| token.mut_subcommand("create", hide("prefix")));
+        parse(command, arguments)
+    }
+
+    async fn carry_out(self, global: Global, command: Command) -> Result<(), Failure> {
+        cli::run(
+            global,
+            command.reach(),
+            |global| async move { command.carry_out(&global, Arc::new(self)).await },
+        )
+        .await
+    }
+}

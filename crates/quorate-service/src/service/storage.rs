@@ -1,0 +1,126 @@
+//! How a node of a service starts, and is restored and recovered, with its state in memory or on disk.
+
+use std::path::Path;
+use std::slice;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use quorate_node::{
+    BackupError, BackupInfo, Builder, ClusterId, Disk, DiskStateMachine, Failed, Node, NodeId, RecoverError,
+    Recovered, StartError, StateMachine, Survivor,
+};
+
+use super::Service;
+use super::running::Running;
+use crate::application::{Application, Hosted, Profile};
+use crate::config::StatePlace;
+
+/// Returns a handle of a state that can be read on another thread, without a lock.
+pub(super) type Detach<S> = fn(&S) -> S;
+
+pub(super) trait Storage<S>: Send + Sync {
+    fn place(&self) -> &'static StatePlace;
+
+    /// `None` if the state is read in place.
+    fn detach(&self) -> Option<Detach<S>>;
+
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Node<S>, StartError>>;
+
+    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError>;
+
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError>;
+}
+
+/// Creates an empty state.
+pub(super) struct InMemory<F>(pub(super) F);
+
+/// Opens the state in a folder.
+pub(super) struct OnDisk<S>(pub(super) Arc<dyn Fn(&Path) -> Result<S, Failed> + Send + Sync>);
+
+impl<S: StateMachine, F: Fn() -> S + Send + Sync> Storage<S> for InMemory<F> {
+    fn place(&self) -> &'static StatePlace {
+        &StatePlace::Memory
+    }
+
+    fn detach(&self) -> Option<Detach<S>> {
+        None
+    }
+
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Node<S>, StartError>> {
+        Box::pin(builder.start(self.0()))
+    }
+
+    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+        quorate_node::restore(file, dir, id, self.0())
+    }
+
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
+        quorate_node::recover(dir, others, lose_entries, self.0())
+    }
+}
+
+impl<S: DiskStateMachine> OnDisk<S> {
+    fn opener(&self) -> impl Fn(&Path) -> Result<S, Failed> + Send + Sync + use<S> {
+        let open = self.0.clone();
+        move |folder| open(folder)
+    }
+}
+
+impl<S: DiskStateMachine> Storage<Disk<S>> for OnDisk<S> {
+    fn place(&self) -> &'static StatePlace {
+        &StatePlace::Disk
+    }
+
+    fn detach(&self) -> Option<Detach<Disk<S>>> {
+        Some(Disk::clone)
+    }
+
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Node<Disk<S>>, StartError>> {
+        Box::pin(builder.start_on_disk(self.opener()))
+    }
+
+    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+        quorate_node::restore_on_disk(file, dir, id, self.opener())
+    }
+
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
+        quorate_node::recover_on_disk(dir, others, lose_entries, self.opener())
+    }
+}
+
+impl<S: StateMachine> Application for Service<S> {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn profile(&self) -> &'static Profile {
+        &Profile::PLAIN
+    }
+
+    fn places(&self) -> &'static [StatePlace] {
+        slice::from_ref(self.storage.place())
+    }
+
+    fn start(
+        &self,
+        builder: Builder,
+        _: StatePlace,
+    ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>> {
+        let (service, started) = (self.clone(), self.storage.start((self.configure)(builder)));
+        Box::pin(async move { Ok(Running::hosted(service, started.await?)) })
+    }
+
+    fn restore(
+        &self,
+        _: StatePlace,
+        file: &Path,
+        dir: &Path,
+        id: NodeId,
+    ) -> Result<(ClusterId, BackupInfo), BackupError> {
+        self.storage.restore(file, dir, id)
+    }
+
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
+        self.storage.recover(dir, others, lose_entries)
+    }
+}

@@ -1,0 +1,128 @@
+//! The access tokens of an application whose state knows nothing of them. They are in the annex of its nodes.
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use quorate_node::Node;
+
+use crate::access::{AccessError, Digest, Token, TokenRole, Tokens, invalid};
+use crate::application::{TokenChange, TokenRequest, TokenSource};
+use crate::http::RETRY_AFTER_MS;
+use crate::http::error::ApiError;
+
+/// The first bytes of the annex, with the version of its format.
+const MARK: &[u8] = b"tokens\x01";
+
+/// Maximum number of tokens. They fit into the annex.
+const TOKENS_MAX: usize = 400;
+
+/// Number of times that a change is tried while others change the tokens too.
+const ATTEMPTS: u32 = 16;
+
+pub(super) struct AnnexTokens {
+    node: Node<()>,
+    /// The revision of the annex that was last decoded, and its tokens.
+    decoded: Mutex<(u64, Tokens)>,
+}
+
+impl AnnexTokens {
+    pub(super) fn new(node: Node<()>) -> Arc<Self> {
+        Arc::new(Self { node, decoded: Mutex::default() })
+    }
+
+    pub(super) fn source(self: &Arc<Self>) -> TokenSource {
+        let this = Arc::downgrade(self);
+        Arc::new(move || this.upgrade().map_or_else(for_nobody, |this| this.current()))
+    }
+
+    /// Changes the newest tokens, by compare-and-set. So the token of the client is valid at the log index of the change.
+    pub(super) async fn change(&self, request: TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
+        if matches!(&request.change, TokenChange::Create(token) if !token.prefix.is_empty()) {
+            return Err(ApiError::invalid("this application has no keys: leave out the prefix"));
+        }
+        let node = self.node.with_timeout(request.within);
+        for _ in 0..ATTEMPTS {
+            node.read(|()| ()).await?;
+            let annex = node.annex();
+            let mut tokens = decode(&annex.bytes).map_err(ApiError::failed)?;
+            if let Err(error) = apply(&mut tokens, &request) {
+                return Ok(Err(error));
+            }
+            if tokens.iter().count() > TOKENS_MAX {
+                let error = format!(
+                    "there are {TOKENS_MAX} tokens, which is the limit: revoke those that are not in use"
+                );
+                return Err(ApiError::conflict("too_many_tokens", error));
+            }
+            if node.set_annex(annex.revision, encode(&tokens).map_err(ApiError::failed)?).await? {
+                return Ok(Ok(()));
+            }
+        }
+        Err(ApiError::overloaded(RETRY_AFTER_MS, "other clients keep changing the tokens: try again"))
+    }
+
+    fn current(&self) -> Tokens {
+        let annex = self.node.annex();
+        let mut decoded = self.decoded.lock().unwrap_or_else(PoisonError::into_inner);
+        if decoded.0 != annex.revision {
+            let tokens = decode(&annex.bytes).unwrap_or_else(|error| {
+                tracing::error!(%error, "all clients are refused");
+                for_nobody()
+            });
+            *decoded = (annex.revision, tokens);
+        }
+        decoded.1.clone()
+    }
+}
+
+fn apply(tokens: &mut Tokens, request: &TokenRequest) -> Result<(), AccessError> {
+    let permitted = tokens.permit(request.by, TokenRole::Admin, "");
+    match &request.change {
+        TokenChange::Create(token) => permitted.and_then(|()| tokens.create(token.clone())),
+        TokenChange::Revoke(id) => permitted.and_then(|()| tokens.revoke(*id)),
+        TokenChange::AddAdmin(digest) => tokens.create(admin(*digest)),
+    }
+}
+
+fn admin(digest: Digest) -> Token {
+    Token { digest, role: TokenRole::Admin, prefix: String::new() }
+}
+
+/// Tokens that admit no client, in place of unknown ones. No tokens at all would admit every client.
+fn for_nobody() -> Tokens {
+    let mut tokens = Tokens::default();
+    // The first admin is always accepted, and no secret with this digest is known.
+    let _ = tokens.create(admin(Digest([0; 32])));
+    tokens
+}
+
+fn encode(tokens: &Tokens) -> io::Result<Vec<u8>> {
+    let mut bytes = MARK.to_vec();
+    tokens.write(&mut bytes).map(|()| bytes)
+}
+
+fn decode(annex: &[u8]) -> io::Result<Tokens> {
+    if annex.is_empty() {
+        return Ok(Tokens::default());
+    }
+    let tokens = annex.strip_prefix(MARK).and_then(|mut bytes| Tokens::read(&mut bytes).ok());
+    tokens.ok_or_else(|| {
+        invalid("the annex holds no access tokens that this version reads: upgrade this node, and do not call set_annex")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Never change these bytes: clusters have stored them.
+    #[test]
+    fn the_first_format_is_read_and_written() {
+        let stored = [b"tokens\x01\x01\0\0\0", &[7; 32][..], b"\x02\0\0\0\0"].concat();
+        let tokens = decode(&stored).unwrap();
+        assert_eq!(tokens.iter().collect::<Vec<_>>(), [&admin(Digest([7; 32]))]);
+        assert_eq!(encode(&tokens).unwrap(), stored);
+        assert!((1..stored.len()).all(|cut| decode(&stored[..cut]).is_err()));
+        assert!(MARK.len() + 4 + TOKENS_MAX * (stored.len() - MARK.len() - 4) <= 16 * 1024);
+    }
+}

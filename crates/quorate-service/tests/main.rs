@@ -1,0 +1,6 @@
+//! A small application with the whole command line, over real sockets.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+
+mod clients;
+mod common;
+mod operators;
