@@ -19,15 +19,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use quorate_service::cli::{self as service, Reach, admin, backup, exit, files, output, parse};
+use quorate_service::cli::{self as service, Reach, admin, backup, exit, files, help, output, parse};
 
-use crate::cli::exit::{CODES, Failure};
+use crate::cli::exit::Failure;
 use crate::client::Client;
 use crate::node::KeyValueApplication;
 
 /// Replicated key-value store that survives the loss of any minority of its nodes
 #[derive(Debug, Parser)]
-#[command(name = "quorate", version, after_help = CODES)]
+#[command(name = "quorate", version, subcommand_help_heading = "Keys and values")]
 struct Cli {
     #[command(flatten)]
     global: service::Global,
@@ -66,10 +66,13 @@ enum Command {
     /// Set the keys in a text file that `dump` printed
     Load(dump::LoadArgs),
     /// Measure write throughput and latency
+    #[command(display_order = help::TOOL)]
     Bench(bench::BenchArgs),
     /// Move the data of an openraft cluster to new data directories
+    #[command(display_order = help::TOOL)]
     Migrate(migrate::MigrateArgs),
     /// Start a cluster on this machine, load real data, kill the leader, and check that nothing was lost
+    #[command(display_order = help::TOOL)]
     Demo(demo::DemoArgs),
 }
 
@@ -102,8 +105,7 @@ impl Deref for Global {
 
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {
-    let arguments: Vec<_> = std::env::args_os().collect();
-    let cli: Cli = parse::parse(Cli::command(), &arguments).unwrap_or_else(|error| error.exit());
+    let cli: Cli = parse::main(Cli::command());
     service::finish(cli.global.json, run(cli))
 }
 

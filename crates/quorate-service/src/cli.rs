@@ -5,10 +5,12 @@ pub mod backup;
 pub mod exit;
 pub mod files;
 mod first_token;
+pub mod help;
 pub mod ignored;
 mod logger;
 pub mod output;
 pub mod parse;
+pub mod progress;
 mod recover;
 mod serve;
 #[cfg(feature = "testing")]
@@ -24,8 +26,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueHint};
 use quorate_node::input;
+use quorate_node::secret::may_be_secret;
 use quorate_node::tls::{ClientTls, TlsError};
 
 use crate::application::Application;
@@ -41,31 +44,37 @@ const UNREACHABLE_MAX: Duration = Duration::from_secs(2);
 /// The beginning of an address that needs `--ca`.
 const HTTPS: &str = "https://";
 
+/// The heading of the options that commands ignore if they send no request.
+const REQUESTS: &str = "Requests to a cluster";
+
 /// Options for requests to a cluster, accepted by all commands.
 #[derive(Debug, Clone, Args)]
 #[command(about = None, long_about = None)]
 pub struct Global {
-    /// Client addresses of nodes, separated by commas; one node that responds is enough [default: 127.0.0.1:7400]
+    /// Client addresses of nodes, separated by commas; one node that responds is enough [default: QUORATE_SERVER, or else
+    /// 127.0.0.1:7400]
     #[arg(
         long, short, global = true, value_name = "HOST:PORT", value_delimiter = ',',
-        value_parser = server_in_list
+        value_parser = server_in_list, help_heading = REQUESTS, display_order = 800
     )]
     #[doc(hidden)]
     pub server: Vec<String>,
-    /// Connect over HTTPS, to servers with a certificate of the authorities in this file
-    #[arg(long, global = true, value_name = "FILE", value_parser = authorities)]
+    /// Connect over HTTPS, to servers with a certificate of the authorities in this file [default: QUORATE_CA]
+    #[arg(long, global = true, value_name = "FILE", value_parser = authorities, value_hint = ValueHint::FilePath)]
+    #[arg(help_heading = REQUESTS, display_order = 801)]
     ca: Option<ClientTls>,
     /// File with an access token, as `token create` prints it [default: the token in QUORATE_TOKEN]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = REQUESTS, display_order = 802)]
     token_file: Option<PathBuf>,
     /// The access token, which is not an argument, because others can see those.
     #[arg(skip)]
     token: Option<Secret>,
     /// Timeout of a request in seconds, including retries
     #[arg(long, global = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(help_heading = REQUESTS, display_order = 803)]
     timeout: Option<u64>,
     /// Print results and errors as JSON, and no notes or warnings
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 804)]
     pub json: bool,
 }
 
@@ -75,6 +84,9 @@ pub struct Global {
 #[non_exhaustive]
 pub enum Command {
     /// Run a node
+    #[command(
+        after_help = "The log goes to standard error. QUORATE_LOG sets its levels, such as info,quorate_log=debug [default: info]"
+    )]
     Serve(Box<serve::ServeArgs>),
     /// Bootstrap a cluster with the node at --server as its first member
     Init,
@@ -82,7 +94,7 @@ pub enum Command {
     Join(admin::JoinArgs),
     /// Show role, term, applied index, lag and last contact of all members
     Status(status::StatusArgs),
-    /// Add, promote, remove or replace members
+    /// List, add, promote, remove or replace members
     #[command(subcommand)]
     Member(admin::MemberCommand),
     /// Transfer leadership to another voter
@@ -183,16 +195,25 @@ impl Global {
         if self.timeout.is_none() { client.with_unreachable_max(UNREACHABLE_MAX) } else { client }
     }
 
-    /// Completes the options for requests: checks the addresses, and reads the access token.
+    /// Completes the options for requests: reads the variables, checks the addresses, and reads the access token.
     fn prepare(&mut self, reach: Reach) -> Result<(), Failure> {
-        self.server = if self.server.is_empty() { vec![LISTEN.to_owned()] } else { entries(&self.server) };
+        if self.server.is_empty() {
+            let listed = variable("QUORATE_SERVER", server_in_list)?.filter(|list| !list.is_empty());
+            self.server.push(listed.unwrap_or_else(|| LISTEN.to_owned()));
+        }
+        if self.ca.is_none() {
+            self.ca = variable("QUORATE_CA", authorities)?;
+        }
+        self.server = entries(&self.server);
         if reach == Reach::OneNode {
             self.server.truncate(1);
         }
         for server in &mut self.server {
             if let Some(address) = server.strip_prefix(HTTPS) {
                 if self.ca.is_none() {
-                    let error = format!("{server} needs --ca with the certificate of the server's authority");
+                    let error = format!(
+                        "{server} needs --ca or QUORATE_CA with the certificate of the server's authority"
+                    );
                     return Err(Failure::new(Exit::Usage, "config", error));
                 }
                 *server = address.to_owned();
@@ -217,6 +238,20 @@ impl Global {
     pub fn timeout(&self, default: Duration) -> Duration {
         self.timeout.map_or(default, Duration::from_secs)
     }
+}
+
+/// Reads a variable that stands in for an option. Commands that would ignore the option never call this.
+fn variable<T, E: ToString>(name: &str, parse: fn(&str) -> Result<T, E>) -> Result<Option<T>, Failure> {
+    let Some(value) = std::env::var_os(name).filter(|value| !value.is_empty()) else { return Ok(None) };
+    let parsed = value.to_str().ok_or_else(|| "it is not UTF-8".to_owned()).and_then(|text| {
+        parse(text).map_err(|error| match may_be_secret(text) {
+            true => "it is not accepted, and is not shown because it looks like a secret".to_owned(),
+            false => error.to_string(),
+        })
+    });
+    parsed
+        .map(Some)
+        .map_err(|error| Failure::new(Exit::Usage, "config", format!("the variable {name}: {error}")))
 }
 
 /// Checks the addresses between two commas, which spaces or semicolons may separate. Returns them with spaces between them.

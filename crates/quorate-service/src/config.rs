@@ -55,147 +55,147 @@ pub struct AddressError;
 #[command(name = "serve")]
 pub struct Options {
     /// Id of this node: not zero, unique in the cluster, never reused
-    #[arg(long)]
+    #[arg(long, help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
     /// Number of this machine, instead of --id. A new data directory gets an id that begins with it, so that a machine that lost
     /// its disk can join again and take the place of its former node
-    #[arg(long, value_name = "NUMBER", conflicts_with = "id")]
+    #[arg(long, value_name = "NUMBER", conflicts_with = "id", help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<u64>,
     /// Data directory of this node; created if it does not exist
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<PathBuf>,
     /// Where this node keeps its state [default: as before; a new node keeps it in memory]
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "PLACE", help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<StatePlace>,
     /// Address to listen on for clients [default: 127.0.0.1:7400]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses and cluster")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<String>,
     /// Address to listen on for other members [default: 127.0.0.1:7500]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses and cluster")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_listen: Option<String>,
     /// Address that clients use for this node, if not --listen
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses and cluster")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
     /// Address that other members use for this node, if not --peer-listen
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses and cluster")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_advertise: Option<String>,
     /// Zone of this node: the name of what fails as a whole, such as a rack or a data centre [default: as before]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// How much this node should lead: the greater, the more [default: as before; 0 for a new node]
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long, value_name = "NUMBER", help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<u8>,
     /// Only store the log, and no state: for a small third machine. With a new data directory; later starts need not
     /// repeat it
-    #[arg(long)]
+    #[arg(long, help_heading = "This node")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub log_only: bool,
     /// With an empty data directory: bootstrap a cluster, or join the one of the nodes in --join. The command `init` does the
     /// same once, and can't be repeated by mistake
-    #[arg(long, hide = true)]
+    #[arg(long, hide = true, help_heading = "Addresses and cluster")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub init: bool,
     /// Peer addresses of members; may include this node. A node without a cluster joins theirs as soon as it exists,
     /// and votes once it has caught up. A node with a cluster uses them to find members that have moved, and keeps its role
-    #[arg(long, value_name = "HOST:PORT,...")]
+    #[arg(long, value_name = "HOST:PORT,...", help_heading = "Addresses and cluster")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
     /// With --join: join as a learner, which receives the log but does not vote
-    #[arg(long)]
+    #[arg(long, help_heading = "Addresses and cluster")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub learner: bool,
     /// Heartbeat interval of the leader [default: 100]
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", help_heading = "Timeouts")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heartbeat_ms: Option<u64>,
     /// Minimum election timeout, at least five heartbeat intervals [default: 500]
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", help_heading = "Timeouts")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_min_ms: Option<u64>,
     /// Maximum election timeout [default: twice the minimum]
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", help_heading = "Timeouts")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_max_ms: Option<u64>,
     /// Timeout of a request, including retries between nodes [default: 10000]
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", help_heading = "Timeouts")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_timeout_ms: Option<u64>,
     /// Number of log entries between snapshots [default: 100000]
-    #[arg(long, value_name = "ENTRIES")]
+    #[arg(long, value_name = "ENTRIES", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_every: Option<u64>,
     /// Number of log entries to keep even if a snapshot covers them, for members that lag a little; not with a state on
     /// disk, whose log is limited by its size [default: 10000]
-    #[arg(long, value_name = "ENTRIES")]
+    #[arg(long, value_name = "ENTRIES", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_keep: Option<u64>,
     /// Log entry to skip because no member can apply it, as named in the error of the stopped nodes; start every member
     /// with this option once
-    #[arg(long, value_name = "INDEX:CHECKSUM,...")]
+    #[arg(long, value_name = "INDEX:CHECKSUM,...", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub skip_entry: Option<String>,
     /// Take a backup of this node at this interval, such as 1h or 30m; needs --backup-to
-    #[arg(long, value_name = "INTERVAL")]
+    #[arg(long, value_name = "INTERVAL", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_every: Option<String>,
     /// Number of scheduled backups to keep, or 0 for all; those of other clusters are never deleted [default: 24]
-    #[arg(long, value_name = "BACKUPS")]
+    #[arg(long, value_name = "BACKUPS", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_keep: Option<usize>,
     /// Directory for scheduled backups, preferably on another machine; one per node
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_to: Option<PathBuf>,
     /// Serve clients over HTTPS with this certificate; `tls issue` writes one that fits
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cert: Option<PathBuf>,
     /// Private key of --cert
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
     /// Serve clients only with access tokens. If this file exists, its token becomes the first one, with the role admin, unless
     /// the cluster has tokens. Otherwise a new admin token is created and written to it, also if all others are lost
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_token: Option<PathBuf>,
     /// Certificate of this node for other members, as `tls issue` writes it
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_cert: Option<PathBuf>,
     /// Private key of --peer-cert
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_key: Option<PathBuf>,
     /// Certificates of the authorities whose nodes are accepted as members
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_ca: Option<PathBuf>,
     /// Lists of revoked certificates, one for each authority in --peer-ca
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_crl: Option<PathBuf>,
     /// Let members connect without TLS on any address, not only on this machine; everyone who can connect can then read
     /// and change all data
-    #[arg(long)]
+    #[arg(long, help_heading = "Security of members")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub insecure_peers: bool,
     /// Send traces of requests to the OpenTelemetry collector at this address, by OTLP over HTTP, usually on port 4318
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Traces")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trace_to: Option<String>,
     /// With --trace-to: trace one request in this many, or none with 0; the same on every node [default: 1]
-    #[arg(long, value_name = "REQUESTS")]
+    #[arg(long, value_name = "REQUESTS", help_heading = "Traces")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trace_one_in: Option<u64>,
 }

@@ -13,6 +13,7 @@ use clap::Args;
 use quorate_node::input::Lines;
 use quorate_node::read_backup_with;
 use quorate_node::secret::shown_file;
+use quorate_service::cli::progress::{self, ProgressLine};
 use serde_json::json;
 
 use crate::api::{Blob, Pair};
@@ -134,8 +135,11 @@ pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure>
         &copied
     };
     // Check the whole file first, so that a typing error does not leave half of it in the cluster.
+    let mut line = ProgressLine::new(global);
+    line.step("checking the file");
     let Some((count, first)) = check(name, file)? else { return Err(unusable(name, "it has no lines")) };
     let client = global.client(TIMEOUT);
+    line.step("waiting for the cluster");
     client.learn_members().await?;
     // Fail at once if the cluster does not work, instead of after the timeout of each write.
     client.get(&first, Consistency::Linearizable).await?;
@@ -144,14 +148,23 @@ pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure>
     let progress = Arc::new(Progress::default());
     let mut loading =
         pin!(load::run(&client, CLIENTS, global.timeout(PATIENCE), Arc::new(source), progress.clone()));
-    tokio::select! {
-        loaded = &mut loading => loaded?,
-        cause = progress.refused() => {
-            let [set, all] = [progress.acknowledged(), count].map(output::thousands);
-            output::about(true, &format!("waiting after {set} of {all} keys: {cause}"))?;
-            loading.await?
+    line.step("loading");
+    let mut is_told = false;
+    loop {
+        line.count(progress.acknowledged(), Some(count), "keys");
+        tokio::select! {
+            biased;
+            loaded = &mut loading => break loaded.map(drop)?,
+            cause = progress.refused(), if !is_told => {
+                let [set, all] = [progress.acknowledged(), count].map(output::thousands);
+                line.erase();
+                output::note(&format!("waiting after {set} of {all} keys: {cause}"));
+                is_told = true;
+            }
+            () = tokio::time::sleep(progress::INTERVAL) => {}
         }
-    };
+    }
+    line.erase();
     if progress.acknowledged() != count {
         return Err(unusable(&args.file, "it has changed while it was loaded"));
     }

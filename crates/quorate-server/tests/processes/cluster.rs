@@ -380,6 +380,7 @@ pub(crate) async fn quorate(args: &[&str]) -> Output {
 pub(crate) fn program(args: &[&str]) -> Command {
     let mut command = Command::new(PROGRAM);
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
+    command.env_remove("QUORATE_SERVER").env_remove("QUORATE_CA").env_remove("QUORATE_TOKEN");
     command
 }
 

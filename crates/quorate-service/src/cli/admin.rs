@@ -58,6 +58,8 @@ pub struct SetArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
+    /// List the members with their addresses and attributes, without asking each of them
+    List,
     /// Add a running node as a learner; it must not belong to a cluster
     Add {
         /// Client address of the new node
@@ -121,6 +123,7 @@ pub async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {
 pub async fn member(global: &Global, command: MemberCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     match command {
+        MemberCommand::List => status::list(global).await,
         MemberCommand::Add { node, voter } => {
             let new = describe(&client, &node).await?;
             let id = new.id;

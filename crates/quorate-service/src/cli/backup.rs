@@ -16,6 +16,7 @@ use serde_json::json;
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::files::{Place, temporary, unwritable};
+use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, output, place};
 use crate::config::StatePlace;
 
@@ -76,17 +77,25 @@ pub async fn backup(global: &Global, args: BackupArgs) -> Result<(), Failure> {
 /// Writes a backup to a file. If a server fails, another one of `--server` does the work.
 pub async fn download(global: &Global, to: &Path) -> Result<BackupInfo, Failure> {
     let client = global.client(TIMEOUT);
-    let mut attempts = global.server.len();
+    let (mut attempts, mut line) = (global.server.len(), ProgressLine::new(global));
     loop {
         let mut file = BackupFile::create(to)?;
+        line.step("waiting for the snapshot");
         let mut backup = client.backup().await?;
+        let (mut received, size) = (0_u64, backup.size());
+        line.step("receiving the backup");
         attempts = attempts.saturating_sub(1);
         loop {
             match backup.next().await {
                 Ok(Some(bytes)) => {
                     file.write_all(&bytes).map_err(|error| BackupError::io("write", to, &error))?;
+                    received = received.saturating_add(bytes.len() as u64);
+                    line.count(received, size, "bytes");
                 }
-                Ok(None) => return Ok(file.finish()?),
+                Ok(None) => {
+                    line.step("verifying the backup");
+                    return Ok(file.finish()?);
+                }
                 Err(error) if attempts == 0 => return Err(error.into()),
                 Err(_) => break,
             }

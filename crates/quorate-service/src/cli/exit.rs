@@ -14,10 +14,13 @@ Exit codes:
   0  success
   1  failed, or rejected by the cluster
   2  invalid usage or configuration
-  3  serve: another process has the identity of this node, or its data is an outdated copy
+  3  serve: another process has the identity of this node, or its data is an
+     outdated copy
   4  what the command names does not exist, or is not as expected
-  5  not accepted, for example without a quorum: nothing has changed, it is safe to try again
-  6  outcome unknown: the change may have been made; read the state before trying again
+  5  not accepted, for example without a quorum: nothing has changed, it is
+     safe to try again
+  6  outcome unknown: the change may have been made; read the state before
+     trying again
   7  no server could be reached
   8  serve: this node is no longer a member";
 

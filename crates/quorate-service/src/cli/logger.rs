@@ -70,7 +70,8 @@ impl Logger {
     /// Logs to standard error: by default from level `info` on, or as `QUORATE_LOG` says. Colours are for terminals only, and
     /// not where `NO_COLOR` is set. `traces` records the spans of requests.
     pub(crate) fn start(traces: Option<&Traces>) -> Result<Self, Failure> {
-        let wanted = std::env::var("QUORATE_LOG").unwrap_or_else(|_| "info".to_owned());
+        let wanted = std::env::var("QUORATE_LOG").ok().filter(|wanted| !wanted.is_empty());
+        let wanted = wanted.unwrap_or_else(|| "info".to_owned());
         let filter: Targets = wanted.parse().map_err(|error| {
             let help = "give a level, or targets with levels, such as info,quorate_log=debug";
             let message = format!("QUORATE_LOG is {:?} ({error}): {help}", shown(&wanted));

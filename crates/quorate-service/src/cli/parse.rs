@@ -3,20 +3,35 @@
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
-use clap::{Command, FromArgMatches};
+use clap::{ArgMatches, Command, FromArgMatches};
 use quorate_node::secret::{HIDDEN, may_be_secret};
 use quorate_node::show;
 
-/// The error of the parser repeats arguments, whole or in pieces. So the error that is shown comes from a second attempt, in
-/// which the parser never sees a secret, a control character or a long text.
+use crate::cli::{help, output};
+
+/// Parses the arguments of this process. Ends the process after an error, the help, or a script for completions.
+pub fn main<T: FromArgMatches>(command: Command) -> T {
+    let mut command = help::with_completions(command);
+    let arguments: Vec<_> = std::env::args_os().collect();
+    let matches = matches(&command, &arguments).unwrap_or_else(|error| error.exit());
+    if let Some(script) = help::completions(&mut command, &matches) {
+        std::process::exit(
+            output::bytes(script.as_bytes()).map_or_else(|failure| failure.report(false), |()| 0).into(),
+        );
+    }
+    T::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
 pub fn parse<T: FromArgMatches>(mut command: Command, arguments: &[OsString]) -> Result<T, clap::Error> {
-    let mut parse = |arguments: Vec<OsString>| {
-        let mut matches = command.try_get_matches_from_mut(arguments)?;
-        T::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
-    };
-    let parsed =
-        parse(arguments.to_vec()).map_err(|_| parse(arguments.iter().map(without_secret).collect()).err());
-    parsed.map_err(|error| {
+    T::from_arg_matches(&matches(&command, arguments)?).map_err(|error| error.format(&mut command))
+}
+
+/// The error of the parser repeats arguments, whole or in pieces. So the error that is shown comes from a second attempt, in
+/// which the parser never sees a secret, a control character or a long text. The help is such an error too.
+fn matches(command: &Command, arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    command.clone().try_get_matches_from(arguments).map_err(|_| {
+        let mut command = help::grouped(command.clone());
+        let error = command.try_get_matches_from_mut(arguments.iter().map(without_secret)).err();
         error.unwrap_or_else(|| {
             let message = "an argument is not accepted, and is not shown because it looks like a secret: give the name of the \
                            file that holds a key or a token, and put -- before a value that begins with a hyphen";

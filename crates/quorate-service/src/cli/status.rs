@@ -90,6 +90,48 @@ pub(crate) async fn run(
     }
 }
 
+/// `member list`: what the members are, whether or not they run.
+pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
+    let client = global.client(TIMEOUT);
+    let asked = client.status(false).await?;
+    if asked.node.role == Role::Uninitialized {
+        let error = format!("node {} belongs to no cluster yet: use the command init or join", asked.node.id);
+        return Err(Failure::new(Exit::Failed, "uninitialized", error));
+    }
+    // A follower may not know the newest change yet.
+    let members = client.status(true).await.map_or(asked.members, |reply| reply.members);
+    let quorum = timeout(TIMEOUT, client.quorum(false)).await.ok().and_then(Result::ok);
+    let attributes = quorum.map(|quorum| quorum.attributes);
+    if global.json {
+        return output::json(&serde_json::json!({ "members": members, "attributes": attributes }));
+    }
+    let row = |MemberStatus { id, member, kind, leader, .. }: &MemberStatus| {
+        let known = attributes.as_ref().map(|attributes| attributes.get(id).cloned().unwrap_or_default());
+        let kind = match (kind, known.as_ref().is_some_and(|known| known.log_only)) {
+            (MemberKind::Voter, false) => "voter",
+            (MemberKind::Voter, true) => "log-only voter",
+            (MemberKind::Learner, false) => "learner",
+            (MemberKind::Learner, true) => "log-only learner",
+        };
+        let kind = if *leader { format!("{kind}, leads") } else { kind.to_owned() };
+        let (zone, priority) =
+            known.map(|known| (known.zone, known.priority.to_string())).unwrap_or_default();
+        let cells =
+            [id.to_string(), kind, member.client_addr.clone(), member.peer_addr.clone(), zone, priority];
+        cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).to_vec()
+    };
+    let rows: Vec<_> = members.members.iter().map(row).collect();
+    let head = ["node", "kind", "client address", "peer address", "zone", "priority"];
+    output::bytes(output::table(&head, &rows).as_bytes())?;
+    if !members.members.iter().any(|member| member.leader && member.id == members.from) {
+        output::note(&format!(
+            "warning: no leader responds; these are the members that node {} knows",
+            members.from
+        ));
+    }
+    if members.joint { output::line("a membership change is in progress") } else { Ok(()) }
+}
+
 /// Fails unless every member responds, and none has an alarm.
 fn check_all(nodes: &[Seen]) -> Result<(), Failure> {
     let problems: Vec<String> = nodes.iter().filter_map(problem).collect();

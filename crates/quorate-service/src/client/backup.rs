@@ -48,6 +48,11 @@ fn get(path: &str, kind: Kind) -> Call<'_> {
 }
 
 impl BackupStream {
+    /// The size of the whole backup in bytes. `None` if a proxy has removed it.
+    pub(crate) fn size(&self) -> Option<u64> {
+        self.response.headers.get(hyper::header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+    }
+
     /// Waits for the next bytes; `None` at the end.
     ///
     /// # Errors
