@@ -104,7 +104,7 @@ impl Records {
     /// The newest records of this node, for the other members. Empty while it is idle.
     pub(super) fn news(&self) -> Bytes {
         let (kept, now_ms) = (self.kept(), self.now_ms());
-        let since = kept.own.before(now_ms, NEWS_SPAN);
+        let since = kept.own.before(now_ms, Site::default().paced(NEWS_SPAN));
         if kept.changed_ms < since {
             return Bytes::new();
         }

@@ -11,7 +11,9 @@ use tokio::time::sleep;
 use crate::group::Group;
 use crate::observe::status::{operations, status};
 use crate::observe::survey::{Buckets, buckets};
+use crate::site::Site;
 use crate::types::alarm::{Alarm, AlarmKind};
+use crate::types::builder::millis;
 use crate::types::history::{Happened, Sample};
 use crate::types::member::NodeId;
 use crate::types::metrics::Metrics;
@@ -19,7 +21,7 @@ use crate::types::status::{MemberKind, Members, Role, Status};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of a sample. After a longer one, the process was paused, and knows nothing about that time.
-const SAMPLE_MS_MAX: u64 = 3000;
+const SAMPLE_MAX: Duration = Duration::from_secs(3);
 /// Maximum time that a member has to tell all that it remembers.
 const INHERIT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of characters of an alarm that are kept.
@@ -42,7 +44,7 @@ pub(crate) async fn record(group: Arc<Group>) {
     let looks = async {
         let mut recorder = Recorder { members: kinds(&group.leadership().members()), ..Recorder::default() };
         loop {
-            sleep(INTERVAL).await;
+            sleep(Site::default().paced(INTERVAL)).await;
             recorder.look(&group);
         }
     };
@@ -97,7 +99,7 @@ impl Recorder {
             lag: responding.filter_map(|member| Some((member.id, member.lag?))).collect(),
             silent,
         };
-        if now_ms.saturating_sub(self.at_ms) <= SAMPLE_MS_MAX {
+        if now_ms.saturating_sub(self.at_ms) <= millis(Site::default().paced(SAMPLE_MAX)) {
             records.sample(sample);
         }
         self.committed = status.committed.filter(|_| self.committed.or(status.leader).is_some());
