@@ -50,3 +50,5 @@ pub use self::{
 #[cfg(all(doctest, feature = "http"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
+#[cfg(feature = "http")]
+pub use service::command_line::parse;

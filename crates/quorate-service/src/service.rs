@@ -1,6 +1,6 @@
 //! An application, described once for its command line and its HTTP interface.
 
-mod command_line;
+pub(crate) mod command_line;
 mod running;
 mod state;
 mod storage;

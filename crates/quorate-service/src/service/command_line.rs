@@ -1,6 +1,5 @@
 //! A service as a program.
 
-use std::ffi::OsString;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -8,13 +7,11 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_node::StateMachine;
 
 use super::Service;
-use crate::cli::exit::{CODES, Failure};
-use crate::cli::parse::parse;
+use crate::cli::exit::Failure;
 use crate::cli::{self, Command, Global};
 use crate::client::Client;
 
 #[derive(Parser)]
-#[command(after_help = CODES)]
 struct Cli<C: Subcommand> {
     #[command(flatten)]
     global: Global,
@@ -33,6 +30,12 @@ enum Either<C: Subcommand> {
 #[derive(Subcommand)]
 enum NoCommand {}
 
+/// Parses the arguments of this process, as [`Parser::parse`] does. It also groups the commands in the help, adds the command
+/// `completions`, and keeps secrets out of errors.
+pub fn parse<T: Parser>() -> T {
+    cli::parse::main(T::command())
+}
+
 impl<S: StateMachine> Service<S> {
     /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
     /// [`Command`]. It starts a runtime, so call it from a plain `main`.
@@ -46,15 +49,15 @@ impl<S: StateMachine> Service<S> {
         self,
         run: impl AsyncFnOnce(C, Client<S>) -> Result<(), Failure>,
     ) -> ExitCode {
-        let arguments: Vec<_> = std::env::args_os().collect();
-        let Cli { global, command } = self.parse(&arguments).unwrap_or_else(|error| error.exit());
+        let Cli { global, command } = cli::parse::main(self.parser::<C>());
         match command {
             Either::Own(command) => cli::finish(global.json, async { run(command, global.connect()?).await }),
             Either::Shared(command) => self.run(global, command),
         }
     }
 
-    /// As [`main`](Self::main), for a program that flattens [`Global`] and [`Command`] into a parser of its own.
+    /// As [`main`](Self::main), for a program that flattens [`Global`] and [`Command`] into a parser of its own. See
+    /// [`parse`].
     pub fn run(self, global: Global, command: Command) -> ExitCode {
         cli::finish(global.json, self.carry_out(global, command))
     }
@@ -63,26 +66,26 @@ impl<S: StateMachine> Service<S> {
     #[cfg(feature = "testing")]
     #[doc(hidden)]
     pub async fn main_on(self, arguments: Vec<String>, console: cli::simulated::Console) -> u8 {
-        let arguments: Vec<OsString> =
+        let arguments: Vec<std::ffi::OsString> =
             [self.name.into()].into_iter().chain(arguments.into_iter().map(Into::into)).collect();
-        let parsed =
-            self.parse::<NoCommand>(&arguments).map(|Cli { global, command: Either::Shared(command) }| {
+        let parsed = cli::parse::parse(self.parser::<NoCommand>(), &arguments).map(
+            |Cli::<NoCommand> { global, command: Either::Shared(command) }| {
                 (global.json, Box::pin(self.carry_out(global, command)))
-            });
+            },
+        );
         cli::simulated::finish(console, parsed).await
     }
 
-    fn parse<C: Subcommand>(&self, arguments: &[OsString]) -> Result<Cli<C>, clap::Error> {
+    fn parser<C: Subcommand>(&self) -> clap::Command {
         let about = C::augment_subcommands(clap::Command::new(self.name)).get_about().cloned();
         let hide = |name| move |command: clap::Command| command.mut_arg(name, |argument| argument.hide(true));
         // The state has one place, and no keys.
-        let command = Cli::<C>::command()
+        Cli::<C>::command()
             .name(self.name)
             .about(about.unwrap_or_else(|| "A replicated service".into()))
             .mut_subcommand("serve", hide("state"))
             .mut_subcommand("restore", hide("state"))
-            .mut_subcommand("token", |token| token.mut_subcommand("create", hide("prefix")));
-        parse(command, arguments)
+            .mut_subcommand("token", |token| token.mut_subcommand("create", hide("prefix")))
     }
 
     async fn carry_out(self, global: Global, command: Command) -> Result<(), Failure> {
