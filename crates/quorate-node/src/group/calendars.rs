@@ -8,7 +8,10 @@ use crate::group::messages::{Reading, Told};
 use crate::types::time::Time;
 
 /// The time runs faster or slower than the leader's clock by at most one part in so many.
-const CORRECTION_PARTS: u32 = 100;
+pub(super) const CORRECTION_PARTS: u32 = 100;
+
+/// Difference between two clocks from which one of them counts as wrong.
+pub(super) const DIFFERENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The cluster's time, advanced by the monotonic clock of this machine.
 #[derive(Debug, Clone, Copy)]
@@ -55,35 +58,48 @@ impl Running {
 /// The system clocks of the voters that have responded.
 pub(super) struct Calendars {
     sorted: Vec<Time>,
-    majority: usize,
+    voters: usize,
 }
 
 impl Calendars {
     pub(super) fn new(readings: &[Reading], voters: usize) -> Self {
         let mut sorted: Vec<Time> = readings.iter().map(|reading| reading.calendar).collect();
         sorted.sort_unstable();
-        Self { sorted, majority: voters / 2 + 1 }
+        Self { sorted, voters }
     }
 
     /// The time that a majority has reached, and the one that a majority has not passed. Both are the median if all have responded.
     fn bounds(&self) -> Option<(Time, Time)> {
-        let reached = self.sorted.get(self.sorted.len().checked_sub(self.majority)?)?;
-        let unpassed = self.sorted.get(self.majority - 1)?;
+        let majority = self.voters / 2 + 1;
+        let reached = self.sorted.get(self.sorted.len().checked_sub(majority)?)?;
+        let unpassed = self.sorted.get(majority - 1)?;
         Some((*reached.min(unpassed), *reached.max(unpassed)))
     }
 
     /// The time with which a new leader begins. `stamped` is the newest stamp that it knows.
-    pub(super) fn begin(&self, readings: &[Reading], stamped: Option<Time>) -> Time {
+    ///
+    /// # Errors
+    ///
+    /// By how much the calendars differ, if only another voter can tell which is right. The earlier one is no safe choice: the time
+    /// would jump at a later start, and end all leases.
+    pub(super) fn begin(&self, readings: &[Reading], stamped: Option<Time>) -> Result<Time, Duration> {
         // A time that is too early only lengthens leases. One of an older term may be from a machine that was suspended.
         let running = readings.iter().filter_map(|reading| reading.running);
         let running = running.min_by_key(|told| (u64::MAX - told.term, told.time)).map(|told| told.time);
-        let time = match (running, self.bounds()) {
-            (Some(running), bounds) => Some(bounds.map_or(running, |(_, latest)| running.min(latest))),
-            (None, Some((earliest, _))) => Some(earliest),
-            // The quorum rule lets a minority commit.
-            (None, None) => stamped.or(self.sorted.first().copied()),
+        let time = match running {
+            Some(running) => self.bounds().map_or(running, |(_, latest)| running.min(latest)),
+            None => {
+                // Some quorum rules let a minority commit.
+                let all = self.sorted.first().copied().zip(self.sorted.last().copied());
+                let (earliest, latest) = self.bounds().or(all).unwrap_or_default();
+                let difference = latest.saturating_duration_since(earliest);
+                if difference >= DIFFERENCE_MAX && self.sorted.len() < self.voters {
+                    return Err(difference);
+                }
+                earliest
+            }
         };
-        time.max(stamped).unwrap_or_default()
+        Ok(time.max(stamped.unwrap_or_default()))
     }
 }
 
@@ -92,36 +108,45 @@ mod tests {
     use super::*;
 
     /// Voters with a calendar, and with the term and the time that they were told.
-    fn readings(voters: &[(u64, Option<(u64, u64)>)]) -> Vec<Reading> {
-        let told = |(term, time)| Told { term, time: Time::from_millis(time) };
+    fn readings(voters: &[(u64, Option<(u64, u64)>)], unit_ms: u64) -> Vec<Reading> {
+        let told = |(term, time): (u64, u64)| Told { term, time: Time::from_millis(time * unit_ms) };
         let reading = |(calendar, running): &(u64, Option<_>)| Reading {
-            calendar: Time::from_millis(*calendar),
+            calendar: Time::from_millis(calendar * unit_ms),
             running: running.map(told),
         };
         voters.iter().map(reading).collect()
     }
 
-    fn begin(voters: usize, responding: &[(u64, Option<(u64, u64)>)], stamped: Option<u64>) -> u64 {
-        let readings = readings(responding);
-        Calendars::new(&readings, voters).begin(&readings, stamped.map(Time::from_millis)).as_millis()
+    /// In seconds.
+    fn begin(voters: usize, responding: &[(u64, Option<(u64, u64)>)], stamped: Option<u64>) -> Option<u64> {
+        let readings = readings(responding, 1000);
+        let stamped = stamped.map(|seconds| Time::from_millis(seconds * 1000));
+        Some(Calendars::new(&readings, voters).begin(&readings, stamped).ok()?.as_millis() / 1000)
     }
 
     #[test]
     fn after_a_stop_of_all_the_time_jumps_as_far_as_a_majority_has_come() {
-        assert_eq!(begin(3, &[(50, None), (9000, None), (51, None)], Some(10)), 51);
-        assert_eq!(begin(3, &[(50, None), (9000, None)], Some(10)), 50);
-        assert_eq!(begin(3, &[(50, None), (1, None), (51, None)], None), 50);
-        assert_eq!(begin(3, &[(50, None), (1, None)], Some(10)), 10);
-        assert_eq!(begin(4, &[(50, None), (51, None), (9000, None), (9000, None)], Some(10)), 51);
-        assert_eq!(begin(3, &[(9000, None)], Some(10)), 10);
+        assert_eq!(begin(3, &[(50, None), (9000, None), (51, None)], Some(10)), Some(51));
+        assert_eq!(begin(3, &[(50, None), (1, None), (51, None)], None), Some(50));
+        assert_eq!(begin(3, &[(50, None), (51, None)], Some(10)), Some(50));
+        assert_eq!(begin(3, &[(50, None), (51, None)], Some(70)), Some(70));
+        assert_eq!(begin(4, &[(50, None), (51, None), (9000, None), (9000, None)], Some(10)), Some(51));
+        assert_eq!(begin(5, &[(50, None), (51, None)], Some(10)), Some(50));
+    }
+
+    #[test]
+    fn calendars_that_differ_wait_for_another_voter() {
+        assert_eq!(begin(3, &[(50, None), (9000, None)], Some(10)), None);
+        assert_eq!(begin(3, &[(50, None), (1, None)], None), None);
+        assert_eq!(begin(5, &[(50, None), (9000, None)], Some(10)), None);
     }
 
     #[test]
     fn a_new_leader_continues_the_time_of_the_last_one() {
-        assert_eq!(begin(3, &[(9000, Some((2, 41))), (9000, Some((2, 40)))], Some(10)), 40);
-        assert_eq!(begin(3, &[(50, Some((1, 20))), (1, Some((2, 40)))], Some(10)), 40);
-        assert_eq!(begin(3, &[(50, Some((2, 9000))), (51, None)], Some(10)), 51);
-        assert_eq!(begin(3, &[(50, Some((2, 40))), (51, None)], Some(45)), 45);
+        assert_eq!(begin(3, &[(9000, Some((2, 41))), (9000, Some((2, 40)))], Some(10)), Some(40));
+        assert_eq!(begin(3, &[(50, Some((1, 20))), (1, Some((2, 40)))], Some(10)), Some(40));
+        assert_eq!(begin(3, &[(50, Some((2, 9000))), (51, None)], Some(10)), Some(51));
+        assert_eq!(begin(3, &[(50, Some((2, 40))), (51, None)], Some(45)), Some(45));
     }
 
     #[test]
@@ -130,7 +155,7 @@ mod tests {
             let (now, told) = (Instant::now(), Told { term: 1, time: Time::from_millis(100_000) });
             let voters: Vec<_> = calendars.iter().map(|calendar| (*calendar, None)).collect();
             let mut running = Running::new(told, now);
-            running.steer(&Calendars::new(&readings(&voters), 3), now);
+            running.steer(&Calendars::new(&readings(&voters, 1), 3), now);
             running.at(now + Duration::from_secs(seconds)).time.as_millis()
         };
         assert_eq!(after(&[100_000, 9_000_000], 100), 200_000);

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::group::calendars::{Calendars, Running};
+use crate::group::calendars::{Calendars, DIFFERENCE_MAX, Running};
 use crate::group::leadership::Leadership;
 use crate::group::messages::{Elsewhere, Miss, Peers, Reading, Told};
 use crate::group::replica::Replica;
@@ -28,8 +28,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const GRACE: Duration = Duration::from_millis(100);
 /// A told time that is this far behind was held up on its way.
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// Difference between a calendar and the cluster's time from which there is an alarm, in seconds.
-const ALARM_SECONDS: f64 = 5.0;
+
+const TOO_FEW: &str = "too few voters have told the leader their clocks";
 
 /// The time of a leader, or why it stamps no command.
 pub(super) type Stamp = Result<Result<Time, ProposeError>, Elsewhere>;
@@ -51,6 +51,8 @@ struct Known {
     led: Option<u64>,
     /// The seconds by which the calendar of each voter is ahead, as this leader last read them.
     ahead: BTreeMap<NodeId, f64>,
+    /// Why the calendars gave this leader no time.
+    refusal: Option<String>,
 }
 
 /// The responses of the members.
@@ -78,15 +80,15 @@ impl ClusterTime {
         if let Some(time) = self.time_in(term) {
             return Ok(Ok(time));
         }
-        let begun = timeout(within, self.begin(term)).await.ok().flatten();
-        begun.ok_or_else(|| self.leadership.elsewhere("too few voters have told the leader their clocks"))
+        let begun = timeout(within, self.begin(term)).await.unwrap_or_else(|_| Err(TOO_FEW.to_owned()));
+        begun.map_err(|cause| self.leadership.elsewhere(cause))
     }
 
     /// Tells the members the time, and follows their calendars, while this node leads a cluster that uses time.
     pub(crate) async fn keep_time(&self) {
         loop {
             sleep(Site::default().paced(INTERVAL)).await;
-            let term = self.term().filter(|_| self.estimate().is_some());
+            let term = self.term().filter(|_| self.estimate().is_some() || self.lock().refusal.is_some());
             match term {
                 Some(term) if matches!(self.stamp(INTERVAL).await, Ok(Ok(_))) => self.tell(term).await,
                 _ => self.lock().ahead.clear(),
@@ -125,15 +127,18 @@ impl ClusterTime {
     /// On a leader: what is wrong with the calendars, and what to do.
     pub(crate) fn alarms(&self) -> Vec<String> {
         let known = self.lock();
+        if let Some(refusal) = &known.refusal {
+            return vec![refusal.clone()];
+        }
         let behind =
             known.running.filter(|_| !known.ahead.is_empty()).map_or(0.0, |running| running.behind());
-        if behind.abs() >= ALARM_SECONDS {
+        if behind.abs() >= DIFFERENCE_MAX.as_secs_f64() {
             return vec![format!(
                 "the system clocks of most voters differ from the cluster's time by {behind:+.0} s: correct them. If they are \
                  right, the cluster's time follows by 1 %; it jumps forward when all voters are stopped, and started again"
             )];
         }
-        let wrong = known.ahead.iter().filter(|(_, ahead)| ahead.abs() >= ALARM_SECONDS);
+        let wrong = known.ahead.iter().filter(|(_, ahead)| ahead.abs() >= DIFFERENCE_MAX.as_secs_f64());
         let text = |(id, ahead)| {
             format!(
                 "the system clock of node {id} differs from the cluster's time by {ahead:+.0} s: correct it"
@@ -156,24 +161,24 @@ impl ClusterTime {
         Some(later)
     }
 
-    /// Finds the time of a new leader. `None` if too few voters respond.
-    async fn begin(&self, term: u64) -> Option<Result<Time, ProposeError>> {
+    /// Finds the time of a new leader, or why that may succeed later.
+    async fn begin(&self, term: u64) -> Result<Result<Time, ProposeError>, String> {
         let _alone = self.beginning.lock().await;
         if let Some(time) = self.time_in(term) {
-            return Some(Ok(time));
+            return Ok(Ok(time));
         }
         let (survey, stamped) = (self.survey(None).await, self.replica.state().time());
         if let Some(id) = survey.too_old.filter(|_| stamped.is_none()) {
-            return Some(Err(too_old(id)));
+            return Ok(Err(too_old(id)));
         }
-        if !survey.quorums.can_commit(|id| survey.readings.contains_key(id)) || self.term() != Some(term) {
-            return None;
+        if self.term() != Some(term) {
+            return Err("this node does not lead".to_owned());
         }
-        let (readings, calendars) = survey.now();
-        let time = calendars.begin(&readings, stamped);
-        let mut known = self.lock();
+        let (begun, mut known) = (survey.begin(stamped), self.lock());
+        known.refusal = begun.clone().err().filter(|cause| cause != TOO_FEW);
+        let time = begun?;
         (known.running, known.led) = (Some(Running::new(Told { term, time }, Instant::now())), Some(term));
-        Some(Ok(time))
+        Ok(Ok(time))
     }
 
     async fn tell(&self, term: u64) {
@@ -210,10 +215,7 @@ impl ClusterTime {
                 _ => {}
             }
             // Commands wait for a new leader, whose predecessor is probably dead.
-            if told.is_none()
-                && survey.readings.len() > voters.len() / 2
-                && survey.quorums.can_commit(|id| survey.readings.contains_key(id))
-            {
+            if told.is_none() && survey.begin(None).is_ok() {
                 deadline = deadline.min(Instant::now() + GRACE);
             }
         }
@@ -231,6 +233,21 @@ impl ClusterTime {
 }
 
 impl Survey {
+    /// The time with which a new leader begins, or why these responses are not enough.
+    fn begin(&self, stamped: Option<Time>) -> Result<Time, String> {
+        if !self.quorums.can_commit(|id| self.readings.contains_key(id)) {
+            return Err(TOO_FEW.to_owned());
+        }
+        let (readings, calendars) = self.now();
+        calendars.begin(&readings, stamped).map_err(|difference| {
+            format!(
+                "the cluster's time cannot begin, because the system clocks of the voters that respond differ by {} s: correct \
+                 them, or start the other voters",
+                difference.as_secs()
+            )
+        })
+    }
+
     /// The readings, advanced to the present.
     fn now(&self) -> (Vec<Reading>, Calendars) {
         let advance = |(arrived, Reading { calendar, running }): &(Instant, Reading)| Reading {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use crate::group::calendars::CORRECTION_PARTS;
 use crate::group::leadership::Leadership;
 use crate::group::proposals::Proposals;
 use crate::group::replica::Replica;
@@ -18,8 +19,6 @@ use crate::types::time::Time;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Pause after a failure, such as a full disk or a member that cannot read the entry yet.
 const PAUSE_FAILED: Duration = Duration::from_millis(500);
-/// Maximum time between two looks at the cluster's time, which may run faster than the clock here.
-const SLEEP_MAX: Duration = Duration::from_secs(2);
 
 /// The timers of a state that uses time.
 pub(crate) struct Timers {
@@ -65,7 +64,8 @@ impl Timers {
         let now = self.time.stamp(within).await.map_err(|elsewhere| elsewhere.cause)?;
         match due.saturating_duration_since(now.map_err(|error| error.to_string())?) {
             Duration::ZERO => self.proposals.wake(within).await,
-            left => timeout(left.min(SLEEP_MAX), changed).await.or(Ok(())),
+            // The cluster's time may run faster than the clock here.
+            left => timeout(left - left / CORRECTION_PARTS, changed).await.or(Ok(())),
         }
     }
 

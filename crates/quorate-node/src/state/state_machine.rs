@@ -39,6 +39,32 @@ use crate::types::time::Time;
 ///    the old one for all others.
 /// 3. Restart the members with the new program one by one, in any order.
 ///
+/// ```
+/// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
+/// # struct Ballot;
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// enum Command {
+///     Vote(String),
+///     /// Since version 1.
+///     Clear,
+/// }
+///
+/// impl quorate_node::StateMachine for Ballot {
+///     const COMMAND_VERSION: u32 = 1;
+///
+///     fn command_version(command: &Command) -> u32 {
+///         match command {
+///             Command::Vote(_) => 0,
+///             Command::Clear => 1,
+///         }
+///     }
+///     // …
+/// #   type Command = Command;
+/// #   type Response = ();
+/// #   fn apply(&mut self, _index: u64, _command: Command) {}
+/// }
+/// ```
+///
 /// Until each member runs the new program, commands that use the addition are refused with
 /// [`ProposeError::TooNew`](crate::ProposeError::TooNew), which names a member that cannot read them. Other commands
 /// still work. The old program can come back as long as no new command was accepted.

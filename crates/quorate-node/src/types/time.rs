@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 /// - The leader advances it with its monotonic clock, and the next leader continues from there.
 /// - It follows the system clocks of a majority of the voters, by running up to 1 % faster or slower. So a holder of a lease must
 ///   count on 99 % of its duration. A system clock that is more than 5 s off raises an [alarm](crate::AlarmKind::ClockDrift).
-/// - It jumps only after all voters were stopped, and only as far as the clocks of a majority have come. So one wrong clock among
-///   three voters ends no lease. A single voter is its own majority.
+/// - It jumps only if all voters that respond were restarted, and only as far as the clocks of a majority have come. If their
+///   clocks then differ by 5 s, commands that need the time wait until another voter decides.
+///
+/// So one wrong clock among three voters ends no lease. Smaller clusters have this protection only while they run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Time(u64);

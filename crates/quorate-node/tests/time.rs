@@ -1,0 +1,248 @@
+//! The cluster's time, timers, and the annex.
+
+use std::time::{Duration, SystemTime};
+
+use quorate_node::site::Site;
+use quorate_node::testing::{Program, TestCluster};
+use quorate_node::{AlarmKind, Annex, Disk, NodeId, ProposeError, StateMachine, Time};
+
+use crate::common::timers::{FiledTimers, Timers, WithTimers};
+use crate::common::{Place, world};
+
+const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
+const SECOND: Duration = Duration::from_secs(1);
+
+fn start<S: WithTimers>() -> TestCluster<S> {
+    TestCluster::start(1, 3, S::program())
+}
+
+/// Sets a timer that never rings, and returns by how many milliseconds the cluster's time is ahead of the right one.
+fn error_ms<S: WithTimers>(cluster: &mut TestCluster<S>) -> i64 {
+    let (_, time) = cluster.propose(u64::MAX).unwrap();
+    time.as_millis() as i64 - 1_800_000_000_000 - cluster.elapsed().as_millis() as i64
+}
+
+fn clock_alarms<S: StateMachine>(cluster: &mut TestCluster<S>) -> Vec<String> {
+    cluster.pass(130 * SECOND);
+    let leader = cluster.leader();
+    let alarms = cluster.run(leader, async |node| node.status().alarms);
+    alarms.into_iter().filter(|alarm| alarm.kind == AlarmKind::ClockDrift).map(|alarm| alarm.text).collect()
+}
+
+fn stop_all<S: StateMachine>(cluster: &mut TestCluster<S>, time: Duration, started: &[NodeId]) {
+    cluster.ids().into_iter().for_each(|id| cluster.kill(id));
+    cluster.pass(time);
+    started.iter().for_each(|id| cluster.restart(*id));
+}
+
+fn timers_ring_once_and_in_time<S: WithTimers>() {
+    let mut cluster = start::<S>();
+    let set = [20, 5, 5, 200, 500].map(|seconds| cluster.propose_on(2, seconds).unwrap().0);
+    let last = cluster.run(1, async |node| node.applied()).unwrap();
+    cluster.pass(30 * SECOND);
+    assert_eq!(cluster.run(1, async |node| node.applied()), Some(last + 3), "one entry for each wake");
+    cluster.fail_power(1);
+    cluster.pass(200 * SECOND);
+    stop_all(&mut cluster, 100 * SECOND, &[1, 2, 3]);
+    cluster.pass(200 * SECOND);
+    cluster.settle_by(S::timers).unwrap();
+    let (ids, late): (Vec<_>, Vec<_>) = cluster.read(S::timers).unwrap().rung.into_iter().unzip();
+    assert_eq!(ids, [set[1], set[2], set[0], set[3], set[4]]);
+    assert!(late.iter().all(|late| *late < SECOND / 10), "{late:?}");
+    assert!(error_ms(&mut cluster).abs() < 100);
+}
+
+#[test]
+fn timers_ring_once_and_in_time_in_memory() {
+    timers_ring_once_and_in_time::<Timers>();
+}
+
+#[test]
+fn timers_ring_once_and_in_time_on_disk() {
+    timers_ring_once_and_in_time::<Disk<FiledTimers>>();
+}
+
+#[test]
+fn one_wrong_clock_moves_no_time_and_raises_an_alarm() {
+    for offset in [13 * YEAR_MS, -50 * YEAR_MS] {
+        let mut cluster = start::<Timers>();
+        cluster.set_clock(1, offset);
+        assert_eq!(cluster.leader(), 1);
+        assert!(error_ms(&mut cluster).abs() < 100);
+        let alarms = clock_alarms(&mut cluster);
+        assert!(alarms.len() == 1 && alarms[0].contains("clock of node 1 differs"), "{alarms:?}");
+
+        // Without entries for a long time, and with only one right clock left.
+        cluster.run(1, async |node| node.transfer_leader(2).await).unwrap();
+        cluster.pass(200 * SECOND);
+        cluster.kill(2);
+        assert!(error_ms(&mut cluster).abs() < 200);
+
+        stop_all(&mut cluster, 100 * SECOND, &[1, 3]);
+        let refusal = cluster.propose(1).unwrap_err();
+        assert!(matches!(refusal, ProposeError::NotAccepted(_)), "{refusal}");
+        assert!(refusal.to_string().contains("system clocks"), "{refusal}");
+        assert!(clock_alarms(&mut cluster)[0].contains("cannot begin"));
+        cluster.restart(2);
+        assert!(error_ms(&mut cluster).abs() < 200);
+        cluster.set_clock(1, 0);
+        assert_eq!(clock_alarms(&mut cluster), [""; 0]);
+    }
+}
+
+#[test]
+fn the_time_follows_a_majority_slowly_and_never_goes_back() {
+    let mut cluster = start::<Timers>();
+    error_ms(&mut cluster);
+    [2, 3].into_iter().for_each(|id| cluster.set_clock(id, 3_600_000));
+    cluster.pass(400 * SECOND);
+    cluster.kill(1);
+    assert!((3000..4100).contains(&error_ms(&mut cluster)));
+    assert!(clock_alarms(&mut cluster)[0].contains("most voters"));
+    stop_all(&mut cluster, SECOND, &[1, 2, 3]);
+    assert!((error_ms(&mut cluster) - 3_600_000).abs() < 100);
+
+    // Only snapshots know the last stamp.
+    cluster.settle().unwrap();
+    for id in cluster.ids() {
+        cluster.run(id, async |node| node.snapshot().await).unwrap();
+        cluster.set_clock(id, -YEAR_MS);
+    }
+    let before = cluster.read(|timers| timers.now).unwrap();
+    stop_all(&mut cluster, SECOND, &[1, 2, 3]);
+    let (_, after) = cluster.propose(5).unwrap();
+    assert!(before <= after && after < before + 100 * SECOND);
+    cluster.pass_until(10 * SECOND, |timers| timers.rung.len() == 1).unwrap();
+}
+
+#[test]
+fn timers_ring_while_the_disks_are_full() {
+    let mut cluster = start::<Timers>();
+    cluster.propose(600).unwrap();
+    cluster.ids().into_iter().for_each(|id| cluster.fill_disk(id));
+    cluster.pass(100 * SECOND);
+    assert!(cluster.propose(1).is_err());
+    cluster.pass_until(510 * SECOND, |timers| timers.rung.len() == 1).unwrap();
+}
+
+#[test]
+fn commands_that_are_proposed_together_are_stamped() {
+    let mut cluster = start::<Timers>();
+    for id in [1, 2] {
+        cluster.pass(SECOND);
+        let (now, results) =
+            cluster.run(id, async |node| (Site::default().now(), node.propose_many(vec![9, 9]).await));
+        for (_, time) in results.into_iter().map(Result::unwrap) {
+            assert!(SystemTime::from(time + SECOND / 10).duration_since(now).unwrap() < SECOND / 5);
+        }
+    }
+}
+
+/// The next version of [`Timers`], which wakes in another way.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+#[serde(transparent)]
+struct Later(Timers);
+
+impl StateMachine for Later {
+    type Command = u64;
+    type Response = (u64, Time);
+    const COMMAND_VERSION: u32 = 1;
+    const WAKE_VERSION: u32 = 1;
+
+    fn command_version(_seconds: &u64) -> u32 {
+        0
+    }
+
+    fn apply(&mut self, index: u64, seconds: u64) -> (u64, Time) {
+        self.0.apply(index, seconds)
+    }
+
+    fn clock(&mut self) -> Option<&mut Time> {
+        self.0.clock()
+    }
+
+    fn next_wake(&self) -> Option<Time> {
+        self.0.next_wake()
+    }
+
+    fn wake(&mut self, _index: u64) {
+        self.0.due.clear();
+    }
+}
+
+#[test]
+fn timers_wait_until_all_members_wake_alike() {
+    let mut cluster = start::<Timers>().deploy(Program::new(Later::default));
+    cluster.restart(2);
+    cluster.restart(3);
+    cluster.run(2, async |node| node.transfer_leader(2).await).unwrap();
+    cluster.propose(1).unwrap();
+    cluster.pass(30 * SECOND);
+    assert_eq!(cluster.read(|later| later.0.due.len()).unwrap(), 1);
+    cluster.restart(1);
+    cluster.pass_until(100 * SECOND, |later| later.0.due.is_empty()).unwrap();
+}
+
+#[test]
+fn the_checks_of_states_give_time_and_wake() {
+    quorate_node::check_state_machine(Timers::default, [1, 3, 0, 2, 9, 1]).unwrap();
+    quorate_node::check_disk_state_machine(FiledTimers::open, [1, 3, 0, 2, 9, 1]).unwrap();
+}
+
+#[test]
+fn the_annex_changes_only_at_its_revision_and_reaches_all_members() {
+    let program = Timers::program().options(|id, builder| if id == 3 { builder.log_only() } else { builder });
+    let mut cluster = TestCluster::start(1, 3, program);
+    let set = |cluster: &mut TestCluster<Timers>, revision, bytes: Vec<u8>| {
+        cluster.run(2, async |node| node.set_annex(revision, bytes).await)
+    };
+    cluster.kill(3);
+    assert!(set(&mut cluster, 0, vec![1]).unwrap_err().to_string().contains("node 3 does not respond"));
+    cluster.restart(3);
+    cluster.pass(20 * SECOND);
+    assert_eq!((set(&mut cluster, 0, vec![1]), set(&mut cluster, 0, vec![2])), (Ok(true), Ok(false)));
+    let too_large = set(&mut cluster, 0, vec![0; Annex::BYTES_MAX + 1]);
+    assert!(matches!(too_large, Err(ProposeError::TooLarge { .. })));
+    cluster.settle().unwrap();
+    cluster.run(1, async |node| node.snapshot().await).unwrap();
+    cluster.restart(1);
+    for id in cluster.ids() {
+        assert_eq!(cluster.run(id, async |node| node.annex().bytes), [1][..]);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn time_and_annex_continue_after_a_restore_and_a_recovery() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Timers::default()).await.unwrap();
+    let (_, before) = node.propose(u64::MAX).await.unwrap();
+    node.set_annex(0, "annex").await.unwrap();
+    node.backup_to(place.path("backup")).await.unwrap();
+    node.shutdown().await;
+    world::machine().set_calendar_offset(-YEAR_MS);
+    quorate_node::recover(place.dir(1), &[], 0, Timers::default()).unwrap();
+    quorate_node::restore(place.path("backup"), place.dir(2), 2, Timers::default()).unwrap();
+    for id in [1, 2] {
+        let node = place.builder(id).start(Timers::default()).await.unwrap();
+        assert_eq!((node.annex().bytes, node.time()), ("annex".into(), Some(before)));
+        assert!(node.propose(1).await.unwrap().1 >= before);
+    }
+}
+
+/// On the real machine, where the files of the state are.
+#[tokio::test]
+async fn time_and_annex_continue_after_a_restore_and_a_recovery_on_disk() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start_on_disk(FiledTimers::open).await.unwrap();
+    let (_, before) = node.propose(u64::MAX).await.unwrap();
+    node.set_annex(0, "annex").await.unwrap();
+    node.backup_to(place.path("backup")).await.unwrap();
+    node.shutdown().await;
+    quorate_node::recover_on_disk(place.dir(1), &[], 0, FiledTimers::open).unwrap();
+    quorate_node::restore_on_disk(place.path("backup"), place.dir(2), 2, FiledTimers::open).unwrap();
+    for id in [1, 2] {
+        let node = place.builder(id).start_on_disk(FiledTimers::open).await.unwrap();
+        assert!(node.annex().bytes == "annex" && node.time() >= Some(before));
+        node.shutdown().await;
+    }
+}
