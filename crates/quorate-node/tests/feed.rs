@@ -28,7 +28,8 @@ fn take<S: WithTimers>(
 }
 
 fn a_subscription_continues_on_any_member_or_says_why_not<S: WithTimers>() {
-    let mut cluster = TestCluster::start(1, 3, S::program());
+    let mut cluster =
+        TestCluster::start(1, 3, S::program().options(|_, builder| builder.log_bytes_min(4096)));
     cluster.propose(NEVER).unwrap();
     let (_, index) = cluster.run(1, async |node| node.read_at(|_| ()).await).unwrap();
     let mut events = subscribe(&mut cluster, 1, index);

@@ -23,6 +23,6 @@ mod repair;
 mod simulated;
 mod simulated_site;
 mod space;
-mod time;
 mod test_cluster;
+mod time;
 mod tls;

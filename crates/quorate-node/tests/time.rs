@@ -79,7 +79,8 @@ fn one_wrong_clock_moves_no_time_and_raises_an_alarm() {
         assert!(error_ms(&mut cluster).abs() < 200);
 
         stop_all(&mut cluster, 100 * SECOND, &[1, 3]);
-        let refusal = cluster.propose(1).unwrap_err();
+        let leader = cluster.leader();
+        let refusal = cluster.run(leader, async |node| node.propose_within(1, SECOND).await).unwrap_err();
         assert!(matches!(refusal, ProposeError::NotAccepted(_)), "{refusal}");
         assert!(refusal.to_string().contains("system clocks"), "{refusal}");
         assert!(clock_alarms(&mut cluster)[0].contains("cannot begin"));
