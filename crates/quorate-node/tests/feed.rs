@@ -1,5 +1,7 @@
 //! Subscriptions to the feed of a state.
 
+use std::time::Duration;
+
 use quorate_node::testing::TestCluster;
 use quorate_node::{Disk, FeedError, NodeId, Subscription};
 
@@ -28,8 +30,7 @@ fn take<S: WithTimers>(
 }
 
 fn a_subscription_continues_on_any_member_or_says_why_not<S: WithTimers>() {
-    let mut cluster =
-        TestCluster::start(1, 3, S::program().options(|_, builder| builder.log_bytes_min(4096)));
+    let mut cluster = TestCluster::start(1, 3, S::program());
     cluster.propose(NEVER).unwrap();
     let (_, index) = cluster.run(1, async |node| node.read_at(|_| ()).await).unwrap();
     let mut events = subscribe(&mut cluster, 1, index);
@@ -50,25 +51,32 @@ fn a_subscription_continues_on_any_member_or_says_why_not<S: WithTimers>() {
     cluster.restart(1);
     let mut late = subscribe(&mut cluster, 1, index);
     assert!(matches!(take(&mut cluster, 1, &mut late, 1), Err(FeedError::Missed { .. })));
+}
 
-    // So does one that receives the whole state.
-    let mut behind = subscribe(&mut cluster, 1, second);
+/// Only node 1 has a state of this kind. The others have theirs in memory, and so keep a short log.
+fn a_subscription_fails_if_its_member_receives_the_whole_state<S: WithTimers>() {
+    let mut cluster = TestCluster::start(1, 3, Timers::program()).deploy(S::program());
+    cluster.restart(1);
+    let (first, _) = cluster.propose_on(1, NEVER).unwrap();
+    let mut behind = subscribe(&mut cluster, 1, first);
     cluster.cut(&[1]);
-    cluster.leader();
-    for _ in 0..12 {
-        cluster.run(2, async |node| node.propose_many(vec![NEVER; 50]).await);
-    }
-    for id in [2, 3] {
-        cluster.run(id, async |node| node.snapshot().await).unwrap();
-    }
-    cluster.pass(std::time::Duration::from_secs(300));
+    let mut cluster = cluster.deploy(Timers::program());
+    cluster.run(2, async |node| node.propose_many(vec![NEVER; 150]).await);
+    cluster.pass(Duration::from_secs(300));
+    let mut cluster = cluster.deploy(S::program());
     cluster.heal();
     assert!(matches!(take(&mut cluster, 1, &mut behind, 1), Err(FeedError::Missed { .. })));
     let (count, index) =
         cluster.run(1, async |node| node.read_at(|state| state.timers().due.len()).await).unwrap();
     let mut again = subscribe(&mut cluster, 1, index);
-    let (last, _) = cluster.propose(NEVER).unwrap();
-    assert_eq!((count, take(&mut cluster, 1, &mut again, 1)), (602, Ok(vec![last])));
+    let (last, _) = cluster.propose_on(1, NEVER).unwrap();
+    assert_eq!((count, take(&mut cluster, 1, &mut again, 1)), (151, Ok(vec![last])));
+}
+
+#[test]
+fn a_subscription_notices_a_new_state() {
+    a_subscription_fails_if_its_member_receives_the_whole_state::<Timers>();
+    a_subscription_fails_if_its_member_receives_the_whole_state::<Disk<FiledTimers>>();
 }
 
 #[test]

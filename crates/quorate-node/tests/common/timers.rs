@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use quorate_node::testing::Program;
-use quorate_node::{Batch, Disk, DiskStateMachine, Failed, Feed, StateMachine, Time};
+use quorate_node::{Batch, Disk, DiskStateMachine, Failed, Feed, Snapshot as _, StateMachine, Time};
 use serde::{Deserialize, Serialize};
 
 /// Each command sets a timer to so many seconds. Each wake rings one of them.
@@ -125,11 +125,11 @@ impl DiskStateMachine for FiledTimers {
     }
 
     fn write_snapshot(timers: &Timers, out: &mut dyn Write) -> Result<(), Failed> {
-        Ok(serde_json::to_writer(out, timers)?)
+        Ok(Timers::write_snapshot(timers.clone(), out)?)
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
-        self.stored.lock().unwrap().0 = serde_json::from_reader(input)?;
+        self.stored.lock().unwrap().0 = Timers::default().read_snapshot(input)?;
         Ok(())
     }
 }
