@@ -85,6 +85,12 @@ pub trait Connector: Send + Sync + 'static {
     /// Any error that prevents the connection. The peer then counts as unreachable, or as refused if the error is
     /// [`InvalidData`](io::ErrorKind::InvalidData), as described at [`Connection`].
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>>;
+
+    /// Whether the connections are simulated. Then they must not depend on the real clock.
+    #[doc(hidden)]
+    fn is_simulated(&self) -> bool {
+        false
+    }
 }
 
 /// Plain TCP. If a name has several addresses, each gets a quarter of a second before the next one is tried as well, and the

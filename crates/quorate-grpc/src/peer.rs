@@ -407,12 +407,16 @@ pub(crate) async fn connect_channel(
         return Err(failed("this node is shutting down".into()));
     }
     let options = &inner.options;
-    let endpoint = Endpoint::from_static("http://peer")
+    let mut endpoint = Endpoint::from_static("http://peer")
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
+    if inner.connector.is_simulated() {
+        // `h2` measures this on the real clock, and answers a late response differently afterwards.
+        endpoint = endpoint.http2_reset_stream_duration(Duration::MAX);
+    }
     let made = endpoint.connect_with_connector(Once(Some(connection))).await;
     let channel = made.map_err(|error| failed(error.to_string()))?;
     Ok((channel, session))

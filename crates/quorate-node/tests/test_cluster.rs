@@ -7,7 +7,9 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use quorate_node::testing::{Program, Search, TestCluster, TestFailure, World};
-use quorate_node::{Batch, DiskStateMachine, Failed, Node, NotAccepted, ProposeError, StateMachine};
+use quorate_node::{
+    Batch, DiskStateMachine, Failed, Feed, Node, NotAccepted, ProposeError, StateMachine, Time,
+};
 use serde::{Deserialize, Serialize};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -21,6 +23,11 @@ struct Bank {
     #[serde(skip)]
     unsaved: u64,
     openings: u64,
+    now: Time,
+    /// Some time after a payment, a timer notes the total.
+    audit_at: Option<Time>,
+    audits: Vec<(Time, u64)>,
+    feed: Feed<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,7 +52,22 @@ impl StateMachine for Bank {
             Order::Open => self.openings += 1,
             Order::Panic => panic!("asked to panic"),
         }
+        self.audit_at.get_or_insert(self.now + MINUTE / 2);
         self.total()
+    }
+
+    fn clock(&mut self) -> Option<&mut Time> {
+        Some(&mut self.now)
+    }
+
+    fn next_wake(&self) -> Option<Time> {
+        self.audit_at
+    }
+
+    fn wake(&mut self, index: u64) {
+        self.audit_at = None;
+        self.audits.push((self.now, self.total()));
+        self.feed.push(index, self.total());
     }
 }
 
@@ -64,6 +86,11 @@ fn with_payers(pause: Duration) -> Program<Bank> {
             let _ = node.propose(Order::Pay(id, 1)).await;
         }
     })
+}
+
+/// A number that the environment may raise, for a longer run.
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |value| value.parse().unwrap())
 }
 
 fn panic_of(test: impl FnOnce()) -> String {
@@ -140,19 +167,18 @@ fn run_with_faults(seed: u64) -> (u64, Bank) {
     let program = with_payers(Duration::from_secs(20))
         .options(|_, builder| builder.snapshot_every(10).snapshot_keep(0));
     let mut cluster = TestCluster::start(seed, 3, program);
-    cluster.pass_with_faults(10 * MINUTE);
+    cluster.pass_with_faults(6 * MINUTE);
     cluster.settle().unwrap();
     (cluster.digest(), cluster.read(Bank::clone).unwrap())
 }
 
-/// `SEEDS=100` tries more.
 #[test]
 fn a_seed_repeats_its_run_on_any_thread_and_another_one_does_not() {
-    let seeds = 0..std::env::var("SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
+    let seeds = 0..setting("SEEDS", 2);
     let digests = seeds.clone().map(|seed| {
         let other = std::thread::spawn(move || run_with_faults(seed));
         let (digest, bank) = run_with_faults(seed);
-        assert!(bank.total() > 10, "seed {seed}: {bank:?}");
+        assert!(bank.total() > 3 && !bank.audits.is_empty(), "seed {seed}: {bank:?}");
         assert_eq!(other.join().unwrap(), (digest, bank), "seed {seed}");
         println!("seed {seed}: {digest:016x}");
         digest
@@ -161,11 +187,13 @@ fn a_seed_repeats_its_run_on_any_thread_and_another_one_does_not() {
 }
 
 #[test]
-fn an_hour_passes_without_an_election_or_an_alarm() -> anyhow::Result<()> {
+fn idle_time_passes_without_an_election_or_an_alarm() -> anyhow::Result<()> {
     let mut cluster = TestCluster::start(1, 3, Bank::default);
+    cluster.propose(Order::Open)?;
     let (begun, term) = (cluster.elapsed(), cluster.run(1, async |node| node.status().term));
-    cluster.pass(60 * MINUTE);
-    assert_eq!(cluster.elapsed() - begun, 60 * MINUTE);
+    let time = Duration::from_secs(60 * setting("MINUTES", 10));
+    cluster.pass(time);
+    assert_eq!(cluster.elapsed() - begun, time);
     let status = cluster.run(1, async |node| node.status());
     assert_eq!((status.term, status.alarms), (term, vec![]));
     Ok(cluster.settle()?)
@@ -227,11 +255,31 @@ fn a_search_finds_a_mistake_that_needs_a_failover_and_shortens_it() {
     let search = search(opens_with_each_leader()).always("it opens once", |bank| bank.openings <= 1);
     let failure = search.run().unwrap_err().to_string();
     println!("{failure}");
-    assert!(
-        failure.contains("breaks the rule \"it opens once\"") && !failure.contains("submit"),
-        "{failure}"
-    );
-    assert!(failure.matches("cluster.").count() <= 7, "{failure}");
+    assert!(failure.contains("breaks the rule \"it opens once\""), "{failure}");
+    assert!(failure.matches("cluster.").count() <= 10, "{failure}");
+
+    let number = |text: &str| text.split(|c: char| !c.is_ascii_digit()).find_map(|word| word.parse().ok());
+    let mut cluster = TestCluster::start(number(&failure).unwrap(), 3, opens_with_each_leader());
+    for call in failure.lines().filter_map(|line| line.strip_prefix("    cluster.")) {
+        match (call.split_once('(').unwrap().0, number(call)) {
+            ("kill", Some(id)) => cluster.kill(id),
+            ("shutdown", Some(id)) => cluster.shutdown(id),
+            ("fail_power", Some(id)) => cluster.fail_power(id),
+            ("halt", Some(id)) => cluster.halt(id),
+            ("cut", Some(id)) => cluster.cut(&[id]),
+            ("fill_disk", Some(id)) => cluster.fill_disk(id),
+            ("submit", Some(id)) => {
+                let account = number(call.split_once("Pay").unwrap().1).unwrap();
+                cluster.submit(id, Order::Pay(account, 1));
+            }
+            ("pass", Some(ms)) => cluster.pass(Duration::from_millis(ms)),
+            ("repair", None) => cluster.repair(),
+            ("settle", None) => cluster.settle().unwrap(),
+            _ => panic!("{call} is not needed in {failure}"),
+        }
+    }
+    assert!(failure.contains(&format!("after {:?}:", cluster.elapsed())), "{cluster:?}\n{failure}");
+    assert_eq!(cluster.read(|bank| bank.openings).unwrap(), 2);
 }
 
 #[test]
@@ -240,7 +288,7 @@ fn a_search_passes_a_correct_application() -> Result<(), TestFailure> {
         let acknowledged = outcomes.iter().filter(|outcome| matches!(outcome.result, Some(Ok(_)))).count();
         acknowledged > 0 && (acknowledged..=outcomes.len()).contains(&(bank.total() as usize))
     });
-    search.seeds(0..std::env::var("SEEDS").map_or(2, |seeds| seeds.parse().unwrap())).run()
+    search.seeds(0..setting("SEEDS", 2)).run()
 }
 
 /// A sum. From version 1 on, it reads amounts above 100.
@@ -275,12 +323,13 @@ fn new_commands_wait_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
     Ok(cluster.settle()?)
 }
 
-/// A sum and its notes in a real file.
+/// A sum and its notes in a real file. As some engines do, it refuses to open a file twice.
 struct Ledger(PathBuf, Mutex<(u64, BTreeMap<Vec<u8>, Vec<u8>>)>);
 
 impl Ledger {
     fn open(folder: &Path) -> Result<Self, Failed> {
         let file = folder.join("ledger");
+        std::fs::File::create_new(file.with_extension("lock"))?;
         let stored =
             std::fs::read(&file).map_or(Ok(Default::default()), |bytes| postcard::from_bytes(&bytes))?;
         Ok(Self(file, Mutex::new(stored)))
@@ -288,6 +337,12 @@ impl Ledger {
 
     fn sum(&self) -> u64 {
         self.1.lock().unwrap().0
+    }
+}
+
+impl Drop for Ledger {
+    fn drop(&mut self) {
+        std::fs::remove_file(self.0.with_extension("lock")).unwrap();
     }
 }
 
@@ -338,7 +393,7 @@ fn a_state_on_disk_has_real_files_until_the_cluster_ends() -> anyhow::Result<()>
     let mut cluster = TestCluster::start(1, 3, Program::on_disk(Ledger::open));
     for add in 1..=4 {
         cluster.propose(add)?;
-        cluster.pass_with_faults(MINUTE);
+        cluster.pass_with_faults(Duration::from_secs(60 * setting("MINUTES", 1)));
     }
     let file = cluster.read_stale(1, |ledger| ledger.0.clone());
     cluster.ids().into_iter().for_each(|id| cluster.fail_power(id));

@@ -27,6 +27,9 @@ const ZONES: &[&str] = &[
     "proof/quorate-sim/src/",
 ];
 
+/// More code that runs on simulated machines. It may use tokio.
+const NODES: &[&str] = &["crates/quorate-grpc/src/", "crates/quorate-node/src/"];
+
 /// Paths that leave the simulation, and what to use instead.
 const FORBIDDEN: &[(&str, &str)] = &[
     ("std::time::Instant", "use the runtime's `Instant`"),
@@ -189,6 +192,11 @@ const EXCEPTIONS: &[Exception] = &[
 pub(super) const RULES: &[Rule] = &[
     Rule { name: "deterministic", why: "a seed must replay exactly", check: deterministic },
     Rule {
+        name: "nodes-repeat",
+        why: "tokio chooses these orders at random, so a seed would not repeat a run of nodes",
+        check: nodes_repeat,
+    },
+    Rule {
         name: "no-wall-clock",
         why: "the wall clock can jump, which must not affect elections or leases",
         check: no_wall_clock,
@@ -213,6 +221,21 @@ fn deterministic(repo: &Repo, findings: &mut Findings) {
                 findings.add(path, line, format!("`{}`: {instead}", shown.1));
                 before = Some(shown);
             }
+        }
+    }
+}
+
+fn nodes_repeat(repo: &Repo, findings: &mut Findings) {
+    for (path, source) in repo.sources.iter().filter(|(path, _)| is_in(path, NODES)) {
+        let lines: Vec<_> = source.product_lines().filter(|(_, line)| !line.trim().is_empty()).collect();
+        for ((number, line), (_, next)) in lines.iter().zip(lines.iter().skip(1)) {
+            if line.contains("select!") && !next.contains("biased;") {
+                findings.add(path, *number, "`select!` without `biased;`".to_owned());
+            }
+        }
+        let mut named = source.paths.iter().filter(|named| !source.is_test(named.line));
+        if let Some(named) = named.find(|named| named.is_below("tokio::sync::watch")) {
+            findings.add(path, named.line, "`tokio::sync::watch`: use `quorate::watch`".to_owned());
         }
     }
 }
@@ -362,6 +385,15 @@ mod tests {
         {
             assert!(names(path, text).is_empty(), "{path}");
         }
+    }
+
+    #[test]
+    fn random_orders_of_tokio_are_found_in_nodes() {
+        let found = |text| findings("nodes-repeat", &[("crates/quorate-node/src/start.rs", text)]).len();
+        assert_eq!(found("tokio::select! {\n    () = a => {}\n}\n"), 1);
+        assert_eq!(found("tokio::select! {\n    // First.\n    biased;\n    () = a => {}\n}\n"), 0);
+        assert_eq!(found("use tokio::sync::{oneshot, watch};"), 1);
+        assert_eq!(found("use quorate::watch;"), 0);
     }
 
     /// A clock that jumps.

@@ -9,7 +9,7 @@
 //! without `biased`, Tokio's own watch channel (use `quorate::watch`), the order of hash maps, and the `rand` crate.
 //!
 //! Libraries still reach the system in three places. TLS draws keys, so the lengths of its messages vary. `hyper` dates its responses.
-//! `h2` forgets a stream that it has reset after a second of real time, and then answers late frames with one more packet.
+//! An `h2` server forgets a stream that it has reset after a second of real time, and then answers late frames with one more packet.
 
 mod disk;
 mod machine;

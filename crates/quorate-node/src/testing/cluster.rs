@@ -191,7 +191,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// Lets time pass until a task is complete, and returns its output. `None` if its process has ended first.
     #[track_caller]
     pub fn wait<T>(&mut self, mut task: Task<T>) -> Option<T> {
-        match self.poll(CALL_MAX, |_| (&mut task.0).now_or_never()) {
+        match self.poll(CALL_MAX, |_| task.take()) {
             Some(output) => output,
             None => fail(format_args!("a task is not complete after {CALL_MAX:?} of virtual time")),
         }
@@ -490,6 +490,13 @@ impl Drop for Machines {
 impl<S> fmt::Debug for TestCluster<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.machines.failure(format_args!("a test cluster{}", self.machines.report())))
+    }
+}
+
+impl<T> Task<T> {
+    /// The output, once the task has ended. Do not call this again then.
+    pub(super) fn take(&mut self) -> Option<Option<T>> {
+        (&mut self.0).now_or_never()
     }
 }
 

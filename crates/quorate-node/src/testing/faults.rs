@@ -144,7 +144,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Lets time pass with faults that the seed chooses, and ends with a [`repair`](Self::repair).
     ///
-    /// All faults of this type occur, half of them on the leader. Most meet one member, some two at once, and some power failures all.
+    /// All faults above occur, at least half of them on the leader. Most meet one member, some two at once, and some power failures all.
     /// Each lasts up to three election timeouts, and a calm of up to twelve follows.
     #[track_caller]
     pub fn pass_with_faults(&mut self, time: Duration) {

@@ -135,7 +135,8 @@ fn real_folder(real: &RealFolders, simulated: &Path) -> io::Result<PathBuf> {
         io::Error::new(error.kind(), format!("cannot create a temporary folder: {error}"))
     })?;
     let link = simulated.join(LINK);
-    if !fs::exists(&link) {
+    // A full disk may have left it empty.
+    if !fs::read(&link).is_ok_and(|name| !name.is_empty()) {
         fs::write(&link, format!("{:032x}", Site::default().random_id()))?;
         fs::sync(&link)?;
     }

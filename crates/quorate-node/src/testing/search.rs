@@ -196,12 +196,16 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
             }
             self.check_always(&cluster, rule)?;
         }
-        // `settle` alone would not wait for commands that have not reached a leader yet.
-        let begun = cluster.elapsed();
-        let outcome = |(seed, task)| Outcome { command: command(seed), result: cluster.wait(task) };
-        let outcomes: Vec<_> = submitted.into_iter().map(outcome).collect();
-        if cluster.elapsed() > begun {
-            calls.push(format!("pass(Duration::from_millis({}))", millis(cluster.elapsed() - begun)));
+        // `settle` alone would not wait for commands that have not reached a leader yet. Each ends within its timeout.
+        let (mut outcomes, pause) = (Vec::new(), Step::Pass { ms: millis(cluster.timeouts().election_max) });
+        for (seed, mut task) in submitted {
+            let result = loop {
+                match task.take() {
+                    Some(result) => break result,
+                    None => cluster.play(pause, calls),
+                }
+            };
+            outcomes.push(Outcome { command: command(seed), result });
         }
         calls.push("settle()?".to_owned());
         cluster.settle_with(compare)?;

@@ -283,6 +283,10 @@ impl Drop for Listening {
 }
 
 impl Connector for Kernel {
+    fn is_simulated(&self) -> bool {
+        true
+    }
+
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>> {
         let kernel = self.clone();
         Box::pin(async move {
