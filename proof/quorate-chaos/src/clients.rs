@@ -10,6 +10,7 @@ use quorate_server::client::{Client, ClientError, Consistency};
 use quorate_server::machine::{Expect, Value};
 use quorate_sim::dice::Dice;
 use quorate_sim::linearizability::{Operation, What};
+use quorate_sim::revisions;
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
@@ -34,11 +35,13 @@ pub(crate) struct Ledger {
     started: Instant,
     next_value: AtomicU64,
     pub(crate) history: Mutex<Vec<Op>>,
+    /// The history of the clients in `store.rs`.
+    pub(crate) transactions: Mutex<Vec<revisions::Operation>>,
     /// The revision of each value, which must be the same for everyone.
     revisions: Mutex<BTreeMap<u64, u64>>,
     wrong: Mutex<Vec<String>>,
     pub(crate) calls: Calls,
-    tally: Arc<Tally>,
+    pub(crate) tally: Arc<Tally>,
 }
 
 impl Ledger {
@@ -47,6 +50,7 @@ impl Ledger {
             started: Instant::now(),
             next_value: AtomicU64::new(1),
             history: Mutex::default(),
+            transactions: Mutex::default(),
             revisions: Mutex::default(),
             wrong: Mutex::default(),
             calls: Calls::default(),
@@ -136,10 +140,7 @@ pub(crate) struct Worker {
 impl Worker {
     /// Runs operations until told to stop, and finishes the current one.
     pub(crate) async fn run(mut self, stop: watch::Receiver<bool>) -> Result<(), Trouble> {
-        // Timeouts differ, so that some clients continue soon while a node is halted.
-        let timeout_max = u64::try_from(self.plan.timeout.as_millis()).unwrap_or(u64::MAX);
-        let timeout = TIMEOUT_MIN_MS + self.dice.below(timeout_max);
-        let client = self.cluster.client(std::time::Duration::from_millis(timeout));
+        let client = self.client();
         let mut last: BTreeMap<String, Option<u64>> = BTreeMap::new();
         let mut counter = None;
         while !*stop.borrow() {
@@ -157,10 +158,21 @@ impl Worker {
                 }
                 _ => self.get(&client, key, began, &mut last).await,
             }
-            let longest = u64::try_from(self.plan.pause.as_micros()).unwrap_or(u64::MAX);
-            tokio::time::sleep(std::time::Duration::from_micros(self.dice.below(longest))).await;
+            self.pause().await;
         }
         Ok(())
+    }
+
+    /// Timeouts differ, so that some clients continue soon while a node is halted.
+    pub(crate) fn client(&mut self) -> Client {
+        let timeout_max = u64::try_from(self.plan.timeout.as_millis()).unwrap_or(u64::MAX);
+        let timeout = TIMEOUT_MIN_MS + self.dice.below(timeout_max);
+        self.cluster.client(std::time::Duration::from_millis(timeout))
+    }
+
+    pub(crate) async fn pause(&mut self) {
+        let longest = u64::try_from(self.plan.pause.as_micros()).unwrap_or(u64::MAX);
+        tokio::time::sleep(std::time::Duration::from_micros(self.dice.below(longest))).await;
     }
 
     /// The same client for the node that it stays with. That node forwards requests that it cannot answer.

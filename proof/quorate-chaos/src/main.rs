@@ -12,6 +12,7 @@ mod plan;
 mod process;
 mod report;
 mod settle;
+mod store;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -229,11 +230,15 @@ async fn round(
 ) -> Result<(), Trouble> {
     let (stop, stopped) = watch::channel(false);
     let mut workers = JoinSet::new();
-    for client in 1..=clients::CLIENTS {
+    for client in 1..=clients::CLIENTS + 1 + store::TRANSACTORS {
         let dice = Dice(seed ^ number << 32 ^ client << 48);
         let (plan, ledger, cluster) = (plan.clone(), ledger.clone(), cluster.clone());
         let worker = Worker { number: client, dice, round: number, plan, ledger, cluster };
-        workers.spawn(worker.run(stopped.clone()));
+        match client.saturating_sub(clients::CLIENTS) {
+            0 => workers.spawn(worker.run(stopped.clone())),
+            1 => workers.spawn(worker.follow(stopped.clone())),
+            _ => workers.spawn(worker.transact(stopped.clone())),
+        };
     }
     let done = nemesis::run(cluster, &plan).await;
     cluster.resume_all().await?;
@@ -255,7 +260,8 @@ async fn round(
     settle::compare(cluster, ledger, number, plan.keys + 1).await?;
     ledger.calls.check(cluster).await?;
     let (ledger, tally) = (ledger.clone(), cluster.tally.clone());
-    let checked = tokio::task::spawn_blocking(move || settle::check(&ledger, &tally)).await;
+    let check = move || settle::check(&ledger, &tally).and_then(|()| store::check(&ledger, &tally));
+    let checked = tokio::task::spawn_blocking(check).await;
     checked.map_err(|error| Trouble::Cannot(format!("the check failed: {error}")))?
 }
 
@@ -290,7 +296,9 @@ async fn panics(cluster: &Cluster) -> Result<(), Trouble> {
 fn keep(cluster: &Cluster, ledger: &Ledger, dir: &Path) {
     let history = ledger.history.lock().unwrap_or_else(PoisonError::into_inner);
     let text: String = history.iter().map(|operation| format!("{:?} {operation}\n", operation.key)).collect();
-    let mut kept = vec![std::fs::write(dir.join("history"), text)];
+    let transactions = ledger.transactions.lock().unwrap_or_else(PoisonError::into_inner);
+    let transactions: String = transactions.iter().map(|operation| format!("{operation}\n")).collect();
+    let mut kept = vec![std::fs::write(dir.join("history"), text + &transactions)];
     for node in cluster.nodes().iter().filter(|node| node.disk.is_some()) {
         let from = dir.join(format!("node-{}", node.id));
         let copied = std::process::Command::new("cp")

@@ -14,6 +14,7 @@ use crate::clients;
 use crate::clients::{Ledger, Op};
 use crate::cluster::{Cluster, Node};
 use crate::report::{Tally, Trouble};
+use crate::store;
 
 /// Maximum time from the last fault until a write succeeds. It covers several elections and process starts on a busy
 /// machine.
@@ -71,6 +72,7 @@ pub(crate) async fn compare(
         for number in 0..keys {
             read(cluster, ledger, &node, &client, clients::key(round, number), since).await?;
         }
+        store::read(&client, ledger, round).await;
     }
     alike(cluster, &format!("round-{round}/"), since).await?;
     cluster.tally.longest("longest until all nodes had the same data", since.elapsed());

@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 /// Number of machines. Some are spare at first.
 pub(crate) const MACHINES: u8 = 6;
 
+/// A lease of up to so many seconds is short.
+const SECONDS_FEW: u8 = 5;
+
 /// What happens. The numbers that follow the name are machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Verb {
@@ -142,6 +145,24 @@ pub(crate) enum Verb {
     Watch,
     /// Conditional writes.
     WriteIf,
+    /// Random transactions, reads of several keys, and requests for leases.
+    Transact,
+    /// Writes some keys, and deletes a prefix of them.
+    DeletePrefix,
+    /// A client takes a lock, and writes keys with its lease. The second number is the time to live in seconds.
+    Lock,
+    /// Renews the newest lease.
+    Prolong,
+    /// Revokes it.
+    Unlock,
+    /// Waits until the keys that expire soon are gone.
+    AwaitExpiry,
+    /// This many seconds pass.
+    Sleep,
+    /// The calendar of this machine is far ahead.
+    ClockAhead,
+    ClockBack,
+    ClockRight,
     /// A client writes all the time during the next act.
     Busy,
     /// Checks what must hold now.
@@ -225,6 +246,16 @@ pub(crate) const VERBS: &[(Verb, &str, usize)] = &[
     (Verb::Renew, "renew", 1),
     (Verb::Watch, "watch", 1),
     (Verb::WriteIf, "write-if", 1),
+    (Verb::Transact, "transact", 1),
+    (Verb::DeletePrefix, "delete-prefix", 1),
+    (Verb::Lock, "lock", 2),
+    (Verb::Prolong, "prolong", 1),
+    (Verb::Unlock, "unlock", 1),
+    (Verb::AwaitExpiry, "await-expiry", 0),
+    (Verb::Sleep, "sleep", 1),
+    (Verb::ClockAhead, "clock-ahead", 1),
+    (Verb::ClockBack, "clock-back", 1),
+    (Verb::ClockRight, "clock-right", 1),
     (Verb::Busy, "busy", 0),
     (Verb::Check, "check", 0),
 ];
@@ -246,6 +277,10 @@ pub(crate) const FEATURES: &[(&str, &[Verb])] = &[
     ("cut links", &[Verb::Cut, Verb::Bridge]),
     ("watches", &[Verb::Watch]),
     ("conditional writes", &[Verb::WriteIf]),
+    ("transactions", &[Verb::Transact]),
+    ("deletions by prefix", &[Verb::DeletePrefix]),
+    ("leases", &[Verb::Lock]),
+    ("wrong calendars", &[Verb::ClockAhead, Verb::ClockBack]),
     ("lost folders", &[Verb::LoseLog, Verb::EmptyLog, Verb::LoseSnapshots, Verb::LoseDisk, Verb::Older]),
     ("new members", &[Verb::Join, Verb::JoinCut, Verb::Add, Verb::Replace]),
     ("new clusters", &[Verb::Restore, Verb::Recover, Verb::RecoverCut]),
@@ -278,6 +313,11 @@ impl Acts {
         contains(&self.0, &wanted.copied().collect::<Vec<Act>>(), [0, 1, 0, 0, 0, 0, 0])
     }
 
+    /// Whether the sequence does much less with processes, whose calendars are right and which do not sleep for long.
+    pub(crate) fn needs_virtual_time(&self) -> bool {
+        self.has(&[Verb::ClockAhead, Verb::ClockBack, Verb::Sleep])
+    }
+
     /// Whether one of these acts is in the sequence.
     pub(crate) fn has(&self, verbs: &[Verb]) -> bool {
         self.0.iter().any(|act| verbs.contains(&act.verb))
@@ -290,6 +330,10 @@ fn contains(acts: &[Act], wanted: &[Act], machines: [u8; MACHINES as usize + 1])
     (1..).zip(acts).filter(|(_, act)| act.verb == first.verb).any(|(end, act)| {
         let mut machines = machines;
         let fits = (0..).zip(first.on.into_iter().zip(act.on)).all(|(place, (wanted, found))| {
+            // Only the order of magnitude of a time matters.
+            if matches!((act.verb, place), (Verb::Sleep, 0) | (Verb::Lock, 1)) {
+                return (wanted > SECONDS_FEW) == (found > SECONDS_FEW);
+            }
             let is_number = matches!(
                 (act.verb, place),
                 (Verb::Form | Verb::Rule, _) | (Verb::Load | Verb::PowerFailAt, 1)
@@ -349,8 +393,8 @@ impl FromStr for Act {
         let on: Vec<u8> = words.filter_map(|word| word.parse().ok()).collect();
         // Not all numbers are machines.
         let limits = match verb {
-            Verb::RecoverCut | Verb::Load | Verb::PowerFailAt => [MACHINES, u8::MAX],
-            Verb::Interrupt => [u8::MAX, 0],
+            Verb::RecoverCut | Verb::Load | Verb::PowerFailAt | Verb::Lock => [MACHINES, u8::MAX],
+            Verb::Interrupt | Verb::Sleep => [u8::MAX, 0],
             _ => [MACHINES, MACHINES],
         };
         let in_range = on.iter().zip(limits).all(|(machine, limit)| (1..=limit).contains(machine));

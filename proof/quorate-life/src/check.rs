@@ -230,6 +230,8 @@ impl World {
             "has joined to vote and stays a learner, and no alarm says why"
         } else if is_calm && kinds.iter().any(|kind| FALSE_ALARMS.contains(kind)) {
             "has an alarm, although all members are fit"
+        } else if let Some(lie) = self.calendar_lie(report).filter(|_| is_calm) {
+            lie
         } else {
             return self.false_hope(number, report);
         };

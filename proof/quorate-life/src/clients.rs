@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::ground::Pending;
 use crate::http::{Request, Response, Silence};
 use crate::model::{ClusterId, Promise, Writes};
+use crate::store::{JSON, fast, wire};
 use crate::world::{ANSWER_MAX, Trouble, World, broken};
 
 /// Size of every third value. A state on disk keeps such values in files of their own.
@@ -158,7 +159,7 @@ impl World {
 
     /// Sends JSON. Returns whether the node answered with success.
     pub(crate) fn post(&mut self, number: u8, path: &str, body: &str) -> bool {
-        let answer = self.send(number, ("POST", path, body), "content-type: application/json\r\n", BULK_MAX);
+        let answer = self.send(number, ("POST", path, body), JSON, BULK_MAX);
         answer.is_ok_and(|answer| answer.status == 200)
     }
 
@@ -172,17 +173,32 @@ impl World {
         let keys: Vec<String> = (0..BUSY_WRITES_MAX).map(|_| format!("k{}", self.next())).collect();
         let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
         let within = ANSWER_MAX * self.terms.slowness;
-        let put = |key: &String| {
-            Request::new(address, ("PUT", &format!("/v1/kv/{key}"), &value_of(key)), &token, within)
+        // Every other write is a transaction, if the sequence has any. The client cannot react to responses.
+        let (mut dice, mut others) = (self.dice(&cluster), Vec::new());
+        for place in 0..BUSY_WRITES_MAX {
+            let (value, is_other) = (self.next(), self.store.is_used && place % 2 == 1);
+            others.push(is_other.then(|| self.ledger(&cluster).client.write(&mut dice, value)));
+        }
+        let request = |(key, other): (&String, &Option<_>)| {
+            let put = || ("PUT", format!("/v1/kv/{key}"), value_of(key));
+            let (method, path, body) = other.as_ref().map_or_else(put, wire);
+            Request::new(address, (method, &path, &body), &(token.clone() + JSON), within)
         };
-        let client = self.ground.repeat(keys.iter().map(put).collect(), BUSY_PAUSE);
+        let requests = keys.iter().zip(&others).map(request).collect();
+        let (earliest, client) = (self.note_time(), self.ground.repeat(requests, BUSY_PAUSE));
+        let latest = self.note_time();
         self.ground.sleep(BUSY_PAUSE * 3);
         let done = act(self);
         self.ground.sleep(BUSY_AFTER);
-        let (mut last, mut longest) = (Duration::ZERO, Duration::ZERO);
-        for (key, (answer, time)) in keys.iter().zip(client()) {
+        let (mut last, mut longest, mut began) = (Duration::ZERO, Duration::ZERO, earliest);
+        for ((key, other), (answer, time)) in keys.iter().zip(others).zip(client()) {
             longest = longest.max(time - last);
-            if self.judge_write(&cluster, key, &Response::of(answer))? {
+            let times = (std::mem::replace(&mut began, earliest + fast(time)), latest + fast(time));
+            let is_acknowledged = match other {
+                Some(request) => self.record(&cluster, request, times, Response::of(answer))?.is_some(),
+                None => self.judge_write(&cluster, key, &Response::of(answer))?,
+            };
+            if is_acknowledged {
                 last = time;
             }
         }
@@ -198,6 +214,9 @@ impl World {
             return Ok(false);
         }
         self.model.read(&cluster, &uid, &found)?;
+        if self.store.is_used && self.read_store(number, &cluster)?.is_none() {
+            return Ok(false);
+        }
         self.note_caught_up(&report);
         Ok(true)
     }
@@ -226,6 +245,11 @@ impl World {
                 let (key, revision) = pair_of(entry)?;
                 found.insert(key, revision);
             }
+            if let Some((uid, revision)) =
+                self.disk(number).uid.clone().zip(body.get("revision").and_then(Value::as_u64))
+            {
+                self.model.has_reached(&uid, revision);
+            }
             let Some(next) = body.get("next").and_then(Value::as_str) else { return Ok(Some(found)) };
             start = next.to_owned();
         }
@@ -233,6 +257,9 @@ impl World {
 
     /// A client watches on this machine from now on. It continues where its last watch of that cluster ended.
     pub(crate) fn watch(&mut self, number: u8) -> Result<bool, Trouble> {
+        if self.store.is_used {
+            self.follow(number)?;
+        }
         let last = self.end_watch()?;
         let Some((_, cluster)) = self.identity(number)? else { return Ok(false) };
         let last = last.filter(|(of, _)| *of == cluster).map(|(_, revision)| revision);

@@ -163,6 +163,24 @@ const SEQUELS: &[(Verb, u64, &[(Verb, On)])] = &[
     ),
 ];
 
+/// Acts of clients with transactions and leases. Half of the sequences with a setup have some of them between their other acts.
+const CLIENTS: Weights = &[
+    (Verb::Transact, 6),
+    (Verb::DeletePrefix, 3),
+    (Verb::Lock, 5),
+    (Verb::Prolong, 2),
+    (Verb::Unlock, 1),
+    (Verb::AwaitExpiry, 2),
+    (Verb::Sleep, 1),
+    (Verb::Watch, 4),
+];
+
+/// A third of those also has these.
+const CLOCKS: Weights = &[(Verb::ClockAhead, 8), (Verb::ClockBack, 4), (Verb::ClockRight, 2)];
+
+/// Times to live of leases, in seconds. The longest one outlasts its sequence, unless all nodes are down for a while.
+const LEASE_SECONDS: [u8; 6] = [1, 2, 3, 5, 12, 200];
+
 /// Megabytes that a sequence loads at most. A state of this size is larger than the free space that the guide asks for.
 const MEGABYTES_MAX: u8 = 64;
 
@@ -236,6 +254,7 @@ pub(crate) fn draw(seed: u64) -> Acts {
     }
     if is_rich {
         draft.cut_power();
+        draft.add_clients();
     }
     Acts(draft.acts)
 }
@@ -331,6 +350,36 @@ impl Draft {
         }
     }
 
+    /// Adds the acts of [`CLIENTS`] and [`CLOCKS`]. They change no machine, so the other acts still fit.
+    fn add_clients(&mut self) {
+        if self.dice.chance(1, 2) {
+            return;
+        }
+        let clocks = if self.dice.chance(1, 3) { CLOCKS } else { &[] };
+        let (mut machines, mut has_lease) = (<[Sketch; MACHINES as usize]>::default(), false);
+        for act in std::mem::take(&mut self.acts) {
+            change(act.verb, act.on, &mut machines);
+            self.acts.push(act);
+            let is_down = machines.iter().all(|machine| !machine.runs);
+            let count = match act.verb {
+                Verb::Form => 3,
+                Verb::Busy => 0,
+                _ => self.dice.pick(&[0, 0, 0, 1, 2]).copied().unwrap_or(0),
+            };
+            for place in (0..count).filter(|_| machines.iter().any(|machine| machine.has_node)) {
+                let drawn = weighted(&mut self.dice, CLIENTS.iter().chain(clocks).copied(), 0);
+                let verb = match drawn.unwrap_or(Verb::Transact) {
+                    _ if act.verb == Verb::Form && place == 2 && !has_lease => Verb::Lock,
+                    Verb::Prolong | Verb::Unlock | Verb::AwaitExpiry if !has_lease => Verb::Lock,
+                    Verb::Transact if is_down => Verb::Sleep,
+                    verb => verb,
+                };
+                has_lease |= verb == Verb::Lock;
+                self.acts.extend(choose(verb, &machines, &mut self.dice).map(|on| Act::new(verb, &on)));
+            }
+        }
+    }
+
     fn push(&mut self, mut act: Act) {
         let Act { verb, on: [number, other] } = act;
         if verb == Verb::Load {
@@ -410,7 +459,6 @@ fn one_of(machines: &[Sketch], dice: &mut Dice, fits: impl Fn(&Sketch) -> bool) 
 fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
     let one = |dice: &mut Dice, fits: fn(&Sketch) -> bool| one_of(machines, dice, fits);
     let is_down = |machine: &Sketch| machine.has_node && !machine.runs;
-    let is_awake = |machine: &Sketch| machine.runs && !machine.is_halted;
     let hits_leader = matches!(
         verb,
         Verb::Remove
@@ -435,14 +483,26 @@ fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
         }
         Verb::Unhang | Verb::Free | Verb::Renew => one(dice, |machine| machine.has_fault)?,
         Verb::Replace if dice.chance(1, 2) => one(dice, |machine| machine.is_log_only && machine.has_node)?,
-        Verb::Write | Verb::Read | Verb::WriteIf | Verb::Watch | Verb::Load | Verb::Backup => {
-            one(dice, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?
-        }
+        // Time costs nothing while no node runs.
+        Verb::Sleep if machines.iter().all(|machine| !machine.runs) => dice.pick(&[3, 30, 250]).copied()?,
+        Verb::Sleep => dice.pick(&[1, 1, 2, 8]).copied()?,
+        Verb::ClockAhead | Verb::ClockBack | Verb::ClockRight => one(dice, |machine| machine.has_node)?,
+        Verb::Write
+        | Verb::Read
+        | Verb::WriteIf
+        | Verb::Watch
+        | Verb::Load
+        | Verb::Backup
+        | Verb::Transact
+        | Verb::DeletePrefix
+        | Verb::Lock
+        | Verb::Prolong
+        | Verb::Unlock => one(dice, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?,
         Verb::StartAll => return one(dice, is_down).map(|_| [0, 0]),
         Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => {
             return one(dice, |machine| machine.runs).map(|_| [0, 0]);
         }
-        Verb::Check | Verb::AtOnce | Verb::Mend => return Some([0, 0]),
+        Verb::Check | Verb::AtOnce | Verb::Mend | Verb::AwaitExpiry => return Some([0, 0]),
         Verb::Interrupt => return Some([u8::try_from(1 + dice.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
         Verb::Start | Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk | Verb::Copy => {
             one(dice, is_down)?
@@ -459,15 +519,25 @@ fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
         }
         _ => one(dice, is_awake)?,
     };
-    let second = match verb {
+    Some([first, choose_second(verb, first, machines, dice)?])
+}
+
+fn is_awake(machine: &Sketch) -> bool {
+    machine.runs && !machine.is_halted
+}
+
+/// The second number of an act.
+fn choose_second(verb: Verb, first: u8, machines: &[Sketch], dice: &mut Dice) -> Option<u8> {
+    let one = |dice: &mut Dice, fits: fn(&Sketch) -> bool| one_of(machines, dice, fits);
+    Some(match verb {
         Verb::RecoverCut => u8::try_from(1 + dice.below(CHANGES_MAX)).unwrap_or(1),
         Verb::Clone | Verb::Replace => one(dice, |machine| !machine.runs).filter(|other| *other != first)?,
+        Verb::Lock => dice.pick(&LEASE_SECONDS).copied()?,
         Verb::Load => dice.pick(&[4, 16, MEGABYTES_MAX, MEGABYTES_MAX]).copied()?,
         Verb::StopTwo | Verb::Cut | Verb::Bridge => one(dice, is_awake).filter(|other| *other != first)?,
         Verb::Only => one(dice, |machine| machine.has_node).filter(|other| *other != first)?,
         _ => 0,
-    };
-    Some([first, second])
+    })
 }
 
 /// What an act probably does.

@@ -174,6 +174,7 @@ impl World {
             self.hang(number, false)?;
             self.leave_room(number, Room::Plenty)?;
             self.renew_certificate(number)?;
+            self.set_calendar(number, 0)?;
         }
         self.mend_links().map(drop)
     }

@@ -22,6 +22,9 @@ pub(crate) trait Ground: Files + Network + Faults {
     /// The time since the sequence began.
     fn now(&self) -> Duration;
 
+    /// Whether that time is virtual. Only then can the calendar of one machine be wrong, and rules about time be strict.
+    fn is_virtual(&self) -> bool;
+
     fn sleep(&self, time: Duration);
 
     /// Sleeps between two looks at something that is awaited.

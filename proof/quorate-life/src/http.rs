@@ -64,7 +64,9 @@ impl Request {
 
     /// Requests a stream. Version 1.0 of HTTP has no chunks.
     pub(crate) fn stream(address: SocketAddr, path: &str, headers: &str, within: Duration) -> Self {
-        Self { address, text: format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n{headers}\r\n"), within }
+        let text =
+            format!("GET {path} HTTP/1.0\r\nhost: {address}\r\nuser-agent: quorate-life\r\n{headers}\r\n");
+        Self { address, text, within }
     }
 }
 

@@ -2,6 +2,7 @@
 //! checks what must hold.
 
 mod acts;
+mod changes;
 mod check;
 mod clients;
 mod damage;
@@ -9,6 +10,7 @@ mod draw;
 mod faults;
 mod ground;
 mod http;
+mod leases;
 mod machine;
 mod members;
 mod model;
@@ -22,6 +24,7 @@ mod run;
 mod setup;
 mod shrink;
 mod simulated;
+mod store;
 mod tokens;
 mod world;
 
@@ -136,7 +139,7 @@ fn defaults() -> Result<Search, String> {
 
 fn parse(arguments: &[String]) -> Result<Search, String> {
     let mut wanted = defaults()?;
-    let mut rest = arguments.iter();
+    let (mut rest, mut has_cases) = (arguments.iter(), false);
     while let Some(name) = rest.next() {
         let mut value = || rest.next().ok_or_else(|| format!("`{name}` wants a value"));
         match name.as_str() {
@@ -172,11 +175,7 @@ fn parse(arguments: &[String]) -> Result<Search, String> {
                 wanted.cases.push(value()?.parse()?);
                 wanted.seeds = Some(0);
             }
-            "--cases" => {
-                wanted.cases.extend(known_cases()?.into_iter().map(|(_, acts)| acts));
-                // Several seeded bugs may have the same one.
-                wanted.cases.dedup();
-            }
+            "--cases" => has_cases = true,
             "--mutants" => wanted.mutants = known_cases()?,
             "--binary" => wanted.programs.newer = PathBuf::from(value()?),
             "--older" => wanted.programs.older = Some(PathBuf::from(value()?)),
@@ -184,6 +183,12 @@ fn parse(arguments: &[String]) -> Result<Search, String> {
             "--mutant" => wanted.terms.mutant = Some(number(name, value()?)?),
             other => return Err(format!("no option `{other}`\n\n{HELP}")),
         }
+    }
+    if has_cases {
+        let cases = known_cases()?.into_iter().map(|(_, acts)| acts);
+        wanted.cases.extend(cases.filter(|acts| wanted.simulator.is_some() || !acts.needs_virtual_time()));
+        // Several seeded bugs may have the same one.
+        wanted.cases.dedup();
     }
     for program in [Some(&wanted.programs.newer), wanted.programs.older.as_ref()].into_iter().flatten() {
         if !program.is_file() && wanted.simulator.is_none() {

@@ -64,6 +64,14 @@ pub(crate) enum Promise {
     Conditions,
     /// A watch reports each write once, in order.
     Watches,
+    /// The history of transactions, deletions by prefix, leases and reads of several keys is linearizable.
+    Linearizable,
+    /// No lease or key expires early.
+    Lasts,
+    /// Leases and keys expire, without the help of a write.
+    Ends,
+    /// An idle cluster writes nothing.
+    Rests,
     /// A simulated sequence ends, and its seed repeats it exactly.
     Repeats,
 }
@@ -107,6 +115,8 @@ pub(crate) struct Directory {
     pub(crate) cluster: Option<ClusterId>,
     /// The writes that it certainly holds.
     pub(crate) holds: Writes,
+    /// The revision that its state had when it was last read.
+    pub(crate) revision: u64,
     /// A key whose value is damaged. Its node may not know yet.
     pub(crate) rotten: Option<String>,
     /// What happened to it, until its node has caught up.
@@ -205,6 +215,12 @@ impl Model {
     /// All quorums that may be in force.
     pub(crate) fn quorums(&self, cluster: &str) -> BTreeSet<Quorum> {
         self.clusters.get(cluster).map(|cluster| cluster.voters.clone()).unwrap_or_default()
+    }
+
+    /// Whether these are half or more of the voters of any cluster.
+    pub(crate) fn are_half_of_voters(&self, uids: &BTreeSet<Uid>) -> bool {
+        let mut sets = self.clusters.values().flat_map(|cluster| &cluster.voters).map(Quorum::voters);
+        sets.any(|voters| 2 * voters.iter().filter(|uid| uids.contains(**uid)).count() >= voters.len())
     }
 
     pub(crate) fn has_voted(&self, uid: &str) -> bool {
@@ -392,6 +408,11 @@ impl Model {
     /// A node showed what it has, maybe not everything.
     pub(crate) fn holds(&mut self, uid: &str, found: &Writes) {
         self.directories.entry(uid.to_owned()).or_default().holds = found.clone();
+    }
+
+    /// A node showed a state with this revision.
+    pub(crate) fn has_reached(&mut self, uid: &str, revision: u64) {
+        self.directories.entry(uid.to_owned()).or_default().revision = revision;
     }
 
     /// A directory lost something that its node had acknowledged.

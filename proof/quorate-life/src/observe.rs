@@ -37,7 +37,7 @@ impl Report {
         self.body.pointer("/node/role").and_then(Value::as_str) == Some("leader")
     }
 
-    fn number(&self, path: &str) -> Option<u64> {
+    pub(crate) fn number(&self, path: &str) -> Option<u64> {
         self.body.pointer(path)?.as_u64()
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::ground::Outcome;
 use crate::machine::Room;
 use crate::model::{Promise, Uid, Writes};
+use crate::store::Ledger;
 use crate::world::{Trouble, World, broken};
 
 /// Maximum time to wait for the moment at which a command is interrupted.
@@ -59,6 +60,7 @@ impl World {
             let done = self.command(&["backup", "--to", &file.display().to_string()], &[number])?;
             if done.is_ok() {
                 let tokens = self.tokens.get(&cluster).cloned().unwrap_or_default();
+                self.store.backup = self.copy_ledger(&cluster, None);
                 self.backup = Some((file, cluster, writes, tokens));
                 return Ok(true);
             }
@@ -90,7 +92,7 @@ impl World {
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {
             return broken(Promise::WayOut, format!("a backup cannot be restored: {}", done.error));
         };
-        self.begin(number, &cluster, (&from, writes, tokens))
+        self.begin(number, &cluster, (&from, writes, self.store.backup.clone(), tokens))
     }
 
     /// Runs a command on a machine that is down. Its operator repeats it after a power failure.
@@ -105,13 +107,14 @@ impl World {
         &mut self,
         number: u8,
         cluster: &str,
-        (from, writes, tokens): (&str, Writes, Vec<PathBuf>),
+        (from, writes, ledger, tokens): (&str, Writes, Ledger, Vec<PathBuf>),
     ) -> Result<bool, Trouble> {
         // The model must know the cluster before its node speaks.
         let uid = self.disk(number).uid.clone().unwrap_or_default();
         self.model.begins(cluster, &uid, Some((from, writes.clone())));
         self.newest = cluster.to_owned();
         self.tokens.insert(cluster.to_owned(), tokens);
+        self.store.ledgers.insert(cluster.to_owned(), ledger);
         self.renew_certificate(number)?;
         self.start_as_usual(number)?;
         let deadline = self.deadline();
@@ -180,6 +183,7 @@ impl World {
         let mut writes = self.model.writes(&from);
         writes.retain(|key, revision| before.holds.get(key) == Some(revision));
         let tokens = self.tokens.get(&from).cloned().unwrap_or_default();
-        self.begin(number, &cluster, (&from, writes, tokens))
+        let ledger = self.copy_ledger(&from, Some(before.revision));
+        self.begin(number, &cluster, (&from, writes, ledger, tokens))
     }
 }

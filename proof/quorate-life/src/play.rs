@@ -38,6 +38,7 @@ impl World {
         {
             self.terms.has_older = false;
         }
+        self.store.is_used = acts.has(&[Verb::Transact, Verb::DeletePrefix, Verb::Lock]);
         for act in &acts.0 {
             self.ground.record(*act)?;
             self.observe()?;
@@ -46,8 +47,11 @@ impl World {
                 self.reach.act(act.verb);
             }
             self.count_snapshots();
+            self.check_histories()?;
         }
+        self.await_expiry()?;
         self.check()?;
+        self.check_histories()?;
         self.end_faults()?;
         for number in self.numbers() {
             if self.machine(number).has_data() {
@@ -55,7 +59,12 @@ impl World {
             }
         }
         self.settle()?;
+        self.await_expiry()?;
+        self.check_idle()?;
+        self.revoke_leases()?;
         self.check()?;
+        self.end_following()?;
+        self.check_histories()?;
         self.check_damaged_values()?;
         self.count_snapshots();
         self.end_watch().map(drop)
@@ -102,13 +111,6 @@ impl World {
             Verb::KillAll => Ok(self.strike(&self.numbers())),
             Verb::Only => self.run_only([number, other]),
             Verb::Without => self.run_without(number),
-            Verb::Write => self.write(number),
-            Verb::Read => self.read(number),
-            Verb::WriteIf => self.write_if(number),
-            Verb::Watch => self.watch(number),
-            Verb::Load => Ok(self.load(number, other)),
-            Verb::Unload => Ok(self.unload(number)),
-            Verb::Busy => Ok(!std::mem::replace(&mut self.is_busy, true)),
             Verb::Backup => self.take_backup(number),
             Verb::Restore => self.restore(number),
             Verb::Recover => self.recover(number, None),
@@ -147,6 +149,28 @@ impl World {
             Verb::SnapshotOften => Ok(self.set_up(|setup| &mut setup.snapshots_often)),
             Verb::Rule => self.set_rule(number),
             Verb::Check => self.settle().and_then(|()| self.check()).map(|()| true),
+            _ => self.use_cluster(act),
+        }
+    }
+
+    /// Performs what a client does.
+    fn use_cluster(&mut self, act: Act) -> Result<bool, Trouble> {
+        let Act { verb, on: [number, other] } = act;
+        match verb {
+            Verb::Write => self.write(number),
+            Verb::Read => self.read(number),
+            Verb::WriteIf => self.write_if(number),
+            Verb::Watch => self.watch(number),
+            Verb::Load => Ok(self.load(number, other)),
+            Verb::Unload => Ok(self.unload(number)),
+            Verb::Transact => self.transact(number),
+            Verb::DeletePrefix => self.delete_prefix(number),
+            Verb::Lock => self.lock(number, other),
+            Verb::Prolong => self.use_lease(number, true),
+            Verb::Unlock => self.use_lease(number, false),
+            Verb::AwaitExpiry => self.await_expiry(),
+            Verb::Sleep => Ok(self.sleep(number)),
+            Verb::Busy => Ok(!std::mem::replace(&mut self.is_busy, true)),
             _ => self.befall(act),
         }
     }
@@ -184,6 +208,9 @@ impl World {
             Verb::Mend => self.mend_links(),
             Verb::Expire => self.expire(number),
             Verb::Renew => self.renew_certificate(number),
+            Verb::ClockAhead => self.set_calendar(number, 1),
+            Verb::ClockBack => self.set_calendar(number, -1),
+            Verb::ClockRight => self.set_calendar(number, 0),
             _ => Err(Trouble::Cannot(format!("the act {verb:?} is not played"))),
         }
     }

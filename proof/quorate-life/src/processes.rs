@@ -106,6 +106,10 @@ impl Ground for Processes {
         self.begun.elapsed()
     }
 
+    fn is_virtual(&self) -> bool {
+        false
+    }
+
     fn sleep(&self, time: Duration) {
         std::thread::sleep(time);
     }

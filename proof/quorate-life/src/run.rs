@@ -111,6 +111,10 @@ fn find_mutant(number: u32, search: &Search, interrupted: &Arc<AtomicBool>) -> R
         print(&format!("seeded bug {number}: needs two builds, and so processes\n"));
         return Ok(true);
     }
+    if search.simulator.is_none() && cases.iter().all(Acts::needs_virtual_time) {
+        print(&format!("seeded bug {number}: needs virtual time, and so --simulated\n"));
+        return Ok(true);
+    }
     // The other build does not have the bug.
     let older = search.programs.older.clone().or_else(|| Some(search.programs.newer.clone()));
     let mut with_bug = Search {

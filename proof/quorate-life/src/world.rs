@@ -18,6 +18,7 @@ use crate::model::{Broken, ClusterId, Directory, Model, Promise, Uid, Writes};
 use crate::quorum::Quorum;
 use crate::reach::Reach;
 use crate::setup::Setup;
+use crate::store::Store;
 
 /// Time for a node to answer a request.
 pub(crate) const ANSWER_MAX: Duration = Duration::from_millis(1500);
@@ -163,6 +164,7 @@ pub(crate) struct World {
     /// By how much `load` writes less than it says.
     pub(crate) load_divisor: usize,
     pub(crate) watch: Option<Watch>,
+    pub(crate) store: Store,
     /// Whether a client writes during the next act.
     pub(crate) is_busy: bool,
     /// The quorums of the memberships that were seen, by their index.
@@ -208,6 +210,7 @@ impl World {
             bulk: 0,
             load_divisor: 1,
             watch: None,
+            store: Store::default(),
             is_busy: false,
             quorums: BTreeMap::new(),
             committed: BTreeMap::new(),
@@ -307,6 +310,7 @@ impl World {
         self.machine(number).hangs = false;
         self.switch()?;
         self.model.may_elect();
+        self.store.calendars.has_restarted |= self.model.clusters() > 0;
         self.machine(number).start(&all)?;
         self.machine(number).started_with = Some(flags.to_vec());
         let version = self.next();
@@ -345,6 +349,7 @@ impl World {
             }
         }
         self.model.runs(&awake);
+        self.note_calendars();
     }
 
     /// Starts a node as its operator always does.

@@ -14,6 +14,8 @@ pub mod invariants;
 pub mod linearizability;
 pub mod mutants;
 pub mod plan;
+#[allow(missing_docs, reason = "the fields say what they are")]
+pub mod revisions;
 pub mod run;
 pub mod shrink;
 pub mod tally;

@@ -6,5 +6,6 @@ mod command;
 mod linearizability;
 #[cfg(feature = "library")]
 mod on_disk;
+mod revisions;
 mod scenarios;
 mod seeds;

@@ -128,7 +128,7 @@ impl Faults for Sites {
         for machine in machines {
             let site = self.world.machine(address(machine.number));
             site.set_sync_time(ROOT, if machine.hangs { Duration::MAX } else { Duration::ZERO });
-            site.set_calendar_offset(i64::from(days_ahead) * DAY_MS);
+            site.set_calendar_offset(i64::from(days_ahead) * DAY_MS + machine.calendar_ms);
             for other in machines {
                 match cuts.contains(&(machine.number, other.number)) {
                     true => self.world.cut(site.address(), address(other.number)),

@@ -115,6 +115,10 @@ impl Ground for Sites {
         self.world.elapsed()
     }
 
+    fn is_virtual(&self) -> bool {
+        true
+    }
+
     fn sleep(&self, time: Duration) {
         self.world.block_on(async { tokio::time::sleep(time.max(Duration::from_millis(1))).await });
     }
