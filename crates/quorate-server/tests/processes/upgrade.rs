@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate_node::{AlarmKind, QuorumStatus, StateMachine as _};
-use quorate_server::api::{Pair, StatusReply};
+use quorate_server::api::{Pair, StatusReply, TransactionRequest};
 use quorate_server::client::{Consistency, RangeQuery};
-use quorate_server::machine::KeyValue;
+use quorate_server::machine::{Expect, Expiry, KeyValue};
 use quorate_server::secret::Secret;
 
 use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, quorate, stderr, until};
@@ -28,17 +29,22 @@ const OLDER: &str = "QUORATE_OLDER_SERVER";
 /// builds read snapshots of the other.
 const FLAGS: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
 
+/// The version of commands that has added leases, transactions and deletion by prefix.
+const LEASES_VERSION: u32 = 3;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
 #[tokio::test]
 async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let older = std::env::var_os(OLDER).map(PathBuf::from);
     let is_other = older.is_some();
     let older = older.unwrap_or_else(|| PROGRAM.into());
     let mut cluster = Cluster::with(3, older.clone(), &FLAGS).await;
-    assert_eq!(cluster.server(1).status().await.version != env!("CARGO_PKG_VERSION"), is_other);
     // The alarm is about the versions of commands, which two builds may share.
-    let members = cluster.server(1).status().await.members.members;
-    let reads_less =
-        members.iter().any(|listed| listed.member.command_version != Some(KeyValue::COMMAND_VERSION));
+    let StatusReply { version, members, .. } = cluster.server(1).status().await;
+    let reads = members.members.iter().map(|listed| listed.member.command_version).min().flatten();
+    let (reads_less, lacks_leases) = (reads != Some(KeyValue::COMMAND_VERSION), reads < Some(LEASES_VERSION));
+    assert_eq!(version != env!("CARGO_PKG_VERSION") || reads_less, is_other);
     let writer = Writer::start(&cluster);
     for id in 1..=3 {
         assert!(
@@ -46,25 +52,75 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
             "the data of the older build is refused"
         );
         shows_mixed_versions(cluster.server(id), reads_less && id < 3).await;
+        if lacks_leases && id < 3 {
+            refuses_new_commands(cluster.server(id)).await;
+        }
     }
     for id in 1..=3 {
         assert_eq!(cluster.server(id).status().await.version, env!("CARGO_PKG_VERSION"));
         writer.compare(cluster.server(id)).await;
     }
-    // If the formats have changed since, the older build must refuse the data, and the node continues with the newer.
+    // No new command was accepted, so the way back is open.
     for id in 1..=3 {
-        if !replace(&mut cluster, id, &older).await {
-            let refused = cluster.server(id).run().await;
-            assert!(stderr(&refused).contains("run the version that wrote it"), "{}", stderr(&refused));
-            cluster.server(id).program = PROGRAM.into();
-            cluster.server(id).start();
-        }
-        cluster.server(id).caught_up().await;
+        assert!(replace(&mut cluster, id, &older).await, "the older build refuses the data");
     }
     for id in 1..=3 {
         writer.compare(cluster.server(id)).await;
     }
+    if lacks_leases {
+        for id in 1..=3 {
+            assert!(replace(&mut cluster, id, Path::new(PROGRAM)).await);
+        }
+        new_commands_close_the_way_back(&mut cluster, &older).await;
+    }
     writer.check(cluster.server(1)).await;
+}
+
+/// Checks that each kind of new command is refused, with the way out.
+async fn refuses_new_commands(server: &Server) {
+    let transaction = TransactionRequest::default().put("new/a", b"1");
+    for kind in 0..4 {
+        // The client repeats the request until its time is up. A busy machine needs longer for one attempt.
+        for timeout_ms in (0..).map(|round| 200 << round) {
+            let client = server.client().with_timeout(Duration::from_millis(timeout_ms));
+            let error = match kind {
+                0 => client.transaction(&transaction).await.unwrap_err(),
+                1 => client.delete_prefix("w/").await.unwrap_err(),
+                2 => client.grant_lease(HOUR).await.unwrap_err(),
+                _ => client.put_expiring("new/a", "1".into(), Expiry::AfterMs(1)).await.unwrap_err(),
+            };
+            if error.to_string().contains("with the new program, or remove the member") {
+                break;
+            }
+            assert!(timeout_ms < 60_000, "{error}");
+        }
+    }
+}
+
+/// Uses the new commands once all members are upgraded. Then the older build must refuse the data, and leave it as it is.
+async fn new_commands_close_the_way_back(cluster: &mut Cluster, older: &Path) {
+    let client = cluster.client.clone();
+    let lease = client.grant_lease(HOUR).await.unwrap();
+    let transaction = TransactionRequest::default()
+        .expect("new/a", &Expect::Absent)
+        .put("new/a", b"1")
+        .put_expiring("held", b"2", Expiry::Lease(lease))
+        .put_expiring("brief", b"3", Expiry::AfterMs(1));
+    client.transaction(&transaction).await.unwrap();
+    assert_eq!(client.delete_prefix("new/").await.unwrap().deleted, 1);
+    until("the key expires", async || cluster.get("brief").await.is_none()).await;
+    let server = cluster.server(1);
+    server.caught_up().await;
+    let applied = server.status().await.node.applied;
+    until("a snapshot with the lease", async || server.status().await.node.snapshot >= applied).await;
+    assert!(!replace(cluster, 1, older).await, "the older build accepts leases");
+    let server = cluster.server(1);
+    let refused = stderr(&server.run().await);
+    assert!(refused.contains("run the version that wrote it"), "{refused}");
+    server.program = PROGRAM.into();
+    server.start();
+    server.caught_up().await;
+    assert_eq!(server.client().lease(lease).await.unwrap().unwrap().keys, ["held"]);
 }
 
 /// Waits until a node raises the alarm about members with different versions, or ends it.
