@@ -103,6 +103,11 @@ impl Default for Feed {
     }
 }
 
+// Releases have this impl, and `cargo xtask contract` keeps it. The reader cleans up by itself.
+impl Drop for Watcher {
+    fn drop(&mut self) {}
+}
+
 impl Watcher {
     /// Waits for the next changes, in the order in which they were applied. Never returns an empty list, or a part of a revision.
     ///

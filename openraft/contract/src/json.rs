@@ -311,8 +311,9 @@ impl<'a> Walk<'a> {
             if let Some(item) = self.surface.items.last_mut() {
                 item.in_trait = true;
                 let json = &place.krate.json["index"][id.as_str()]["inner"];
-                let by_default =
-                    json["function"]["has_body"] == true || !json["assoc_type"]["type"].is_null();
+                let by_default = json["function"]["has_body"] == true
+                    || !json["assoc_type"]["type"].is_null()
+                    || !json["assoc_const"]["value"].is_null();
                 item.closed = !by_default;
             }
         }
