@@ -77,6 +77,7 @@ impl Logger {
             let message = format!("QUORATE_LOG is {:?} ({error}): {help}", shown(&wanted));
             Failure::new(Exit::Usage, "config", message)
         })?;
+        let filter = with_former_targets(filter);
         let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         // A node keeps running when the reader of its log is gone.
         let log = Log::new(|line| drop(io::stderr().write_all(line.as_bytes())));
@@ -85,6 +86,15 @@ impl Logger {
         drop(TokioRuntime::spawn(log_counts(log.clone())));
         Ok(Self(log))
     }
+}
+
+/// Lets levels for `quorate_server` hold for this crate too, whose code was a part of that one.
+fn with_former_targets(filter: Targets) -> Targets {
+    let renamed = |(target, level): (&str, _)| {
+        Some((format!("quorate_service{}", target.strip_prefix("quorate_server")?), level))
+    };
+    // A later level for a target replaces an earlier one.
+    filter.clone().with_targets(filter.iter().filter_map(renamed)).with_targets(filter)
 }
 
 impl Drop for Logger {
@@ -214,6 +224,16 @@ mod tests {
     use tracing::{debug, info_span, warn};
 
     use super::*;
+
+    #[test]
+    fn levels_for_the_server_hold_for_the_service() {
+        let shows = |wanted: &str| {
+            let filter = with_former_targets(wanted.parse().unwrap());
+            filter.would_enable("quorate_service::http", &tracing::Level::DEBUG)
+        };
+        assert!(shows("info,quorate_server=debug") && shows("quorate_server::http=debug"));
+        assert!(!shows("info,quorate_log=debug") && !shows("quorate_service=info,quorate_server=debug"));
+    }
 
     /// The lines that these events leave in the log of a process, without their time.
     fn logged(events: impl FnOnce()) -> Vec<String> {
