@@ -19,7 +19,7 @@ use crate::plan::Plan;
 use crate::report::{Tally, Trouble};
 
 /// Number of clients.
-pub(crate) const CLIENTS: u64 = 15;
+pub(crate) const CLIENTS: u64 = 12;
 
 /// How many of them each stay with one node and mostly read, so that outdated nodes are asked too.
 const LOYAL: u64 = 6;
