@@ -90,9 +90,11 @@ pub(super) fn with_completions(command: Command) -> Command {
 pub(super) fn completions(command: &mut Command, matches: &ArgMatches) -> Option<String> {
     let shell = matches.subcommand_matches(COMPLETIONS)?.try_get_one::<String>(COMPLETIONS).ok()??;
     let (name, mut script) = (command.get_name().to_owned(), Vec::new());
-    clap_complete::generate(shell.parse::<Shell>().ok()?, command, name, &mut script);
-    // The generator also offers hidden options: in a line each, or for bash in a list.
-    let mut script = String::from_utf8_lossy(&script).into_owned();
+    clap_complete::generate(shell.parse::<Shell>().ok()?, command, &name, &mut script);
+    // For bash, clap_complete 4.6 spells a name with a hyphen in two ways, and then completes no subcommand's arguments.
+    let (wrong, right) = (name.replace('-', "__subcmd__"), name.replace('-', "__"));
+    let mut script = String::from_utf8_lossy(&script).replace(&wrong, &right);
+    // It also offers hidden options: in a line each, or for bash in a list.
     for name in options(command, true).difference(&options(command, false)) {
         let marks = [format!("--{name}["), format!("--{name}=["), format!(" -l {name} ")];
         let lines = script.split_inclusive('\n').filter(|line| !marks.iter().any(|mark| line.contains(mark)));
@@ -118,6 +120,18 @@ mod tests {
         let command =
             crate::cli::Global::augment_args(Command::new("job-queue").after_help("See the guide."));
         with_completions(crate::cli::Command::augment_subcommands(command).subcommands(own))
+    }
+
+    #[test]
+    fn bash_completes_a_program_with_a_hyphen() {
+        let matches = application().get_matches_from(["job-queue", "completions", "bash"]);
+        let script = completions(&mut application(), &matches).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, script).unwrap();
+        let typed = "source $0; COMP_WORDS=(job-queue member li) COMP_CWORD=2; _job__queue job-queue li member; echo $COMPREPLY";
+        let output =
+            std::process::Command::new("bash").args(["-c", typed]).arg(file.path()).output().unwrap();
+        assert_eq!(output.stdout, b"list\n", "{output:?}");
     }
 
     #[test]
