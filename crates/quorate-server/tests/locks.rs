@@ -188,15 +188,16 @@ fn a_key_of_a_backup_still_expires() {
 #[test]
 fn keys_expire_and_are_deleted_while_the_disks_are_full() {
     let cluster = Cluster::start(5);
-    let (world, client) = (&cluster.world, cluster.client.with_timeout(SOON));
+    let Cluster { world, client, .. } = &cluster;
     let [short, long] = [TTL, 9 * TTL].map(|ttl| world.block_on(client.grant_lease(ttl)).unwrap());
     let puts =
         TransactionRequest::default().put("prefix/a", b"1").put_expiring("short", b"1", Expiry::Lease(short));
     world.block_on(client.transaction(&puts.put_expiring("long", b"1", Expiry::Lease(long)))).unwrap();
     (1..=3).for_each(|id| world.machine([10, 0, 0, id]).disk("/data").set_capacity(Some(0)));
     cluster.pass(TTL + SOON);
-    assert!(matches!(world.block_on(client.renew_lease(long)), Err(ClientError::NotAccepted { .. })));
-    assert!(world.block_on(cluster.client.revoke_lease(long)).unwrap());
-    assert_eq!(world.block_on(cluster.client.delete_prefix("prefix/")).unwrap().deleted, 1);
+    // The client pauses at random. Its time may end during an attempt, and leave the outcome unknown.
+    world.block_on(client.with_timeout(SOON).renew_lease(long)).unwrap_err();
+    assert!(world.block_on(client.revoke_lease(long)).unwrap());
+    assert_eq!(world.block_on(client.delete_prefix("prefix/")).unwrap().deleted, 1);
     assert!(!cluster.has("short") && !cluster.has("long"));
 }
