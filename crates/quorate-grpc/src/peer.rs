@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, Shared};
 use hyper_util::rt::TokioIo;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -39,9 +40,9 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) type Client = wire::peer_client::PeerClient<Paced>;
 
-/// Purpose of a connection to a peer.
+/// One of the two connections to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LaneKind {
+pub enum Lane {
     /// Small messages that must not wait: heartbeats and votes.
     Control,
     /// Entries, snapshots, calls.
@@ -53,8 +54,8 @@ pub(crate) struct Peer {
     tag: NodeTag,
     address: String,
     inner: Weak<Inner>,
-    control: Mutex<Lane>,
-    bulk: Mutex<Lane>,
+    control: Mutex<Slot>,
+    bulk: Mutex<Slot>,
     health: Mutex<Health>,
 }
 
@@ -64,11 +65,20 @@ pub(crate) struct Link {
     pub(crate) client: Client,
     pub(crate) session: Arc<Session>,
     pub(crate) pace: Arc<Pace>,
+    /// A channel that closes when the last clone is dropped.
+    in_use: (Arc<oneshot::Sender<()>>, Shared<oneshot::Receiver<()>>),
+}
+
+impl Link {
+    /// Completes when the connection takes no more requests, because it was replaced or its peer was dropped.
+    pub(crate) fn retired(&self) -> impl Future<Output = ()> + use<> {
+        self.in_use.1.clone().map(drop)
+    }
 }
 
 type Dial = Shared<BoxFuture<'static, Result<Link, TransportError>>>;
 
-enum Lane {
+enum Slot {
     Idle,
     Dialing(Dial),
     Ready(Link),
@@ -99,8 +109,8 @@ impl Peer {
             tag,
             address,
             inner,
-            control: Mutex::new(Lane::Idle),
-            bulk: Mutex::new(Lane::Idle),
+            control: Mutex::new(Slot::Idle),
+            bulk: Mutex::new(Slot::Idle),
             health: Mutex::default(),
         }
     }
@@ -116,7 +126,7 @@ impl Peer {
     /// Runs a request within `ttl`, which includes the time to connect.
     pub(crate) async fn request<T, F>(
         self: &Arc<Self>,
-        lane: LaneKind,
+        lane: Lane,
         ttl: Duration,
         request: impl FnOnce(Link) -> F,
     ) -> Result<T, TransportError>
@@ -140,13 +150,13 @@ impl Peer {
     /// passes.
     pub(crate) async fn link(
         self: &Arc<Self>,
-        lane: LaneKind,
+        lane: Lane,
         deadline: Instant,
     ) -> Result<Link, TransportError> {
         let dial = match &*self.lane(lane) {
-            Lane::Ready(link) if !link.session.gate.is_closed() => return Ok(link.clone()),
-            Lane::Dialing(dial) => Some(dial.clone()),
-            Lane::Ready(_) | Lane::Idle => None,
+            Slot::Ready(link) if !link.session.gate.is_closed() => return Ok(link.clone()),
+            Slot::Dialing(dial) => Some(dial.clone()),
+            Slot::Ready(_) | Slot::Idle => None,
         };
         let dial = match dial {
             Some(dial) => dial,
@@ -160,21 +170,21 @@ impl Peer {
 
     /// Number of bytes that the connection for bulk data carries at once.
     pub(crate) fn window(&self) -> usize {
-        match &*self.lane(LaneKind::Bulk) {
-            Lane::Ready(link) => link.pace.window(),
-            Lane::Dialing(_) | Lane::Idle => Pace::default().window(),
+        match &*self.lane(Lane::Bulk) {
+            Slot::Ready(link) => link.pace.window(),
+            Slot::Dialing(_) | Slot::Idle => Pace::default().window(),
         }
     }
 
     /// Replaces the open connections by new ones. The old ones close when their last request is finished, and remain in
     /// use if no new one can be made.
     pub(crate) async fn renew(self: &Arc<Self>) {
-        for kind in [LaneKind::Control, LaneKind::Bulk] {
-            if !matches!(&*self.lane(kind), Lane::Ready(_)) {
+        for kind in [Lane::Control, Lane::Bulk] {
+            if !matches!(&*self.lane(kind), Slot::Ready(_)) {
                 continue;
             }
             match self.dial(kind).await {
-                Ok(link) => *self.lane(kind) = Lane::Ready(link),
+                Ok(link) => *self.lane(kind) = Slot::Ready(link),
                 Err(error) => {
                     let (peer, address) = (&self.tag.node_id, &self.address);
                     tracing::warn!("cannot renew the connection to peer {peer} at {address}: {error}");
@@ -202,7 +212,7 @@ impl Peer {
         health.failures = 0;
     }
 
-    fn start_dial(self: &Arc<Self>, kind: LaneKind) -> Result<Dial, TransportError> {
+    fn start_dial(self: &Arc<Self>, kind: Lane) -> Result<Dial, TransportError> {
         if let Some((until, error)) = &self.lock_health().alone
             && Instant::now() < *until
         {
@@ -213,11 +223,11 @@ impl Peer {
         }
         let mut lane = self.lane(kind);
         match &*lane {
-            Lane::Dialing(dial) => return Ok(dial.clone()),
-            Lane::Ready(link) if !link.session.gate.is_closed() => {
+            Slot::Dialing(dial) => return Ok(dial.clone()),
+            Slot::Ready(link) if !link.session.gate.is_closed() => {
                 return Ok(std::future::ready(Ok(link.clone())).boxed().shared());
             }
-            Lane::Ready(_) | Lane::Idle => {}
+            Slot::Ready(_) | Slot::Idle => {}
         }
         let peer = Arc::clone(self);
         let dial = async move {
@@ -228,11 +238,11 @@ impl Peer {
         // Only the task holds the peer. If the lane did, a runtime that ends during the attempt would never free the node's state.
         let ended = self.connect_error("this node is shutting down");
         let dial = TokioRuntime::spawn(dial).map(|result| result.unwrap_or(Err(ended))).boxed().shared();
-        *lane = Lane::Dialing(dial.clone());
+        *lane = Slot::Dialing(dial.clone());
         Ok(dial)
     }
 
-    async fn dial(self: &Arc<Self>, kind: LaneKind) -> Result<Link, TransportError> {
+    async fn dial(self: &Arc<Self>, kind: Lane) -> Result<Link, TransportError> {
         let Some(inner) = self.inner.upgrade() else {
             return Err(self.connect_error("the transport was dropped"));
         };
@@ -256,10 +266,10 @@ impl Peer {
         to(&self.address).await
     }
 
-    fn finish_dial(&self, kind: LaneKind, result: &Result<Link, TransportError>) {
+    fn finish_dial(&self, kind: Lane, result: &Result<Link, TransportError>) {
         *self.lane(kind) = match result {
-            Ok(link) => Lane::Ready(link.clone()),
-            Err(_) => Lane::Idle,
+            Ok(link) => Slot::Ready(link.clone()),
+            Err(_) => Slot::Idle,
         };
         match result {
             Ok(_) => {
@@ -284,17 +294,17 @@ impl Peer {
         }
     }
 
-    fn lane_closed(&self, kind: LaneKind) {
-        for kind in [LaneKind::Control, LaneKind::Bulk] {
+    fn lane_closed(&self, kind: Lane) {
+        for kind in [Lane::Control, Lane::Bulk] {
             let mut lane = self.lane(kind);
             match &*lane {
-                Lane::Ready(link) if link.session.gate.is_closed() => *lane = Lane::Idle,
-                Lane::Ready(_) => return,
-                Lane::Dialing(_) | Lane::Idle => {}
+                Slot::Ready(link) if link.session.gate.is_closed() => *lane = Slot::Idle,
+                Slot::Ready(_) => return,
+                Slot::Dialing(_) | Slot::Idle => {}
             }
         }
         // During a connection attempt, wait for its result: it tells whether the peer is up.
-        if !matches!(&*self.lane(kind), Lane::Dialing(_)) {
+        if !matches!(&*self.lane(kind), Slot::Dialing(_)) {
             self.change(State::Down, &"the connection was closed");
         }
     }
@@ -321,10 +331,10 @@ impl Peer {
         TransportError::Connect { address: self.address.clone(), message: message.into() }
     }
 
-    fn lane(&self, kind: LaneKind) -> MutexGuard<'_, Lane> {
+    fn lane(&self, kind: Lane) -> MutexGuard<'_, Slot> {
         let lane = match kind {
-            LaneKind::Control => &self.control,
-            LaneKind::Bulk => &self.bulk,
+            Lane::Control => &self.control,
+            Lane::Bulk => &self.bulk,
         };
         lane.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -359,7 +369,8 @@ pub(crate) async fn connect(
             let pace = Arc::clone(paced.pace());
             let client = Client::new(paced);
             let client = client.max_decoding_message_size(size_max).max_encoding_message_size(size_max);
-            Link { client, session, pace }
+            let (in_use, retired) = oneshot::channel();
+            Link { client, session, pace, in_use: (Arc::new(in_use), retired.shared()) }
         }),
         Err(_) => {
             inner.metrics.count_refusal(&HandshakeError::TimedOut(limit));

@@ -28,6 +28,7 @@ use crate::inner::Inner;
 use crate::io::{Guarded, Incoming};
 use crate::network::{read_message, write_message};
 use crate::peer::{CONNECTION_WINDOW, STREAM_WINDOW};
+use crate::pipe::{self, Opening};
 use crate::service::{CallHandler, Caller, PeerService};
 use crate::snapshot::SnapshotFiles;
 use crate::snapshot_receive::Inbox;
@@ -281,6 +282,7 @@ where
 {
     type StreamAppendStream = Answers<wire::Message>;
     type InstallSnapshotStream = Answers<wire::SnapshotDown>;
+    type PipeStream = Answers<wire::Frame>;
 
     async fn vote(&self, request: Request<wire::Message>) -> Result<Response<wire::Message>, Status> {
         self.unary(request, |rpc| self.raft.vote(rpc)).await
@@ -356,6 +358,21 @@ where
             return Err(self.refuse(&TransportError::Other { message }));
         }
         Ok(Response::new(wire::CallReply { body }))
+    }
+
+    async fn pipe(
+        &self,
+        request: Request<Streaming<wire::Frame>>,
+    ) -> Result<Response<Self::PipeStream>, Status> {
+        let session = self.admit(&request, RequestKind::Raft)?;
+        let (kind, lane) = pipe::read_head(&request).map_err(|error| self.refuse(&error))?;
+        let caller = Caller { peer: session.peer.clone(), is_member: true };
+        let (opening, outbound) = Opening::new(session);
+        // Only the dialer replaces a connection.
+        let pipe = opening.finish(request.into_inner(), &self.inner, std::future::pending());
+        let accepted = self.calls.accept_pipe(caller, kind, lane, pipe);
+        accepted.map_err(|refusal| TransportError::Refused(refusal).to_status())?;
+        Ok(Response::new(Box::pin(outbound.map(Ok))))
     }
 
     async fn probe(&self, _request: Request<wire::Empty>) -> Result<Response<wire::Empty>, Status> {

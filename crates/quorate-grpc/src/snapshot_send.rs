@@ -14,7 +14,7 @@ use crate::codec;
 use crate::error::TransportError;
 use crate::inner::Inner;
 use crate::pace::Pace;
-use crate::peer::{LaneKind, Peer};
+use crate::peer::{Lane, Peer};
 use crate::shared_chunks::{Parts, Theirs};
 use crate::snapshot::{SnapshotFiles, SnapshotSource};
 use crate::wire;
@@ -76,7 +76,7 @@ impl<F: SnapshotFiles> Transfer<F> {
             return Err(lost("the transfer could not begin").into());
         }
         let deadline = Instant::now().checked_add(self.stall).unwrap_or_else(Instant::now);
-        let mut link = self.peer.link(LaneKind::Bulk, deadline).await?;
+        let mut link = self.peer.link(Lane::Bulk, deadline).await?;
         let up = futures_util::stream::unfold(receiver, |mut receiver| async move {
             Some((receiver.recv().await?, receiver))
         });

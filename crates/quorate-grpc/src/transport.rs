@@ -17,7 +17,7 @@ use crate::inner::Inner;
 use crate::io::{Certificate, Connector, TcpConnector};
 use crate::metrics::TransportMetrics;
 use crate::options::{PROTOCOL, TransportOptions};
-use crate::peer::{self, LaneKind, Link, Peer};
+use crate::peer::{self, Lane, Link, Peer};
 use crate::roster::Roster;
 use crate::wire;
 
@@ -90,7 +90,7 @@ impl Transport {
         C::Node: PeerAddress,
     {
         let peer = self.peer::<C>(target, node);
-        let reply = peer.request(LaneKind::Bulk, ttl, |link| send_call(link, kind, body, ttl)).await?;
+        let reply = peer.request(Lane::Bulk, ttl, |link| send_call(link, kind, body, ttl)).await?;
         Ok(reply.body)
     }
 
@@ -136,6 +136,7 @@ impl Transport {
 
     /// Replaces the connections to peers by new ones, for which both ends check certificates again. Returns when that is
     /// done or has failed. An old connection is closed when its requests are finished. If there is no new one, it remains.
+    /// The [pipes](crate::Pipe) on an old connection break.
     pub async fn renew_connections(&self) {
         let peers: Vec<_> = self.peers.lock().values().cloned().collect();
         join_all(peers.iter().map(Peer::renew)).await;

@@ -48,7 +48,9 @@ async fn messages_that_cannot_be_read_are_refused_by_what_is_wrong_with_them() {
         assert!(matches!(error, TransportError::Malformed { .. }), "{error:?}");
     }
     assert_eq!(node.raft.votes(), 0);
-    assert_eq!(node.transport.metrics().malformed.get(), 3);
+    let error = error_of(link.client.pipe(stream::iter([wire::Frame::default()])).await);
+    assert!(matches!(error, TransportError::Malformed { .. }), "a pipe without its headers: {error:?}");
+    assert_eq!(node.transport.metrics().malformed.get(), 4);
 }
 
 #[tokio::test]
@@ -77,6 +79,8 @@ async fn raft_messages_on_a_connection_for_calls_are_refused() {
     assert_eq!(error_of(streamed), TransportError::CallsOnly);
     let sent = link.client.install_snapshot(stream::iter([wire::SnapshotUp::default()])).await;
     assert_eq!(error_of(sent), TransportError::CallsOnly);
+    let opened = link.client.pipe(stream::iter([wire::Frame::default()])).await;
+    assert_eq!(error_of(opened), TransportError::CallsOnly);
     assert_eq!(node.raft.votes(), 0);
     assert!(node.seen.try_recv().is_err());
 }

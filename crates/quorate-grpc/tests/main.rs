@@ -4,6 +4,7 @@
 mod common;
 mod conformance;
 mod golden;
+mod pipes;
 mod requests;
 mod slow;
 mod snapshots;

@@ -21,8 +21,8 @@ use quorate::type_config::alias::{LogIdOf, SnapshotOf, VoteOf};
 use quorate::{Entry, EntryPayload, LogId, RaftNetworkFactory, Vote, declare_raft_types};
 use quorate_grpc::{
     CallHandler, CallRefusal, Caller, Connection, Connector, Duplex, GrpcNetwork, HandshakeError, Identity,
-    Incoming, PeerAddress, PeerService, Roster, SnapshotFiles, SnapshotSink, SnapshotSource, Standing,
-    TcpConnector, Transport, TransportOptions, tcp_incoming,
+    Incoming, Lane, PeerAddress, PeerService, Pipe, Roster, SnapshotFiles, SnapshotSink, SnapshotSource,
+    Standing, TcpConnector, Transport, TransportOptions, tcp_incoming,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -428,6 +428,7 @@ impl AsyncWrite for Meddled {
 pub struct TestRoster {
     pub cluster: Mutex<Option<u128>>,
     pub refusals: Mutex<Vec<HandshakeError>>,
+    pub removed: Mutex<Option<String>>,
 }
 
 impl Roster for TestRoster {
@@ -435,8 +436,11 @@ impl Roster for TestRoster {
         *self.cluster.lock().unwrap()
     }
 
-    fn standing(&self, _node_id: &str) -> Standing {
-        Standing::Unknown
+    fn standing(&self, node_id: &str) -> Standing {
+        match self.removed.lock().unwrap().as_deref() == Some(node_id) {
+            true => Standing::Removed { uid: None, index: 9 },
+            false => Standing::Unknown,
+        }
     }
 
     fn adopt_cluster(&self, cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
@@ -450,7 +454,8 @@ impl Roster for TestRoster {
 }
 
 /// Answers kind 1 with the body, 2 with the caller, 3 never, 4 with more than fits into a message, 5 with a refusal.
-pub struct Echo;
+/// Accepts pipes of kind 1.
+pub struct Echo(mpsc::UnboundedSender<(Caller, Lane, Pipe)>);
 
 impl CallHandler for Echo {
     fn call(&self, caller: Caller, kind: u32, body: Bytes) -> BoxFuture<'_, Result<Bytes, CallRefusal>> {
@@ -465,6 +470,14 @@ impl CallHandler for Echo {
             }
         })
     }
+
+    fn accept_pipe(&self, caller: Caller, kind: u32, lane: Lane, pipe: Pipe) -> Result<(), CallRefusal> {
+        if kind != 1 {
+            return quorate_grpc::NoCalls.accept_pipe(caller, kind, lane, pipe);
+        }
+        self.0.send((caller, lane, pipe)).unwrap();
+        Ok(())
+    }
 }
 
 pub struct Node {
@@ -475,6 +488,7 @@ pub struct Node {
     pub snapshots: Arc<TestSnapshots>,
     pub roster: Arc<TestRoster>,
     pub seen: mpsc::UnboundedReceiver<Seen>,
+    pub pipes: mpsc::UnboundedReceiver<(Caller, Lane, Pipe)>,
     shutdown: Option<oneshot::Sender<()>>,
     serving: JoinHandle<io::Result<()>>,
 }
@@ -519,7 +533,7 @@ pub fn transport(
     address: &str,
     options: TransportOptions,
 ) -> (Transport, Arc<TestRoster>) {
-    let roster = Arc::new(TestRoster { cluster: Mutex::new(cluster), refusals: Mutex::default() });
+    let roster = Arc::new(TestRoster { cluster: Mutex::new(cluster), ..TestRoster::default() });
     (Transport::new(identity(id, address), Arc::clone(&roster) as Arc<dyn Roster>, options), roster)
 }
 
@@ -566,7 +580,7 @@ impl Node {
         connector: impl Connector,
         incoming: impl Stream<Item = io::Result<Incoming>> + Send + 'static,
     ) -> Self {
-        let roster = Arc::new(TestRoster { cluster: Mutex::new(Some(CLUSTER)), refusals: Mutex::default() });
+        let roster = Arc::new(TestRoster { cluster: Mutex::new(Some(CLUSTER)), ..TestRoster::default() });
         let members = Arc::clone(&roster) as Arc<dyn Roster>;
         let transport =
             Transport::with_connector(identity(id, address), members, options, Arc::new(connector));
@@ -583,15 +597,29 @@ impl Node {
         let (raft, seen) = FakeRaft::new();
         let snapshots = Arc::new(TestSnapshots::default());
         let (shutdown, ended) = oneshot::channel::<()>();
+        let (accepted, pipes) = mpsc::unbounded_channel();
         let serving = {
             let (transport, raft, snapshots) = (transport.clone(), Arc::clone(&raft), Arc::clone(&snapshots));
             tokio::spawn(async move {
                 let shutdown = async { drop(ended.await) };
-                transport.serve::<Types, _, _, _>(incoming, raft, snapshots, Arc::new(Echo), shutdown).await
+                transport
+                    .serve::<Types, _, _, _>(incoming, raft, snapshots, Arc::new(Echo(accepted)), shutdown)
+                    .await
             })
         };
         let member = TestNode { address, uid: uid(id) };
-        Self { id, member, transport, raft, snapshots, roster, seen, shutdown: Some(shutdown), serving }
+        Self {
+            id,
+            member,
+            transport,
+            raft,
+            snapshots,
+            roster,
+            seen,
+            pipes,
+            shutdown: Some(shutdown),
+            serving,
+        }
     }
 
     pub async fn network_to(&self, other: &Node) -> GrpcNetwork<Types, TestSnapshots> {

@@ -1,11 +1,11 @@
 //! Answers the [questions](super::messages) of other nodes: passes each to its room, and puts the result on the wire.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_grpc::{CallHandler, CallRefusal, Caller};
+use quorate_grpc::{CallHandler, CallRefusal, Caller, Lane, Pipe};
 
 use crate::group::Group;
 use crate::group::messages::{Elsewhere, Held, Topic};
@@ -25,6 +25,10 @@ pub(super) struct Answers {
 impl Answers {
     pub(super) fn new(group: Weak<Group>, report: Reporter) -> Self {
         Self { group, report }
+    }
+
+    fn group(&self) -> Result<Arc<Group>, CallRefusal> {
+        self.group.upgrade().ok_or(CallRefusal::Overloaded { retry_after: Duration::ZERO })
     }
 
     async fn tell(&self, group: &Group, topic: Topic, body: &[u8]) -> Result<Bytes, CallRefusal> {
@@ -47,11 +51,9 @@ impl Answers {
 impl CallHandler for Answers {
     fn call(&self, caller: Caller, kind: u32, body: Bytes) -> BoxFuture<'_, Result<Bytes, CallRefusal>> {
         Box::pin(async move {
-            let group =
-                || self.group.upgrade().ok_or(CallRefusal::Overloaded { retry_after: Duration::ZERO });
             let topics = [Topic::Report, Topic::Fitness, Topic::Application, Topic::Reach, Topic::History];
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
-                return self.tell(&*group()?, topic, &body).await;
+                return self.tell(&*self.group()?, topic, &body).await;
             }
             // A request that cannot be decoded comes from a newer version.
             let asked = (kind == CALL_KIND).then(|| decode::<Call>(&body).ok());
@@ -66,9 +68,14 @@ impl CallHandler for Answers {
                 _ if caller.is_member => {}
                 _ => return Err(refusal("only members may ask this")),
             }
-            let response = respond(&*group()?, asked).await.unwrap_or_else(Response::from);
+            let response = respond(&*self.group()?, asked).await.unwrap_or_else(Response::from);
             encode(&response).map_err(|message| refusal(&message))
         })
+    }
+
+    fn accept_pipe(&self, caller: Caller, kind: u32, lane: Lane, pipe: Pipe) -> Result<(), CallRefusal> {
+        let from = caller.peer.node_id.parse().map_err(|_| refusal("only members may open a pipe"))?;
+        self.group()?.peers.take_pipe(from, kind, lane, pipe)
     }
 }
 

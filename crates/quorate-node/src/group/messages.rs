@@ -2,13 +2,15 @@
 //! [answers](super::answers) know how they look on the [wire](super::wire).
 
 use std::fmt;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::type_config::alias::LeaderIdOf;
-use quorate_grpc::{CallError, CallRefusal, HandshakeError, Transport, TransportError};
+use quorate_grpc::{CallError, CallRefusal, HandshakeError, Lane, Pipe, Transport, TransportError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::group::wire::{CALL_KIND, Call, Request, Response};
@@ -29,6 +31,12 @@ pub(super) const BATCH_MAX: usize = 512;
 pub(super) const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Fraction of the caller's timeout that the leader gets.
 const ANSWERED_WITHIN: f64 = 0.8;
+/// The kind of the pipes that carry the messages of many groups.
+const PIPE_KIND: u32 = 1;
+/// Timeout for opening a pipe, including the connection.
+const PIPE_OPENS_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum pipes that are accepted, but not taken yet.
+const PIPES_WAITING_MAX: usize = 256;
 
 /// The result of a change of the members or of the leader.
 pub(super) type Changed = Result<(), MembershipError>;
@@ -113,12 +121,15 @@ pub(crate) struct Peers {
     /// Maximum time for which a leader may be silent. It may have been replaced.
     silence_max: Duration,
     listening_since: Instant,
+    /// Where the pipes go that members open.
+    pipes: Mutex<Option<mpsc::Sender<(NodeId, Lane, Pipe)>>>,
 }
 
 impl Peers {
     /// For a node that begins to accept connections now.
     pub(super) fn new(transport: Transport, election_max: Duration) -> Self {
-        Self { transport, silence_max: election_max.saturating_mul(2), listening_since: Instant::now() }
+        let silence_max = election_max.saturating_mul(2);
+        Self { transport, silence_max, listening_since: Instant::now(), pipes: Mutex::default() }
     }
 
     pub(crate) fn transport(&self) -> &Transport {
@@ -128,6 +139,35 @@ impl Peers {
     /// When this node began to accept connections of members.
     pub(super) fn listening_since(&self) -> Instant {
         self.listening_since
+    }
+
+    /// Opens a pipe. Returns once the member has accepted it.
+    #[allow(dead_code)]
+    pub(crate) async fn open_pipe(&self, id: NodeId, member: &Member, lane: Lane) -> Result<Pipe, CallError> {
+        self.transport.open_pipe::<NodeConfig>(&id, member, PIPE_KIND, lane, PIPE_OPENS_WITHIN).await
+    }
+
+    /// Returns the pipes that members open from now on. They are refused before, and after the result is dropped.
+    #[allow(dead_code)]
+    pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<(NodeId, Lane, Pipe)> {
+        let (accepted, pipes) = mpsc::channel(PIPES_WAITING_MAX);
+        *self.pipes.lock().unwrap_or_else(PoisonError::into_inner) = Some(accepted);
+        pipes
+    }
+
+    /// Passes on a pipe that a member has opened.
+    pub(super) fn take_pipe(
+        &self,
+        from: NodeId,
+        kind: u32,
+        lane: Lane,
+        pipe: Pipe,
+    ) -> Result<(), CallRefusal> {
+        let pipes = self.pipes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let pipes = pipes.filter(|_| kind == PIPE_KIND).ok_or(CallRefusal::UnknownKind { kind })?;
+        pipes
+            .try_send((from, lane, pipe))
+            .map_err(|_| CallRefusal::Overloaded { retry_after: Duration::ZERO })
     }
 
     /// The entry that must be applied before a linearizable read.
