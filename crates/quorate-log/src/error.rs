@@ -187,6 +187,29 @@ pub enum LogError {
         expected: u64,
     },
 
+    /// The [shared log](crate::shared) has no group with this key.
+    #[error("the log has no group with key {key}; create it first")]
+    NoGroup {
+        /// The key.
+        key: u64,
+    },
+
+    /// The [shared log](crate::shared) has a group with this key already.
+    #[error("the log has a group with key {key} already; choose a new key")]
+    GroupExists {
+        /// The key.
+        key: u64,
+    },
+
+    /// The directory does not hold the [shared log](crate::shared) that its owner used last.
+    #[error("{directory} {what}; put back the directory that was there, or replace the node")]
+    WrongLog {
+        /// The directory.
+        directory: String,
+        /// What it holds instead.
+        what: String,
+    },
+
     /// A snapshot file is damaged.
     #[error("snapshot {file} is corrupt: {what}; fetch one from the leader, or put back an older one")]
     SnapshotCorrupt {

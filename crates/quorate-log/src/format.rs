@@ -47,7 +47,7 @@ impl Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) kind: Kind,
-    /// Raft group of the record; zero as long as a log serves one group.
+    /// Always zero. The keys of a [shared log](crate::shared) need more bits, and take the place of the term.
     pub(crate) group: u32,
     pub(crate) index: u64,
     pub(crate) term: u64,

@@ -25,6 +25,8 @@
 //! steps it. All disk I/O goes through [`Directory`] and [`StoredFile`]; the feature `testing` adds a simulated disk
 //! that loses, tears and corrupts data.
 //!
+//! [`shared`] stores the logs of many groups in one such log.
+//!
 //! # Files
 //!
 //! | file | holds |
@@ -44,7 +46,7 @@
 //!
 //! - two checksums (crc32c); the payload has its own, so that index and term of a damaged entry stay known;
 //! - length, index, term and kind;
-//! - group (zero; reserved for several groups in one log);
+//! - group (always zero);
 //! - the record's offset in the log, which reveals misdirected writes;
 //! - **the offset up to which the log was known to be durable** when the record was created.
 //!
@@ -105,6 +107,7 @@ mod index;
 mod log;
 mod recover;
 mod segment;
+pub mod shared;
 #[cfg(any(test, feature = "testing"))]
 pub mod sim_disk;
 mod snapshot;

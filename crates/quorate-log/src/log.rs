@@ -441,7 +441,7 @@ impl<D: Directory> Shared<D> {
     }
 
     /// The state, unless the log has failed.
-    fn state(&self) -> Result<MutexGuard<'_, State>, LogError> {
+    pub(crate) fn state(&self) -> Result<MutexGuard<'_, State>, LogError> {
         let state = self.lock();
         match &state.failed {
             Some(error) => Err(error.clone()),
@@ -450,13 +450,13 @@ impl<D: Directory> Shared<D> {
     }
 
     /// The state, unless the log has failed or was closed.
-    fn open_state(&self) -> Result<MutexGuard<'_, State>, LogError> {
+    pub(crate) fn open_state(&self) -> Result<MutexGuard<'_, State>, LogError> {
         let state = self.state()?;
         if state.closed { Err(LogError::Closed) } else { Ok(state) }
     }
 
     /// Tells the writer that there is work.
-    fn wake(&self, mut state: MutexGuard<'_, State>) {
+    pub(crate) fn wake(&self, mut state: MutexGuard<'_, State>) {
         let sleeping = std::mem::replace(&mut state.asleep, false);
         drop(state);
         if sleeping {
@@ -468,7 +468,7 @@ impl<D: Directory> Shared<D> {
     }
 
     /// Returns a file handle for reading a segment, from the cache if possible.
-    fn handle(&self, segment: u64, name: &str) -> Result<Arc<D::File>, LogError> {
+    pub(crate) fn handle(&self, segment: u64, name: &str) -> Result<Arc<D::File>, LogError> {
         let mut handles = self.handles.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(at) = handles.iter().position(|(sequence, _)| *sequence == segment)
             && let Some(found) = handles.remove(at)
@@ -497,7 +497,7 @@ impl<D: Directory> Shared<D> {
     }
 }
 
-fn limit(bytes: usize, max: usize) -> Result<(), LogError> {
+pub(crate) fn limit(bytes: usize, max: usize) -> Result<(), LogError> {
     if bytes > max {
         return Err(LogError::TooLarge { bytes: bytes as u64, max: max as u64 });
     }

@@ -24,7 +24,7 @@ use crate::writer::{Writer, spare_name};
 /// The smallest segment, in bytes: in a smaller one, header and marks would take half the space.
 const SEGMENT_MIN: u64 = 16 * 1024;
 /// The largest segment, in bytes: positions in a segment are stored in 32 bits.
-const SEGMENT_MAX: u64 = 1 << 30;
+pub(crate) const SEGMENT_MAX: u64 = 1 << 30;
 /// Size of the pieces in which data that may be in memory only is written again, in bytes.
 const REWRITE_CHUNK: usize = 64 * 1024;
 
@@ -69,6 +69,14 @@ pub struct Cut {
     pub bytes: u64,
 }
 
+/// Reads the contents of a log while it is opened. An error refuses the log.
+pub(crate) trait Visitor {
+    /// Called first.
+    fn vote(&mut self, vote: Option<&[u8]>) -> Result<(), LogError>;
+    /// Called for each entry in the segments, oldest first, even if it is purged or truncated later.
+    fn entry(&mut self, segment: u64, position: u64, term: u64, payload: &[u8]) -> Result<(), LogError>;
+}
+
 /// Opens the log in `directory`, or creates one if there is none.
 ///
 /// The directory stays locked until the writer is dropped.
@@ -78,6 +86,14 @@ pub struct Cut {
 /// [`LogError::SegmentMissing`], [`LogError::SegmentForeign`], [`LogError::VoteLost`], [`LogError::NoSpace`],
 /// [`LogError::Shortage`] or [`LogError::Io`]. Acknowledged data is unchanged.
 pub fn open<D: Directory>(directory: D, options: Options) -> Result<Opened<D>, LogError> {
+    open_with(directory, options, None)
+}
+
+pub(crate) fn open_with<D: Directory>(
+    directory: D,
+    options: Options,
+    mut visitor: Option<&mut dyn Visitor>,
+) -> Result<Opened<D>, LogError> {
     let lock = directory.lock().map_err(|failure| match failure {
         LockFailure::Held { pid } => LogError::DataDirLocked { directory: directory.location(), pid },
         LockFailure::Io(error) => LogError::io("locking", directory.location(), &error),
@@ -98,13 +114,16 @@ pub fn open<D: Directory>(directory: D, options: Options) -> Result<Opened<D>, L
             return Err(LogError::VoteLost { directory: directory.location(), what });
         }
     };
+    if let Some(visitor) = &mut visitor {
+        visitor.vote(stored.vote.as_deref())?;
+    }
     let seed = seed_of(stored.log_id);
     let (end, noted) = EndFile::open(&directory, seed);
     let (mut state, active) = if found.is_empty() {
         report.created = true;
         create_first_segment(&directory, &options, &stored, seed)?
     } else {
-        Scan::new(&directory, &stored, found, noted)?.run(&mut report)?
+        Scan { visitor, ..Scan::new(&directory, &stored, found, noted)? }.run(&mut report)?
     };
     state.segment_bytes = options.segment_bytes;
     state.vote = stored.vote.map(Bytes::from);
@@ -198,8 +217,9 @@ fn find_segments<D: Directory>(directory: &D) -> Result<Vec<Found>, LogError> {
 }
 
 /// Reads all records, oldest first.
-struct Scan<'a, D: Directory> {
+struct Scan<'a, 'v, D: Directory> {
     directory: &'a D,
+    visitor: Option<&'v mut dyn Visitor>,
     /// Segments before a gap in the sequence: leftovers of a purge, if the later ones are complete without them.
     strays: Vec<Found>,
     chain: Vec<Found>,
@@ -214,7 +234,7 @@ struct Scan<'a, D: Directory> {
     records: u64,
 }
 
-impl<'a, D: Directory> Scan<'a, D> {
+impl<'a, D: Directory> Scan<'a, '_, D> {
     fn new(
         directory: &'a D,
         stored: &StoredVote,
@@ -242,6 +262,7 @@ impl<'a, D: Directory> Scan<'a, D> {
         let next = chain.first().map(|first| first.header.next_index).filter(|next| *next != u64::MAX);
         Ok(Self {
             directory,
+            visitor: None,
             strays: found,
             chain,
             seed: seed_of(stored.log_id),
@@ -279,6 +300,7 @@ impl<'a, D: Directory> Scan<'a, D> {
         let mut state = State::new(self.index, last.header, last.crc, position, self.seed);
         report.bytes = state.end().saturating_sub(starts.front().map_or(0, |(_, start)| *start));
         state.starts = starts;
+        state.lengths = chain.iter().map(|segment| segment.header.file_len).collect();
         state.purged = self.purged;
         state.committed = self.committed;
         Ok((state, file))
@@ -406,6 +428,11 @@ impl<'a, D: Directory> Scan<'a, D> {
                     return Err(LogError::corrupt(name, position, what));
                 }
                 self.index.push(record.index, sequence, position);
+                if let Some(visitor) = &mut self.visitor {
+                    let begin = position.saturating_add(RECORD_HEADER as u64);
+                    let payload = reader.bytes(begin, record.payload_len as usize)?;
+                    visitor.entry(sequence, position, record.term, payload)?;
+                }
             }
             Kind::Truncate => self.index.truncate(record.index),
             Kind::Purge => {

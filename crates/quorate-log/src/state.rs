@@ -36,6 +36,8 @@ pub(crate) struct State {
     pub(crate) position: u64,
     /// Sequence and start offset of each segment, oldest first.
     pub(crate) starts: VecDeque<(u64, u64)>,
+    /// File size of each of these segments, in bytes.
+    pub(crate) lengths: VecDeque<u64>,
     pub(crate) seed: u32,
     pub(crate) segment_bytes: u64,
 
@@ -112,6 +114,7 @@ impl State {
             header_crc,
             position,
             starts: VecDeque::from([(header.sequence, header.start)]),
+            lengths: VecDeque::from([header.file_len]),
             seed,
             segment_bytes: header.file_len,
             buffer: BytesMut::new(),
@@ -271,6 +274,7 @@ impl State {
         self.position = FILE_HEADER as u64;
         self.buffer_position = self.position;
         self.starts.push_back((header.sequence, header.start));
+        self.lengths.push_back(header.file_len);
         self.staged.operations.push_back(Operation::Roll { header, block });
         if let Some((upto, id)) = self.purged.clone() {
             self.stage(Kind::Purge, upto, 0, &id, crc32c::crc32c(&id));

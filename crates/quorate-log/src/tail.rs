@@ -81,6 +81,13 @@ impl Tail {
         }
     }
 
+    /// The `len` bytes of a record from this log offset on, if they are in memory.
+    pub(crate) fn at(&self, offset: u64, len: usize) -> Option<Bytes> {
+        let piece = self.pieces.get(self.pieces.partition_point(|piece| piece.end <= offset))?;
+        let start = piece.bytes.len().checked_sub(usize::try_from(piece.end.checked_sub(offset)?).ok()?)?;
+        piece.bytes.get(start..start.checked_add(len)?).map(|bytes| piece.bytes.slice_ref(bytes))
+    }
+
     /// Adds the payloads of `from..to` to `out` until `room` bytes are used up; at least one.
     pub(crate) fn read(&self, from: u64, to: u64, room: &mut u64, out: &mut Vec<Bytes>) {
         let at = self.pieces.partition_point(|piece| piece.last().is_some_and(|last| last < from));

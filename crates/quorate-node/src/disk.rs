@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `identity`, `lock` | who the node is; locked while a process uses the directory |
 //! | `log/`, `snapshots/`, `state/` | the log, snapshot files, and a state on disk. Each may be on a disk of its own |
+//! | `groups/`, `fleet` | the shared log and the snapshots of a fleet's replicas; how often that log was opened |
 //! | `parts`, `log/owner` | what the last start found, and to which directory the log belongs |
 //! | `vote` | a copy of the vote in the log |
 //! | `voters`, `starts` | the other voters; the latest start of each other member |
@@ -16,6 +17,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod check;
+pub(crate) mod groups;
 pub(crate) mod identity;
 pub(crate) mod joining;
 pub(crate) mod log;

@@ -31,13 +31,16 @@ use crate::types::member::{NodeId, Uid};
 pub(crate) const LOG: &str = "log";
 /// The folder of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
+/// The folder of the [replicas of a fleet](crate::disk::groups).
+pub(crate) const GROUPS: &str = "groups";
 
 /// The folders of a data directory. The directory itself has a copy of the vote.
-pub(crate) const FOLDERS: [Folder; 4] = [
+pub(crate) const FOLDERS: [Folder; 5] = [
     Folder { path: "", name: "the data directory", is_for_votes: true },
     Folder { path: LOG, name: "the log", is_for_votes: true },
     Folder { path: SNAPSHOTS, name: "the snapshots", is_for_votes: false },
     Folder { path: STATE, name: "the state", is_for_votes: false },
+    Folder { path: GROUPS, name: "the groups", is_for_votes: false },
 ];
 
 /// The file in the log's folder that names its owner.
@@ -194,7 +197,7 @@ pub(crate) fn mark_log(log: &Path, owner: &Owner) -> io::Result<()> {
 pub(crate) fn orphaned(dir: &Path) -> Option<&'static str> {
     let has_data = |part: &&str| holds(&dir.join(part), |name| name != LOST_AND_FOUND).unwrap_or(false);
     let was_used = || fs::exists(dir.join(FOUND_FILE)).then_some(FOUND_FILE);
-    [LOG, SNAPSHOTS].into_iter().find(has_data).or_else(was_used)
+    [LOG, SNAPSHOTS, GROUPS].into_iter().find(has_data).or_else(was_used)
 }
 
 /// Whether a directory has a snapshot, intact or not.

@@ -1,0 +1,501 @@
+//! One log for many Raft groups: one write and one sync serve all of them.
+//!
+//! ```
+//! # let dir = tempfile::tempdir()?;
+//! use quorate_log::DiskDirectory;
+//! use quorate_log::shared::{self, Opened, Options, Owner};
+//!
+//! let directory = DiskDirectory::open(dir.path())?;
+//! let Opened { log, mut writer, .. } = shared::open(directory, Owner::default(), Options::with_limit(1 << 20))?;
+//! log.create(7, b"orders")?;
+//! log.save_vote(7, b"a vote")?;
+//! let position = log.append(7, 0, &["an entry".into()])?;
+//! writer.step()?;
+//! assert!(log.durable()? >= position);
+//! assert_eq!(log.read(7, 0..1, u64::MAX)?, ["an entry"]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Records
+//!
+//! Each change of a group is one entry of an ordinary [`Log`]: an appended entry, a vote, a truncation, a purge. So the files, the
+//! [`Writer`], the guarantees and the recovery are [those of that log](crate). Its vote files hold the version of this format, and
+//! the [`Owner`].
+//!
+//! A group begins with a record that describes all of it but its entries. That record is written again only when its segment is
+//! collected. So a segment repeats nothing, and no second file has to agree with the log. Each group has a key that its caller
+//! chooses. A removal follows all records of its key, and segments go oldest first, so a removed group never comes back.
+//!
+//! # Space
+//!
+//! The oldest segment is removed when nothing in it is needed. What is still needed is copied to the end of the log:
+//!
+//! - if seven eighths of the log are garbage;
+//! - if the log exceeds [`Options::bytes_max`], and the garbage is at least three eighths of that limit;
+//! - if the disk is nearly full, and copying frees some of it.
+//!
+//! Busy groups should not be copied again and again. So [`SharedLog::pinning`] names the groups that hold more than a small
+//! remainder in the older half of the limit, and the caller purges them. A group that cannot be purged blocks no other: the files
+//! then take about the limit plus the entries of that group.
+//!
+//! [`SharedLog::has_space`] turns false while about one segment is left. Votes, purges and removals use that rest, and the files of
+//! collected segments. If that runs out too, they wait in memory until the disk has space.
+//!
+//! # Memory
+//!
+//! A group takes about 300 bytes, and 12 more for each entry. Recent records of all groups share [`Options::cache_bytes`].
+
+mod collect;
+mod group;
+mod read;
+mod record;
+mod replay;
+mod snapshots;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use quorate::metrics::Latencies;
+
+use self::collect::Collector;
+use self::group::Group;
+pub use self::record::FORMAT_VERSION;
+use self::record::{Change, ENTRY_MAX, Place, stage};
+use self::replay::Replay;
+pub use self::snapshots::Snapshots;
+use crate::error::LogError;
+use crate::files::Directory;
+use crate::log::{Log, limit};
+use crate::recover::{OpenReport, open_with};
+use crate::state::{MARK_MAX, State};
+use crate::writer::Writer;
+
+/// Maximum number of committed indexes in one record.
+const COMMITS_MAX: usize = 256;
+
+/// The place of a write among all writes. It grows with each staged write; 0 is always durable.
+pub type Position = u64;
+
+/// A handle on an open shared log; clones share the log.
+///
+/// Writes take effect in memory at once, and never wait for the disk. They are durable once [`durable`](Self::durable) has reached
+/// their position. A crash keeps a prefix of all writes, which may end between the entries of one append. A write that changes
+/// nothing returns the position of the write before it.
+///
+/// Writes fail with [`LogError::NoGroup`] for an unknown key, and with [`LogError::TooLarge`] for an entry above 512 MiB or any other
+/// value above 2 KiB. Such a write changes nothing. [`LogError::Failed`] and [`LogError::Closed`] are permanent.
+pub struct SharedLog<D: Directory> {
+    log: Log<D>,
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    /// Locked before the state of the log.
+    table: Mutex<Table>,
+    hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Size of the file of the next segment, in bytes; written by the writer.
+    spare_bytes: AtomicU64,
+}
+
+/// What the records of the log amount to.
+#[derive(Default)]
+struct Table {
+    groups: BTreeMap<u64, Group>,
+    note: Option<(Bytes, Place)>,
+    /// The groups whose committed index is not staged yet.
+    commits: BTreeSet<u64>,
+    pinning: BTreeSet<u64>,
+    /// Whether entries were deleted since the collector looked.
+    has_shrunk: bool,
+    /// The position of the last write.
+    position: Position,
+}
+
+/// Limits for memory and disk.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Options {
+    /// Size of all files of the log, in bytes, that garbage collection aims to stay below. Counts as at least eight segments.
+    pub bytes_max: u64,
+    /// Size of a new segment, in bytes; at least 16 KiB. A larger entry gets a larger segment.
+    pub segment_bytes: u64,
+    /// Recent records kept in memory, in bytes. Records that are not yet written are kept in addition.
+    pub cache_bytes: u64,
+}
+
+impl Options {
+    /// Options for a log of this size: at least 16 segments of at most 16 MiB, and a cache of 16 MiB.
+    pub fn with_limit(bytes_max: u64) -> Self {
+        Self { bytes_max, segment_bytes: (bytes_max / 16).min(16 << 20), cache_bytes: 16 << 20 }
+    }
+}
+
+/// The owner of a shared log. Tells the log from that of another owner, and from an older copy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Owner {
+    /// Any number that no other owner has.
+    pub id: u128,
+    /// How often the log is known to have been opened. Only with zero, a missing log is created.
+    pub openings: u64,
+}
+
+/// An open shared log.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Opened<D: Directory> {
+    /// Handle for writing and reading.
+    pub log: SharedLog<D>,
+    /// The snapshots of the groups, in the same directory.
+    pub snapshots: Snapshots<D>,
+    /// The owner of the files, which the caller must step or spawn. It also collects the garbage.
+    pub writer: Writer<D>,
+    /// The owner, with this opening counted. Store it outside of the directory, and pass it to the next opening.
+    pub owner: Owner,
+    /// What opening found and repaired.
+    pub report: OpenReport,
+}
+
+/// A group in a shared log.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredGroup {
+    /// The key with which it was created.
+    pub key: u64,
+    /// The label with which it was created.
+    pub label: Bytes,
+    /// The last saved vote.
+    pub vote: Option<Bytes>,
+    /// The last purged index, and the id that was passed with it.
+    pub purged: Option<(u64, Bytes)>,
+    /// The last saved committed index. After a crash, it may be an older one.
+    pub committed: Option<u64>,
+    /// Index of the first entry; `end` if there is none.
+    pub first: u64,
+    /// Index of the next entry; 0 in a new group.
+    pub end: u64,
+}
+
+/// Opens the shared log in `directory`, or creates it. Reads every record.
+///
+/// # Errors
+/// [`LogError::WrongLog`], and those of [`open`](crate::open). Acknowledged data is unchanged.
+pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Result<Opened<D>, LogError> {
+    let Options { bytes_max, segment_bytes, cache_bytes } = options;
+    let options = crate::Options { segment_bytes, tail_bytes: cache_bytes, ..crate::Options::default() };
+    let mut replay = Replay::new(directory.location(), owner);
+    let crate::Opened { log, mut writer, report } = open_with(directory.clone(), options, Some(&mut replay))?;
+    let (table, owner) = replay.finish()?;
+
+    let snapshots = Snapshots::open(directory, owner.id)?;
+    // Space for the copies and the snapshot that let a full log shrink again.
+    let (copies, largest) = (log.shared.options.segment_bytes.saturating_mul(2), snapshots.largest());
+    log.leave_free(move || copies.saturating_add(largest.load(Ordering::Relaxed)));
+
+    let owner = Owner { openings: owner.openings.saturating_add(1), ..owner };
+    log.save_vote(&record::encode_head(owner), Box::new(drop))?;
+    writer.step()?;
+
+    let inner = Inner { table: Mutex::new(table), hook: OnceLock::new(), spare_bytes: AtomicU64::new(0) };
+    let log = SharedLog { log, inner: Arc::new(inner) };
+    writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max)));
+    Ok(Opened { log, snapshots, writer, owner, report })
+}
+
+impl<D: Directory> SharedLog<D> {
+    /// All groups, by key.
+    pub fn groups(&self) -> Vec<StoredGroup> {
+        self.table().groups.iter().map(|(key, group)| group.stored(*key)).collect()
+    }
+
+    /// The value last passed to [`set_note`](Self::set_note).
+    pub fn note(&self) -> Option<Bytes> {
+        self.table().note.as_ref().map(|(note, _)| note.clone())
+    }
+
+    /// Stores one small value for the whole log.
+    pub fn set_note(&self, note: &[u8]) -> Result<Position, LogError> {
+        limit(note.len(), MARK_MAX)?;
+        self.write(|table, state| {
+            table.note = Some((Bytes::copy_from_slice(note), stage(state, 0, Change::Note(note))));
+            Ok(())
+        })
+    }
+
+    /// Creates a group without entries.
+    ///
+    /// # Errors
+    /// Also [`LogError::GroupExists`].
+    pub fn create(&self, key: u64, label: &[u8]) -> Result<Position, LogError> {
+        limit(label.len(), MARK_MAX)?;
+        self.write(|table, state| {
+            if table.groups.contains_key(&key) {
+                return Err(LogError::GroupExists { key });
+            }
+            let mut group = Group::default();
+            group.marks.label = label.to_vec();
+            group.describe(state, key);
+            table.groups.insert(key, group);
+            Ok(())
+        })
+    }
+
+    /// Removes a group, if it exists. Its snapshot stays.
+    pub fn remove(&self, key: u64) -> Result<Position, LogError> {
+        self.write(|table, state| {
+            if table.groups.remove(&key).is_some() {
+                stage(state, key, Change::Remove);
+                table.commits.remove(&key);
+                table.shrunk(key);
+            }
+            Ok(())
+        })
+    }
+
+    /// Appends entries, which can be read at once. Limit them by [`queued_bytes`](Self::queued_bytes) and
+    /// [`has_space`](Self::has_space).
+    ///
+    /// # Errors
+    /// Also [`LogError::OutOfOrder`] unless `first` is the end of the group.
+    pub fn append(&self, key: u64, first: u64, entries: &[Bytes]) -> Result<Position, LogError> {
+        entries.iter().try_for_each(|entry| limit(entry.len(), ENTRY_MAX))?;
+        self.write(|table, state| {
+            let group = table.group(key)?;
+            if first != group.end() || first.checked_add(entries.len() as u64).is_none() {
+                return Err(LogError::OutOfOrder { index: first, expected: group.end() });
+            }
+            for entry in entries {
+                group.push(stage(state, key, Change::Entry(group.end(), entry)));
+            }
+            Ok(())
+        })
+    }
+
+    /// Deletes the entries of a group from index `from` on.
+    pub fn truncate(&self, key: u64, from: u64) -> Result<Position, LogError> {
+        self.write(|table, state| {
+            let group = table.group(key)?;
+            let from = from.max(group.first);
+            if from < group.end() {
+                stage(state, key, Change::Truncate(from));
+                group.truncate(from);
+                table.shrunk(key);
+            }
+            Ok(())
+        })
+    }
+
+    /// Deletes the entries of a group up to and including `upto`, which may lie beyond the last one, and stores `id` with it.
+    ///
+    /// # Errors
+    /// Also [`LogError::OutOfOrder`] for `u64::MAX`.
+    pub fn purge(&self, key: u64, upto: u64, id: &[u8]) -> Result<Position, LogError> {
+        limit(id.len(), MARK_MAX)?;
+        self.write(|table, state| {
+            let group = table.group(key)?;
+            if upto == u64::MAX {
+                return Err(LogError::OutOfOrder { index: upto, expected: group.end() });
+            }
+            if upto >= group.first {
+                stage(state, key, Change::Purge(upto, id));
+                group.purge(upto, id);
+                table.shrunk(key);
+            }
+            Ok(())
+        })
+    }
+
+    /// Saves the vote of a group.
+    pub fn save_vote(&self, key: u64, vote: &[u8]) -> Result<Position, LogError> {
+        limit(vote.len(), MARK_MAX)?;
+        self.write(|table, state| {
+            table.group(key)?.marks.vote = Some(vote.to_vec());
+            stage(state, key, Change::Vote(vote));
+            Ok(())
+        })
+    }
+
+    /// Stores the committed index of a group. It causes no sync: it is written with a later batch, or when the log is closed.
+    pub fn save_committed(&self, key: u64, index: u64) -> Result<(), LogError> {
+        let saved = self.write(|table, _| {
+            table.group(key)?.marks.committed = Some(index);
+            table.commits.insert(key);
+            Ok(())
+        });
+        saved.map(drop)
+    }
+
+    /// Wakes the writer if anything is staged. Staging alone does not.
+    pub fn flush(&self) {
+        let mut table = self.table();
+        let mut state = self.log.shared.lock();
+        if state.has_work() {
+            self.stage_commits(&mut table, &mut state);
+            drop(table);
+            self.log.shared.wake(state);
+        }
+    }
+
+    /// The position up to which all writes are durable.
+    ///
+    /// # Errors
+    /// [`LogError::Failed`].
+    pub fn durable(&self) -> Result<Position, LogError> {
+        Ok(self.log.shared.state()?.durable)
+    }
+
+    /// Calls `hook` after each sync, a failure, and a change of [`pinning`](Self::pinning) or [`has_space`](Self::has_space). It runs on
+    /// the writer's thread, while no lock is held. Only the first hook is set.
+    pub fn on_durable(&self, hook: impl Fn() + Send + Sync + 'static) {
+        let _ = self.inner.hook.set(Box::new(hook));
+    }
+
+    /// Same as [`read`](Self::read), but reads from memory only. Ends before an entry that needs the disk; `None` if the first one does.
+    ///
+    /// # Errors
+    /// [`LogError::Failed`].
+    pub fn read_memory(
+        &self,
+        key: u64,
+        range: Range<u64>,
+        bytes_max: u64,
+    ) -> Result<Option<Vec<Bytes>>, LogError> {
+        let table = self.table();
+        let mut state = self.log.shared.state()?;
+        let mut places = table.places(key, range, bytes_max).peekable();
+        let is_absent = places.peek().is_none();
+        let entries: Vec<_> = places.map_while(|place| read::cached(&mut state, place)).collect();
+        Ok((is_absent || !entries.is_empty()).then_some(entries))
+    }
+
+    /// Reads the entries of a group from `range.start` on, until they reach `bytes_max`; at least one. Returns none if the first one is
+    /// purged or absent, or the group is removed. Blocks if an entry needs the disk.
+    ///
+    /// # Errors
+    /// [`LogError::Corrupt`] for a damaged entry. [`LogError::Io`], [`LogError::Shortage`] or [`LogError::Failed`].
+    pub fn read(&self, key: u64, range: Range<u64>, bytes_max: u64) -> Result<Vec<Bytes>, LogError> {
+        let locate = || self.table().places(key, range.clone(), bytes_max).collect::<Vec<_>>();
+        let mut places = locate();
+        loop {
+            let error = match read::entries(&self.log.shared, &places) {
+                Ok(entries) => return Ok(entries),
+                Err((_, error)) => error,
+            };
+            // The segment may have been collected during the read.
+            let now = locate();
+            if now.starts_with(&places) {
+                return Err(error);
+            }
+            places = now;
+        }
+    }
+
+    /// Bytes that are staged and not yet written.
+    pub fn queued_bytes(&self) -> u64 {
+        self.log.shared.lock().queued
+    }
+
+    /// Whether the disk has space for more entries. Append none while it has not: votes and purges would wait behind them.
+    pub fn has_space(&self) -> bool {
+        let state = self.log.shared.lock();
+        self.log.room().saturating_sub(state.queued) >= state.record_max()
+    }
+
+    /// Size of the records that hold the entries of a group, in bytes.
+    pub fn bytes_of(&self, key: u64) -> u64 {
+        self.table().groups.get(&key).map_or(0, Group::bytes)
+    }
+
+    /// Size of all segment files, in bytes.
+    pub fn bytes(&self) -> u64 {
+        let segments: u64 = self.log.shared.lock().lengths.iter().sum();
+        segments.saturating_add(self.inner.spare_bytes.load(Ordering::Relaxed))
+    }
+
+    /// The keys of the groups that hold more of the old segments than is cheap to copy. Take their snapshots, and purge them.
+    pub fn pinning(&self) -> Vec<u64> {
+        self.table().pinning.iter().copied().collect()
+    }
+
+    /// Latencies of the syncs. Each covers everything that was staged.
+    pub fn syncs(&self) -> Latencies {
+        self.log.syncs()
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.inner.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the table and stages the records for it under one lock. So the order of the records is that of the changes.
+    fn write(
+        &self,
+        change: impl FnOnce(&mut Table, &mut State) -> Result<(), LogError>,
+    ) -> Result<Position, LogError> {
+        let mut table = self.table();
+        let mut state = self.log.shared.open_state()?;
+        let before = state.end();
+        change(&mut table, &mut state)?;
+        if state.end() != before {
+            state.staged.sync = true;
+            table.position = state.end();
+        }
+        Ok(table.position)
+    }
+
+    /// Stages the new committed indexes, unless votes may need the space.
+    fn stage_commits(&self, table: &mut Table, state: &mut State) {
+        if table.commits.is_empty() || self.log.room_max().saturating_sub(state.queued) < state.record_max() {
+            return;
+        }
+        let keys = std::mem::take(&mut table.commits);
+        let committed = |key| Some((key, table.groups.get(&key)?.marks.committed?));
+        let commits: Vec<_> = keys.into_iter().filter_map(committed).collect();
+        for commits in commits.chunks(COMMITS_MAX) {
+            stage(state, 0, Change::Commits(commits.to_vec()));
+        }
+    }
+
+    fn notify(&self) {
+        if let Some(hook) = self.inner.hook.get() {
+            hook();
+        }
+    }
+}
+
+impl Table {
+    fn group(&mut self, key: u64) -> Result<&mut Group, LogError> {
+        self.groups.get_mut(&key).ok_or(LogError::NoGroup { key })
+    }
+
+    /// Notes that a group has lost entries. The collector names the group again if it still holds too many.
+    fn shrunk(&mut self, key: u64) {
+        self.pinning.remove(&key);
+        self.has_shrunk = true;
+    }
+
+    /// The places of the entries that a read returns.
+    fn places(&self, key: u64, range: Range<u64>, bytes_max: u64) -> impl Iterator<Item = Place> {
+        let group = self.groups.get(&key);
+        let (start, mut bytes) = (range.start, 0u64);
+        range.map_while(move |index| {
+            let place = group?.place(index)?;
+            bytes = bytes.saturating_add(u64::from(place.len));
+            (bytes <= bytes_max || index == start).then_some(place)
+        })
+    }
+}
+
+impl<D: Directory> Clone for SharedLog<D> {
+    fn clone(&self) -> Self {
+        Self { log: self.log.clone(), inner: Arc::clone(&self.inner) }
+    }
+}
+
+impl<D: Directory> fmt::Debug for SharedLog<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let directory = self.log.shared.directory.location();
+        f.debug_struct("SharedLog").field("directory", &directory).finish_non_exhaustive()
+    }
+}

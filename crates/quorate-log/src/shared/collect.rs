@@ -1,0 +1,353 @@
+//! Garbage collection of a shared log, between the steps of its writer. The head of [`super`] gives the rules.
+//!
+//! The collector copies what the oldest segment still holds to the end, a part with each step. Then it purges that segment from the
+//! underlying log. The purge follows the copies, so the file goes only once they are durable.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use super::record::{Change, Place, stage};
+use super::{Position, SharedLog, Table, read};
+use crate::error::LogError;
+use crate::files::Directory;
+use crate::format::{FILE_HEADER, record_size};
+use crate::state::State;
+use crate::writer::Layer;
+
+/// Minimum size limit, in segments.
+const SEGMENTS_MIN: u64 = 8;
+/// Segments of the limit that are set aside: the newest, the spare, the copies of the oldest, and one for rounding.
+const SEGMENTS_ASIDE: u64 = 4;
+/// Number of steps over which the copying of a full segment is spread. The writes of the groups wait for each.
+const STEPS: u64 = 16;
+
+pub(super) struct Collector<D: Directory> {
+    log: SharedLog<D>,
+    /// The size limit, in bytes of records.
+    limit: u64,
+    /// Size of the records that fill a segment.
+    segment_bytes: u64,
+    /// The oldest segment that is not purged.
+    oldest: u64,
+    /// What is left to copy from that segment, the next one last.
+    plan: Vec<Item>,
+    /// A group with an entry in that segment that cannot be read. A purge of the group gets rid of it.
+    unreadable: Option<u64>,
+    /// The newest segment at the last survey, and whether the disk was nearly full. `None` if another survey is due.
+    surveyed: Option<(u64, bool)>,
+    /// The end of the log after the last step.
+    end: u64,
+    /// What the hook was last called for: the durable position, and whether there was space.
+    notified: (Position, bool),
+}
+
+/// A record to copy.
+#[derive(Clone, Copy)]
+struct Item {
+    key: u64,
+    /// The index of an entry; `None` for the description of the group.
+    index: Option<u64>,
+    place: Place,
+    /// Size of the copy, in bytes.
+    size: u64,
+}
+
+/// The segments that are not purged, with their log offsets, and the end of the log.
+struct Layout {
+    starts: Vec<(u64, u64)>,
+    newest: u64,
+    end: u64,
+}
+
+/// The records that are still needed, in bytes.
+struct Survey {
+    /// By segment, as in the layout.
+    live: Vec<u64>,
+    pinning: BTreeSet<u64>,
+}
+
+impl<D: Directory> Layer for Collector<D> {
+    fn stepped(&mut self, has_spare: bool) -> bool {
+        let shared = &self.log.log.shared;
+        let spare_bytes = if has_spare { shared.options.segment_bytes } else { 0 };
+        self.log.inner.spare_bytes.store(spare_bytes, Ordering::Relaxed);
+        let (durable, end) = {
+            let state = shared.lock();
+            (state.durable, state.end())
+        };
+        let now = (durable, self.log.has_space());
+        if std::mem::replace(&mut self.notified, now) != now {
+            self.log.notify();
+        }
+        // Copy faster than the groups write. It is an error only if the log is closed.
+        let written = end.saturating_sub(self.end);
+        let has_staged =
+            self.collect((self.segment_bytes / STEPS).max(written.saturating_mul(2))) == Ok(true);
+        let shared = &self.log.log.shared;
+        let state = shared.lock();
+        self.end = state.end();
+        if has_staged {
+            shared.wake(state);
+        }
+        has_staged
+    }
+
+    fn idle(&mut self) {
+        let mut table = self.log.table();
+        if let Ok(mut state) = self.log.log.shared.state() {
+            self.log.stage_commits(&mut table, &mut state);
+        }
+    }
+
+    fn failed(&self) {
+        self.log.notify();
+    }
+}
+
+impl<D: Directory> Collector<D> {
+    pub(super) fn new(log: SharedLog<D>, bytes_max: u64) -> Self {
+        let has_space = log.has_space();
+        let state = log.log.shared.lock();
+        let segments = bytes_max.checked_div(state.segment_bytes).unwrap_or(0).max(SEGMENTS_MIN);
+        let segment_bytes = state.segment_bytes.saturating_sub(FILE_HEADER as u64);
+        let limit = (segments - SEGMENTS_ASIDE).saturating_mul(segment_bytes);
+        let oldest = state.starts.front().map_or(0, |(segment, _)| *segment);
+        let (end, notified) = (state.end(), (state.durable, has_space));
+        drop(state);
+        Self {
+            log,
+            limit,
+            segment_bytes,
+            oldest,
+            plan: Vec::new(),
+            unreadable: None,
+            surveyed: None,
+            end,
+            notified,
+        }
+    }
+
+    /// Purges what it can, and copies about `budget` bytes. Returns whether it staged anything.
+    fn collect(&mut self, mut budget: u64) -> Result<bool, LogError> {
+        let (oldest, mut has_copied) = (self.oldest, false);
+        loop {
+            self.review()?;
+            if budget == 0 || self.plan.is_empty() {
+                break;
+            }
+            if !self.has_room() {
+                // Purges may leave less to copy, so plan again in the next step.
+                (self.plan, self.surveyed) = (Vec::new(), None);
+                break;
+            }
+            let copied = self.copy(budget)?;
+            has_copied |= copied > 0;
+            budget = budget.saturating_sub(copied);
+        }
+        Ok(has_copied || self.oldest != oldest)
+    }
+
+    /// If anything has changed: names the groups that pin segments, purges unused segments, and plans to copy the oldest one.
+    fn review(&mut self) -> Result<(), LogError> {
+        let log = self.log.clone();
+        let mut table = log.table();
+        let state = log.log.shared.open_state()?;
+        let (room, newest) = (log.log.room(), state.header.sequence);
+        let is_short = room < state.record_max().saturating_mul(2);
+        let is_same = self.surveyed.replace((newest, is_short)) == Some((newest, is_short));
+        if !std::mem::take(&mut table.has_shrunk) && is_same || self.oldest == newest {
+            return Ok(());
+        }
+        let starts = state.starts.iter().copied().filter(|(segment, _)| *segment >= self.oldest).collect();
+        let mut layout = Layout { starts, newest, end: state.end() };
+        drop(state);
+
+        let limit = self.limit.min(layout.bytes().saturating_add(room));
+        let Survey { mut live, mut pinning } = survey(&table, &layout, limit, is_short);
+        let unused = live.iter().take(live.len().saturating_sub(1)).take_while(|bytes| **bytes == 0).count();
+        if unused > 0 {
+            live.drain(..unused);
+            layout.starts.drain(..unused);
+            self.purge_before(self.oldest.saturating_add(unused as u64))?;
+        }
+        if self.plan.is_empty() && self.is_worth_copying(&layout, &live, is_short) {
+            self.plan(&table, newest);
+        }
+        pinning.extend(self.unreadable.filter(|key| holds(&table, *key, self.oldest, newest)));
+        if table.pinning != pinning {
+            table.pinning = pinning;
+            drop(table);
+            log.notify();
+        }
+        Ok(())
+    }
+
+    fn is_worth_copying(&self, layout: &Layout, live: &[u64], is_short: bool) -> bool {
+        let (Some((_, sealed)), Some((_, newest_start))) = (live.split_last(), layout.starts.last()) else {
+            return false;
+        };
+        let (Some(oldest_live), [(_, start), (_, oldest_end), ..]) =
+            (sealed.first(), layout.starts.as_slice())
+        else {
+            return false;
+        };
+        let garbage = newest_start.saturating_sub(*start).saturating_sub(sealed.iter().sum());
+        let live: u64 = live.iter().sum();
+        let is_wasteful = garbage > live.saturating_mul(7).saturating_add(self.segment_bytes);
+        // Each segment has a little garbage, even a new one. Without the share of `live`, copying might never end.
+        let is_over = layout.bytes() > self.limit && garbage > (self.limit / 8 * 3).max(live / 32);
+        let is_cheap = *oldest_live <= oldest_end.saturating_sub(*start) / 2;
+        is_wasteful || is_over || is_short && (is_cheap || garbage > (self.segment_bytes / 2).max(live / 8))
+    }
+
+    /// Lists the records of the oldest segment that are still needed.
+    fn plan(&mut self, table: &Table, newest: u64) {
+        let is_old = |place: Place| place.segment(newest) == self.oldest;
+        for (&key, group) in &table.groups {
+            if is_old(group.home) {
+                let size = record_size(group.description().encode().len());
+                self.plan.push(Item { key, index: None, place: group.home, size });
+            }
+            let share = group.shares(newest).find(|(segment, _)| *segment == self.oldest);
+            let (mut left, mut entries) = (share.map_or(0, |(_, bytes)| bytes), group.entries());
+            while left > 0
+                && let Some((index, place)) = entries.find(|(_, place)| is_old(*place))
+            {
+                left = left.saturating_sub(place.size());
+                self.plan.push(Item { key, index: Some(index), place, size: place.size() });
+            }
+        }
+        if let Some((_, place)) = table.note.as_ref().filter(|(_, place)| is_old(*place)) {
+            self.plan.push(Item { key: 0, index: None, place: *place, size: place.size() });
+        }
+        self.plan.sort_unstable_by_key(|item| std::cmp::Reverse(item.place));
+    }
+
+    /// Whether the disk has room for the rest of the plan. Otherwise the copies would wait for space, and the votes behind them.
+    fn has_room(&self) -> bool {
+        let sizes = self.plan.iter().map(|item| item.size);
+        // A record that does not fit leaves the rest of its segment unused. Votes need some room too.
+        let needed = sizes.clone().sum::<u64>() + sizes.max().unwrap_or(0) + self.segment_bytes / STEPS;
+        // What is queued may begin a segment, which the writer still counts as room.
+        let queued = self.log.queued_bytes();
+        let taken = if queued == 0 { 0 } else { queued.saturating_add(self.segment_bytes) };
+        self.log.log.room_max().saturating_sub(taken) >= needed
+    }
+
+    /// Copies about `budget` bytes of the plan, and at least one item. Returns the size of what it staged.
+    fn copy(&mut self, budget: u64) -> Result<u64, LogError> {
+        let (mut items, mut bytes) = (Vec::new(), 0u64);
+        while bytes < budget
+            && let Some(item) = self.plan.pop()
+        {
+            bytes = bytes.saturating_add(item.size);
+            items.push(item);
+        }
+        let (entries, others): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| item.index.is_some());
+        let places: Vec<_> = entries.iter().map(|item| item.place).collect();
+        let values = match read::entries(&self.log.log.shared, &places) {
+            Ok(values) => values,
+            Err((at, error)) => {
+                self.give_up(entries.get(at).map(|item| item.key), &error);
+                return Ok(0);
+            }
+        };
+        if self.plan.is_empty() {
+            (self.plan, self.surveyed) = (Vec::new(), None);
+        }
+        let mut copied = 0;
+        self.log.write(|table, state| {
+            let before = state.end();
+            others.iter().for_each(|item| copy_description(table, state, item));
+            for (Item { key, index, place, .. }, entry) in entries.into_iter().zip(values) {
+                // The group may have been truncated, purged or removed since the plan was made.
+                if let (Some(group), Some(index)) = (table.groups.get_mut(&key), index)
+                    && group.place(index) == Some(place)
+                {
+                    group.relocate(index, stage(state, key, Change::Copy(index, &entry)));
+                }
+            }
+            copied = state.end().saturating_sub(before);
+            Ok(())
+        })?;
+        Ok(copied)
+    }
+
+    /// Ends the plan at an entry that cannot be read, and names its group. The next change of the log plans again.
+    fn give_up(&mut self, key: Option<u64>, error: &LogError) {
+        self.plan = Vec::new();
+        if std::mem::replace(&mut self.unreadable, key) != key {
+            tracing::warn!(%error, key, "cannot copy an entry; its segment stays until its group is purged");
+        }
+        let mut table = self.log.table();
+        if key.is_some_and(|key| table.groups.contains_key(&key) && table.pinning.insert(key)) {
+            drop(table);
+            self.log.notify();
+        }
+    }
+
+    /// Purges the segments before this one from the underlying log.
+    fn purge_before(&mut self, segment: u64) -> Result<(), LogError> {
+        (self.oldest, self.plan, self.unreadable) = (segment, Vec::new(), None);
+        let mut state = self.log.log.shared.lock();
+        let kept = state.index.first_in(segment).or(state.index.next()).unwrap_or(0);
+        // Also if the entries are purged already: a crash may have left their files.
+        state.staged.purge = true;
+        drop(state);
+        kept.checked_sub(1).map_or(Ok(()), |upto| self.log.log.purge(upto, &[], Box::new(drop)))
+    }
+}
+
+impl Layout {
+    /// Size of all records.
+    fn bytes(&self) -> u64 {
+        self.starts.first().map_or(0, |(_, start)| self.end.saturating_sub(*start))
+    }
+}
+
+fn survey(table: &Table, layout: &Layout, limit: u64, is_short: bool) -> Survey {
+    let Layout { starts, newest, end } = layout;
+    let oldest = starts.first().map_or(*newest, |(segment, _)| *segment);
+    // Segments before this one are old: half of the limit was written after them.
+    let young = starts.iter().rfind(|(_, start)| is_short || end.saturating_sub(*start) >= limit / 2);
+    let young = young.map_or(oldest, |(segment, _)| *segment);
+    // Together, the remainders that are copied take at most an eighth of the limit.
+    let remainder_max = (limit / 8).checked_div(table.groups.len() as u64).unwrap_or(0);
+
+    let (mut live, mut pinning) = (vec![0u64; starts.len()], BTreeSet::new());
+    let mut count = |segment: u64, bytes: u64| {
+        if let Some(live) = live.get_mut(segment.saturating_sub(oldest) as usize) {
+            *live = live.saturating_add(bytes);
+        }
+    };
+    for (key, group) in &table.groups {
+        count(group.home.segment(*newest), group.home.size());
+        let mut remainder = 0u64;
+        for (segment, bytes) in group.shares(*newest) {
+            count(segment, bytes);
+            remainder = remainder.saturating_add(if segment < young { bytes } else { 0 });
+        }
+        if remainder > remainder_max {
+            pinning.insert(*key);
+        }
+    }
+    if let Some((_, place)) = &table.note {
+        count(place.segment(*newest), place.size());
+    }
+    Survey { live, pinning }
+}
+
+/// Whether a group has entries in a segment.
+fn holds(table: &Table, key: u64, segment: u64, newest: u64) -> bool {
+    table.groups.get(&key).is_some_and(|group| group.shares(newest).any(|(held, _)| held == segment))
+}
+
+/// Writes the description of a group or the note again, as it is now.
+fn copy_description(table: &mut Table, state: &mut State, item: &Item) {
+    if let Some(group) = table.groups.get_mut(&item.key).filter(|group| group.home == item.place) {
+        group.describe(state, item.key);
+    }
+    if let Some((note, place)) = table.note.as_mut().filter(|(_, place)| *place == item.place) {
+        *place = stage(state, 0, Change::Note(note));
+    }
+}

@@ -1,0 +1,100 @@
+//! Reads entries by their places: from memory, or from the disk with one read for neighbours.
+
+use bytes::Bytes;
+
+use super::record::{PREFIX, Place};
+use crate::error::{LogError, READING};
+use crate::files::{Directory, StoredFile};
+use crate::format::{FILE_HEADER, RECORD_HEADER, Record};
+use crate::log::Shared;
+use crate::segment::segment_name;
+use crate::state::State;
+
+/// Maximum bytes of other records between two entries of one read.
+const GAP_MAX: u64 = 4096;
+/// Maximum size of a read of several entries, in bytes.
+const READ_MAX: u64 = 1024 * 1024;
+
+/// The entry at a place, if it is in memory.
+pub(super) fn cached(state: &mut State, place: Place) -> Option<Bytes> {
+    if place.len == 0 {
+        return Some(Bytes::new());
+    }
+    let offset = offset_of(state, place)?.saturating_add((RECORD_HEADER + PREFIX) as u64);
+    state.tail.at(offset, place.len as usize).or_else(|| {
+        state.seal_piece();
+        state.tail.at(offset, place.len as usize)
+    })
+}
+
+/// The entries at these places. An error comes with the number of entries before the one that failed. Holds no lock while it reads.
+pub(super) fn entries<D: Directory>(
+    shared: &Shared<D>,
+    places: &[Place],
+) -> Result<Vec<Bytes>, (usize, LogError)> {
+    let mut entries = Vec::with_capacity(places.len());
+    while let Some(rest) = places.get(entries.len()..).filter(|rest| !rest.is_empty()) {
+        read_some(shared, rest, &mut entries).map_err(|error| (entries.len(), error))?;
+    }
+    Ok(entries)
+}
+
+/// Adds at least the entry at the first place.
+fn read_some<D: Directory>(
+    shared: &Shared<D>,
+    places: &[Place],
+    entries: &mut Vec<Bytes>,
+) -> Result<(), LogError> {
+    let Some(first) = places.first().copied() else { return Ok(()) };
+    let mut state = shared.state()?;
+    if let Some(entry) = cached(&mut state, first) {
+        entries.push(entry);
+        return Ok(());
+    }
+    let (segment, written) = (first.segment(state.header.sequence), state.written);
+    let (name, begin) = (segment_name(segment), u64::from(first.position));
+    let offset =
+        offset_of(&state, first).ok_or_else(|| LogError::corrupt(&name, begin, "the segment is gone"))?;
+    drop(state);
+
+    let (places, len) = neighbours(first, places, written.saturating_sub(offset));
+    let mut bytes = vec![0; len as usize];
+    let read = shared.handle(segment, &name)?.read_at(&mut bytes, begin);
+    read.map_err(|error| LogError::io(READING, format!("{name} at byte {begin}"), &error))?;
+    for place in places {
+        let skip = place.position.saturating_sub(first.position);
+        let record = bytes.get(skip as usize..).unwrap_or_default();
+        let entry = checked(record, shared.seed, offset.saturating_add(u64::from(skip)));
+        let damaged = || LogError::corrupt(&name, u64::from(place.position), "an entry fails its checksum");
+        entries.push(Bytes::copy_from_slice(entry.ok_or_else(damaged)?));
+    }
+    Ok(())
+}
+
+/// The places that one read from `first` on covers, and its size. Only `written` bytes from there are in the file.
+fn neighbours(first: Place, places: &[Place], written: u64) -> (&[Place], u64) {
+    let (mut count, mut len) = (1, first.size());
+    for place in places.iter().skip(1).take_while(|place| place.is_beside(first)) {
+        let skip = u64::from(place.position.saturating_sub(first.position));
+        let end = skip.saturating_add(place.size());
+        if skip.checked_sub(len).is_none_or(|gap| gap > GAP_MAX) || end > written.min(READ_MAX) {
+            break;
+        }
+        (count, len) = (count + 1, end);
+    }
+    (places.get(..count).unwrap_or(places), len)
+}
+
+/// The entry in the record that begins `bytes`, if it is intact and has this log offset.
+fn checked(bytes: &[u8], seed: u32, offset: u64) -> Option<&[u8]> {
+    let record = Record::decode(bytes, seed, offset)?;
+    let payload = bytes.get(RECORD_HEADER..)?.get(..record.payload_len as usize)?;
+    payload.get(PREFIX..).filter(|_| crc32c::crc32c(payload) == record.payload_crc)
+}
+
+/// The log offset of a place; `None` if its segment is removed.
+fn offset_of(state: &State, place: Place) -> Option<u64> {
+    let at = place.segment(state.header.sequence).checked_sub(state.starts.front()?.0)?;
+    let (_, start) = state.starts.get(usize::try_from(at).ok()?)?;
+    Some(start.saturating_add(u64::from(place.position).saturating_sub(FILE_HEADER as u64)))
+}

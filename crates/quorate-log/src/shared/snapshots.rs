@@ -1,0 +1,144 @@
+//! The snapshots of the groups of a shared log: one file for each key, in the format of all snapshot files.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+
+use crate::error::{LogError, READING};
+use crate::files::{Directory, SYNC_EVERY, StoredFile};
+use crate::segment::TEMPORARY;
+use crate::snapshot::{SnapshotReader, encode_header};
+
+const PREFIX: &str = "group-";
+const SUFFIX: &str = ".snap";
+
+/// The snapshots of the groups; clones share them. All methods block. Calls for different keys may run at the same time.
+#[derive(Debug, Clone)]
+pub struct Snapshots<D: Directory> {
+    directory: D,
+    owner: u128,
+    /// Number of saves, which gives each temporary file its own name.
+    saves: Arc<AtomicU64>,
+    /// Size of the largest snapshot that was saved or loaded, in bytes.
+    largest: Arc<AtomicU64>,
+}
+
+impl<D: Directory> Snapshots<D> {
+    /// Removes unfinished files. The caller holds the lock of the directory.
+    pub(super) fn open(directory: D, owner: u128) -> Result<Self, LogError> {
+        let snapshots = Self { directory, owner, saves: Arc::default(), largest: Arc::default() };
+        for name in snapshots.list()? {
+            if name.starts_with(PREFIX) && name.ends_with(TEMPORARY) {
+                snapshots.directory.remove(&name).map_err(|error| LogError::io("removing", &name, &error))?;
+            }
+        }
+        // A killed process may have named a snapshot without a sync, and its group may be purged once it is found.
+        snapshots.sync()?;
+        Ok(snapshots)
+    }
+
+    pub(super) fn largest(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.largest)
+    }
+
+    /// Replaces the snapshot of a group atomically. It is durable on return.
+    ///
+    /// # Errors
+    /// [`LogError::NoSpace`], [`LogError::Shortage`] or [`LogError::Io`]. The group then has its old snapshot or the new one.
+    pub fn save(&self, key: u64, bytes: &[u8]) -> Result<(), LogError> {
+        self.largest.fetch_max(bytes.len() as u64, Ordering::Relaxed);
+        let (name, meta) = (file_name(key), self.meta(key));
+        let head = [encode_header(&meta, bytes.len() as u64, crc32c::crc32c(bytes))?, meta].concat();
+        let temporary = format!("{name}.{}{TEMPORARY}", self.saves.fetch_add(1, Ordering::Relaxed));
+        let saved =
+            self.write(&temporary, &head, bytes).and_then(|()| self.directory.rename(&temporary, &name));
+        if let Err(error) = saved {
+            // If this fails too, the next opening removes the file.
+            let _ = self.directory.remove(&temporary);
+            return Err(LogError::io_or_full("writing", &name, &self.directory, &error));
+        }
+        self.sync()
+    }
+
+    /// The snapshot of a group; `None` if it has none.
+    ///
+    /// # Errors
+    /// [`LogError::SnapshotCorrupt`], [`LogError::FormatTooNew`], [`LogError::Shortage`] or [`LogError::Io`].
+    pub fn load(&self, key: u64) -> Result<Option<Bytes>, LogError> {
+        let name = file_name(key);
+        let file = match self.directory.open(&name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened.map_err(|error| LogError::io("opening", &name, &error))?,
+        };
+        let mut reader = SnapshotReader::<D>::verified(file, name.clone())?;
+        if reader.meta() != self.meta(key) {
+            return Err(LogError::SnapshotCorrupt {
+                file: name,
+                what: "it belongs to another group or node".into(),
+            });
+        }
+        self.largest.fetch_max(reader.data_len(), Ordering::Relaxed);
+        let mut bytes = Vec::with_capacity(usize::try_from(reader.data_len()).unwrap_or(0));
+        reader.read_to_end(&mut bytes).map_err(|error| LogError::io(READING, &name, &error))?;
+        Ok(Some(bytes.into()))
+    }
+
+    /// Removes the snapshot of a group durably, if there is one.
+    ///
+    /// # Errors
+    /// [`LogError::Io`].
+    pub fn remove(&self, key: u64) -> Result<(), LogError> {
+        let name = file_name(key);
+        match self.directory.remove(&name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(LogError::io("removing", name, &error)),
+            Ok(()) => self.sync(),
+        }
+    }
+
+    /// The keys that have a snapshot, in ascending order.
+    ///
+    /// # Errors
+    /// [`LogError::Shortage`] or [`LogError::Io`].
+    pub fn keys(&self) -> Result<Vec<u64>, LogError> {
+        Ok(self.list()?.iter().filter_map(|name| key_of(name)).collect())
+    }
+
+    fn write(&self, name: &str, head: &[u8], bytes: &[u8]) -> io::Result<()> {
+        let file = self.directory.create(name)?;
+        file.write_at(head, 0)?;
+        let mut position = head.len() as u64;
+        for (number, chunk) in bytes.chunks(SYNC_EVERY as usize).enumerate() {
+            if number > 0 {
+                file.sync_data()?;
+            }
+            file.write_at(chunk, position)?;
+            position = position.saturating_add(chunk.len() as u64);
+        }
+        file.sync_data()
+    }
+
+    /// The metadata of a snapshot, which tells it from a file that was renamed or copied.
+    fn meta(&self, key: u64) -> Vec<u8> {
+        [&self.owner.to_le_bytes()[..], &key.to_le_bytes()].concat()
+    }
+
+    fn list(&self) -> Result<Vec<String>, LogError> {
+        self.directory.list().map_err(|error| LogError::io("listing", self.directory.location(), &error))
+    }
+
+    fn sync(&self) -> Result<(), LogError> {
+        self.directory.sync().map_err(|error| LogError::io("syncing", self.directory.location(), &error))
+    }
+}
+
+fn file_name(key: u64) -> String {
+    format!("{PREFIX}{key:020}{SUFFIX}")
+}
+
+fn key_of(name: &str) -> Option<u64> {
+    let key = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok()?;
+    (file_name(key) == name).then_some(key)
+}
