@@ -165,6 +165,12 @@ impl Ticket {
     pub fn sent(&self) -> Time {
         self.sent
     }
+
+    /// The ticket of the same heartbeat, if the network has repeated it at the time `sent`. The response then renews the lease from that
+    /// time on, but confirms no read that arrived after the original.
+    pub fn repeated_at(self, sent: Time) -> Self {
+        Self { sent, ..self }
+    }
 }
 
 /// A response, and the write that must be durable before it is sent.

@@ -64,6 +64,10 @@ impl<S: StateMachine> Node<S> {
         Self { engine: Engine(group), state, _handles: Arc::new(handles), down, timeout: Duration::MAX }
     }
 
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
     /// Returns a handle of the same node whose requests take at most `timeout`, and never longer than the builder's
     /// timeouts allow. For callers that stop waiting earlier than the node does, but need the reason of a failure.
     pub fn with_timeout(&self, timeout: Duration) -> Self {

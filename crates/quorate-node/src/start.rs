@@ -168,7 +168,7 @@ fn transport(
 
 /// Opens a part of the data directory. Waits while another process uses it: a node that was told to stop first hands
 /// leadership over and finishes its writes, and its successor may start at once.
-async fn when_free<T, F>(options: &Builder, open: impl Fn(Builder) -> F) -> Result<T, StartError>
+pub(crate) async fn when_free<T, F>(options: &Builder, open: impl Fn(Builder) -> F) -> Result<T, StartError>
 where
     F: Future<Output = Result<T, StartError>>,
 {

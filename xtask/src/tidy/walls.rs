@@ -22,6 +22,7 @@ const HOUSES: &[House] = &[
             &["group"],
             &["observe"],
             &["start", "engine", "subscription", "node", "Node"],
+            &["fleet"],
             &["testing"],
         ],
     },

@@ -4,8 +4,6 @@
 //! directory records how often the log was opened. A folder that is missing, empty, an older copy, or that of another data directory is
 //! refused, and nothing is repaired: the node must be replaced. Repair and recovery of the node's own log leave the folder as it is.
 
-#![allow(dead_code)]
-
 use std::io;
 use std::path::Path;
 

@@ -142,13 +142,11 @@ impl Peers {
     }
 
     /// Opens a pipe. Returns once the member has accepted it.
-    #[allow(dead_code)]
     pub(crate) async fn open_pipe(&self, id: NodeId, member: &Member, lane: Lane) -> Result<Pipe, CallError> {
         self.transport.open_pipe::<NodeConfig>(&id, member, PIPE_KIND, lane, PIPE_OPENS_WITHIN).await
     }
 
     /// Returns the pipes that members open from now on. They are refused before, and after the result is dropped.
-    #[allow(dead_code)]
     pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<(NodeId, Lane, Pipe)> {
         let (accepted, pipes) = mpsc::channel(PIPES_WAITING_MAX);
         *self.pipes.lock().unwrap_or_else(PoisonError::into_inner) = Some(accepted);

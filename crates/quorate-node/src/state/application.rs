@@ -3,7 +3,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockResult};
 
 use crate::state::command::{Answer, Command, Reply, encode, unpanicked};
 use crate::state::extras::At;
@@ -145,6 +145,11 @@ impl<S: StateMachine> State<S> {
     /// The state, which does not change while the guard is held.
     pub fn read(&self) -> RwLockReadGuard<'_, S> {
         self.machine.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// As [`State::read_whole`], but does not wait for a command.
+    pub(crate) fn try_read(&self) -> TryLockResult<RwLockReadGuard<'_, S>> {
+        self.machine.try_read()
     }
 
     /// The state, if there is no other reference to it.

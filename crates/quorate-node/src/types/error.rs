@@ -931,6 +931,12 @@ pub enum ConfigError {
         /// The beginning of the given text.
         addr: String,
     },
+    /// A [fleet](crate::fleet) was started with something that only a node with a single group has.
+    #[error("{what} cannot be used with many groups; do without it, or start a node with a single group")]
+    NotForGroups {
+        /// What was asked for.
+        what: &'static str,
+    },
 }
 
 /// Converts an error to one whose text includes it. Unlike `#[from]`, this does not make it the `source()` too: a report

@@ -1,0 +1,377 @@
+//! Many Raft groups on the same nodes, for applications that shard their data.
+//!
+//! A [`Fleet`] is a [`Node`] with any number of groups. Each group has its own state, log order, leader and members. All share the node's
+//! connections, certificates and log file, and one heartbeat for each pair of nodes. An idle group costs memory, and no time.
+//!
+//! ```
+//! use quorate_node::fleet::{Fleet, Placement};
+//! use quorate_node::{Node, StateMachine};
+//!
+//! #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter(u64);
+//!
+//! impl StateMachine for Counter {
+//!     type Command = u64;
+//!     type Response = u64;
+//!     fn apply(&mut self, _index: u64, add: u64) -> u64 {
+//!         self.0 += add;
+//!         self.0
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     let data = tempfile::tempdir()?;
+//!     let node = Node::builder(1, data.path(), "127.0.0.1:0").bootstrap();
+//!     let fleet = Fleet::start(node, |_group| Counter::default()).await?;
+//!     let apples = fleet.create(1, Placement::voters([1])).await?;
+//!     let pears = fleet.create(2, Placement::voters([1])).await?;
+//!     assert_eq!(apples.propose(40).await?, 40);
+//!     assert_eq!(pears.read(|counter| counter.0).await?, 0);
+//!     Ok(())
+//! }
+//! ```
+//!
+//! The node's own group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
+//! cluster. Commands and reads take only that of their group.
+
+mod catalog;
+mod client;
+mod driver;
+mod entry;
+mod error;
+mod group;
+mod links;
+mod machine;
+mod replica;
+mod shared;
+mod start;
+mod turns;
+mod types;
+mod wire;
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::catalog::{CatalogMachine, Change, Plan};
+use self::client::{Client, Patience};
+use self::driver::{Order, Seed};
+use self::entry::{LeaderId, LogId, Seat};
+pub use self::error::GroupError;
+pub use self::group::Group;
+use self::machine::{Machine, NewState};
+pub use self::types::{
+    Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, Illness, Limits, Placement,
+};
+use self::wire::Call;
+use crate::node::Node;
+use crate::state::application::State;
+use crate::state::state_machine::StateMachine;
+use crate::types::builder::Builder;
+use crate::types::error::{ConfigError, StartError, StopReason};
+use crate::types::member::NodeId;
+
+/// Indexes that a group skips when it continues the state of another one. That one may have gone on after the snapshot.
+const INDEX_GAP: u64 = 1_000_000_000;
+
+/// Maximum index of a snapshot from which a group starts.
+const SEED_INDEX_MAX: u64 = 1 << 62;
+
+/// A node with many groups, whose states have the type `S`. For several kinds of state, let `S` be an enum.
+///
+/// Cheap to clone. The node stops when its last handle is dropped, those of its groups included. A call may be dropped at any time; the
+/// change may then still take effect.
+pub struct Fleet<S> {
+    client: Arc<Client>,
+    timeout: Duration,
+    state: PhantomData<fn() -> S>,
+}
+
+impl<S: StateMachine> Fleet<S> {
+    /// Starts a node as [`Builder::start`] does, and the replicas that it has. `new_state` returns the state of a group before its
+    /// first command; it must be quick, and return the same on every node.
+    ///
+    /// The builder's timeouts and its settings for snapshots hold for each group. Its limits for commands in flight hold for all together.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Builder::start`]. [`ConfigError::NotForGroups`] for a log-only node, or a state with a [clock](StateMachine::clock).
+    pub async fn start(
+        builder: Builder,
+        new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+    ) -> Result<Self, StartError> {
+        Self::start_with(builder, Limits::default(), new_state).await
+    }
+
+    /// Like [`start`](Self::start), with other limits.
+    ///
+    /// # Errors
+    ///
+    /// As for [`start`](Self::start).
+    pub async fn start_with(
+        builder: Builder,
+        limits: Limits,
+        new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+    ) -> Result<Self, StartError> {
+        if builder.attributes.log_only == Some(true) {
+            return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
+        }
+        if new_state(0).uses_time() {
+            return Err(ConfigError::NotForGroups { what: "a state with a clock" }.into());
+        }
+        let new_state: NewState = Arc::new(move |group| {
+            let state = State::new(new_state(group));
+            (state.clone(), state)
+        });
+        let machine = CatalogMachine::<S>::default();
+        let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
+        let node = builder.clone().start(machine).await?.untyped();
+        match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
+            Ok(client) => Ok(Self { client: Arc::new(client), timeout, state: PhantomData }),
+            Err(error) => {
+                node.abort().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// The node: its members, status and alarms. Move the groups away before you [remove](Node::remove) a node.
+    pub fn node(&self) -> &Node<()> {
+        &self.client.node
+    }
+
+    /// A handle whose calls take at most `timeout`, instead of the [request timeout](Builder::request_timeout).
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// The handle of a group. It need not exist yet.
+    pub fn group(&self, id: GroupId) -> Group<S> {
+        Group { client: self.client.clone(), id, timeout: self.timeout, state: PhantomData }
+    }
+
+    /// Creates an empty group. Its first calls wait until it has elected a leader.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::Exists`]; [`GroupError::Invalid`] if the placement has no voter, or names a node that is no member.
+    pub async fn create(&self, id: GroupId, placement: Placement) -> Result<Group<S>, GroupError> {
+        let mut patience = self.client.patience(self.timeout);
+        self.check(&placement, &patience).await?;
+        let change = Change::Create { group: id, placement, seeded_on: None };
+        let revision = self.client.change(&change, &patience).await?;
+        self.client.until((id, revision), &mut patience, |_| Some(())).await;
+        Ok(self.group(id))
+    }
+
+    /// Creates a group with the state of a snapshot. It begins on this node, and this returns when it has moved to its placement.
+    ///
+    /// A state that was in a group before is told that it is [restored](StateMachine::restored), and continues with greater indexes.
+    ///
+    /// # Errors
+    ///
+    /// As for [`create`](Self::create) and [`place`](Self::place). If this node fails before it has stored the state, or the call is
+    /// dropped, the group is left with [`Illness::NoReplica`]: [abandon](Self::abandon) it, and create it again.
+    pub async fn create_from(
+        &self,
+        id: GroupId,
+        placement: Placement,
+        snapshot: GroupSnapshot,
+    ) -> Result<Group<S>, GroupError> {
+        let (client, mut patience) = (&self.client, self.client.patience(self.timeout));
+        self.check(&placement, &patience).await?;
+        let (setup, node) = (client.setup.clone(), client.setup.node);
+        let loaded = client.setup.site.blocking(move || Self::load(&setup.new_state, id, &snapshot)).await;
+        let (machine, index) = loaded
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(|cause| GroupError::Invalid { cause })?;
+        let change = Change::Create { group: id, placement: placement.clone(), seeded_on: Some(node) };
+        let since = client.change(&change, &patience).await?;
+        let label = Plan::new(since, placement, Some(node)).label(id, Seat { node, since });
+        let snapshots = client.setup.snapshots.clone();
+        let stored = client.setup.site.blocking(move || {
+            let last = LogId::new(LeaderId { term: 0, node_id: label.seat }, index);
+            machine.begin(last, label.founders.clone());
+            let bytes = machine.freeze()?.snapshot()?;
+            snapshots.save(since, &bytes).map_err(|error| error.to_string())?;
+            Ok(Box::new(Seed { label, machine, snapshot: (last, bytes.len() as u64) }))
+        });
+        let seed = match stored.await.unwrap_or_else(|error| Err(error.to_string())) {
+            Ok(seed) => seed,
+            Err(cause) => {
+                let removed =
+                    client.change(&Change::Remove { group: id, generation: since }, &patience).await;
+                return Err(removed.map_or_else(|_| patience.unknown(id), |_| GroupError::Invalid { cause }));
+            }
+        };
+        client.until((id, since), &mut patience, |_| Some(())).await.ok_or_else(|| patience.unknown(id))?;
+        client.orders.send(Order::Seed(seed)).await.map_err(|_| patience.unknown(id))?;
+        self.until_placed(id, since, &mut patience).await.map(|()| self.group(id))
+    }
+
+    /// Moves a group, or changes the roles of its nodes, while it serves. Returns when the group has its new members.
+    ///
+    /// New voters count once they have caught up. A later placement replaces one that is not reached, for example because a node is down.
+    ///
+    /// # Errors
+    ///
+    /// After [`GroupError::Timeout`], the move goes on; call this again to wait for it. [`GroupError::OutcomeUnknown`] if another
+    /// placement or a removal came in between.
+    pub async fn place(&self, id: GroupId, placement: Placement) -> Result<(), GroupError> {
+        let mut patience = self.client.patience(self.timeout);
+        self.check(&placement, &patience).await?;
+        let revision = self.client.change(&Change::Place { group: id, placement }, &patience).await?;
+        self.until_placed(id, revision, &mut patience).await
+    }
+
+    /// Removes a group and its data. From then on, no node reads or changes it, and its id can be used for another group.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NoLeader`] if the group has no quorum; see [`abandon`](Self::abandon).
+    pub async fn remove(&self, id: GroupId) -> Result<(), GroupError> {
+        let mut patience = self.client.patience(self.timeout);
+        let plan = self.client.fresh_plan(id, &patience).await?;
+        let sealed = self.client.call(id, plan.clone(), &Call::Seal, &mut patience).await;
+        // The leader removes a sealed group too, and may be gone before it has responded.
+        let is_gone = || self.client.catalog.plan(id).is_none_or(|now| now.generation != plan.generation);
+        if let Some(error) = sealed.err().filter(|_| !is_gone()) {
+            return Err(error);
+        }
+        self.drop_plan(id, &plan, &mut patience).await.map_err(|_| patience.unknown(id))
+    }
+
+    /// Removes a group that has lost its quorum, without asking it.
+    ///
+    /// Replicas are deleted as their nodes learn of this. If a majority of the group still runs behind a partition, it goes on until then,
+    /// and the commands that it acknowledges are lost.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NotFound`]; [`GroupError::Catalog`] if the cluster has no quorum.
+    pub async fn abandon(&self, id: GroupId) -> Result<(), GroupError> {
+        let mut patience = self.client.patience(self.timeout);
+        let plan = self.client.fresh_plan(id, &patience).await?;
+        self.drop_plan(id, &plan, &mut patience).await
+    }
+
+    /// The groups of the cluster, in ascending order, as far as this node knows.
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.client.catalog.lock().plans.groups.keys().copied().collect()
+    }
+
+    /// Where a group is, or is moving to, as far as this node knows.
+    pub fn placement(&self, id: GroupId) -> Option<Placement> {
+        self.client.catalog.plan(id).map(|plan| plan.placement.clone())
+    }
+
+    /// All groups with their placements, including all changes from before this call.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::Catalog`] if the cluster has no quorum.
+    pub async fn fetch_groups(&self) -> Result<Vec<(GroupId, Placement)>, GroupError> {
+        self.client.refresh(&self.client.patience(self.timeout)).await?;
+        let copy = self.client.catalog.lock();
+        Ok(copy.plans.groups.iter().map(|(id, plan)| (*id, plan.placement.clone())).collect())
+    }
+
+    /// How the replicas on this node are, and which are ill. This takes a moment for each replica.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::Stopped`].
+    pub async fn status(&self) -> Result<FleetStatus, GroupError> {
+        self.client.order(Order::Status).await.ok_or_else(|| self.client.stopped())
+    }
+
+    /// Hands all leaderships over, for up to an election timeout, and then stops the node.
+    pub async fn shutdown(&self) {
+        let mut patience = self.client.patience(self.client.setup.options.election_timeout_max);
+        while self.client.order(Order::Leave).await == Some(true) && patience.pause().await {}
+        self.node().shutdown().await;
+        self.stopped().await;
+    }
+
+    /// Stops the node at once. The other nodes elect new leaders as after a crash.
+    pub async fn abort(&self) {
+        self.node().abort().await;
+        self.stopped().await;
+    }
+
+    /// Waits until the node has stopped and released its data directory, and returns the reason.
+    pub async fn stopped(&self) -> StopReason {
+        let reason = self.node().stopped().await;
+        // An error means that the task has ended, and so have the groups.
+        let _ = self.client.down.clone().wait_for(|down| *down).await;
+        reason
+    }
+
+    async fn check(&self, placement: &Placement, patience: &Patience) -> Result<(), GroupError> {
+        if let Some(cause) = placement.flaw() {
+            return Err(GroupError::Invalid { cause });
+        }
+        let is_stranger = |node: &NodeId| {
+            self.node().engine().replica().state().members().membership.get_node(node).is_none()
+        };
+        if placement.nodes().any(|node| is_stranger(&node)) {
+            self.client.refresh(patience).await?;
+        }
+        let Some(node) = placement.nodes().find(is_stranger) else { return Ok(()) };
+        Err(GroupError::Invalid {
+            cause: format!("node {node} is no member of the cluster; let it join first"),
+        })
+    }
+
+    /// Reads the first state of a group, and returns it with its index. Blocks.
+    fn load(new_state: &NewState, id: GroupId, snapshot: &GroupSnapshot) -> Result<(Machine, u64), String> {
+        if snapshot.index > SEED_INDEX_MAX {
+            return Err(format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index));
+        }
+        let machine = Machine::new(new_state, id, Default::default())?;
+        machine.install_state(&snapshot.state)?;
+        let Some(state) = machine.typed.downcast_ref::<State<S>>().filter(|_| snapshot.index > 0) else {
+            return Ok((machine, 0));
+        };
+        state.restored(snapshot.index + INDEX_GAP);
+        Ok((machine, snapshot.index + INDEX_GAP))
+    }
+
+    async fn until_placed(
+        &self,
+        id: GroupId,
+        revision: u64,
+        patience: &mut Patience,
+    ) -> Result<(), GroupError> {
+        let ended = self.client.until((id, revision), patience, |plan| match plan {
+            Some(plan) if plan.revision == revision => (!plan.is_moving).then_some(true),
+            _ => Some(false),
+        });
+        match ended.await {
+            Some(true) => Ok(()),
+            Some(false) => Err(patience.unknown(id)),
+            None => Err(patience.timeout(id)),
+        }
+    }
+
+    async fn drop_plan(&self, id: GroupId, plan: &Plan, patience: &mut Patience) -> Result<(), GroupError> {
+        let change = Change::Remove { group: id, generation: plan.generation };
+        let revision = self.client.change(&change, patience).await?;
+        self.client.until((id, revision), patience, |_| Some(())).await;
+        Ok(())
+    }
+}
+
+impl<S> Clone for Fleet<S> {
+    fn clone(&self) -> Self {
+        Self { client: self.client.clone(), ..*self }
+    }
+}
+
+impl<S> fmt::Debug for Fleet<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Fleet").field("node", &self.client.setup.node).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,279 @@
+//! The catalog: which groups exist, and where they should be. It is the state of the node's own group.
+//!
+//! Nodes create and delete replicas only as the catalog says, and never because of a message. So a late message cannot bring a deleted
+//! replica back without its vote.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+use std::marker::PhantomData;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+
+use serde::{Deserialize, Serialize};
+
+use super::entry::{Label, Members, Seat};
+use super::error::GroupError;
+use super::types::{GroupId, Placement};
+use crate::state::command::{Format, invalid};
+use crate::state::state_machine::{Snapshot, StateMachine};
+use crate::types::member::NodeId;
+
+/// Maximum groups in a cluster. Each node holds the plans of all.
+pub(super) const GROUPS_MAX: usize = 1_000_000;
+
+/// The first line of a snapshot of the catalog.
+const SNAPSHOT_HEAD: &[u8] = b"quorate catalog 1\n";
+
+/// This node's copy of the catalog.
+#[derive(Debug, Default)]
+pub(super) struct Catalog(Mutex<Copy>);
+
+#[derive(Debug, Default)]
+pub(super) struct Copy {
+    pub(super) plans: Plans,
+    /// The groups that changed since the driver looked. `None` if any may have.
+    pub(super) changed: Option<BTreeSet<GroupId>>,
+    /// Woken at the next change.
+    pub(super) driver: Option<Waker>,
+}
+
+/// What is replicated.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Plans {
+    /// The log index of the last change.
+    pub(super) revision: u64,
+    /// The index at which the catalog was restored or recovered. Older seats may have had a replica that is lost.
+    pub(super) restored: u64,
+    pub(super) groups: BTreeMap<GroupId, Arc<Plan>>,
+}
+
+/// One group in the catalog.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Plan {
+    /// The log index of its creation.
+    pub(super) generation: u64,
+    /// The log index of its placement.
+    pub(super) revision: u64,
+    pub(super) placement: Placement,
+    /// The replicas of the placement. During a move, also those that the group may still count on.
+    pub(super) seats: Vec<Seat>,
+    pub(super) founders: Members,
+    /// Whether the only founder gets its first state from the caller.
+    pub(super) is_seeded: bool,
+    pub(super) is_moving: bool,
+    /// The node on which a caller here found the leader last; 0 for none. Not replicated.
+    #[serde(skip)]
+    leader: Arc<AtomicU64>,
+}
+
+/// A command for the catalog. The result is the revision of the plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Change {
+    Create {
+        group: GroupId,
+        placement: Placement,
+        seeded_on: Option<NodeId>,
+    },
+    Place {
+        group: GroupId,
+        placement: Placement,
+    },
+    /// The group has committed the placement of this revision.
+    Settle {
+        group: GroupId,
+        revision: u64,
+    },
+    Remove {
+        group: GroupId,
+        generation: u64,
+    },
+}
+
+impl Catalog {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Copy> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn plan(&self, group: GroupId) -> Option<Arc<Plan>> {
+        self.lock().plans.groups.get(&group).cloned()
+    }
+
+    /// Changes one group, or with `None` any, and tells the driver.
+    fn change<T>(&self, group: Option<GroupId>, change: impl FnOnce(&mut Plans) -> T) -> T {
+        let mut copy = self.lock();
+        let result = change(&mut copy.plans);
+        match (group, &mut copy.changed) {
+            (Some(group), Some(changed)) => drop(changed.insert(group)),
+            _ => copy.changed = None,
+        }
+        let driver = copy.driver.take();
+        drop(copy);
+        driver.into_iter().for_each(Waker::wake);
+        result
+    }
+}
+
+impl Plans {
+    fn apply(&mut self, index: u64, change: Change) -> Result<u64, GroupError> {
+        self.revision = index;
+        match change {
+            Change::Create { group, .. } if self.groups.contains_key(&group) => {
+                Err(GroupError::Exists { group })
+            }
+            Change::Create { .. } if self.groups.len() >= GROUPS_MAX => {
+                Err(GroupError::Invalid { cause: format!("a cluster has at most {GROUPS_MAX} groups") })
+            }
+            Change::Create { group, placement, seeded_on } => {
+                self.groups.insert(group, Arc::new(Plan::new(index, placement, seeded_on)));
+                Ok(index)
+            }
+            Change::Place { group, placement } => {
+                let plan = self.plan_mut(group)?;
+                if plan.placement != placement {
+                    plan.place(index, placement);
+                }
+                Ok(plan.revision)
+            }
+            Change::Settle { group, revision } => {
+                let plan = self.plan_mut(group)?;
+                if plan.revision == revision {
+                    plan.is_moving = false;
+                    plan.seats.retain(|seat| plan.placement.nodes().any(|node| node == seat.node));
+                }
+                Ok(plan.revision)
+            }
+            Change::Remove { group, generation } => {
+                if self.groups.get(&group).is_some_and(|plan| plan.generation == generation) {
+                    self.groups.remove(&group);
+                }
+                Ok(index)
+            }
+        }
+    }
+
+    fn plan_mut(&mut self, group: GroupId) -> Result<&mut Plan, GroupError> {
+        self.groups.get_mut(&group).map(Arc::make_mut).ok_or(GroupError::NotFound { group })
+    }
+}
+
+impl Plan {
+    pub(super) fn new(index: u64, placement: Placement, seeded_on: Option<NodeId>) -> Self {
+        let first = seeded_on.map_or_else(|| placement.clone(), |node| Placement::voters([node]));
+        let seats =
+            |nodes: &BTreeSet<NodeId>| nodes.iter().map(|&node| Seat { node, since: index }).collect();
+        let mut plan = Self {
+            generation: index,
+            revision: index,
+            seats: first.nodes().map(|node| Seat { node, since: index }).collect(),
+            founders: Members {
+                voters: vec![seats(&first.voters)],
+                learners: seats(&first.learners),
+                plan: index,
+            },
+            placement: first,
+            is_seeded: seeded_on.is_some(),
+            is_moving: false,
+            leader: Arc::default(),
+        };
+        if plan.is_seeded {
+            plan.place(index, placement);
+        }
+        plan
+    }
+
+    fn place(&mut self, index: u64, placement: Placement) {
+        for node in placement.nodes() {
+            if self.seat(node).is_none() {
+                self.seats.push(Seat { node, since: index });
+            }
+        }
+        (self.revision, self.placement, self.is_moving) = (index, placement, true);
+    }
+
+    pub(super) fn seat(&self, node: NodeId) -> Option<Seat> {
+        self.seats.iter().find(|seat| seat.node == node).copied()
+    }
+
+    pub(super) fn seats_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Seat> {
+        nodes.iter().filter_map(|&node| self.seat(node)).collect()
+    }
+
+    pub(super) fn label(&self, group: GroupId, seat: Seat) -> Label {
+        Label { group, generation: self.generation, seat, founders: self.founders.clone() }
+    }
+
+    /// The seat on which a caller here found the leader last.
+    pub(super) fn last_leader(&self) -> Option<Seat> {
+        self.seat(self.leader.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn note_leader(&self, node: NodeId) {
+        self.leader.store(node, Ordering::Relaxed);
+    }
+}
+
+/// The state machine of the node's own group. It reports the command version of `S`, so that nodes know what the others can read.
+pub(crate) struct CatalogMachine<S> {
+    pub(super) catalog: Arc<Catalog>,
+    groups: PhantomData<fn() -> S>,
+}
+
+impl<S> Default for CatalogMachine<S> {
+    fn default() -> Self {
+        Self { catalog: Arc::default(), groups: PhantomData }
+    }
+}
+
+impl<S: StateMachine> StateMachine for CatalogMachine<S> {
+    type Command = Change;
+    type Response = Result<u64, GroupError>;
+
+    /// The commands of another application then fail to decode. In postcard, they might not.
+    const FORMAT: Format = Format::Json;
+    const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
+
+    fn command_version(_change: &Change) -> u32 {
+        0
+    }
+
+    fn apply(&mut self, index: u64, change: Change) -> Self::Response {
+        let (Change::Create { group, .. }
+        | Change::Place { group, .. }
+        | Change::Settle { group, .. }
+        | Change::Remove { group, .. }) = change;
+        self.catalog.change(Some(group), |plans| plans.apply(index, change))
+    }
+
+    fn restored(&mut self, index: u64) {
+        self.catalog.change(None, |plans| (plans.revision, plans.restored) = (index, index));
+    }
+
+    /// Moves and removals are how a full disk is emptied.
+    fn frees_space(change: &Change) -> bool {
+        !matches!(change, Change::Create { .. })
+    }
+}
+
+impl<S: StateMachine> Snapshot for CatalogMachine<S> {
+    type Frozen = Plans;
+
+    fn freeze(&self) -> Plans {
+        self.catalog.lock().plans.clone()
+    }
+
+    fn write_snapshot(plans: Plans, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(SNAPSHOT_HEAD)?;
+        Ok(serde_json::to_writer(out, &plans)?)
+    }
+
+    fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        input.read_to_end(&mut bytes)?;
+        let json = bytes.strip_prefix(SNAPSHOT_HEAD);
+        let json = json.ok_or_else(|| invalid("it is no catalog of groups, or that of a later version"))?;
+        let read = serde_json::from_slice(json)?;
+        self.catalog.change(None, |plans| *plans = read);
+        Ok(Self { catalog: self.catalog.clone(), groups: PhantomData })
+    }
+}

@@ -1,0 +1,401 @@
+//! What a caller's task does: it finds the leader of a group, tries again until its time is over, and waits for the catalog.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::watch;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::catalog::{Catalog, CatalogMachine, Change, Plan};
+use super::driver::Order;
+use super::entry::{Key, Proposal, Seat, extend};
+use super::error::GroupError;
+use super::machine::Machine;
+use super::shared::Setup;
+use super::types::GroupId;
+use super::wire::{Call, Outcome};
+use crate::node::Node;
+use crate::state::command::{Command, Format};
+use crate::types::builder::Limits;
+use crate::types::error::{NotAccepted, ProposeError, ReadError, StopReason};
+use crate::types::member::NodeId;
+
+/// The first pause between two attempts. It doubles up to a heartbeat interval.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+
+/// What all handles of a fleet share. The node stops when it is dropped.
+pub(super) struct Client {
+    pub(super) node: Node<()>,
+    pub(super) setup: Setup,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) orders: mpsc::Sender<Order>,
+    pub(super) limits: Limits,
+    pub(super) in_flight: Mutex<InFlight>,
+    /// Turns true when the driver has ended and the log is closed.
+    pub(super) down: watch::Receiver<bool>,
+}
+
+/// The commands of this node's callers that have no result yet.
+#[derive(Default)]
+pub(super) struct InFlight {
+    last_number: u64,
+    all: Load,
+    groups: BTreeMap<GroupId, (Load, BTreeSet<u64>)>,
+}
+
+#[derive(Default, Clone, Copy)]
+struct Load {
+    commands: usize,
+    bytes: usize,
+}
+
+/// A command in flight, until this is dropped.
+struct Admitted<'a> {
+    client: &'a Client,
+    group: GroupId,
+    number: u64,
+    floor: u64,
+    bytes: usize,
+}
+
+/// The time of one call, and its pauses.
+pub(super) struct Patience {
+    began: Instant,
+    pub(super) deadline: Instant,
+    pause: Duration,
+    pause_max: Duration,
+}
+
+impl Client {
+    pub(super) fn patience(&self, timeout: Duration) -> Patience {
+        // The clock cannot count as far as a caller may like to wait.
+        let (began, timeout) = (Instant::now(), timeout.min(Duration::from_secs(365 * 86_400)));
+        let pause_max = self.setup.options.heartbeat_interval;
+        Patience { began, deadline: began + timeout, pause: PAUSE_MIN, pause_max }
+    }
+
+    pub(super) fn stopped(&self) -> GroupError {
+        GroupError::Stopped(self.node.stop_reason().unwrap_or(StopReason::Shutdown))
+    }
+
+    /// Sends an order to the driver, and waits for the response. `None` if the driver dropped it, or has ended.
+    pub(super) async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
+        let (sender, response) = oneshot::channel();
+        self.orders.send(order(sender)).await.ok()?;
+        response.await.ok()
+    }
+
+    // --- The catalog.
+
+    /// Waits until this node's catalog has all changes that were made before this call.
+    pub(super) async fn refresh(&self, patience: &Patience) -> Result<(), GroupError> {
+        self.node.engine().wait_linearizable(patience.left()).await.map_err(|error| match error {
+            ReadError::Stopped(reason) => GroupError::Stopped(reason),
+            ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
+            ReadError::NoLeader(reason) => GroupError::Catalog(reason.into()),
+            _ => GroupError::Catalog(NotAccepted::NoLeader { waited: patience.waited() }.into()),
+        })
+    }
+
+    /// The plan of a group, which may be outdated. Only the absence of a group is linearizable.
+    pub(super) async fn plan(&self, group: GroupId, patience: &Patience) -> Result<Arc<Plan>, GroupError> {
+        match self.catalog.plan(group) {
+            Some(plan) => Ok(plan),
+            None => self.fresh_plan(group, patience).await,
+        }
+    }
+
+    pub(super) async fn fresh_plan(
+        &self,
+        group: GroupId,
+        patience: &Patience,
+    ) -> Result<Arc<Plan>, GroupError> {
+        self.refresh(patience).await?;
+        self.catalog.plan(group).ok_or(GroupError::NotFound { group })
+    }
+
+    /// Changes the catalog. Returns the revision of the plan.
+    pub(super) async fn change(&self, change: &Change, patience: &Patience) -> Result<u64, GroupError> {
+        let command = Command::of::<CatalogMachine<()>>(change, false)
+            .map_err(|cause| GroupError::Invalid { cause })?;
+        let response = self.node.engine().propose(command, None, patience.left()).await;
+        let response = response.map_err(GroupError::Catalog)?;
+        Format::Json.decode(&response).map_err(|cause| GroupError::NoResponse { cause })?
+    }
+
+    /// Waits until `look` finds something in this node's catalog, once that has reached `revision`.
+    pub(super) async fn until<T>(
+        &self,
+        (group, revision): (GroupId, u64),
+        patience: &mut Patience,
+        look: impl Fn(Option<Arc<Plan>>) -> Option<T>,
+    ) -> Option<T> {
+        loop {
+            let is_current = self.catalog.lock().plans.revision >= revision;
+            let found = is_current.then(|| look(self.catalog.plan(group))).flatten();
+            if found.is_some() || self.orders.is_closed() || !patience.pause().await {
+                return found;
+            }
+        }
+    }
+
+    // --- Groups.
+
+    /// Applies a command once, and returns its encoded response.
+    pub(super) async fn propose(
+        &self,
+        group: GroupId,
+        command: Command,
+        frees_space: bool,
+        mut patience: Patience,
+    ) -> Result<Bytes, GroupError> {
+        self.check(&command)?;
+        let admitted = self.admit(group, command.payload.len())?;
+        let start = self.node.engine().replica().identity().incarnation();
+        let (node, number, floor) = (self.setup.node, admitted.number, admitted.floor);
+        let room = Vec::with_capacity(admitted.bytes + 32);
+        let proposal = extend(room, &Proposal { node, start, number, floor, command }).into();
+        let (call, mut plan) = (Call::Propose { proposal, frees_space }, self.plan(group, &patience).await?);
+        loop {
+            match self.call(group, plan.clone(), &call, &mut patience).await? {
+                Outcome::Response(response) => return Ok(response),
+                Outcome::NoResponse(cause) => return Err(GroupError::NoResponse { cause }),
+                _ => plan = self.successor(group, &plan, &patience).await?,
+            }
+        }
+    }
+
+    /// Returns the state here, when it has all commands that were applied before this call.
+    pub(super) async fn read(
+        &self,
+        group: GroupId,
+        by_lease: bool,
+        patience: &mut Patience,
+    ) -> Result<Arc<Machine>, GroupError> {
+        loop {
+            let (plan, key) = self.seat(group, patience).await?;
+            let machine = match self
+                .call(group, plan.clone(), &Call::ReadIndex { by_lease }, patience)
+                .await?
+            {
+                Outcome::Index(index) => self.machine(group, key, index.saturating_add(1), patience).await?,
+                _ => None,
+            };
+            match machine {
+                Some(machine) if !machine.is_sealed() => return Ok(machine),
+                Some(_) => drop(self.successor(group, &plan, patience).await?),
+                None if patience.pause().await => {}
+                None => return Err(patience.timeout(group)),
+            }
+        }
+    }
+
+    /// Returns the state here, as it is.
+    pub(super) async fn read_stale(
+        &self,
+        group: GroupId,
+        patience: &mut Patience,
+    ) -> Result<Arc<Machine>, GroupError> {
+        loop {
+            let (_, key) = self.seat(group, patience).await?;
+            match self.machine(group, key, 0, patience).await? {
+                Some(machine) => return Ok(machine),
+                None if patience.pause().await => {}
+                None => return Err(patience.timeout(group)),
+            }
+        }
+    }
+
+    /// The plan of a group, and its replica on this node.
+    pub(super) async fn seat(
+        &self,
+        group: GroupId,
+        patience: &Patience,
+    ) -> Result<(Arc<Plan>, Key), GroupError> {
+        let here = |plan: Arc<Plan>| match plan.seat(self.setup.node) {
+            Some(seat) => Ok((plan, seat.since)),
+            None => Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() }),
+        };
+        if self.orders.is_closed() {
+            return Err(self.stopped());
+        }
+        match here(self.plan(group, patience).await?) {
+            // The group may just have come here. Without a quorum of the catalog, the others are still worth a try.
+            Err(elsewhere) => match self.fresh_plan(group, &patience.part(self.setup.options.lease)).await {
+                Err(GroupError::Catalog(_)) => Err(elsewhere),
+                plan => here(plan?),
+            },
+            found => found,
+        }
+    }
+
+    /// The state of a replica, once the entries below `end` are applied. `None` if there is no such replica now.
+    async fn machine(
+        &self,
+        group: GroupId,
+        key: Key,
+        end: u64,
+        patience: &Patience,
+    ) -> Result<Option<Arc<Machine>>, GroupError> {
+        let found =
+            timeout_at(patience.deadline, self.order(|reader| Order::Read { key, end, reader })).await;
+        found
+            .map_err(|_| patience.timeout(group))?
+            .transpose()
+            .map_err(|cause| GroupError::Failed { group, cause })
+    }
+
+    /// The group that has taken the id of a sealed one.
+    async fn successor(
+        &self,
+        group: GroupId,
+        sealed: &Plan,
+        patience: &Patience,
+    ) -> Result<Arc<Plan>, GroupError> {
+        let plan = self.fresh_plan(group, patience).await?;
+        if plan.generation == sealed.generation { Err(GroupError::NotFound { group }) } else { Ok(plan) }
+    }
+
+    /// Makes a call to the leader of this generation of a group. If that leaves the catalog before the call can have had an
+    /// effect, the outcome is [`Sealed`](Outcome::Sealed).
+    pub(super) async fn call(
+        &self,
+        group: GroupId,
+        mut plan: Arc<Plan>,
+        call: &Call,
+        patience: &mut Patience,
+    ) -> Result<Outcome, GroupError> {
+        let mut to = plan.last_leader().or(plan.seat(self.setup.node)).unwrap_or_else(|| after(&plan, 0));
+        let (mut may_have_effect, mut was_redirected) = (false, false);
+        let error = loop {
+            if self.orders.is_closed() {
+                break self.stopped();
+            }
+            // The leader may have lost its quorum, and a new one is elected by then.
+            let attempt = patience.part(self.setup.options.election_timeout_max.saturating_mul(2));
+            let order = self.order(|caller| Order::Call { to, call: call.clone(), caller });
+            let outcome = timeout_at(attempt.deadline, order).await.ok().flatten().unwrap_or(Outcome::Lost);
+            let leader = match outcome {
+                Outcome::NotLeader(leader) => leader,
+                Outcome::Busy => Some(to.node),
+                Outcome::Lost => {
+                    may_have_effect |= !matches!(call, Call::ReadIndex { .. });
+                    None
+                }
+                Outcome::NoSpace => break GroupError::NoSpace { group },
+                Outcome::OverQuota { bytes, max } => break GroupError::OverQuota { group, bytes, max },
+                outcome => {
+                    plan.note_leader(to.node);
+                    return Ok(outcome);
+                }
+            };
+            // Two nodes may name each other for a while.
+            was_redirected = leader.is_some_and(|leader| leader != to.node) && !was_redirected;
+            let has_time = if was_redirected { !patience.left().is_zero() } else { patience.pause().await };
+            match self.catalog.plan(group).filter(|current| current.generation == plan.generation) {
+                None if may_have_effect => break GroupError::NotFound { group },
+                None => return Ok(Outcome::Sealed),
+                Some(_) if !has_time && outcome == Outcome::Busy => break GroupError::Overloaded { group },
+                Some(_) if !has_time => break GroupError::NoLeader { group, waited: patience.waited() },
+                Some(current) => plan = current,
+            }
+            to = leader.and_then(|leader| plan.seat(leader)).unwrap_or_else(|| after(&plan, to.node));
+        };
+        Err(if may_have_effect { patience.unknown(group) } else { error })
+    }
+
+    /// Rejects a command that is too large, or that a node of the cluster cannot read.
+    fn check(&self, command: &Command) -> Result<(), GroupError> {
+        let (size, max, version) = (command.payload.len(), self.limits.command_bytes, command.version);
+        if size > max {
+            return Err(GroupError::TooLarge { size, max });
+        }
+        if version == 0 {
+            return Ok(());
+        }
+        let replica = self.node.engine().replica();
+        let members = replica.state().members();
+        let others = members.membership.nodes().filter(|(id, _)| **id != self.setup.node);
+        let readers = others.filter_map(|(id, member)| Some((member.command_version?, *id)));
+        match readers.chain([(replica.state().application.command_version(), self.setup.node)]).min() {
+            Some((reads, member)) if reads < version => Err(GroupError::TooNew { version, member, reads }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Admits a command if its group has less in flight than all groups leave free. So stuck groups never take all the room.
+    fn admit(&self, group: GroupId, bytes: usize) -> Result<Admitted<'_>, GroupError> {
+        let InFlight { last_number, all, groups } = &mut *self.in_flight();
+        let own = groups.get(&group).map_or(Load::default(), |(load, _)| *load);
+        if all.commands + own.commands >= self.limits.in_flight
+            || all.bytes + own.bytes + bytes > self.limits.in_flight_bytes
+        {
+            return Err(GroupError::Overloaded { group });
+        }
+        let (own, numbers) = groups.entry(group).or_default();
+        for load in [all, own] {
+            (load.commands, load.bytes) = (load.commands + 1, load.bytes + bytes);
+        }
+        *last_number += 1;
+        numbers.insert(*last_number);
+        let floor = numbers.first().copied().unwrap_or(0);
+        Ok(Admitted { client: self, group, number: *last_number, floor, bytes })
+    }
+
+    fn in_flight(&self) -> MutexGuard<'_, InFlight> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        let InFlight { all, groups, .. } = &mut *self.client.in_flight();
+        let Some((own, numbers)) = groups.get_mut(&self.group) else { return };
+        for load in [all, own] {
+            (load.commands, load.bytes) = (load.commands - 1, load.bytes - self.bytes);
+        }
+        numbers.remove(&self.number);
+        if numbers.is_empty() {
+            groups.remove(&self.group);
+        }
+    }
+}
+
+impl Patience {
+    pub(super) fn left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    fn waited(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// The time for one step, which takes at most `time`.
+    fn part(&self, time: Duration) -> Self {
+        Self { deadline: self.deadline.min(Instant::now() + time), ..*self }
+    }
+
+    /// Waits before the next attempt. Returns whether there is time for it.
+    pub(super) async fn pause(&mut self) -> bool {
+        sleep_until(self.part(self.pause).deadline).await;
+        self.pause = self.pause.saturating_mul(2).min(self.pause_max);
+        !self.left().is_zero()
+    }
+
+    pub(super) fn timeout(&self, group: GroupId) -> GroupError {
+        GroupError::Timeout { group, waited: self.waited() }
+    }
+
+    pub(super) fn unknown(&self, group: GroupId) -> GroupError {
+        GroupError::OutcomeUnknown { group, waited: self.waited() }
+    }
+}
+
+/// The seat to try after the one on `node`.
+fn after(plan: &Plan, node: NodeId) -> Seat {
+    let later = plan.seats.iter().skip_while(|seat| seat.node != node).nth(1);
+    later.or(plan.seats.first()).copied().unwrap_or_default()
+}

@@ -1,0 +1,374 @@
+//! The one task that runs all replicas of a node.
+//!
+//! A round takes what has arrived from callers, pipes, workers and the disk, and then gives a turn to the replicas that it concerns. What
+//! they write leaves together: one frame for each pipe, and one sync for the log. An idle replica is not touched.
+
+mod arrivals;
+mod seats;
+mod status;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::task::AtomicWaker;
+use quorate_core::Time;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, Sleep};
+
+pub(super) use self::seats::{Opened, Seed};
+use super::catalog::Catalog;
+use super::entry::{Key, Seat};
+use super::links::{Arrival, Asked, Links};
+use super::replica::{Reception, Replica};
+use super::shared::{Caller, Done, Reader, Setup, Shared, Synced};
+use super::turns::{Gate, Line, Workers};
+use super::types::{FleetStatus, GroupId, GroupStatus, Illness};
+use super::wire::{Ask, Call, Outcome};
+use crate::engine::Engine;
+use crate::types::error::StopReason;
+
+/// Maximum orders, results of jobs and turns in a round, each. Beats wait for at most one round.
+const ROUND_MAX: usize = 256;
+
+/// Maximum time for which running jobs delay the stop of the node.
+const JOBS_STOP_MAX: Duration = Duration::from_secs(5);
+
+/// What a handle wants of the driver.
+pub(super) enum Order {
+    /// One attempt at a call, on this node or another one.
+    Call {
+        to: Seat,
+        call: Call,
+        caller: oneshot::Sender<Outcome>,
+    },
+    /// The state of a replica, once the entries below `end` are applied.
+    Read {
+        key: Key,
+        end: u64,
+        reader: Reader,
+    },
+    Seed(Box<Seed>),
+    Status(oneshot::Sender<FleetStatus>),
+    GroupStatus(Key, oneshot::Sender<GroupStatus>),
+    /// Hands all leaderships over. The response tells whether some are still in progress.
+    Leave(oneshot::Sender<bool>),
+}
+
+pub(super) struct Driver {
+    replicas: BTreeMap<Key, Box<Replica>>,
+    /// Seats of this node whose replica has failed, or is missing.
+    absent: BTreeMap<Key, Absent>,
+    /// The seat of each group on this node, as of the catalog's last change.
+    seats: BTreeMap<GroupId, Key>,
+    /// The revision of the catalog that replicas were last created or deleted by.
+    watermark: u64,
+    catalog: Arc<Catalog>,
+    receptions: BTreeMap<Key, Reception>,
+    shared: Shared,
+    /// Entries whose time is not the replica's [`armed`](Replica::armed) one are void.
+    deadlines: BinaryHeap<Reverse<(Time, Key)>>,
+    next_beat: Time,
+    /// Since when writes wait for the disk without any becoming durable.
+    disk_waits_since: Option<Time>,
+    disk_news: Arc<News>,
+    /// Whether the log has changed since the last beat.
+    has_log_changed: bool,
+    orders: mpsc::Receiver<Order>,
+    origin: Instant,
+}
+
+struct Absent {
+    group: GroupId,
+    generation: u64,
+    illness: Illness,
+}
+
+/// A flag that the log's thread raises.
+#[derive(Default)]
+struct News {
+    is_raised: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// What a round handles.
+#[derive(Default)]
+struct Inputs {
+    orders: Vec<Order>,
+    arrivals: Vec<Arrival>,
+    results: Vec<(Key, Done)>,
+    has_disk_news: bool,
+    has_catalog_news: bool,
+}
+
+impl Driver {
+    pub(super) fn new(
+        setup: Setup,
+        engine: Engine,
+        catalog: Arc<Catalog>,
+        opened: Opened,
+        orders: mpsc::Receiver<Order>,
+    ) -> Self {
+        let disk_news = Arc::new(News::default());
+        let news = disk_news.clone();
+        setup.log.on_durable(move || {
+            news.is_raised.store(true, Ordering::Release);
+            news.waker.wake();
+        });
+        let mut ready = Line::default();
+        opened.replicas.keys().for_each(|key| ready.push(*key));
+        let shared = Shared {
+            now: Time::ZERO,
+            links: Links::new(engine.clone()),
+            workers: Workers::new(setup.limits.workers),
+            ready,
+            unsynced: VecDeque::new(),
+            building: Gate::new(setup.limits.snapshots),
+            sending: Gate::new(setup.limits.snapshots),
+            counters: Default::default(),
+            is_stalled: false,
+            is_leaving: false,
+            setup,
+            engine,
+        };
+        Self {
+            replicas: opened.replicas,
+            absent: opened.absent,
+            seats: BTreeMap::new(),
+            watermark: opened.watermark,
+            catalog,
+            receptions: BTreeMap::new(),
+            shared,
+            deadlines: BinaryHeap::new(),
+            next_beat: Time::ZERO,
+            disk_waits_since: None,
+            disk_news,
+            has_log_changed: true,
+            orders,
+            origin: Instant::now(),
+        }
+    }
+
+    /// Runs until the node stops. If the log fails, the node stops.
+    pub(super) async fn run(mut self) {
+        let life = self.shared.engine.replica().life().clone();
+        tokio::select! {
+            biased;
+            _ = life.stopping() => {}
+            error = self.run_rounds() => {
+                life.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
+            }
+        }
+        let mut workers = self.into_workers();
+        let _ = tokio::time::timeout(JOBS_STOP_MAX, workers.finish()).await;
+    }
+
+    /// Drops everything else, which ends the pipes and tells the callers.
+    fn into_workers(self) -> Workers<(Key, Done)> {
+        self.shared.workers
+    }
+
+    async fn run_rounds(&mut self) -> quorate_log::LogError {
+        let (mut inputs, mut alarm) = (Inputs::default(), pin!(tokio::time::sleep_until(self.origin)));
+        loop {
+            poll_fn(|cx| self.gather(cx, &mut inputs, alarm.as_mut())).await;
+            self.shared.now = Time(self.origin.elapsed());
+            let next = match self.round(&mut inputs) {
+                Ok(next) => self.origin + next.0,
+                Err(error) => return error,
+            };
+            // An early alarm costs an empty round. Under load, that is cheaper than to set it each time.
+            if alarm.is_elapsed() || next < alarm.deadline() {
+                alarm.as_mut().reset(next);
+            }
+            if !self.shared.ready.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    fn gather(&mut self, cx: &mut Context<'_>, inputs: &mut Inputs, alarm: Pin<&mut Sleep>) -> Poll<()> {
+        let is_due = alarm.poll(cx).is_ready();
+        self.shared.links.poll(cx, &mut inputs.arrivals);
+        self.shared.workers.poll(cx, &mut inputs.results, ROUND_MAX);
+        let _ = self.orders.poll_recv_many(cx, &mut inputs.orders, ROUND_MAX);
+        self.disk_news.waker.register(cx.waker());
+        inputs.has_disk_news = self.disk_news.is_raised.swap(false, Ordering::AcqRel);
+        inputs.has_catalog_news = self.has_catalog_news(cx);
+        let has_arrived =
+            !(inputs.orders.is_empty() && inputs.arrivals.is_empty() && inputs.results.is_empty());
+        let has_news = inputs.has_disk_news || inputs.has_catalog_news;
+        if is_due || has_arrived || has_news || !self.shared.ready.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    }
+
+    /// Returns when the next round is due at the latest.
+    fn round(&mut self, inputs: &mut Inputs) -> Result<Time, quorate_log::LogError> {
+        if inputs.has_catalog_news {
+            self.follow_catalog()?;
+        }
+        if inputs.has_disk_news {
+            self.note_durable()?;
+        }
+        inputs.arrivals.drain(..).for_each(|arrival| self.take_arrival(arrival));
+        inputs.results.drain(..).for_each(|(key, done)| self.take_result(key, done));
+        inputs.orders.drain(..).try_for_each(|order| self.take_order(order))?;
+        let now = self.shared.now;
+        if now >= self.next_beat {
+            self.beat();
+        }
+        while let Some(&Reverse((at, key))) = self.deadlines.peek().filter(|Reverse((at, _))| *at <= now) {
+            self.deadlines.pop();
+            if let Some(replica) = self.replicas.get_mut(&key).filter(|replica| replica.armed == Some(at)) {
+                replica.armed = None;
+                self.shared.ready.push(key);
+            }
+        }
+        for _ in 0..ROUND_MAX {
+            let Some(key) = self.shared.ready.pop() else { break };
+            self.turn(key);
+        }
+        let Shared { setup, links, workers, ready, building, sending, unsynced, .. } = &mut self.shared;
+        building.call_next(ready);
+        sending.call_next(ready);
+        setup.log.flush();
+        links.flush();
+        if !unsynced.is_empty() {
+            self.disk_waits_since.get_or_insert(now);
+        }
+        let others = [workers.supervise(&setup.site, now), self.deadlines.peek().map(|Reverse((at, _))| *at)];
+        Ok(others.into_iter().flatten().fold(self.next_beat, Time::min))
+    }
+
+    /// Steps a replica, if there is one, and stops it if it fails.
+    fn step<T>(&mut self, key: Key, step: impl FnOnce(&mut Replica, &mut Shared) -> T) -> Option<T> {
+        let replica = self.replicas.get_mut(&key)?;
+        let result = replica.step(&mut self.shared, step);
+        if let Some(cause) = replica.failure.take() {
+            self.stop_replica(key, cause);
+        }
+        Some(result)
+    }
+
+    /// Like [`step`](Self::step), for an input that may cause work.
+    fn wake<T>(&mut self, key: Key, step: impl FnOnce(&mut Replica, &mut Shared) -> T) -> Option<T> {
+        self.step(key, step).inspect(|_| self.shared.ready.push(key))
+    }
+
+    /// Wakes each replica that `concerns` something. This takes time for each replica, so it is for rare events.
+    fn wake_all(
+        &mut self,
+        concerns: impl Fn(&Replica) -> bool,
+        mut step: impl FnMut(&mut Replica, &mut Shared),
+    ) {
+        let concerned = self.replicas.iter().filter(|(_, replica)| concerns(replica));
+        for key in concerned.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.wake(key, &mut step);
+        }
+    }
+
+    fn turn(&mut self, key: Key) {
+        let armed = self.step(key, |replica, shared| {
+            let deadline = replica.turn(shared)?.max(shared.now + Duration::from_millis(1));
+            replica.armed.is_none_or(|armed| deadline < armed).then(|| *replica.armed.insert(deadline))
+        });
+        self.deadlines.extend(armed.flatten().map(|deadline| Reverse((deadline, key))));
+    }
+
+    fn take_order(&mut self, order: Order) -> Result<(), quorate_log::LogError> {
+        // Each caller may have given up.
+        match order {
+            Order::Call { to, call, caller } if to.node != self.shared.setup.node => {
+                if self.shared.links.to(to.node).is_some() {
+                    self.shared.links.ask(to, Ask::Call(call), Asked::Call(caller));
+                } else {
+                    let _ = caller.send(Outcome::NotLeader(None));
+                }
+            }
+            Order::Call { to, call, caller } if self.replicas.contains_key(&to.since) => {
+                self.wake(to.since, |replica, shared| replica.call(shared, call, Caller::Here(caller)));
+            }
+            Order::Call { caller, .. } => drop(caller.send(Outcome::NotLeader(None))),
+            Order::Read { key, end, reader } => match self.absent.get(&key) {
+                Some(Absent { illness: Illness::Failed { cause }, .. }) => {
+                    drop(reader.send(Err(cause.clone())))
+                }
+                _ => drop(self.wake(key, |replica, _| replica.add_reader(end, reader))),
+            },
+            Order::Seed(seed) => self.plant(*seed)?,
+            Order::Status(caller) => drop(caller.send(self.status())),
+            Order::GroupStatus(key, caller) => {
+                if let Some(status) = self.group_status(key) {
+                    let _ = caller.send(status);
+                }
+            }
+            Order::Leave(caller) => {
+                let mut is_handing_over = false;
+                self.shared.is_leaving = true;
+                self.wake_all(Replica::leads, |replica, shared| is_handing_over |= replica.hand_over(shared));
+                let _ = caller.send(is_handing_over);
+            }
+        }
+        Ok(())
+    }
+
+    fn take_result(&mut self, key: Key, done: Done) {
+        let has_written = matches!(done, Done::Built(_) | Done::Installed(_));
+        let is_there = self.wake(key, |replica, shared| replica.finish(shared, done)).is_some();
+        let is_removed = !is_there && !self.absent.contains_key(&key);
+        // If the removal is not durable yet, the file is deleted when it is.
+        if is_removed && has_written && !self.shared.unsynced.iter().any(|(_, unsynced, _)| *unsynced == key)
+        {
+            self.shared.delete_snapshot(key);
+        }
+    }
+
+    fn note_durable(&mut self) -> Result<(), quorate_log::LogError> {
+        let (durable, before) = (self.shared.setup.log.durable()?, self.shared.unsynced.len());
+        self.has_log_changed = true;
+        while self.shared.unsynced.front().is_some_and(|(position, ..)| *position <= durable)
+            && let Some((_, key, synced)) = self.shared.unsynced.pop_front()
+        {
+            match synced {
+                Synced::Write(seq) => {
+                    self.wake(key, |replica, shared| replica.flushed(shared.now, seq));
+                }
+                Synced::Removal => self.shared.delete_snapshot(key),
+            }
+        }
+        if self.shared.unsynced.len() < before {
+            self.shared.counters.syncs += 1;
+            self.disk_waits_since = None;
+        }
+        Ok(())
+    }
+
+    /// Sends the beats, and does all else that a node does at intervals.
+    fn beat(&mut self) {
+        let (now, options) = (self.shared.now, &self.shared.setup.options);
+        let (lease, stall_max) = (options.lease, options.election_timeout_max.saturating_mul(2));
+        self.next_beat = now + options.heartbeat_interval;
+        self.end_silent(lease);
+        self.shared.counters.beats += self.shared.links.beat(now);
+        let is_stalled = self.disk_waits_since.is_some_and(|since| now >= since + stall_max);
+        if std::mem::replace(&mut self.shared.is_stalled, is_stalled) != is_stalled {
+            if is_stalled {
+                tracing::error!("the log of the groups hangs; other nodes may take over their leadership");
+            }
+            self.wake_all(Replica::leads, |_, _| ());
+        }
+        if std::mem::take(&mut self.has_log_changed) {
+            for key in self.shared.setup.log.pinning() {
+                self.wake(key, |replica, _| replica.compact());
+            }
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! What the driver does with messages of other nodes, and with pipes that begin or end.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use super::Driver;
+use crate::fleet::entry::{Key, Seat, Vote};
+use crate::fleet::links::{Arrival, Asked, Asker, PipeId};
+use crate::fleet::replica::Reception;
+use crate::fleet::wire::{Answer, Ask, Outcome, Request, Response, messages};
+use crate::types::member::NodeId;
+
+/// Snapshots that may arrive at once, for each one that a node may send at once.
+const RECEPTIONS_PER_SENDING: usize = 2;
+
+/// Leases after which a snapshot is given up whose next part does not arrive. Its sender may have lost its leadership.
+const RECEPTION_LEASES_MAX: u32 = 10;
+
+impl Driver {
+    pub(super) fn take_arrival(&mut self, arrival: Arrival) {
+        match arrival {
+            Arrival::Dialed(node, pipes) => {
+                let is_up = pipes.is_some();
+                self.shared.links.dialed(node, pipes);
+                if is_up {
+                    self.wake_all(|replica| replica.may_ask(node), |_, _| ());
+                }
+            }
+            Arrival::Accepted(node, lane, pipe) => {
+                let replaced = self.shared.links.accept(self.shared.now, node, lane, *pipe);
+                replaced.into_iter().for_each(|pipe| self.end_pipe(pipe));
+            }
+            // An earlier frame of this round has ended the pipe.
+            Arrival::Requests(pipe, _) if self.shared.links.heard(pipe).is_none() => {}
+            Arrival::Requests(pipe, frame) => match read(frame) {
+                Some(requests) => requests.into_iter().for_each(|request| self.take_request(pipe, request)),
+                None => self.end_pipe(pipe),
+            },
+            Arrival::Responses(node, frame) => match read(frame) {
+                Some(responses) => {
+                    responses.into_iter().for_each(|response| self.take_response(node, response))
+                }
+                None => self.end_link(node),
+            },
+        }
+    }
+
+    fn take_request(&mut self, pipe: PipeId, request: Request) {
+        match request {
+            Request::Beat => self.shared.links.hear_beat(self.shared.now, pipe),
+            Request::Unlist { to, from } => {
+                self.wake(to, |replica, _| {
+                    replica.is_listed_on(pipe, Some(from)).then(|| replica.lose_list())
+                });
+            }
+            Request::Ask { number, to, ask } => {
+                let asker = Asker { pipe, number };
+                match ask {
+                    _ if !self.replicas.contains_key(&to) => self.shared.answer(asker, Answer::Refused),
+                    Ask::Snapshot { vote, offset, bytes, is_last } => {
+                        self.take_part(asker, to, (vote, offset), &bytes, is_last);
+                    }
+                    ask => drop(self.wake(to, |replica, shared| replica.receive(shared, asker, ask))),
+                }
+            }
+        }
+    }
+
+    fn take_response(&mut self, node: NodeId, response: Response) {
+        let Some(link) = self.shared.links.to(node) else { return };
+        match response {
+            Response::Beat => link.beat_answered(),
+            Response::Unlist { to, from } => {
+                self.wake(to, |replica, _| replica.note_unlisted(Seat { node, since: from }));
+            }
+            Response::Answer { number, answer } => match link.answered(number, &mut self.shared.ready) {
+                Some(Asked::Raft { key, peer, request }) => {
+                    self.wake(key, |replica, shared| {
+                        replica.answered(shared, (peer, number), request, answer)
+                    });
+                }
+                Some(Asked::Call(caller)) => {
+                    // The caller may have given up.
+                    let _ = caller.send(match answer {
+                        Answer::Call(outcome) => outcome,
+                        Answer::Refused => Outcome::NotLeader(None),
+                        _ => Outcome::Lost,
+                    });
+                }
+                None => {}
+            },
+        }
+    }
+
+    /// Adds a part to the snapshot for a replica, if it continues what the same leader has sent on the same pipe.
+    fn take_part(&mut self, asker: Asker, key: Key, (vote, offset): (Vote, u64), part: &[u8], is_last: bool) {
+        let (pipe, heard) = (asker.pipe, self.shared.now);
+        let most = self.shared.setup.limits.snapshots.max(1).saturating_mul(RECEPTIONS_PER_SENDING);
+        let reception = match self.receptions.remove(&key) {
+            _ if offset == 0 && (is_last || self.receptions.len() < most) => {
+                Some(Reception { pipe, vote, bytes: Vec::new(), heard })
+            }
+            earlier => earlier.filter(|it| (it.pipe, it.vote, it.bytes.len() as u64) == (pipe, vote, offset)),
+        };
+        let Some(mut reception) = reception else { return self.shared.answer(asker, Answer::Refused) };
+        reception.bytes.extend_from_slice(part);
+        if is_last {
+            self.wake(key, |replica, shared| replica.offer(shared, asker, reception));
+        } else {
+            self.receptions.insert(key, Reception { heard, ..reception });
+            self.shared.answer(asker, Answer::Received);
+        }
+    }
+
+    /// Ends the links and pipes on which beats are missing, and the snapshots whose parts are.
+    pub(super) fn end_silent(&mut self, lease: Duration) {
+        let now = self.shared.now;
+        let (links, pipes) = self.shared.links.silent(now, lease);
+        links.into_iter().for_each(|node| self.end_link(node));
+        pipes.into_iter().for_each(|pipe| self.end_pipe(pipe));
+        self.receptions
+            .retain(|_, reception| now < reception.heard + lease.saturating_mul(RECEPTION_LEASES_MAX));
+    }
+
+    /// The replicas first hear the last beat, which they can only while the link exists. The same holds for a pipe.
+    fn end_link(&mut self, node: NodeId) {
+        if self.shared.links.to(node).is_some() {
+            self.wake_all(|replica| replica.may_ask(node), |replica, _| replica.lose_link(node));
+            self.shared.links.hang_up(node);
+        }
+    }
+
+    fn end_pipe(&mut self, pipe: PipeId) {
+        self.wake_all(|replica| replica.is_listed_on(pipe, None), |replica, _| replica.lose_list());
+        self.receptions.retain(|_, reception| reception.pipe != pipe);
+        self.shared.links.close(pipe);
+    }
+}
+
+/// The messages of a frame. `None` if the pipe has ended, or must end.
+fn read<T: DeserializeOwned>(frame: Option<Bytes>) -> Option<Vec<T>> {
+    let warn = |cause: &String| tracing::warn!(cause, "cannot read the messages of another node's groups");
+    messages(&frame?).inspect_err(warn).ok()
+}

@@ -1,0 +1,171 @@
+//! The handle of one group.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::{Arc, TryLockError};
+use std::time::Duration;
+
+use tokio::time::timeout_at;
+
+use super::client::{Client, Patience};
+use super::driver::Order;
+use super::error::GroupError;
+use super::machine::Machine;
+use super::types::{GroupId, GroupSnapshot, GroupStatus};
+use crate::state::application::State;
+use crate::state::command::Command;
+use crate::state::state_machine::StateMachine;
+
+/// One group of a [`Fleet`](super::Fleet), by its id. Cheap to clone; it keeps the node running, as the fleet's handle does.
+///
+/// Each call fails with [`GroupError::NotFound`] if there is no such group. A call may be dropped at any time; a command may then
+/// still be applied.
+pub struct Group<S> {
+    pub(super) client: Arc<Client>,
+    pub(super) id: GroupId,
+    pub(super) timeout: Duration,
+    pub(super) state: PhantomData<fn() -> S>,
+}
+
+impl<S: StateMachine> Group<S> {
+    /// The id of the group.
+    pub fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// Applies a command on every replica, once, and returns its response. This works on any node, also one without a replica.
+    ///
+    /// # Errors
+    ///
+    /// Unless the error [may have an effect](GroupError::may_have_effect), the command was not and will not be applied.
+    pub async fn propose(&self, command: S::Command) -> Result<S::Response, GroupError> {
+        let encoded = Command::of::<S>(&command, false).map_err(|cause| GroupError::Invalid { cause })?;
+        let frees_space = S::frees_space(&command);
+        drop(command);
+        let response = Box::pin(self.client.propose(self.id, encoded, frees_space, self.patience())).await?;
+        S::FORMAT.decode(&response).map_err(|cause| GroupError::NoResponse { cause })
+    }
+
+    /// Reads the state on this node, with all commands that were applied anywhere before this call. A quorum confirms the leader.
+    ///
+    /// `read` runs under a lock that keeps the group's next command waiting.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NotHere`] if this node has no replica; [`GroupError::NoLeader`] without a quorum.
+    pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
+        self.read_current(false, read).await
+    }
+
+    /// Like [`read`](Self::read), but the leader relies on its lease, and asks no quorum. This is as safe only while the clocks of
+    /// the nodes keep their pace within 5 %. That of a suspended machine may not.
+    ///
+    /// # Errors
+    ///
+    /// As for [`read`](Self::read).
+    pub async fn read_by_lease<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
+        self.read_current(true, read).await
+    }
+
+    /// Reads the state on this node as it is. It may lack any number of commands.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NotHere`] if this node has no replica.
+    pub async fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
+        let mut patience = self.patience();
+        let machine = self.client.read_stale(self.id, &mut patience).await?;
+        self.look(&machine, &patience, read).await
+    }
+
+    /// The state with all commands that were applied before this call, for a backup or for [another group](super::Fleet::create_from).
+    ///
+    /// # Errors
+    ///
+    /// As for [`read`](Self::read).
+    pub async fn snapshot(&self) -> Result<GroupSnapshot, GroupError> {
+        let mut patience = self.patience();
+        let machine = self.client.read(self.id, false, &mut patience).await?;
+        self.export(machine, &patience).await
+    }
+
+    /// The state on this node as it is, for a group that has lost its quorum.
+    ///
+    /// # Errors
+    ///
+    /// As for [`read_stale`](Self::read_stale).
+    pub async fn snapshot_stale(&self) -> Result<GroupSnapshot, GroupError> {
+        let mut patience = self.patience();
+        let machine = self.client.read_stale(self.id, &mut patience).await?;
+        self.export(machine, &patience).await
+    }
+
+    /// The status of the replica on this node.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NotHere`] if this node has none.
+    pub async fn status(&self) -> Result<GroupStatus, GroupError> {
+        let mut patience = self.patience();
+        loop {
+            let (_, key) = self.client.seat(self.id, &patience).await?;
+            match self.client.order(|caller| Order::GroupStatus(key, caller)).await {
+                Some(status) => return Ok(status),
+                None if patience.pause().await => {}
+                None => return Err(patience.timeout(self.id)),
+            }
+        }
+    }
+
+    fn patience(&self) -> Patience {
+        self.client.patience(self.timeout)
+    }
+
+    async fn read_current<T>(&self, by_lease: bool, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
+        let mut patience = self.patience();
+        let machine = Box::pin(self.client.read(self.id, by_lease, &mut patience)).await?;
+        self.look(&machine, &patience, read).await
+    }
+
+    /// Never blocks: readers of a slow state machine would otherwise occupy the threads that all groups need.
+    async fn look<T>(
+        &self,
+        machine: &Machine,
+        patience: &Patience,
+        read: impl FnOnce(&S) -> T,
+    ) -> Result<T, GroupError> {
+        let failed = |cause: &str| GroupError::Failed { group: self.id, cause: cause.to_owned() };
+        let state: &State<S> =
+            machine.typed.downcast_ref().ok_or_else(|| failed("its state has another type"))?;
+        loop {
+            let changed = machine.changed.notified();
+            match state.try_read() {
+                Ok(state) => return Ok(read(&state)),
+                Err(TryLockError::Poisoned(_)) => return Err(failed("the state machine panicked")),
+                Err(TryLockError::WouldBlock) => {}
+            }
+            timeout_at(patience.deadline, changed).await.map_err(|_| patience.timeout(self.id))?;
+        }
+    }
+
+    async fn export(&self, machine: Arc<Machine>, patience: &Patience) -> Result<GroupSnapshot, GroupError> {
+        self.look(&machine, patience, |_| ()).await?;
+        let exported = self.client.setup.site.blocking(move || machine.freeze()?.export());
+        let exported =
+            timeout_at(patience.deadline, exported).await.map_err(|_| patience.timeout(self.id))?;
+        let exported = exported.unwrap_or_else(|error| Err(error.to_string()));
+        exported.map_err(|cause| GroupError::Failed { group: self.id, cause })
+    }
+}
+
+impl<S> Clone for Group<S> {
+    fn clone(&self) -> Self {
+        Self { client: self.client.clone(), ..*self }
+    }
+}
+
+impl<S> fmt::Debug for Group<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Group").field("id", &self.id).finish_non_exhaustive()
+    }
+}

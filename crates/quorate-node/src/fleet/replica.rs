@@ -1,0 +1,314 @@
+//! One replica of a group: the protocol's value, and what waits for it. It has no task and no timer; the driver gives it turns.
+
+mod calls;
+mod list;
+mod messages;
+mod moves;
+mod open;
+mod snapshots;
+mod status;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::log::next_index;
+use quorate_core::message::{Transfer, WriteSeq};
+use quorate_core::work::{Born, Event, Write};
+use quorate_core::{Read, Time};
+use quorate_log::LogError;
+
+use self::list::{Listed, Peer};
+pub(super) use self::snapshots::Reception;
+use self::snapshots::Snapshots;
+use super::catalog::Plan;
+use super::entry::{Head, Key, Kind, LeaderId, LogId, Seat};
+use super::links::Asker;
+use super::machine::Machine;
+use super::shared::{APPEND_BYTES_MAX, Caller, Done, Reader, Shared, Synced};
+use super::types::GroupId;
+use super::wire::{Answer, Outcome};
+
+/// How long the first founder of a group waits before it campaigns, so that the others have created their replicas.
+const FOUNDING_DELAY: Duration = Duration::from_millis(10);
+
+/// How often it tries that before it leaves the election to the timers.
+const FOUNDING_ATTEMPTS: u8 = 4;
+
+pub(super) struct Replica {
+    pub(super) group: GroupId,
+    pub(super) generation: u64,
+    core: quorate_core::Replica<LeaderId>,
+    machine: Arc<Machine>,
+    /// `None` after a start, until the catalog has caught up.
+    plan: Option<Arc<Plan>>,
+    /// The revisions of the plans that the memberships in the log follow.
+    followed: Vec<(Option<LogId>, u64)>,
+    /// When a leader may next report to the catalog.
+    report_at: Time,
+    /// When a leader may next hand over because its disk is full.
+    escape_at: Time,
+
+    /// Entries for the next appends to the log.
+    unwritten: VecDeque<Bytes>,
+    /// Answers that wait for a write, in the order of their requests.
+    answers: VecDeque<(WriteSeq, Asker, Answer)>,
+    /// Since when a job has the state machine.
+    busy_since: Option<Time>,
+    snapshots: Snapshots,
+
+    /// On a leader: the other members.
+    peers: Vec<Peer>,
+    /// On a follower: the list on which its leader has the group.
+    listed: Option<Listed>,
+    /// The leadership that this replica takes over once it has the leader's log, and until when.
+    taking_over: Option<Box<(Transfer<LeaderId>, Time)>>,
+    /// When the first founder campaigns next, and how often it still does.
+    founding: Option<(Time, u8)>,
+    /// The time under which the driver keeps this replica among its deadlines.
+    pub(super) armed: Option<Time>,
+
+    /// On a leader: who waits for the entry at an index, and who for a quorum.
+    proposers: VecDeque<(u64, Caller)>,
+    reads: VecDeque<(Read<LeaderId>, Caller)>,
+    /// Who waits until the entries below an index are applied.
+    readers: Vec<(u64, Reader)>,
+
+    /// Why the driver must stop this replica.
+    pub(super) failure: Option<String>,
+}
+
+impl Replica {
+    pub(super) fn seat(&self) -> Seat {
+        *self.core.id()
+    }
+
+    pub(super) fn leads(&self) -> bool {
+        self.core.leading().is_some()
+    }
+
+    fn key(&self) -> Key {
+        self.core.id().since
+    }
+
+    /// Does something with this replica. Before, it learns of the beats since its last step. Afterwards, it leaves the lists on which
+    /// it must not stay, so that no later beat counts for it.
+    pub(super) fn step<T>(
+        &mut self,
+        shared: &mut Shared,
+        step: impl FnOnce(&mut Self, &mut Shared) -> T,
+    ) -> T {
+        self.hear_beats(shared);
+        let result = step(self, shared);
+        self.settle(shared);
+        result
+    }
+
+    /// Lets a founder campaign soon.
+    pub(super) fn found(&mut self, now: Time) {
+        self.founding = Some((now + FOUNDING_DELAY, FOUNDING_ATTEMPTS));
+    }
+
+    /// Does a limited amount of the work that is due. Returns when the replica needs its next turn, if nothing else happens.
+    pub(super) fn turn(&mut self, shared: &mut Shared) -> Option<Time> {
+        self.run_timers(shared);
+        self.follow_plan(shared);
+        self.settle(shared);
+        if let Err(error) = self.write(shared) {
+            self.fail(error.to_string());
+            return None;
+        }
+        while self.answers.front().is_some_and(|(after, ..)| *after <= self.core.flushed_seq())
+            && let Some((_, asker, answer)) = self.answers.pop_front()
+        {
+            shared.answer(asker, answer);
+        }
+        self.send(shared);
+        self.serve_reads(shared);
+        self.work(shared);
+        // A log that was read for a peer can be purged now.
+        if self.core.ready().write {
+            shared.ready.push(self.key());
+        }
+        let deadline = if self.is_resting(shared) { None } else { self.core.deadline() };
+        // A leader without peers has no deadline of its own.
+        let report =
+            (self.leads() && self.has_business() && self.report_at > shared.now).then_some(self.report_at);
+        [deadline, report, self.founding.map(|(at, _)| at)].into_iter().flatten().min()
+    }
+
+    fn run_timers(&mut self, shared: &mut Shared) {
+        let (now, site) = (shared.now, &shared.setup.site);
+        if let Some((at, attempts)) = self.founding {
+            if self.core.vote().leader_id.term > 0 || attempts == 0 {
+                self.founding = None;
+            } else if now >= at {
+                self.founding = Some((now + self.core.options().heartbeat_interval, attempts - 1));
+                self.core.elect(now, site.random(), true);
+            }
+        }
+        if let Some(taking_over) = self.taking_over.take().filter(|taking_over| now < taking_over.1) {
+            match self.core.transfer_outcome(&taking_over.0) {
+                None => self.taking_over = Some(taking_over),
+                Some(Ok(())) => self.core.take_over(now, site.random()),
+                Some(Err(_)) => {}
+            }
+        }
+        // A listed follower learns from the driver when the beats end.
+        if self.listed.is_none() && self.core.deadline().is_some_and(|deadline| deadline <= now) {
+            self.core.timeout(now, site.random());
+            // Until here, the next entries would have told the followers.
+            self.core.pass_commit_on();
+            self.peers.iter_mut().for_each(|peer| peer.is_paused = false);
+        }
+        if self.core.leading().is_none() {
+            self.core.pass_commit_on();
+        }
+    }
+
+    /// Handles the effects of a step.
+    fn settle(&mut self, shared: &mut Shared) {
+        for born in self.core.take_born() {
+            match born {
+                Born::Blank(id) => self.unwritten.push_back(Head { id, kind: Kind::Blank }.entry(&[])),
+                Born::Membership(id, _) => self.fail(format!("entry {id} is a membership without a plan")),
+            }
+        }
+        for event in self.core.take_events() {
+            self.handle(shared, &event);
+        }
+        let broken = if cfg!(debug_assertions) { self.core.check().err() } else { self.core.broken() };
+        if let Some(broken) = broken {
+            self.fail(broken.to_string());
+        }
+        self.tend_lists(shared);
+    }
+
+    fn handle(&mut self, shared: &mut Shared, event: &Event<LeaderId>) {
+        // Thousands of groups elect at once, so only faults are logged by default.
+        tracing::debug!(group = self.group, seat = %self.seat(), ?event);
+        match event {
+            Event::Campaign { pre: false, .. } => shared.counters.elections += 1,
+            Event::Leading(_) => self.set_preference(),
+            Event::SteppedDown(_) => {
+                self.set_preference();
+                self.end_leadership(shared);
+            }
+            Event::Reverted { peer, .. } => {
+                tracing::error!(group = self.group, %peer, "a peer lost acknowledged entries; resending them");
+            }
+            Event::Contradiction(index) => {
+                self.fail(format!(
+                    "the leader has another entry at index {index} than the one committed here"
+                ));
+            }
+            _ => {}
+        }
+    }
+
+    fn end_leadership(&mut self, shared: &mut Shared) {
+        std::mem::take(&mut self.peers).iter_mut().for_each(|peer| peer.unlist(shared, self.key()));
+        // The callers try again at the next leader, which applies their commands once.
+        std::mem::take(&mut self.proposers).into_iter().for_each(|(_, it)| shared.tell(it, Outcome::Lost));
+        std::mem::take(&mut self.reads)
+            .into_iter()
+            .for_each(|(_, it)| shared.tell(it, Outcome::NotLeader(None)));
+    }
+
+    fn fail(&mut self, cause: String) {
+        self.failure.get_or_insert(cause);
+    }
+
+    /// Ends a replica that has failed or is removed, and tells all that wait for it.
+    pub(super) fn end(mut self: Box<Self>, shared: &mut Shared) {
+        self.end_leadership(shared);
+        self.leave_list(shared);
+        let askers = self.answers.iter().map(|(_, asker, _)| *asker);
+        askers.chain(self.snapshots.sender).for_each(|asker| shared.answer(asker, Answer::Refused));
+    }
+
+    /// Stages the writes for the log. They are readable at once.
+    fn write(&mut self, shared: &mut Shared) -> Result<(), LogError> {
+        let (key, log) = (self.key(), &shared.setup.log);
+        while let Some(write) = self.core.next_write() {
+            let (seq, position) = match write {
+                Write::Vote { seq, vote } => {
+                    (seq, log.save_vote(key, &super::entry::extend(Vec::new(), &vote))?)
+                }
+                Write::Append { seq, first, last } => {
+                    let count = usize::try_from(last.index - first + 1).unwrap_or(usize::MAX);
+                    let entries: Vec<_> = self.unwritten.drain(..count.min(self.unwritten.len())).collect();
+                    (seq, log.append(key, first, &entries)?)
+                }
+                Write::Truncate { seq, after } => (seq, log.truncate(key, next_index(after.as_ref()))?),
+                Write::Purge { upto } => {
+                    log.purge(key, upto.index, &super::entry::extend(Vec::new(), &upto))?;
+                    self.core.purge_finished(&upto);
+                    continue;
+                }
+                Write::Committed { commit } => {
+                    log.save_committed(key, commit.index)?;
+                    self.core.commit_saved(commit);
+                    continue;
+                }
+            };
+            self.core.written(seq);
+            shared.unsynced.push_back((position, key, Synced::Write(seq)));
+        }
+        self.unwritten.shrink_to(4);
+        Ok(())
+    }
+
+    pub(super) fn flushed(&mut self, now: Time, seq: WriteSeq) {
+        self.core.flushed(now, seq);
+    }
+
+    /// Gives the state machine its next job, if it has none.
+    fn work(&mut self, shared: &mut Shared) {
+        if self.busy_since.is_some() {
+            return;
+        }
+        if self.install(shared) || self.freeze(shared) {
+            self.busy_since = Some(shared.now);
+        } else if let Some(apply) = self.core.next_apply() {
+            self.busy_since = Some(shared.now);
+            let (key, log, machine) = (self.key(), shared.setup.log.clone(), self.machine.clone());
+            shared.run(key, move || {
+                let (mut next, end, mut outcomes) = (apply.first, apply.last.index + 1, Vec::new());
+                while next < end {
+                    let entries =
+                        log.read(key, next..end, APPEND_BYTES_MAX).map_err(|error| error.to_string())?;
+                    if entries.is_empty() {
+                        return Err(format!("the log lacks the committed entry {next}"));
+                    }
+                    machine.apply(&entries, &mut outcomes)?;
+                    next += entries.len() as u64;
+                }
+                Ok(Done::Applied { last: apply.last, outcomes })
+            });
+        }
+    }
+
+    /// Takes the result of a job.
+    pub(super) fn finish(&mut self, shared: &mut Shared, done: Done) {
+        match done {
+            Done::Applied { last, outcomes } => {
+                self.busy_since = None;
+                self.core.applied_to(last);
+                if self.snapshots.bytes > shared.setup.limits.group_bytes && !outcomes.is_empty() {
+                    // These commands may have brought the state below its quota.
+                    self.compact();
+                }
+                self.tell_proposers(shared, outcomes);
+            }
+            Done::Read { peer, append, entries } => self.send_entries(shared, peer, &append, entries),
+            Done::Frozen(frozen, place) => self.build(shared, *frozen, place),
+            Done::Built(built) => self.built(shared, built),
+            Done::Loaded { peer, sending } => self.send_part(shared, peer, sending),
+            Done::Installed(bytes) => self.installed(shared, bytes),
+            Done::Failed(cause) => self.fail(cause),
+            Done::Nothing => {}
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! What callers want of a replica: commands and reads on the leader, and the state on any.
+
+use bytes::Bytes;
+use quorate_core::Refusal;
+use quorate_core::log::next_index;
+
+use super::Replica;
+use crate::fleet::entry::{Head, Kind, LeaderId};
+use crate::fleet::shared::{Caller, Reader, Shared};
+use crate::fleet::wire::{Call, Outcome};
+
+/// Maximum entries of a group that are not applied, and maximum reads that wait for its quorum.
+pub(super) const WAITING_MAX: u64 = 8192;
+
+/// Maximum bytes that wait for the disk before leaders accept no more commands.
+const QUEUED_BYTES_MAX: u64 = 64 << 20;
+
+/// Election timeouts between two handovers of a leader whose disk is full.
+const ESCAPE_TIMEOUTS: u32 = 4;
+
+impl Replica {
+    pub(in crate::fleet) fn call(&mut self, shared: &mut Shared, call: Call, caller: Caller) {
+        match call {
+            Call::Propose { proposal, frees_space } => match self.refusal(shared, frees_space) {
+                Some(refusal) => shared.tell(caller, refusal),
+                None => self.propose(shared, Kind::Command { frees_space }, &proposal, caller),
+            },
+            Call::Seal => self.propose(shared, Kind::Seal, &Bytes::new(), caller),
+            Call::ReadIndex { by_lease } => self.read(shared, by_lease, caller),
+        }
+    }
+
+    /// Why this replica accepts no command now.
+    fn refusal(&mut self, shared: &Shared, frees_space: bool) -> Option<Outcome> {
+        if let Some(refusal) = self.core.refusal(shared.now) {
+            return Some(outcome_of(&refusal));
+        }
+        let (log, max) = (&shared.setup.log, shared.setup.limits.group_bytes);
+        let (bytes, in_log) = (self.snapshots.bytes, log.bytes_of(self.key()));
+        // Only a snapshot tells the size of the state. Close to the quota, not each command causes one.
+        if bytes > max || bytes.saturating_add(in_log) > max && in_log > max / 16 {
+            self.compact();
+        }
+        let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));
+        if shared.is_stalled {
+            Some(Outcome::NotLeader(None))
+        } else if unapplied >= WAITING_MAX || log.queued_bytes() >= QUEUED_BYTES_MAX {
+            Some(Outcome::Busy)
+        } else if frees_space {
+            None
+        } else if bytes > max {
+            Some(Outcome::OverQuota { bytes, max })
+        } else {
+            (!log.has_space()).then(|| self.escape(shared))
+        }
+    }
+
+    /// Lets another voter lead, whose disk may have space. If that one hands back, none has.
+    fn escape(&mut self, shared: &Shared) -> Outcome {
+        if shared.now < self.escape_at || !self.hand_over(shared) {
+            return Outcome::NoSpace;
+        }
+        self.escape_at =
+            shared.now + self.core.options().election_timeout_max.saturating_mul(ESCAPE_TIMEOUTS);
+        Outcome::NotLeader(None)
+    }
+
+    fn propose(&mut self, shared: &mut Shared, kind: Kind, proposal: &[u8], caller: Caller) {
+        match self.core.propose(shared.now, 1) {
+            Ok(id) => {
+                shared.counters.proposals += 1;
+                self.unwritten.push_back(Head { id, kind }.entry(proposal));
+                self.proposers.push_back((id.index, caller));
+            }
+            Err(refusal) => shared.tell(caller, outcome_of(&refusal)),
+        }
+    }
+
+    /// Passes on the outcomes of applied entries. Whoever waits for an index proposed that entry: a step down sends all away.
+    pub(super) fn tell_proposers(&mut self, shared: &mut Shared, outcomes: Vec<(u64, Outcome)>) {
+        for (index, outcome) in outcomes {
+            if self.proposers.front().is_some_and(|(awaited, _)| *awaited == index)
+                && let Some((_, caller)) = self.proposers.pop_front()
+            {
+                shared.tell(caller, outcome);
+            }
+        }
+        if self.proposers.is_empty() {
+            self.proposers.shrink_to(4);
+        }
+    }
+
+    fn read(&mut self, shared: &mut Shared, by_lease: bool, caller: Caller) {
+        match self.core.read() {
+            Err(refusal) => shared.tell(caller, outcome_of(&refusal)),
+            Ok(read) if by_lease && self.core.read_leased(shared.now, None) => {
+                self.core.pass_commit_on();
+                shared.tell(caller, Outcome::Index(read.log_id.index));
+            }
+            Ok(_) if self.reads.len() as u64 >= WAITING_MAX => shared.tell(caller, Outcome::Busy),
+            Ok(read) => {
+                // A reader on a follower waits until that knows of the commit.
+                self.core.pass_commit_on();
+                self.core.heartbeat_now();
+                self.reads.push_back((read, caller));
+            }
+        }
+    }
+
+    /// Gives the state to a reader once the entries below `end` are applied.
+    pub(in crate::fleet) fn add_reader(&mut self, end: u64, reader: Reader) {
+        if self.readers.len() == self.readers.capacity() {
+            self.readers.retain(|(_, reader)| !reader.is_closed());
+        }
+        self.readers.push((end, reader));
+    }
+
+    pub(super) fn serve_reads(&mut self, shared: &mut Shared) {
+        while let Some((read, _)) = self.reads.front() {
+            let outcome = match self.core.read_confirmed(read) {
+                Some(true) => Outcome::Index(read.log_id.index),
+                Some(false) if self.core.lease_is_valid(shared.now) => break,
+                _ => Outcome::NotLeader(None),
+            };
+            if let Some((_, caller)) = self.reads.pop_front() {
+                shared.tell(caller, outcome);
+            }
+        }
+        let applied = next_index(self.core.applied());
+        for (_, reader) in self.readers.extract_if(.., |(end, _)| *end <= applied) {
+            // The reader may have given up.
+            let _ = reader.send(Ok(self.machine.clone()));
+        }
+    }
+}
+
+fn outcome_of(refusal: &Refusal<LeaderId>) -> Outcome {
+    match refusal {
+        Refusal::NotLeader(leader) => Outcome::NotLeader(leader.map(|seat| seat.node)),
+        Refusal::Transferring(to) => Outcome::NotLeader(Some(to.node)),
+        Refusal::LeaseExpired => Outcome::NotLeader(None),
+        Refusal::LogFull => Outcome::NoSpace,
+    }
+}

@@ -1,0 +1,201 @@
+//! One heartbeat for all groups of a pair of nodes.
+//!
+//! A follower that acknowledges a heartbeat puts its group on the list of that pipe. From then on, each beat on the pipe repeats the
+//! heartbeat, and each response to a beat repeats the acknowledgement. The protocol does not know of this: a group hears its leader as
+//! often as before, and never sleeps. A replica looks at the time of the last beat before each step, so a beat costs the same for any
+//! number of groups.
+//!
+//! The list is nothing but a mark at each end of the group. Changes travel in order with the beats. These rules keep leases honest:
+//!
+//! 1. A follower hears all beats that it has acknowledged before it handles anything else.
+//! 2. A follower leaves the list in the step in which its vote changes. So the leader learns that before the next response to a beat.
+//! 3. A leader counts a beat from the time at which it was sent, and only for a follower that is listed for this leadership.
+//! 4. A beat confirms no read that arrived after the heartbeat that it repeats.
+//!
+//! These let the others elect a new leader:
+//!
+//! 5. A leader leaves the list when it would send no heartbeat: it steps down, hands over, falls silent, fails, or its disk hangs.
+//! 6. The list ends with its pipe, and a pipe ends when beats are missing for a lease. That is before any election is due.
+
+use quorate_core::Time;
+use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
+use quorate_core::quorum::Quorum;
+
+use super::Replica;
+use crate::fleet::entry::{Key, Seat, Vote};
+use crate::fleet::links::PipeId;
+use crate::fleet::shared::Shared;
+use crate::fleet::wire::Response;
+use crate::types::member::NodeId;
+
+/// Another member, as its leader sees it.
+pub(super) struct Peer {
+    pub(super) seat: Seat,
+    /// The number of the first heartbeat that may have put the group on the list.
+    pub(super) offered: Option<u64>,
+    /// The heartbeat that beats repeat, with the time of the last one that was acknowledged.
+    listed: Option<Ticket>,
+    /// The peer has refused entries. It gets none until the next heartbeat is due.
+    pub(super) is_paused: bool,
+}
+
+/// A follower's place on a list.
+pub(super) struct Listed {
+    pipe: PipeId,
+    vote: Vote,
+    /// The last beat that the replica has heard.
+    heard: Time,
+}
+
+impl Peer {
+    pub(super) fn is_listed(&self) -> bool {
+        self.listed.is_some()
+    }
+
+    /// Takes the group of the leader `key` off the list.
+    pub(super) fn unlist(&mut self, shared: &mut Shared, key: Key) {
+        self.listed = None;
+        if self.offered.take().is_some() {
+            shared.links.unlist(self.seat, key);
+        }
+    }
+}
+
+impl Replica {
+    /// Lets the protocol hear the last beat, or the last response to one. Rules 1, 3 and 4.
+    pub(super) fn hear_beats(&mut self, shared: &mut Shared) {
+        if let Some(listed) = &mut self.listed
+            && let Some(heard) = shared.links.heard(listed.pipe).filter(|heard| *heard > listed.heard)
+        {
+            listed.heard = heard;
+            let (entries, memberships) = (EntryIds::empty(0), Vec::new());
+            self.core
+                .append(heard, &Append { vote: listed.vote, prev: None, entries, memberships, commit: None });
+        }
+        for peer in &mut self.peers {
+            if let Some(ticket) = &mut peer.listed
+                && let Some(link) = shared.links.to(peer.seat.node)
+                && link.acked > ticket.sent()
+            {
+                *ticket = ticket.repeated_at(link.acked);
+                self.core.heartbeat_answer(shared.now, &peer.seat, ticket, Some(&AppendReply::Success(None)));
+            }
+        }
+    }
+
+    /// Leaves the lists on which this replica must not stay. Rules 2 and 5.
+    pub(super) fn tend_lists(&mut self, shared: &mut Shared) {
+        if self.listed.as_ref().is_some_and(|listed| listed.vote != *self.core.vote()) {
+            self.leave_list(shared);
+        }
+        let (key, sends_heartbeats) = (self.key(), self.sends_heartbeats(shared));
+        let Some(leader) = self.core.leading() else { return };
+        self.peers.retain_mut(|peer| {
+            let is_member = leader.peers().any(|(seat, _)| *seat == peer.seat);
+            if !is_member || !sends_heartbeats {
+                peer.unlist(shared, key);
+            }
+            is_member
+        });
+        for (&seat, _) in leader.peers() {
+            if self.peer_at(seat).is_none() {
+                self.peers.push(Peer { seat, offered: None, listed: None, is_paused: false });
+            }
+        }
+    }
+
+    pub(super) fn sends_heartbeats(&self, shared: &Shared) -> bool {
+        let leader = self.core.leading().filter(|_| !shared.is_stalled);
+        leader.is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
+    }
+
+    /// Whether the beats and the state of the links tell this replica all that its timer would.
+    pub(super) fn is_resting(&self, shared: &mut Shared) -> bool {
+        if self.core.leading().is_none() {
+            return self.listed.is_some();
+        }
+        let is_listed = |seat: &Seat| self.peers.iter().any(|peer| peer.seat == *seat && peer.is_listed());
+        let members = &self.core.effective_membership().membership;
+        let preferred = self.plan.as_ref().and_then(|plan| plan.seat(plan.placement.preferred?));
+        // A link that comes up gives all its groups a turn.
+        let mut needs_no_heartbeat =
+            |peer: &Peer| peer.is_listed() || shared.links.to(peer.seat.node).is_none();
+        self.peers.iter().all(|peer| !peer.is_paused && needs_no_heartbeat(peer))
+            && members.is_quorum(Quorum::Write, |seat| seat == self.core.id() || is_listed(seat))
+            && self.sends_heartbeats(shared)
+            && !preferred.is_some_and(|seat| is_listed(&seat))
+            && !self.has_business()
+            && !self.core.has_commit_to_pass_on()
+            && self.reads.is_empty()
+    }
+
+    // --- The leader's end.
+
+    fn peer_at(&self, seat: Seat) -> Option<usize> {
+        self.peers.iter().position(|peer| peer.seat == seat)
+    }
+
+    pub(super) fn peer(&mut self, seat: Seat) -> Option<&mut Peer> {
+        self.peers.iter_mut().find(|peer| peer.seat == seat)
+    }
+
+    /// The heartbeat with this number has put the group on the list, unless this leader has taken it off since.
+    pub(super) fn note_listed(&mut self, seat: Seat, number: u64, ticket: Ticket) {
+        if let Some(peer) = self.peer(seat).filter(|peer| peer.offered.is_some_and(|first| first <= number)) {
+            peer.listed = Some(ticket);
+        }
+    }
+
+    pub(in crate::fleet) fn note_unlisted(&mut self, seat: Seat) {
+        if let Some(peer) = self.peer(seat) {
+            peer.listed = None;
+        }
+    }
+
+    /// The link to a node ends, and with it the list and all requests in flight. Rule 6.
+    pub(in crate::fleet) fn lose_link(&mut self, node: NodeId) {
+        for peer in self.peers.iter_mut().filter(|peer| peer.seat.node == node) {
+            (peer.offered, peer.listed) = (None, None);
+            self.core.stream_lost(&peer.seat, self.core.peer_ready(&peer.seat).session);
+            self.core.heartbeats_lost(&peer.seat, true);
+        }
+    }
+
+    /// Whether this replica may have requests for a node.
+    pub(in crate::fleet) fn may_ask(&self, node: NodeId) -> bool {
+        let members = &self.core.effective_membership().membership;
+        let mut seats = members.configs().iter().flatten().chain(members.learners());
+        self.listed.is_none() && seats.any(|seat| seat.node == node)
+    }
+
+    // --- The follower's end.
+
+    /// Joins the list of the pipe on which a heartbeat of the current leader has just arrived.
+    pub(super) fn join_list(&mut self, shared: &mut Shared, pipe: PipeId) {
+        let vote = *self.core.vote();
+        if self.listed.as_ref().is_some_and(|listed| (listed.pipe, listed.vote) != (pipe, vote)) {
+            self.leave_list(shared);
+        }
+        self.listed = Some(Listed { pipe, vote, heard: shared.now });
+    }
+
+    pub(super) fn leave_list(&mut self, shared: &mut Shared) {
+        if let Some(Listed { pipe, vote, .. }) = self.listed.take() {
+            shared
+                .links
+                .respond(pipe, &Response::Unlist { to: vote.leader_id.node_id.since, from: self.key() });
+        }
+    }
+
+    /// Whether this follower is on the list of a pipe, and if `leader` is given, for that one.
+    pub(in crate::fleet) fn is_listed_on(&self, pipe: PipeId, leader: Option<Key>) -> bool {
+        self.listed.as_ref().is_some_and(|listed| {
+            listed.pipe == pipe && leader.is_none_or(|key| key == listed.vote.leader_id.node_id.since)
+        })
+    }
+
+    /// The leader has taken the group off the list, or the pipe ends.
+    pub(in crate::fleet) fn lose_list(&mut self) {
+        self.listed = None;
+    }
+}

@@ -1,0 +1,278 @@
+//! The requests of the protocol: those that a replica sends, their answers, and those that it receives.
+
+use bytes::Bytes;
+use quorate_core::log::next_index;
+use quorate_core::message::{
+    Append, AppendReply, EntryIds, Reply, Ticket, Transfer, VoteReply, VoteRequest, WriteSeq,
+};
+use quorate_core::work::{self, SendAppend};
+
+use super::Replica;
+use crate::fleet::entry::{Head, Kind, LeaderId, LogId, Placed, Seat, Vote};
+use crate::fleet::links::{Asked, Asker, Sent};
+use crate::fleet::shared::{APPEND_BYTES_MAX, Caller, Done, Shared};
+use crate::fleet::wire::{Answer, Ask};
+
+/// Answers that may wait for the disk before further heartbeats and vote requests are refused. The leader's window limits the others.
+const ANSWERS_WAITING_MAX: usize = 64;
+
+impl Replica {
+    // --- Sending.
+
+    /// Sends the requests that are ready, and of the entries one request for each peer.
+    pub(super) fn send(&mut self, shared: &mut Shared) {
+        if self.core.leading().is_none() && self.listed.is_none() {
+            let members = self.core.effective_membership().membership.clone();
+            for &voter in members.configs().iter().flatten() {
+                if voter != self.seat() && shared.links.to(voter.node).is_some() {
+                    self.send_ask(shared, voter);
+                }
+            }
+        }
+        for at in 0..self.peers.len() {
+            let Some((peer, is_paused)) = self.peers.get(at).map(|peer| (peer.seat, peer.is_paused)) else {
+                break;
+            };
+            if shared.is_stalled || shared.links.to(peer.node).is_none() {
+                continue;
+            }
+            let ready = self.core.peer_ready(&peer);
+            if ready.ask {
+                self.send_ask(shared, peer);
+            }
+            if ready.heartbeat {
+                self.send_heartbeat(shared, peer);
+            }
+            if ready.append && !is_paused {
+                self.send_append(shared, peer);
+            }
+            if !is_paused && self.core.peer_ready(&peer).snapshot {
+                self.send_snapshot(shared, peer);
+            }
+        }
+    }
+
+    pub(super) fn ask(&self, shared: &mut Shared, peer: Seat, ask: Ask, request: Sent) -> Option<u64> {
+        shared.links.ask(peer, ask, Asked::Raft { key: self.key(), peer, request })
+    }
+
+    fn send_ask(&mut self, shared: &mut Shared, peer: Seat) {
+        let (request, is_pre_vote) = match self.core.next_ask(&peer) {
+            None => return,
+            Some(work::Ask::PreVote(request)) => (request, true),
+            Some(work::Ask::Vote(request)) => (request, false),
+            Some(work::Ask::Transfer(Transfer { from, to, last })) => {
+                self.ask(shared, peer, Ask::Transfer { from, to, last }, Sent::Transfer);
+                return;
+            }
+        };
+        let VoteRequest { vote, last, transfer: is_transfer } = request;
+        self.ask(
+            shared,
+            peer,
+            Ask::Vote { vote, last, is_pre_vote, is_transfer },
+            Sent::Vote { vote, is_pre_vote },
+        );
+    }
+
+    fn send_heartbeat(&mut self, shared: &mut Shared, seat: Seat) {
+        let Some(heartbeat) = self.core.next_heartbeat(shared.now, &seat) else { return };
+        if self.reads.is_empty() && self.peer(seat).is_some_and(|peer| peer.is_listed()) {
+            self.core.heartbeats_lost(&seat, false);
+            return;
+        }
+        shared.counters.heartbeats += 1;
+        let ask = Ask::Heartbeat { vote: heartbeat.vote, prev: heartbeat.prev, commit: heartbeat.commit };
+        let number = self.ask(shared, seat, ask, Sent::Heartbeat(heartbeat.ticket));
+        if let Some(peer) = self.peer(seat) {
+            peer.offered = peer.offered.or(number);
+        }
+    }
+
+    fn send_append(&mut self, shared: &mut Shared, peer: Seat) {
+        let key = self.key();
+        if !shared.links.to(peer.node).is_some_and(|link| link.has_room_for(key)) {
+            return;
+        }
+        let Some(append) = self.core.next_append(shared.now, &peer) else { return };
+        let (range, log) = (append.first..append.end, &shared.setup.log);
+        let read = if range.is_empty() {
+            Ok(Some(Vec::new()))
+        } else {
+            log.read_memory(key, range.clone(), APPEND_BYTES_MAX)
+        };
+        match read {
+            Ok(Some(entries)) => self.send_entries(shared, peer, &append, entries),
+            Ok(None) => {
+                let (log, append) = (log.clone(), Box::new(append));
+                shared.run(key, move || {
+                    let entries =
+                        log.read(key, range, APPEND_BYTES_MAX).map_err(|error| error.to_string())?;
+                    Ok(Done::Read { peer, append, entries })
+                });
+            }
+            Err(error) => self.fail(error.to_string()),
+        }
+    }
+
+    pub(super) fn send_entries(
+        &mut self,
+        shared: &mut Shared,
+        peer: Seat,
+        append: &SendAppend<LeaderId>,
+        entries: Vec<Bytes>,
+    ) {
+        let SendAppend { ticket, vote, prev, first, commit, .. } = *append;
+        let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
+        if !self.core.sent(&peer, &ticket, first + entries.len() as u64, bytes) {
+            return;
+        }
+        self.ask(
+            shared,
+            peer,
+            Ask::Append { vote, prev, commit, entries },
+            Sent::Append { ticket, prev, bytes },
+        );
+        if self.core.peer_ready(&peer).append {
+            shared.ready.push(self.key());
+        }
+    }
+
+    /// Takes the answer to the request with this number.
+    pub(in crate::fleet) fn answered(
+        &mut self,
+        shared: &mut Shared,
+        (peer, number): (Seat, u64),
+        request: Sent,
+        answer: Answer,
+    ) {
+        let now = shared.now;
+        match (request, answer) {
+            (Sent::Vote { vote: asked, is_pre_vote }, Answer::Vote { vote, is_granted, last }) => {
+                let reply = VoteReply { vote, granted: is_granted, last };
+                if is_pre_vote {
+                    self.core.pre_vote_answer(now, shared.setup.site.random(), &peer, &asked, &reply);
+                } else {
+                    self.core.vote_answer(now, &peer, &asked, &reply);
+                }
+            }
+            (Sent::Vote { .. } | Sent::Transfer, _) => {}
+            (Sent::Heartbeat(ticket), answer) => {
+                if answer == Answer::Listed {
+                    self.note_listed(peer, number, ticket);
+                }
+                self.core.heartbeat_answer(now, &peer, &ticket, answer.into_append_reply().as_ref());
+            }
+            (Sent::Append { ticket, prev, .. }, answer) => match answer.into_append_reply() {
+                Some(reply) => self.core.append_answer(now, &peer, &ticket, prev.as_ref(), &reply),
+                None => self.pause(peer, &ticket),
+            },
+            (Sent::Snapshot(sending), answer) => self.part_answered(shared, peer, sending, &answer),
+        }
+    }
+
+    /// Gives up the requests in flight to a peer, and waits before the next one.
+    pub(super) fn pause(&mut self, seat: Seat, ticket: &Ticket) {
+        self.core.peer_lost(&seat, ticket);
+        if let Some(peer) = self.peer(seat) {
+            peer.is_paused = true;
+        }
+    }
+
+    // --- Receiving.
+
+    /// Handles a request of another node. The driver collects the parts of snapshots.
+    pub(in crate::fleet) fn receive(&mut self, shared: &mut Shared, asker: Asker, ask: Ask) {
+        let now = shared.now;
+        match ask {
+            Ask::Vote { vote, last, is_pre_vote, is_transfer } => {
+                let request = VoteRequest { vote, last, transfer: is_transfer };
+                let Reply { message: VoteReply { vote, granted, last }, after } = match is_pre_vote {
+                    true => Reply { message: self.core.pre_vote(now, &request), after: 0 },
+                    false => self.core.vote_request(now, &request),
+                };
+                self.answer_after(shared, after, asker, Answer::Vote { vote, is_granted: granted, last });
+            }
+            Ask::Transfer { from, to, last } => {
+                let transfer = Transfer { from, to, last };
+                self.core.transfer_request(&transfer);
+                if to == self.seat() && !shared.is_leaving {
+                    self.taking_over =
+                        Some(Box::new((transfer, now + self.core.options().election_timeout_min)));
+                }
+                shared.answer(asker, Answer::Received);
+            }
+            Ask::Heartbeat { vote, prev, commit } => {
+                let (entries, memberships) = (EntryIds::empty(next_index(prev.as_ref())), Vec::new());
+                let reply = self.core.append(now, &Append { vote, prev, entries, memberships, commit }).reply;
+                if matches!(reply.message, AppendReply::Success(_)) && reply.after <= self.core.flushed_seq()
+                {
+                    self.join_list(shared, asker.pipe);
+                    shared.answer(asker, Answer::Listed);
+                } else {
+                    self.answer_after(shared, reply.after, asker, reply.message.into());
+                }
+            }
+            Ask::Append { vote, prev, commit, entries } => {
+                match self.append(shared, vote, prev, commit, entries) {
+                    // The leader matches answers to its requests by their order.
+                    Some(reply) => self.answers.push_back((reply.after, asker, reply.message.into())),
+                    None => shared.answer(asker, Answer::Refused),
+                }
+            }
+            Ask::Snapshot { .. } => shared.answer(asker, Answer::Refused),
+            Ask::Call(call) => self.call(shared, call, Caller::There(asker)),
+        }
+    }
+
+    /// Answers once a write is durable.
+    pub(super) fn answer_after(
+        &mut self,
+        shared: &mut Shared,
+        after: WriteSeq,
+        asker: Asker,
+        answer: Answer,
+    ) {
+        if after <= self.core.flushed_seq() {
+            shared.answer(asker, answer);
+        } else if self.answers.len() < ANSWERS_WAITING_MAX {
+            self.answers.push_back((after, asker, answer));
+        } else {
+            shared.answer(asker, Answer::Refused);
+        }
+    }
+
+    /// Takes a leader's entries. `None` if they cannot be read, or if there is no space for them.
+    fn append(
+        &mut self,
+        shared: &Shared,
+        vote: Vote,
+        prev: Option<LogId>,
+        commit: Option<LogId>,
+        entries: Vec<Bytes>,
+    ) -> Option<Reply<AppendReply<LeaderId>>> {
+        let first = next_index(prev.as_ref());
+        let (mut ids, mut memberships, mut followed) = (EntryIds::empty(first), Vec::new(), Vec::new());
+        let mut needs_space = false;
+        for entry in &entries {
+            let (Head { id, kind }, _) = Head::of(entry).ok()?;
+            ids.push(id).ok()?;
+            needs_space |= kind == Kind::Command { frees_space: false };
+            if let Kind::Members(members) = kind {
+                memberships.push(Placed::new(Some(id), members.membership()));
+                followed.push((Some(id), members.plan));
+            }
+        }
+        if needs_space && !shared.setup.log.has_space() {
+            return None;
+        }
+        let appended =
+            self.core.append(shared.now, &Append { vote, prev, entries: ids, memberships, commit });
+        if let Some(new_from) = appended.new_from {
+            let known = usize::try_from(new_from.saturating_sub(first)).unwrap_or(usize::MAX);
+            self.unwritten.extend(entries.into_iter().skip(known));
+            followed.into_iter().for_each(|(id, plan)| self.note_followed(id, plan));
+        }
+        Some(appended.reply)
+    }
+}

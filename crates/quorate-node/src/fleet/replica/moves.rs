@@ -1,0 +1,144 @@
+//! A leader brings its group to the placement in the catalog, and tells the catalog when that is committed.
+//!
+//! New members first catch up as learners. Then the voters change through a joint configuration. The catalog deletes the replicas that
+//! have left only after the report, so a move can be interrupted anywhere, or be replaced by another one.
+//!
+//! Each membership names the revision of the plan that it follows, and a leader whose catalog is older changes nothing. Otherwise it
+//! could go back to an earlier placement, whose replicas are deleted.
+
+use std::sync::Arc;
+
+use quorate_core::log::next_index;
+use quorate_core::{Mode, Standing};
+
+use super::Replica;
+use crate::fleet::catalog::{CatalogMachine, Change, Plan};
+use crate::fleet::entry::{Head, Kind, LogId, Members, Seat};
+use crate::fleet::shared::Shared;
+use crate::state::command::Command;
+
+/// Maximum entries by which a member may lag to count as ready for its vote.
+const LAG_MAX: u64 = 1000;
+
+impl Replica {
+    pub(in crate::fleet) fn set_plan(&mut self, plan: Arc<Plan>) {
+        self.plan = Some(plan);
+        self.set_preference();
+    }
+
+    /// Only the leader knows whom the plan prefers. Followers would wait longer before they campaign, also if that voter is dead.
+    pub(super) fn set_preference(&mut self) {
+        let plan = self.plan.as_ref().filter(|_| self.core.leading().is_some());
+        let preferred = plan.and_then(|plan| plan.seat(plan.placement.preferred?));
+        let other = preferred.filter(|seat| seat != self.core.id());
+        self.core.set_standings(other.map(|seat| (seat, Standing { log_only: false, priority: 1 })));
+    }
+
+    pub(super) fn note_followed(&mut self, members_at: Option<LogId>, plan: u64) {
+        let committed = self.core.committed_membership().log_id;
+        self.followed.retain(|(id, _)| *id >= committed);
+        self.followed.push((members_at, plan));
+    }
+
+    /// Whether a leader has work in [`follow_plan`](Self::follow_plan), now or later.
+    pub(super) fn has_business(&self) -> bool {
+        let is_removed = !self.core.effective_membership().membership.contains(self.core.id());
+        is_removed || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
+    }
+
+    pub(super) fn follow_plan(&mut self, shared: &mut Shared) {
+        if self.core.leading().is_none() {
+            return;
+        }
+        if self.machine.is_sealed() {
+            // The caller that sealed the group may be gone.
+            return self.report(shared, Change::Remove { group: self.group, generation: self.generation });
+        }
+        let Some(plan) = self.plan.clone().filter(|plan| plan.is_moving) else { return };
+        let effective = self.core.effective_membership().clone();
+        let Some(&(_, followed)) = self.followed.iter().find(|(id, _)| *id == effective.log_id) else {
+            return;
+        };
+        if followed > plan.revision || self.core.is_changing() || self.core.uncommitted_first().is_some() {
+            return;
+        }
+        let (voters, learners) =
+            (effective.membership.configs().to_vec(), effective.membership.learners().clone());
+        let current = Members { voters, learners, plan: followed };
+        let next = self.next_members(shared, &plan, &current);
+        if next != current {
+            if let Ok(id) = self.core.propose_membership(shared.now, next.membership(), None) {
+                self.note_followed(Some(id), next.plan);
+                self.unwritten.push_back(Head { id, kind: Kind::Members(next) }.entry(&[]));
+            }
+        } else if next.voters == [plan.seats_of(&plan.placement.voters)] {
+            self.report(shared, Change::Settle { group: self.group, revision: plan.revision });
+        }
+    }
+
+    /// The next step towards the plan. The current members if there is none, or none yet.
+    fn next_members(&self, shared: &Shared, plan: &Plan, current: &Members) -> Members {
+        let wanted = plan.seats_of(&plan.placement.voters);
+        let with_voters = |voters: Vec<_>| {
+            let all = wanted.iter().copied().chain(plan.seats_of(&plan.placement.learners));
+            let learners = all.filter(|seat| !voters.iter().flatten().any(|voter| voter == seat)).collect();
+            Members { voters, learners, plan: plan.revision }
+        };
+        let voters = current.voters.last().cloned().unwrap_or_default();
+        let uniform = with_voters(vec![voters.clone()]);
+        let ready = |seat: &&Seat| self.is_ready(shared, **seat);
+        let may_change = wanted.difference(&voters).all(|seat| ready(&seat))
+            && wanted.iter().filter(ready).count() > wanted.len() / 2;
+        if uniform == *current && voters != wanted && may_change {
+            return with_voters(vec![voters, wanted.clone()]);
+        }
+        uniform
+    }
+
+    /// Whether a member responds, and has almost all entries.
+    fn is_ready(&self, shared: &Shared, seat: Seat) -> bool {
+        let mut peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
+        seat == self.seat()
+            || peers.any(|(peer, progress)| {
+                *peer == seat
+                    && progress.mode() == Mode::Stream
+                    && progress.matched().is_some()
+                    && next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index()
+                    && progress
+                        .acked_time()
+                        .is_some_and(|acked| shared.now < acked + self.core.options().lease)
+            })
+    }
+
+    /// Proposes a change to the catalog in the background, at most once in an election timeout.
+    fn report(&mut self, shared: &Shared, change: Change) {
+        if shared.now < self.report_at {
+            return;
+        }
+        let (within, engine) = (self.core.options().election_timeout_max, shared.engine.clone());
+        self.report_at = shared.now + within;
+        let Ok(command) = Command::of::<CatalogMachine<()>>(&change, false) else { return };
+        shared.engine.replica().life().spawn(async move {
+            if let Err(error) = engine.propose(command, None, within).await {
+                tracing::debug!(%error, ?change, "cannot report to the catalog; trying again");
+            }
+        });
+    }
+
+    /// Hands leadership to the best voter. Returns whether a handover is in progress.
+    pub(in crate::fleet) fn hand_over(&mut self, shared: &Shared) -> bool {
+        let Some(leader) = self.core.leading() else { return false };
+        if leader.transferring_to().is_some() {
+            return true;
+        }
+        let members = &self.core.effective_membership().membership;
+        let ready =
+            leader.peers().filter(|(seat, _)| members.is_voter(seat) && self.is_ready(shared, **seat));
+        // Among equals, the groups spread over the nodes.
+        let spread = |seat: &Seat| (seat.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let best = ready.max_by_key(|(seat, progress)| (next_index(progress.matched()), spread(seat)));
+        let Some((&heir, _)) = best else { return false };
+        self.core.transfer(shared.now, heir);
+        true
+    }
+}

@@ -1,0 +1,156 @@
+//! Makes a replica: a new one, or one from its snapshot and its part of the shared log.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::log::{Log, next_index};
+use quorate_core::message::EntryIds;
+use quorate_core::{Stored, Time};
+use quorate_log::shared::StoredGroup;
+
+use super::Replica;
+use super::snapshots::Snapshots;
+use crate::fleet::entry::{Head, Kind, Label, LeaderId, LogId, Members, Placed, Vote, extend};
+use crate::fleet::machine::Machine;
+use crate::fleet::shared::{APPEND_BYTES_MAX, Setup};
+use crate::state::command::decode;
+
+/// What the log and the snapshot hold, besides the state.
+#[derive(Default)]
+struct Found {
+    vote: Option<Vote>,
+    log: Log<LeaderId>,
+    snapshot: Option<(LogId, u64)>,
+    /// The memberships in the log that are not applied.
+    members: Vec<(Option<LogId>, Members)>,
+}
+
+impl Replica {
+    /// A replica without vote and entries.
+    pub(in crate::fleet) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
+        let machine = Machine::new(&setup.new_state, label.group, label.founders.clone())?;
+        Ok(Self::new(setup, now, label, machine, Found::default()))
+    }
+
+    /// The first replica of a group that begins with a state. Its snapshot of `bytes` bytes is on the disk, and ends at `last`.
+    pub(in crate::fleet) fn seeded(
+        setup: &Setup,
+        now: Time,
+        label: &Label,
+        machine: Machine,
+        (last, bytes): (LogId, u64),
+    ) -> Box<Self> {
+        let found =
+            Found { log: Log::new(Some(last), []), snapshot: Some((last, bytes)), ..Found::default() };
+        Self::new(setup, now, label, machine, found)
+    }
+
+    /// Loads the snapshot, and applies the entries that are known to be committed. Blocks.
+    pub(in crate::fleet) fn open(
+        setup: &Setup,
+        label: &Label,
+        stored: &StoredGroup,
+    ) -> Result<Box<Self>, String> {
+        let text = |error: quorate_log::LogError| error.to_string();
+        let machine = Machine::new(&setup.new_state, label.group, label.founders.clone())?;
+        let mut found = Found { vote: stored.vote.as_deref().map(decode).transpose()?, ..Found::default() };
+        if let Some(snapshot) = setup.snapshots.load(stored.key).map_err(text)? {
+            machine.install(&snapshot)?;
+            found.snapshot = machine.position().applied.map(|last| (last, snapshot.len() as u64));
+        }
+        let snapshot = found.snapshot.map(|(last, _)| last);
+        let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
+        if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
+            return Err("its snapshot is missing, or older than its log".to_owned());
+        }
+        let mut end = stored.end;
+        if let Some(last) = snapshot.filter(|last| Some(*last) != purged) {
+            // A snapshot can be durable before the log is: it was just installed, or its entries were applied while they were written.
+            // Another entry in the place of its last one was not committed, and neither were those after it.
+            let entry =
+                setup.log.read(stored.key, last.index..stored.end.max(last.index), 0).map_err(text)?;
+            if entry.first().map(|entry| Head::of(entry)).transpose()?.is_none_or(|(head, _)| head.id != last)
+            {
+                setup.log.truncate(stored.key, last.index.min(stored.end)).map_err(text)?;
+                setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last)).map_err(text)?;
+                (purged, end) = (Some(last), 0);
+            }
+        }
+        let mut ids = EntryIds::empty(next_index(purged.as_ref()));
+        let (covered, committed) = (next_index(snapshot.as_ref()), stored.committed);
+        while ids.end() < end {
+            let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX).map_err(text)?;
+            if entries.is_empty() {
+                return Err(format!("its log lacks entry {}", ids.end()));
+            }
+            for entry in entries {
+                let (Head { id, kind }, _) = Head::of(&entry)?;
+                if Some(id) <= purged || ids.push(id).is_err() {
+                    return Err(format!("entry {id} of its log does not follow the one before"));
+                }
+                match kind {
+                    _ if id.index < covered => {}
+                    _ if Some(id.index) <= committed => {
+                        machine.apply(std::slice::from_ref::<Bytes>(&entry), &mut Vec::new())?;
+                    }
+                    Kind::Members(members) => found.members.push((Some(id), members)),
+                    _ => {}
+                }
+            }
+        }
+        found.log = Log::new(purged, ids.runs().iter().copied());
+        Ok(Self::new(setup, Time::ZERO, label, machine, found))
+    }
+
+    fn new(setup: &Setup, now: Time, label: &Label, machine: Machine, found: Found) -> Box<Self> {
+        let position = machine.position();
+        let (applied, of_state) = (position.applied, (position.members_at, position.members.clone()));
+        drop(position);
+        let mut members = found.members;
+        let effective = members.pop();
+        // A membership is proposed only when the one before is committed.
+        let committed = members.pop().unwrap_or(of_state);
+        let placed = |(id, members): &(Option<LogId>, Members)| Placed::new(*id, members.membership());
+        let stored = Stored {
+            vote: found.vote,
+            log: found.log,
+            applied,
+            committed: placed(&committed),
+            effective: effective.as_ref().map(placed),
+            snapshot: found.snapshot.map(|(last, _)| last),
+        };
+        let followed = std::iter::once(committed).chain(effective).map(|(id, members)| (id, members.plan));
+        let mut snapshots = Snapshots::default();
+        snapshots.bytes = found.snapshot.map_or(0, |(_, bytes)| bytes);
+        Box::new(Self {
+            group: label.group,
+            generation: label.generation,
+            core: quorate_core::Replica::new(
+                label.seat,
+                setup.options.clone(),
+                stored,
+                now,
+                setup.site.random(),
+            ),
+            machine: Arc::new(machine),
+            plan: None,
+            followed: followed.collect(),
+            report_at: Time::ZERO,
+            escape_at: Time::ZERO,
+            unwritten: VecDeque::new(),
+            answers: VecDeque::new(),
+            busy_since: None,
+            snapshots,
+            peers: Vec::new(),
+            listed: None,
+            taking_over: None,
+            founding: None,
+            armed: None,
+            proposers: VecDeque::new(),
+            reads: VecDeque::new(),
+            readers: Vec::new(),
+            failure: None,
+        })
+    }
+}

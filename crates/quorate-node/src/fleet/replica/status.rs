@@ -1,0 +1,71 @@
+//! How a replica is. Computed when somebody asks.
+
+use quorate_core::Time;
+use quorate_core::log::next_index;
+
+use super::Replica;
+use super::calls::WAITING_MAX;
+use crate::fleet::shared::Shared;
+use crate::fleet::types::{FleetStatus, GroupStatus, Illness};
+use crate::types::member::NodeId;
+
+impl Replica {
+    /// Adds this replica to the counts, and returns what is wrong with it.
+    pub(in crate::fleet) fn count(&self, shared: &mut Shared, status: &mut FleetStatus) -> Option<Illness> {
+        status.leading += usize::from(self.core.leading().is_some());
+        status.without_leader += usize::from(self.leader(shared.now).is_none());
+        status.moving += usize::from(self.is_moving());
+        status.resting += usize::from(self.is_resting(shared));
+        self.illness(shared)
+    }
+
+    pub(in crate::fleet) fn status(&self, shared: &Shared) -> GroupStatus {
+        let members = &self.core.effective_membership().membership;
+        GroupStatus {
+            id: self.group,
+            generation: self.generation,
+            leader: self.leader(shared.now),
+            term: self.core.vote().leader_id.term,
+            voters: members.voters().iter().map(|seat| seat.node).collect(),
+            learners: members.learners().iter().map(|seat| seat.node).collect(),
+            is_moving: self.is_moving(),
+            last_index: self.core.log().last().map(|id| id.index),
+            committed: self.core.committed().map(|id| id.index),
+            applied: self.core.applied().map(|id| id.index),
+            log_bytes: shared.setup.log.bytes_of(self.key()),
+            snapshot_bytes: self.snapshots.bytes,
+            illness: self.illness(shared),
+        }
+    }
+
+    fn is_moving(&self) -> bool {
+        self.plan.as_ref().is_some_and(|plan| plan.is_moving)
+    }
+
+    fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
+        time.is_some_and(|time| now < time + self.core.options().lease)
+    }
+
+    fn leader(&self, now: Time) -> Option<NodeId> {
+        let is_there = self.core.lease_is_valid(now) || self.is_recent(now, self.core.leader_heard());
+        self.core.leader().filter(|_| is_there).map(|seat| seat.node)
+    }
+
+    fn illness(&self, shared: &Shared) -> Option<Illness> {
+        let now = shared.now;
+        let entries = next_index(self.core.committed()).saturating_sub(next_index(self.core.applied()));
+        if self.leader(now).is_none() {
+            Some(Illness::NoLeader)
+        } else if self.snapshots.bytes > shared.setup.limits.group_bytes {
+            Some(Illness::OverQuota)
+        } else if entries >= WAITING_MAX / 2
+            || self.busy_since.is_some() && !self.is_recent(now, self.busy_since)
+        {
+            Some(Illness::ApplyLags { entries })
+        } else {
+            let mut peers = self.core.leading()?.peers();
+            let away = peers.find(|(_, progress)| !self.is_recent(now, progress.acked_time()));
+            away.map(|(seat, _)| Illness::MemberAway { node: seat.node })
+        }
+    }
+}

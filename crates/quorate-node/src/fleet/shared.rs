@@ -1,0 +1,151 @@
+//! What the replicas of a node share, and what reaches the driver from callers and from its workers.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::message::WriteSeq;
+use quorate_core::work::SendAppend;
+use quorate_core::{Options, Time};
+use quorate_log::shared::{Position, SharedLog};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::entry::{Key, LeaderId, LogId, Seat};
+use super::links::{Asker, Links, Sending};
+use super::machine::{Frozen, Machine, NewState};
+use super::turns::{Gate, Line, Workers};
+use super::types::{Counters, Limits};
+use super::wire::{Answer, Outcome, Response};
+use crate::disk::groups::GroupSnapshots;
+use crate::engine::Engine;
+use crate::site::{Site, SiteDirectory};
+use crate::types::builder::Builder;
+use crate::types::member::NodeId;
+
+/// Maximum bytes of entries in one request, and in flight from one group to one peer. An entry may exceed it.
+pub(super) const APPEND_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum entries in one job for a state machine. Then other groups have their turn.
+const APPLY_ENTRIES_MAX: u64 = 256;
+
+/// What is needed to open replicas, on any thread.
+#[derive(Clone)]
+pub(super) struct Setup {
+    pub(super) node: NodeId,
+    pub(super) site: Site,
+    pub(super) options: Options,
+    pub(super) limits: Limits,
+    pub(super) new_state: NewState,
+    pub(super) log: SharedLog<SiteDirectory>,
+    pub(super) snapshots: GroupSnapshots,
+}
+
+/// Everything in the driver but the replicas.
+pub(super) struct Shared {
+    pub(super) setup: Setup,
+    pub(super) engine: Engine,
+    /// Read after the inputs of the turn have arrived, and before its outputs leave. Both keep a lease shorter than its promise.
+    pub(super) now: Time,
+    pub(super) links: Links,
+    pub(super) workers: Workers<(Key, Done)>,
+    /// Replicas that may have work.
+    pub(super) ready: Line,
+    /// Writes that are not durable yet, oldest first.
+    pub(super) unsynced: VecDeque<(Position, Key, Synced)>,
+    pub(super) building: Gate,
+    pub(super) sending: Gate,
+    pub(super) counters: Counters,
+    /// The disk hangs. No group may keep its followers from electing another leader.
+    pub(super) is_stalled: bool,
+    /// The node is about to stop, and takes no leadership over.
+    pub(super) is_leaving: bool,
+}
+
+/// What a write was, for when it is durable.
+pub(super) enum Synced {
+    Write(WriteSeq),
+    Removal,
+}
+
+/// The result of a job.
+pub(super) enum Done {
+    Applied {
+        last: LogId,
+        outcomes: Vec<(u64, Outcome)>,
+    },
+    Read {
+        peer: Seat,
+        append: Box<SendAppend<LeaderId>>,
+        entries: Vec<Bytes>,
+    },
+    Frozen(Box<Frozen>, OwnedSemaphorePermit),
+    /// The last entry of a snapshot and its size, or `None` if it could not be stored.
+    Built(Option<(LogId, u64)>),
+    Loaded {
+        peer: Seat,
+        sending: Box<Sending>,
+    },
+    /// The size of a received snapshot, or `None` if it could not be stored.
+    Installed(Option<u64>),
+    Failed(String),
+    Nothing,
+}
+
+/// Who waits for the outcome of a call.
+pub(super) enum Caller {
+    Here(oneshot::Sender<Outcome>),
+    There(Asker),
+}
+
+/// Receives the state of a replica, or why the replica has failed. Dropped if there is no such replica.
+pub(super) type Reader = oneshot::Sender<Result<Arc<Machine>, String>>;
+
+impl Shared {
+    pub(super) fn answer(&mut self, asker: Asker, answer: Answer) {
+        self.links.respond(asker.pipe, &Response::Answer { number: asker.number, answer });
+    }
+
+    pub(super) fn tell(&mut self, caller: Caller, outcome: Outcome) {
+        match caller {
+            // The caller may have given up.
+            Caller::Here(caller) => drop(caller.send(outcome)),
+            Caller::There(asker) => self.answer(asker, Answer::Call(outcome)),
+        }
+    }
+
+    /// Runs blocking work for a replica. An error stops the replica.
+    pub(super) fn run(&mut self, key: Key, job: impl FnOnce() -> Result<Done, String> + Send + 'static) {
+        self.workers.push(move || (key, job().unwrap_or_else(Done::Failed)));
+    }
+
+    /// Deletes the snapshot of a replica that is gone. If that fails, the next start does it.
+    pub(super) fn delete_snapshot(&mut self, key: Key) {
+        let snapshots = self.setup.snapshots.clone();
+        self.run(key, move || {
+            if let Err(error) = snapshots.remove(key) {
+                tracing::warn!(%error, "cannot delete the snapshot of a removed replica");
+            }
+            Ok(Done::Nothing)
+        });
+    }
+}
+
+/// The settings of all replicas.
+pub(super) fn options_of(builder: &Builder) -> Options {
+    let timeouts = builder.timeouts;
+    Options {
+        election_timeout_min: timeouts.election_min,
+        election_timeout_max: timeouts.election_max,
+        lease: timeouts.election_max,
+        heartbeat_interval: timeouts.heartbeat,
+        pre_vote: true,
+        // Each membership names the plan that it follows, so all come from `moves`.
+        finish_joint: false,
+        removed_leader_step_down: Some(std::time::Duration::ZERO),
+        inflight_bytes_max: APPEND_BYTES_MAX,
+        apply_entries_max: APPLY_ENTRIES_MAX,
+        snapshot_after: Some(builder.snapshot_every),
+        keep_in_log: builder.snapshot_keep,
+        ..Options::default()
+    }
+}

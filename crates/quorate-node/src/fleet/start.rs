@@ -1,0 +1,62 @@
+//! Starts the groups of a node that runs already.
+
+use std::sync::Arc;
+
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate::watch;
+use tokio::sync::mpsc;
+
+use super::catalog::Catalog;
+use super::client::Client;
+use super::driver::{Driver, Opened};
+use super::machine::NewState;
+use super::shared::{Setup, options_of};
+use super::types::Limits;
+use crate::disk::groups::GroupStorage;
+use crate::node::Node;
+use crate::start::when_free;
+use crate::types::builder::Builder;
+use crate::types::error::{ConfigError, StartError, StopReason};
+
+/// Maximum orders that wait for the driver. Further callers wait.
+const ORDERS_MAX: usize = 1024;
+
+/// Opens the replicas, and runs the driver until the node stops.
+pub(super) async fn start(
+    builder: Builder,
+    limits: Limits,
+    node: Node<()>,
+    catalog: Arc<Catalog>,
+    new_state: NewState,
+) -> Result<Client, StartError> {
+    if node.is_log_only() {
+        return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
+    }
+    let (site, engine, owner) = (builder.site.clone(), node.engine().clone(), node.member().uid);
+    let failed = |cause: String| StartError::Storage { cause };
+    let storage = when_free(&builder, |builder| async move {
+        let open = move || GroupStorage::open(&builder.data_dir, owner, limits.log_bytes);
+        builder.site.blocking(open).await.map_err(|error| failed(error.to_string()))?
+    })
+    .await?;
+    let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
+    let setup = Setup { node: builder.id, site: site.clone(), options, limits, new_state, log, snapshots };
+    let opening = setup.clone();
+    let opened = site.blocking(move || Opened::open(&opening).map(|opened| (opened, storage))).await;
+    let (opened, storage) = opened.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)?;
+
+    let ((orders, received), (is_down, down)) = (mpsc::channel(ORDERS_MAX), watch::channel(false));
+    let life = engine.replica().life().clone();
+    let driver =
+        TokioRuntime::spawn(Driver::new(setup.clone(), engine, catalog.clone(), opened, received).run());
+    TokioRuntime::spawn(async move {
+        if let Err(error) = driver.await {
+            life.stop(StopReason::Fatal { cause: format!("the task of the groups failed: {error}") });
+        }
+        // Closing the log waits for its last writes.
+        let _ = site.blocking(move || drop(storage)).await;
+        is_down.send_replace(true);
+    });
+    Ok(Client { node, setup, catalog, orders, limits: builder.limits, in_flight: Default::default(), down })
+}

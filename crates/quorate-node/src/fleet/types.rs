@@ -1,0 +1,248 @@
+//! What applications tell a fleet, and what it tells them.
+
+use std::collections::BTreeSet;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::state::state_machine::Snapshot;
+use crate::types::member::NodeId;
+
+/// The id of a group, chosen by the application. After a removal, it can be given to another group.
+pub type GroupId = u64;
+
+/// Maximum voters and learners of a group.
+pub(super) const MEMBERS_MAX: usize = 16;
+
+/// The nodes that hold a group, and their roles in it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Placement {
+    /// The nodes whose majority elects the leader and commits commands.
+    pub voters: BTreeSet<NodeId>,
+    /// Nodes that hold the state and serve reads, but do not vote.
+    #[serde(default)]
+    pub learners: BTreeSet<NodeId>,
+    /// The voter that should lead. Another leader hands over to it once it has caught up.
+    #[serde(default)]
+    pub preferred: Option<NodeId>,
+}
+
+impl Placement {
+    /// These voters, and no learners.
+    pub fn voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
+        Self { voters: voters.into_iter().collect(), learners: BTreeSet::new(), preferred: None }
+    }
+
+    /// Sets the learners.
+    pub fn with_learners(self, learners: impl IntoIterator<Item = NodeId>) -> Self {
+        Self { learners: learners.into_iter().collect(), ..self }
+    }
+
+    /// Sets the voter that should lead.
+    pub fn preferring(self, voter: NodeId) -> Self {
+        Self { preferred: Some(voter), ..self }
+    }
+
+    /// The voters, then the learners.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    /// Why no group can be placed like this.
+    pub(super) fn flaw(&self) -> Option<String> {
+        let count = self.nodes().count();
+        if self.voters.is_empty() {
+            Some("a group needs a voter".to_owned())
+        } else if count > MEMBERS_MAX {
+            Some(format!("a group has at most {MEMBERS_MAX} voters and learners, not {count}"))
+        } else if let Some(node) = self.voters.intersection(&self.learners).next() {
+            Some(format!("node {node} is a voter and a learner; choose one role"))
+        } else {
+            let stranger = self.preferred.filter(|node| !self.voters.contains(node));
+            stranger.map(|node| format!("node {node} is preferred as the leader, but is no voter"))
+        }
+    }
+}
+
+/// Limits across the groups of a node. Give all nodes the same ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Limits {
+    /// Size of the shared log, in bytes, above which groups take snapshots to make room. The default is 256 MiB.
+    pub log_bytes: u64,
+    /// Quota of each group, in bytes. The default is 1 GiB.
+    ///
+    /// A group takes a snapshot when its last one and its log exceed the quota together. While the snapshot alone does, the group
+    /// accepts only commands that [free space](crate::StateMachine::frees_space).
+    pub group_bytes: u64,
+    /// Maximum snapshots that are written at once, and maximum ones that are sent. Each is held in memory. The default is 4.
+    pub snapshots: usize,
+    /// Maximum threads for state machines. A slow group occupies one of them. The default is 64.
+    pub workers: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { log_bytes: 256 << 20, group_bytes: 1 << 30, snapshots: 4, workers: 64 }
+    }
+}
+
+/// The state of a group, from which [another one](super::Fleet::create_from) can start.
+#[derive(Clone, PartialEq, Eq)]
+pub struct GroupSnapshot {
+    /// The log index of the state; 0 if it never was in a group.
+    pub index: u64,
+    /// What [`Snapshot::write_snapshot`] wrote.
+    pub state: Bytes,
+}
+
+impl GroupSnapshot {
+    /// The snapshot of a state that is in no group yet.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Snapshot::write_snapshot`].
+    pub fn of<S: Snapshot>(state: &S) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        S::write_snapshot(state.freeze(), &mut bytes)?;
+        Ok(Self { index: 0, state: bytes.into() })
+    }
+}
+
+impl fmt::Debug for GroupSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "GroupSnapshot({} bytes at index {})", self.state.len(), self.index)
+    }
+}
+
+/// The groups as one node sees them. Its size does not depend on their number.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FleetStatus {
+    /// Groups of the cluster.
+    pub groups: usize,
+    /// Groups that are placed on this node.
+    pub replicas: usize,
+    /// Groups that this node leads.
+    pub leading: usize,
+    /// Replicas that have not heard of a leader within an election timeout, or lead without a quorum.
+    pub without_leader: usize,
+    /// Replicas of groups that are being moved.
+    pub moving: usize,
+    /// Replicas that need no timer and no heartbeat of their own.
+    pub resting: usize,
+    /// Replicas with an [`Illness`].
+    pub ill_count: usize,
+    /// The 100 worst of them, worst first.
+    pub ill: Vec<GroupStatus>,
+    /// Up to 100 groups whose entries keep old files of the shared log.
+    pub pinning: Vec<GroupId>,
+    /// Size of the shared log, in bytes.
+    pub log_bytes: u64,
+    /// What this node has done for all groups.
+    pub counters: Counters,
+}
+
+/// Events of all groups on a node, since it started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Counters {
+    /// Commands that it added to the log as a leader.
+    pub proposals: u64,
+    /// Elections that it started.
+    pub elections: u64,
+    /// Heartbeats that it sent for all groups together.
+    pub beats: u64,
+    /// Heartbeats that it sent for single groups.
+    pub heartbeats: u64,
+    /// Requests and responses that it sent, including both kinds of heartbeat.
+    pub messages_sent: u64,
+    /// Snapshots that it wrote.
+    pub snapshots_built: u64,
+    /// Snapshots that it sent.
+    pub snapshots_sent: u64,
+    /// Snapshots that it received.
+    pub snapshots_installed: u64,
+    /// Syncs of the shared log that it waited for.
+    pub syncs: u64,
+}
+
+/// One replica of a group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The group.
+    pub id: GroupId,
+    /// Greater than that of all earlier groups with this id.
+    pub generation: u64,
+    /// The leader, if it was heard within an election timeout.
+    pub leader: Option<NodeId>,
+    /// The newest term.
+    pub term: u64,
+    /// The voters. During a move, these may be the old and the new ones.
+    pub voters: BTreeSet<NodeId>,
+    /// The learners.
+    pub learners: BTreeSet<NodeId>,
+    /// Whether the group has not reached its [`Placement`] yet.
+    pub is_moving: bool,
+    /// The index of the last log entry.
+    pub last_index: Option<u64>,
+    /// The index of the last entry that is known to be committed.
+    pub committed: Option<u64>,
+    /// The index of the last applied entry.
+    pub applied: Option<u64>,
+    /// Size of its entries in the shared log, in bytes.
+    pub log_bytes: u64,
+    /// Size of its newest snapshot, in bytes.
+    pub snapshot_bytes: u64,
+    /// The worst that is wrong with it.
+    pub illness: Option<Illness>,
+}
+
+/// What is wrong with a replica. Ordered from worst to mildest.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Illness {
+    /// The replica has stopped until the node restarts. The other groups go on.
+    Failed {
+        /// Why, such as the panic of its state machine.
+        cause: String,
+    },
+    /// The group is placed on this node, which never got its first state, or has lost it.
+    NoReplica,
+    /// No leader was heard within an election timeout.
+    NoLeader,
+    /// The group exceeds [its quota](Limits::group_bytes).
+    OverQuota,
+    /// The state machine has applied nothing for an election timeout, or is far behind.
+    ApplyLags {
+        /// Committed entries that are not applied.
+        entries: u64,
+    },
+    /// This node leads, and a member does not respond.
+    MemberAway {
+        /// The member.
+        node: NodeId,
+    },
+}
+
+impl fmt::Display for Illness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Failed { cause } => {
+                write!(f, "the replica has stopped: {cause}; restart the node, or move the group away")
+            }
+            Self::NoReplica => f.write_str("the node has no state of it; move the group away, or restore it"),
+            Self::NoLeader => f.write_str("no leader; check that a majority of its voters is up"),
+            Self::OverQuota => f.write_str("over its quota; delete data, or split the group"),
+            Self::ApplyLags { entries } => write!(f, "the state machine is {entries} entries behind"),
+            Self::MemberAway { node } => write!(f, "its replica on node {node} does not respond"),
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Messages between the fleets of two nodes. A frame of a pipe holds the version, and then messages in postcard.
+//!
+//! The node that opened a pipe sends requests on it, and the other one responds. Each [`Ask`] gets one [`Answer`], or the pipe ends.
+
+use bytes::Bytes;
+use quorate_core::message::AppendReply;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::entry::{Key, LeaderId, LogId, Seat, Vote};
+use crate::state::command::decode_first;
+use crate::types::member::NodeId;
+
+/// The version of the messages.
+pub(super) const PROTOCOL: u8 = 1;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Repeats the last heartbeat of all listed groups.
+    Beat,
+    /// The leader `from` takes its group off the list.
+    Unlist {
+        to: Key,
+        from: Key,
+    },
+    Ask {
+        number: u64,
+        to: Key,
+        ask: Ask,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Response {
+    /// Responds to the oldest beat, for the groups that are listed at this point of the pipe.
+    Beat,
+    /// The follower `from` takes its group off the list.
+    Unlist {
+        to: Key,
+        from: Key,
+    },
+    Answer {
+        number: u64,
+        answer: Answer,
+    },
+}
+
+/// A request to one replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Ask {
+    Vote { vote: Vote, last: Option<LogId>, is_pre_vote: bool, is_transfer: bool },
+    Transfer { from: Vote, to: Seat, last: Option<LogId> },
+    Heartbeat { vote: Vote, prev: Option<LogId>, commit: Option<LogId> },
+    Append { vote: Vote, prev: Option<LogId>, commit: Option<LogId>, entries: Vec<Bytes> },
+    Snapshot { vote: Vote, offset: u64, bytes: Bytes, is_last: bool },
+    Call(Call),
+}
+
+/// What a caller wants of the leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Call {
+    Propose { proposal: Bytes, frees_space: bool },
+    ReadIndex { by_lease: bool },
+    Seal,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Answer {
+    /// There is no such replica, or it cannot take the request now.
+    Refused,
+    /// A transfer, or a part of a snapshot, has arrived.
+    Received,
+    Vote {
+        vote: Vote,
+        is_granted: bool,
+        last: Option<LogId>,
+    },
+    /// The heartbeat succeeded, and the group is on the list from here on.
+    Listed,
+    Matched(Option<LogId>),
+    Conflict,
+    HigherVote(Vote),
+    /// The follower's vote after a whole snapshot.
+    Installed(Vote),
+    Call(Outcome),
+}
+
+/// The result of one attempt at a [`Call`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Outcome {
+    Response(Bytes),
+    NoResponse(String),
+    /// A read must see the entry at this index.
+    Index(u64),
+    /// The group is sealed. A command had no effect, not even in an earlier attempt.
+    Sealed,
+    /// The attempt may have had an effect. All outcomes below had none.
+    Lost,
+    /// With the leader, if it is known.
+    NotLeader(Option<NodeId>),
+    Busy,
+    NoSpace,
+    OverQuota {
+        bytes: u64,
+        max: u64,
+    },
+}
+
+impl From<AppendReply<LeaderId>> for Answer {
+    fn from(reply: AppendReply<LeaderId>) -> Self {
+        match reply {
+            AppendReply::Success(matched) => Self::Matched(matched),
+            AppendReply::Conflict => Self::Conflict,
+            AppendReply::HigherVote(vote) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl Answer {
+    /// The response to entries or a heartbeat, if this is one.
+    pub(super) fn into_append_reply(self) -> Option<AppendReply<LeaderId>> {
+        match self {
+            Self::Listed => Some(AppendReply::Success(None)),
+            Self::Matched(matched) => Some(AppendReply::Success(matched)),
+            Self::Conflict => Some(AppendReply::Conflict),
+            Self::HigherVote(vote) => Some(AppendReply::HigherVote(vote)),
+            _ => None,
+        }
+    }
+}
+
+/// The messages of a frame.
+pub(super) fn messages<T: DeserializeOwned>(frame: &[u8]) -> Result<Vec<T>, String> {
+    let Some((&PROTOCOL, mut rest)) = frame.split_first() else {
+        return Err(format!("it speaks version {:?}, and this node {PROTOCOL}", frame.first()));
+    };
+    let mut messages = Vec::new();
+    while !rest.is_empty() {
+        let (message, after) = decode_first(rest)?;
+        messages.push(message);
+        rest = after;
+    }
+    Ok(messages)
+}
