@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use quorate_grpc::{CallError, CallRefusal, HandshakeError, Lane, Pipe, TransportError};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::common::*;
 
@@ -35,9 +35,9 @@ fn frame(number: u8, size: usize) -> Bytes {
     vec![number; size].into()
 }
 
-/// Lets all tasks run until they wait.
+/// Lets a second pass on the paused clock.
 async fn settle() {
-    sleep(Duration::from_secs(1)).await;
+    let _ = timeout(Duration::from_secs(1), std::future::pending::<()>()).await;
 }
 
 fn tasks() -> usize {
