@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::disk::identity;
+pub use crate::fleet::decoders::groups;
 use crate::group::wire::{Call, Response};
 use crate::state::application::State;
 use crate::state::command::{Command, decode, encode};

@@ -37,9 +37,13 @@
 
 mod catalog;
 mod client;
+#[cfg(feature = "testing")]
+pub(crate) mod decoders;
 mod driver;
 mod entry;
 mod error;
+#[cfg(test)]
+mod golden_tests;
 mod group;
 mod links;
 mod machine;

@@ -63,6 +63,7 @@ pub const TARGETS: &[Target] = &[
     target("snapshot_content", node::snapshot_content, 8 * MIB, 1000),
     target("node_identity", node::identity, MIB, 3000),
     target("node_call", node::call, MIB, 3000),
+    target("node_groups", node::groups, MIB, 2000),
     target("node_entries", node::entries, 8 * MIB, 1000),
     target("server_config", server::config, MIB, 300),
     target("server_request", server::request, MIB, 2000),

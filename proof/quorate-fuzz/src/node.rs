@@ -45,6 +45,13 @@ pub fn call(data: &[u8]) {
     }
 }
 
+/// What the groups of a fleet read from other nodes and from the disk.
+pub fn groups(data: &[u8]) {
+    for written in decoders::groups(KeyValue::default, data) {
+        assert!(decoders::groups(KeyValue::default, &written).contains(&written));
+    }
+}
+
 /// Log entries, each preceded by its length, applied in order.
 pub fn entries(data: &[u8]) {
     let mut input = Input::new(data);

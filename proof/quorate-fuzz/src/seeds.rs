@@ -59,6 +59,7 @@ pub fn seeds() -> Vec<Seed> {
     add("snapshot_content", [0, 1, 6, 9].map(snapshot_bytes).to_vec());
     add("node_identity", identities());
     add("node_call", calls());
+    add("node_groups", groups());
     add("node_entries", [6, 9].map(|count| lengthened((0..count).map(node_entry))).to_vec());
     add("server_config", configs());
     add("server_request", requests());
@@ -211,6 +212,12 @@ fn identities() -> Vec<Vec<u8>> {
     let body = encoded(&(7u64, 0xabu128, 3u64, Some(0xc1u128), true, [(512u64, 7u32)].as_slice()));
     let length = u32::try_from(body.len()).unwrap();
     vec![[&b"QRNI"[..], &1u32.to_le_bytes(), &length.to_le_bytes(), &body].concat()]
+}
+
+/// The golden files of the groups of a fleet.
+fn groups() -> Vec<Vec<u8>> {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/quorate-node/tests/golden/groups-1");
+    quorate_log::golden::read(folder.as_ref()).unwrap().into_values().collect()
 }
 
 /// The requests by number, responses, and a command in its envelope.

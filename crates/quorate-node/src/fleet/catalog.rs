@@ -277,3 +277,42 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
         Ok(Self { catalog: self.catalog.clone(), groups: PhantomData })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn place(voters: [NodeId; 2]) -> Change {
+        Change::Place { group: 7, placement: Placement::voters(voters) }
+    }
+
+    fn seats_after(plans: &mut Plans, index: u64, change: Change) -> Vec<(NodeId, u64)> {
+        plans.apply(index, change).unwrap();
+        plans.groups[&7].seats.iter().map(|seat| (seat.node, seat.since)).collect()
+    }
+
+    #[test]
+    fn a_seat_stays_until_the_newest_placement_is_reached_and_never_returns() {
+        let (plans, settle) = (&mut Plans::default(), |revision| Change::Settle { group: 7, revision });
+        let create = Change::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
+        assert_eq!(seats_after(plans, 10, create), [(1, 10), (2, 10)]);
+        assert_eq!(seats_after(plans, 11, place([1, 3])), [(1, 10), (2, 10), (3, 11)]);
+        assert_eq!(seats_after(plans, 12, place([2, 3])), [(1, 10), (2, 10), (3, 11)]);
+        assert_eq!(seats_after(plans, 13, settle(11)), [(1, 10), (2, 10), (3, 11)]);
+        assert_eq!(seats_after(plans, 14, settle(12)), [(2, 10), (3, 11)]);
+        assert_eq!(plans.apply(15, place([2, 3])), Ok(12), "the same placement is no move");
+        assert_eq!(seats_after(plans, 16, place([1, 2])), [(2, 10), (3, 11), (1, 16)]);
+    }
+
+    #[test]
+    fn a_late_removal_leaves_the_next_group_of_that_id() {
+        let (plans, remove) = (&mut Plans::default(), || Change::Remove { group: 7, generation: 10 });
+        let create = || Change::Create { group: 7, placement: Placement::voters([1]), seeded_on: None };
+        plans.apply(10, create()).unwrap();
+        assert_eq!(plans.apply(11, create()), Err(GroupError::Exists { group: 7 }));
+        plans.apply(12, remove()).unwrap();
+        assert_eq!(plans.apply(13, place([1, 2])), Err(GroupError::NotFound { group: 7 }));
+        plans.apply(14, create()).unwrap();
+        assert_eq!(seats_after(plans, 15, remove()), [(1, 14)]);
+    }
+}

@@ -18,7 +18,7 @@ use crate::state::extras::At;
 use crate::types::member::NodeId;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
-const RESPONSE_BYTES_MAX: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The state of an application, behind an interface of bytes and with its type.
 pub(super) type Typed = (Arc<dyn Application>, Arc<dyn Any + Send + Sync>);
@@ -233,5 +233,51 @@ impl Frozen {
         let written = unpanicked(|| (self.write)(&mut bytes).map_err(|error| error.to_string()));
         written.unwrap_or_else(Err).map_err(|cause| format!("the snapshot cannot be written: {cause}"))?;
         Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::golden_tests::{add, id, machine, sum};
+    use super::*;
+
+    fn outcomes(machine: &Machine, entries: &[Bytes]) -> Vec<Outcome> {
+        let mut outcomes = Vec::new();
+        machine.apply(entries, &mut outcomes).unwrap();
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+    }
+
+    fn total(total: u8) -> Outcome {
+        Outcome::Response(vec![total].into())
+    }
+
+    #[test]
+    fn a_copy_repeats_the_response_also_after_a_snapshot_and_a_seal() {
+        let first = machine();
+        assert_eq!(outcomes(&first, &[add(0, (1, 1, 1), 5), add(1, (1, 2, 1), 1)]), [total(5), total(6)]);
+        let second = machine();
+        second.install(&first.freeze().unwrap().snapshot().unwrap()).unwrap();
+        let seal = Head { id: id(2), kind: Kind::Seal }.entry(&[]);
+        let later = outcomes(&second, &[seal, add(3, (1, 1, 1), 5), add(4, (1, 3, 1), 9)]);
+        assert_eq!((later, sum(&second)), (vec![Outcome::Sealed, total(5), Outcome::Sealed], 6));
+    }
+
+    #[test]
+    fn a_late_copy_whose_response_is_forgotten_has_no_effect() {
+        let machine = machine();
+        let entries = [add(0, (1, 1, 1), 5), add(1, (1, 2, 2), 1), add(2, (1, 1, 1), 5)];
+        assert_eq!(outcomes(&machine, &entries), [total(5), total(6), Outcome::Lost]);
+        assert_eq!(machine.position().sessions[&1].outcomes.len(), 1);
+        // The node has restarted, and counts from the beginning.
+        assert_eq!(
+            outcomes(&machine, &[add(3, (2, 1, 1), 1), add(4, (1, 2, 2), 1)]),
+            [total(7), Outcome::Lost]
+        );
+    }
+
+    #[test]
+    fn an_entry_out_of_its_place_is_not_applied() {
+        let error = machine().apply(&[add(1, (1, 1, 1), 5)], &mut Vec::new()).unwrap_err();
+        assert!(error.starts_with("cannot apply log entry 0"), "{error}");
     }
 }

@@ -131,9 +131,12 @@ impl Answer {
 
 /// The messages of a frame.
 pub(super) fn messages<T: DeserializeOwned>(frame: &[u8]) -> Result<Vec<T>, String> {
-    let Some((&PROTOCOL, mut rest)) = frame.split_first() else {
-        return Err(format!("it speaks version {:?}, and this node {PROTOCOL}", frame.first()));
-    };
+    let (&version, mut rest) = frame.split_first().ok_or("a frame is empty")?;
+    if version != PROTOCOL {
+        return Err(format!(
+            "it speaks version {version}, and this node {PROTOCOL}; run the same version on both"
+        ));
+    }
     let mut messages = Vec::new();
     while !rest.is_empty() {
         let (message, after) = decode_first(rest)?;

@@ -1,0 +1,41 @@
+//! For fuzzers: the decoders of what groups read from disks and from peers.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::catalog::CatalogMachine;
+use super::entry::{Head, Label, extend};
+use super::machine::{Machine, NewState};
+use super::wire::{Ask, PROTOCOL, Request, Response, messages};
+use crate::state::application::State;
+use crate::state::state_machine::{Snapshot, StateMachine};
+
+/// Reads the bytes as each kind of value, and applies the entries among them. Returns the values that can be read, encoded again.
+pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8>> {
+    let new_state: NewState = Arc::new(move |_| {
+        let state = State::new(new_state());
+        (state.clone(), state)
+    });
+    let machine = || Machine::new(&new_state, 0, Default::default());
+    let requests = messages::<Request>(bytes);
+    for request in requests.iter().flatten() {
+        if let Request::Ask { ask: Ask::Append { entries, .. }, .. } = request {
+            let readable: Vec<Bytes> =
+                entries.iter().filter(|entry| Head::of(entry).is_ok()).cloned().collect();
+            let _ = machine().and_then(|machine| machine.apply(&readable, &mut Vec::new()));
+        }
+    }
+    let catalog = CatalogMachine::<S>::default().read_snapshot(&mut &bytes[..]).and_then(|catalog| {
+        let mut written = Vec::new();
+        CatalogMachine::<S>::write_snapshot(catalog.freeze(), &mut written).map(|()| written)
+    });
+    let values = [
+        requests.map(|requests| requests.iter().fold(vec![PROTOCOL], extend)),
+        messages::<Response>(bytes).map(|responses| responses.iter().fold(vec![PROTOCOL], extend)),
+        Label::decode(bytes).map(|label| label.encode()),
+        machine().and_then(|machine| machine.install(bytes).and_then(|()| machine.freeze()?.snapshot())),
+        catalog.map_err(|error| error.to_string()),
+    ];
+    values.into_iter().flatten().collect()
+}

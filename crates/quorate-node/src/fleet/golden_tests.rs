@@ -1,0 +1,156 @@
+//! What the groups of a node store and send, as each version wrote it. `tests/golden/groups-1` holds one file for each value.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_log::golden;
+
+use super::catalog::{CatalogMachine, Change, Plan};
+use super::entry::{Head, Kind, Label, LeaderId, LogId, Proposal, Seat, Vote, extend};
+use super::machine::{Machine, NewState};
+use super::types::Placement;
+use super::wire::{Answer, Ask, Call, Outcome, PROTOCOL, Request, Response, messages};
+use crate::golden_tests::folder;
+use crate::state::application::State;
+use crate::state::command::Command;
+use crate::state::state_machine::{Snapshot, StateMachine};
+
+const SEAT: Seat = Seat { node: 2, since: 40 };
+
+pub(super) fn id(index: u64) -> LogId {
+    LogId::new(LeaderId { term: 3, node_id: SEAT }, index)
+}
+
+pub(super) fn machine() -> Machine {
+    let new_state: NewState = Arc::new(|_| {
+        let state = State::new(0u64);
+        (state.clone(), state)
+    });
+    Machine::new(&new_state, 7, label().founders).unwrap()
+}
+
+pub(super) fn sum(machine: &Machine) -> u64 {
+    *machine.typed.downcast_ref::<State<u64>>().unwrap().read()
+}
+
+/// The entry in which node 1 adds a number, with the start, the number and the floor of its request.
+pub(super) fn add(index: u64, (start, number, floor): (u64, u64, u64), summand: u64) -> Bytes {
+    let proposal =
+        Proposal { node: 1, start, number, floor, command: Command::of::<u64>(&summand, false).unwrap() };
+    Head { id: id(index), kind: Kind::Command { frees_space: false } }.entry(&extend(Vec::new(), &proposal))
+}
+
+fn placement() -> Placement {
+    Placement::voters([1, 2, 3]).with_learners([4]).preferring(2)
+}
+
+fn label() -> Label {
+    Plan::new(40, placement(), None).label(7, SEAT)
+}
+
+fn entries() -> Vec<Bytes> {
+    let bare = |index, kind| Head { id: id(index), kind }.entry(&[]);
+    vec![
+        bare(0, Kind::Blank),
+        bare(1, Kind::Members(label().founders)),
+        add(2, (5, 9, 8), 42),
+        bare(3, Kind::Seal),
+    ]
+}
+
+fn changes() -> Vec<Change> {
+    vec![
+        Change::Create { group: 7, placement: placement(), seeded_on: None },
+        Change::Create { group: 8, placement: placement(), seeded_on: Some(5) },
+        Change::Place { group: 7, placement: Placement::voters([2, 5]) },
+        Change::Settle { group: 8, revision: 2 },
+        Change::Remove { group: 9, generation: 1 },
+    ]
+}
+
+fn requests() -> Vec<Request> {
+    let (vote, last, bytes) = (Vote::new_committed(3, SEAT), Some(id(9)), Bytes::from_static(b"bytes"));
+    let asks = [
+        Ask::Vote { vote, last, is_pre_vote: true, is_transfer: false },
+        Ask::Transfer { from: vote, to: SEAT, last },
+        Ask::Heartbeat { vote, prev: last, commit: None },
+        Ask::Append { vote, prev: None, commit: last, entries: entries() },
+        Ask::Snapshot { vote, offset: 512, bytes: bytes.clone(), is_last: true },
+        Ask::Call(Call::Propose { proposal: bytes, frees_space: true }),
+        Ask::Call(Call::ReadIndex { by_lease: true }),
+        Ask::Call(Call::Seal),
+    ];
+    let asks = asks.into_iter().map(|ask| Request::Ask { number: 6, to: 40, ask });
+    [Request::Beat, Request::Unlist { to: 40, from: 41 }].into_iter().chain(asks).collect()
+}
+
+fn responses() -> Vec<Response> {
+    let (vote, last) = (Vote::new(3, SEAT), Some(id(9)));
+    let outcomes = [
+        Outcome::Response(Bytes::from_static(b"bytes")),
+        Outcome::NoResponse("text".to_owned()),
+        Outcome::Index(9),
+        Outcome::Sealed,
+        Outcome::Lost,
+        Outcome::NotLeader(Some(2)),
+        Outcome::Busy,
+        Outcome::NoSpace,
+        Outcome::OverQuota { bytes: 2, max: 1 },
+    ];
+    let answers = [
+        Answer::Refused,
+        Answer::Received,
+        Answer::Vote { vote, is_granted: true, last },
+        Answer::Listed,
+        Answer::Matched(last),
+        Answer::Conflict,
+        Answer::HigherVote(vote),
+        Answer::Installed(vote),
+    ];
+    let answers = answers.into_iter().chain(outcomes.map(Answer::Call));
+    let answers = answers.map(|answer| Response::Answer { number: 6, answer });
+    [Response::Beat, Response::Unlist { to: 40, from: 41 }].into_iter().chain(answers).collect()
+}
+
+fn catalog_snapshot(catalog: &CatalogMachine<u64>) -> Vec<u8> {
+    let mut snapshot = Vec::new();
+    CatalogMachine::<u64>::write_snapshot(catalog.freeze(), &mut snapshot).unwrap();
+    snapshot
+}
+
+#[test]
+fn the_formats_of_groups_are_written_as_in_version_1() {
+    let (machine, mut catalog) = (machine(), CatalogMachine::<u64>::default());
+    machine.apply(&entries(), &mut Vec::new()).unwrap();
+    (1..).zip(changes()).for_each(|(index, change)| drop(catalog.apply(index, change)));
+    let files = [
+        ("label", label().encode()),
+        ("snapshot", machine.freeze().unwrap().snapshot().unwrap()),
+        ("requests", requests().iter().fold(vec![PROTOCOL], extend)),
+        ("responses", responses().iter().fold(vec![PROTOCOL], extend)),
+        ("changes", serde_json::to_vec(&changes()).unwrap()),
+        ("catalog", catalog_snapshot(&catalog)),
+    ];
+    let files: BTreeMap<_, _> = files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect();
+    golden::check(&folder("groups-1"), &files).unwrap();
+
+    let golden = golden::read(&folder("groups-1")).unwrap();
+    assert_eq!(Label::decode(&golden["label"]).unwrap(), label());
+    assert_eq!(messages::<Request>(&golden["requests"]).unwrap(), requests());
+    assert_eq!(messages::<Response>(&golden["responses"]).unwrap(), responses());
+    assert_eq!(serde_json::from_slice::<Vec<Change>>(&golden["changes"]).unwrap(), changes());
+    let read = CatalogMachine::<u64>::default().read_snapshot(&mut &golden["catalog"][..]).unwrap();
+    assert_eq!(catalog_snapshot(&read), golden["catalog"]);
+    let installed = self::machine();
+    installed.install(&golden["snapshot"]).unwrap();
+    assert_eq!((sum(&installed), installed.is_sealed()), (42, true));
+    assert_eq!(*installed.position(), *machine.position());
+}
+
+#[test]
+fn later_versions_are_refused_by_their_number() {
+    assert!(Label::decode(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
+    assert!(machine().install(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
+    assert!(messages::<Request>(&[2, 0]).unwrap_err().contains("version 2, and this node 1"));
+}
