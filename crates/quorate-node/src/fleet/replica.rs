@@ -162,7 +162,7 @@ impl Replica {
             self.core.pass_commit_on();
             self.peers.iter_mut().for_each(|peer| peer.is_paused = false);
         }
-        if self.core.leading().is_none() {
+        if self.peers.is_empty() {
             self.core.pass_commit_on();
         }
     }
