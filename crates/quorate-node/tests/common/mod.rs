@@ -5,6 +5,7 @@
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 pub mod book;
+pub mod fleet;
 pub mod timers;
 pub mod world;
 
