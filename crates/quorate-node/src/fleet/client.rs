@@ -122,7 +122,10 @@ impl Client {
         let command = Command::of::<CatalogMachine<()>>(change, false)
             .map_err(|cause| GroupError::Invalid { cause })?;
         let response = self.node.engine().propose(command, None, patience.left()).await;
-        let response = response.map_err(GroupError::Catalog)?;
+        let response = response.map_err(|error| match error {
+            ProposeError::Stopped(reason) => GroupError::Stopped(reason),
+            error => GroupError::Catalog(error),
+        })?;
         Format::Json.decode(&response).map_err(|cause| GroupError::NoResponse { cause })?
     }
 
@@ -177,12 +180,18 @@ impl Client {
     ) -> Result<Arc<Machine>, GroupError> {
         loop {
             let (plan, key) = self.seat(group, patience).await?;
-            let machine = match self
-                .call(group, plan.clone(), &Call::ReadIndex { by_lease }, patience)
-                .await?
+            let machine = match self.call(group, plan.clone(), &Call::ReadIndex { by_lease }, patience).await
             {
-                Outcome::Index(index) => self.machine(group, key, index.saturating_add(1), patience).await?,
-                _ => None,
+                Ok(Outcome::Index(index)) => {
+                    self.machine(group, key, index.saturating_add(1), patience).await?
+                }
+                Ok(_) => None,
+                // What has stopped this replica has most likely stopped the others too.
+                Err(error) => {
+                    let here = self.order(|reader| Order::Read { key, end: 0, reader }).await;
+                    let cause = here.and_then(Result::err);
+                    return Err(cause.map_or(error, |cause| GroupError::Failed { group, cause }));
+                }
             };
             match machine {
                 Some(machine) if !machine.is_sealed() => return Ok(machine),

@@ -42,8 +42,8 @@ impl Replica {
 
     /// Whether a leader has work in [`follow_plan`](Self::follow_plan), now or later.
     pub(super) fn has_business(&self) -> bool {
-        let is_removed = !self.core.effective_membership().membership.contains(self.core.id());
-        is_removed || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
+        let is_leaving = !self.core.effective_membership().membership.is_voter(self.core.id());
+        is_leaving || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
 
     pub(super) fn follow_plan(&mut self, shared: &mut Shared) {
@@ -53,6 +53,11 @@ impl Replica {
         if self.machine.is_sealed() {
             // The caller that sealed the group may be gone.
             return self.report(shared, Change::Remove { group: self.group, generation: self.generation });
+        }
+        // The core lets a leader that has become a learner go on leading.
+        let learners = self.core.effective_membership().membership.learners();
+        if learners.contains(self.core.id()) && !self.core.is_changing() {
+            self.hand_over(shared);
         }
         let Some(plan) = self.plan.clone().filter(|plan| plan.is_moving) else { return };
         let effective = self.core.effective_membership().clone();
