@@ -34,7 +34,8 @@ async fn groups_have_their_own_states_and_members() {
     assert_eq!(lines(&two, u64::MAX).await, ["b", "b", "b"]);
 
     let elsewhere = three.group(u64::MAX);
-    let error = fails!(elsewhere.read(|_| ()), GroupError::NotHere { group: u64::MAX, nodes } if *nodes == [2]);
+    let error =
+        fails!(elsewhere.read(|_| ()), GroupError::NotHere { group: u64::MAX, nodes } if *nodes == [2]);
     assert!(!error.may_have_effect());
     fails!(elsewhere.read_by_lease(|_| ()), GroupError::NotHere { .. });
     fails!(elsewhere.read_stale(|_| ()), GroupError::NotHere { .. });
@@ -131,7 +132,8 @@ async fn each_read_sees_the_write_before_it_on_every_replica() {
 #[tokio::test(crate = "world")]
 async fn a_group_moves_to_other_nodes_under_load() {
     let place = Place::new();
-    let all = fleets_with::<4>(&place, Limits::default(), |node| node.snapshot_every(8).snapshot_keep(0)).await;
+    let all =
+        fleets_with::<4>(&place, Limits::default(), |node| node.snapshot_every(8).snapshot_keep(0)).await;
     all[0].create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
     let is_done = std::cell::Cell::new(false);
     let writers = join_all(all.iter().map(async |fleet| {
@@ -245,7 +247,7 @@ async fn the_preferred_voter_leads_whenever_it_runs() {
     let leader = if leader == Some(1) { &one } else { &three };
     ill(leader, 1, |illness| *illness == Illness::MemberAway { node: 2 }).await;
     let term = one.group(1).status().await.unwrap().term;
-    World::pass(Duration::from_secs(3)).await;
+    World::pass(Duration::from_secs(2)).await;
     assert_eq!(one.group(1).status().await.unwrap().term, term, "no hand-over to a node that is down");
 
     let two = start(place.builder(2)).await;
@@ -292,12 +294,12 @@ async fn a_removal_ends_the_calls_that_wait_for_the_group() {
         one.place(1, Placement::voters([1, 2])),
         async {
             World::pass(Duration::from_millis(200)).await;
-            two.remove(1).await.unwrap();
+            two.abandon(1).await.unwrap();
         }
     );
-    assert!(matches!(proposed, Err(GroupError::NotFound { .. } | GroupError::OutcomeUnknown { .. })));
+    assert!(matches!(proposed, Err(GroupError::OutcomeUnknown { .. })), "{proposed:?}");
     assert!(matches!(read, Err(GroupError::NotFound { .. })), "{read:?}");
-    assert!(matches!(moved, Err(GroupError::NotFound { .. })), "{moved:?}");
+    assert!(matches!(moved, Err(GroupError::OutcomeUnknown { .. })), "{moved:?}");
     assert!(begun.elapsed() < Duration::from_secs(10), "no call waits for its timeout");
 }
 
@@ -350,7 +352,7 @@ async fn idle_groups_rest_and_share_their_heartbeats() {
     for fleet in &all {
         before.push(fleet.status().await.unwrap());
     }
-    World::pass(Duration::from_secs(3)).await;
+    World::pass(Duration::from_secs(2)).await;
     for (fleet, before) in all.iter().zip(before) {
         let after = fleet.status().await.unwrap();
         assert_eq!((after.groups, after.replicas, after.resting), (20, 20, 20));

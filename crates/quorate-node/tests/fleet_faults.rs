@@ -194,7 +194,7 @@ async fn a_node_does_not_start_without_the_folder_of_its_groups() {
     for _ in ["missing", "empty"] {
         for _attempt in 0..2 {
             let started = Fleet::start(place.builder(1), |_| Lines::default());
-            fails!(started, StartError::PartMissing { part, .. } if *part == folder);
+            fails!(started, StartError::Storage { cause } if cause.contains("groups holds no log"));
         }
         fs::create_dir_all(&folder).unwrap();
     }

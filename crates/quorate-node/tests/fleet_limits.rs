@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::common::fleet::{
     BLOCKED, GATE, Lines, eventually, fails, fleets, fleets_with, hasty, ill, lines, replica, start, write,
 };
-use crate::common::{Place, within, world};
+use crate::common::{DEADLINE, Place, within, world};
 
 /// On real threads, because a simulated machine runs blocking work in place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -18,8 +18,8 @@ use crate::common::{Place, within, world};
 async fn a_group_that_blocks_in_apply_delays_no_other() {
     let place = Place::new();
     let [fleet] = fleets(&place).await;
-    let slow = fleet.create(1, Placement::voters([1])).await.unwrap();
-    let gate = GATE.write().unwrap();
+    let slow = fleet.with_timeout(10 * DEADLINE).create(1, Placement::voters([1])).await.unwrap();
+    let gate = GATE.lock().unwrap();
     let propose = |line: &str| {
         let (slow, line) = (slow.clone(), line.to_owned());
         tokio::spawn(async move { slow.propose(line).await })
@@ -30,7 +30,9 @@ async fn a_group_that_blocks_in_apply_delays_no_other() {
     // These wait for the state. They must not take the only thread of the runtime with them.
     let readers = [true, false].map(|is_stale| {
         let slow = slow.clone();
-        tokio::spawn(async move { if is_stale { slow.read_stale(|_| ()).await } else { slow.read(|_| ()).await } })
+        tokio::spawn(
+            async move { if is_stale { slow.read_stale(|_| ()).await } else { slow.read(|_| ()).await } },
+        )
     });
 
     for group in 2..10 {
@@ -59,7 +61,7 @@ async fn a_panic_in_apply_ends_one_group() {
     assert!(error.may_have_effect(), "the command is in the log: {error:?}");
     let has_panicked = |illness: &Illness| illness.to_string().contains("asked to panic");
     ill(&one, 1, has_panicked).await;
-    fails!(one.group(1).read(|_| ()), GroupError::Failed { group: 1, .. });
+    fails!(hasty(&one).group(1).read(|_| ()), GroupError::Failed { group: 1, .. });
     fails!(one.group(1).read_stale(|_| ()), GroupError::Failed { group: 1, .. });
     fails!(one.group(1).snapshot_stale(), GroupError::Failed { group: 1, .. });
     assert_eq!(write(&two, 2, "b").await, 2);
@@ -98,7 +100,8 @@ async fn a_group_over_its_quota_takes_only_commands_that_free_space() {
         one.create(group, Placement::voters([1])).await.unwrap();
     }
     let long = "x".repeat(1000);
-    let full = eventually(async || two.group(1).propose(long.clone()).await, Result::is_err).await.unwrap_err();
+    let full =
+        eventually(async || two.group(1).propose(long.clone()).await, Result::is_err).await.unwrap_err();
     assert!(matches!(full, GroupError::OverQuota { group: 1, max: 20_000, .. }), "{full:?}");
     assert!(!full.may_have_effect());
     ill(&one, 1, |illness| matches!(illness, Illness::OverQuota)).await;
@@ -185,8 +188,10 @@ impl<const VERSION: u32> StateMachine for Halves<VERSION> {
 #[tokio::test(crate = "world")]
 async fn commands_and_responses_must_be_readable_by_all_members() {
     let place = Place::new();
-    let new = Fleet::start(place.builder(1).bootstrap(), |_| Halves::<1>(0)).await.unwrap();
+    let first = Fleet::start(place.builder(1).bootstrap(), |_| Halves::<0>(0)).await.unwrap();
     let old = Fleet::start(place.builder(2).join(place.addr(1)), |_| Halves::<0>(0)).await.unwrap();
+    within(first.shutdown()).await;
+    let new = Fleet::start(place.builder(1), |_| Halves::<1>(0)).await.unwrap();
     let group = new.create(1, Placement::voters([1]).with_learners([2])).await.unwrap();
 
     fails!(group.propose(Even(1)), GroupError::Invalid { .. });

@@ -1,7 +1,7 @@
 //! Fleets whose groups keep a list of lines.
 
 use std::fmt::Debug;
-use std::sync::RwLock;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tokio::time::{Instant, interval};
 use crate::common::{DEADLINE, Place, within};
 
 /// The command `block` waits in `apply` while a test holds this lock.
-pub static GATE: RwLock<()> = RwLock::new(());
+pub static GATE: Mutex<()> = Mutex::new(());
 /// Number of times that `apply` has begun the command `block`.
 pub static BLOCKED: AtomicUsize = AtomicUsize::new(0);
 
@@ -32,7 +32,7 @@ impl StateMachine for Lines {
             "clear" => self.0.clear(),
             "block" => {
                 BLOCKED.fetch_add(1, Ordering::Relaxed);
-                drop(GATE.read());
+                drop(GATE.lock());
             }
             _ => self.0.push(line),
         }
@@ -72,7 +72,7 @@ pub async fn fleets_with<const N: usize>(
 
 /// For calls that must run into their timeout.
 pub fn hasty<S: StateMachine>(fleet: &Fleet<S>) -> Fleet<S> {
-    fleet.with_timeout(Duration::from_secs(2))
+    fleet.with_timeout(Duration::from_secs(1))
 }
 
 pub async fn write(fleet: &Fleet<Lines>, group: GroupId, line: impl ToString) -> usize {
