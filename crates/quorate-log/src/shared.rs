@@ -38,8 +38,9 @@
 //! remainder in the older half of the limit, and the caller purges them. A group that cannot be purged blocks no other: the files
 //! then take about the limit plus the entries of that group.
 //!
-//! [`SharedLog::has_space`] turns false while about one segment is left. Votes, purges and removals use that rest, and the files of
-//! collected segments. If that runs out too, they wait in memory until the disk has space.
+//! [`SharedLog::has_space`] turns false while three segments and the largest snapshot still fit on the disk. The log then keeps the
+//! file of one more segment, which other programs cannot take. Votes, purges and removals use that rest, and the files of collected
+//! segments. If that runs out too, they wait in memory until the disk has space.
 //!
 //! # Memory
 //!
@@ -74,6 +75,8 @@ use crate::recover::{OpenReport, open_with};
 use crate::state::{MARK_MAX, State};
 use crate::writer::Writer;
 
+/// Segments that entries leave free on the disk: for votes, and for the copies that let a full log shrink again.
+const SEGMENTS_RESERVED: u64 = 3;
 /// Maximum number of committed indexes in one record.
 const COMMITS_MAX: usize = 256;
 
@@ -99,6 +102,8 @@ struct Inner {
     hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Size of the file of the next segment, in bytes; written by the writer.
     spare_bytes: AtomicU64,
+    /// Size of the largest snapshot, in bytes. Entries leave that much free too.
+    snapshot_bytes: Arc<AtomicU64>,
 }
 
 /// What the records of the log amount to.
@@ -109,8 +114,8 @@ struct Table {
     /// The groups whose committed index is not staged yet.
     commits: BTreeSet<u64>,
     pinning: BTreeSet<u64>,
-    /// Whether entries were deleted since the collector looked.
-    has_shrunk: bool,
+    /// Number of purges, truncations and removals since the collector looked.
+    deletions: usize,
     /// The position of the last write.
     position: Position,
 }
@@ -190,15 +195,17 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     let (table, owner) = replay.finish()?;
 
     let snapshots = Snapshots::open(directory, owner.id)?;
-    // Space for the copies and the snapshot that let a full log shrink again.
-    let (copies, largest) = (log.shared.options.segment_bytes.saturating_mul(2), snapshots.largest());
-    log.leave_free(move || copies.saturating_add(largest.load(Ordering::Relaxed)));
+    // Below this, the writer takes a spare and watches the disk. It lies above the point at which entries stop.
+    let (reserved, largest) =
+        (log.shared.options.segment_bytes.saturating_mul(SEGMENTS_RESERVED), snapshots.largest());
+    log.leave_free(move || reserved.saturating_add(largest.load(Ordering::Relaxed).saturating_mul(2)));
 
     let owner = Owner { openings: owner.openings.saturating_add(1), ..owner };
     log.save_vote(&record::encode_head(owner), Box::new(drop))?;
     writer.step()?;
 
-    let inner = Inner { table: Mutex::new(table), hook: OnceLock::new(), spare_bytes: AtomicU64::new(0) };
+    let (table, snapshot_bytes) = (Mutex::new(table), snapshots.largest());
+    let inner = Inner { table, hook: OnceLock::new(), spare_bytes: AtomicU64::new(0), snapshot_bytes };
     let log = SharedLog { log, inner: Arc::new(inner) };
     writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max)));
     Ok(Opened { log, snapshots, writer, owner, report })
@@ -400,7 +407,7 @@ impl<D: Directory> SharedLog<D> {
     /// Whether the disk has space for more entries. Append none while it has not: votes and purges would wait behind them.
     pub fn has_space(&self) -> bool {
         let state = self.log.shared.lock();
-        self.log.room().saturating_sub(state.queued) >= state.record_max()
+        self.room(&state) > state.queued
     }
 
     /// Size of the records that hold the entries of a group, in bytes.
@@ -426,6 +433,15 @@ impl<D: Directory> SharedLog<D> {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         self.inner.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Bytes that the disk has for entries, as last measured by the writer.
+    fn room(&self, state: &State) -> u64 {
+        let reserved = state.record_max().saturating_mul(SEGMENTS_RESERVED);
+        self.log
+            .room_max()
+            .saturating_sub(reserved)
+            .saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed))
     }
 
     /// Changes the table and stages the records for it under one lock. So the order of the records is that of the changes.
@@ -472,7 +488,7 @@ impl Table {
     /// Notes that a group has lost entries. The collector names the group again if it still holds too many.
     fn shrunk(&mut self, key: u64) {
         self.pinning.remove(&key);
-        self.has_shrunk = true;
+        self.deletions = self.deletions.saturating_add(1);
     }
 
     /// The places of the entries that a read returns.

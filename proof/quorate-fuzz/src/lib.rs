@@ -59,6 +59,7 @@ pub const TARGETS: &[Target] = &[
     target("log_codec", log::codec, MIB, 3000),
     target("log_directory", log::directory, 8 * MIB, 40),
     target("log_votes", log::votes, 8 * MIB, 60),
+    target("log_shared", log::shared, 4 * MIB, 100),
     target("snapshot_file", log::snapshot, 4 * MIB, 100),
     target("snapshot_content", node::snapshot_content, 8 * MIB, 1000),
     target("node_identity", node::identity, MIB, 3000),

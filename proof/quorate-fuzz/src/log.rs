@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::sync::OnceLock;
 
 use quorate::type_config::alias::{EntryOf, LogIdOf, VoteOf};
+use quorate_log::shared::{self, Owner};
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{
     Codec, Completion, EntryBatch, LogBounds, LogError, LogStore, Opened, Options, Postcard, SnapshotStore,
@@ -181,6 +182,59 @@ fn written_log(kind: u64) -> Files {
         }
     }
     Files::of(&disk)
+}
+
+/// The records of a shared log, with correct checksums. Each is a piece: the key of its group in one byte, then its payload.
+pub fn shared(data: &[u8]) {
+    let disk = SimDisk::new(1);
+    let open = || shared::open(disk.clone(), Owner::default(), shared::Options::with_limit(0));
+    drop(open().unwrap());
+    let Opened { log, writer, .. } = quorate_log::open(disk.clone(), options()).unwrap();
+    let (mut input, mut batch) = (Input::new(data), EntryBatch::new());
+    while !input.is_empty() && batch.len() < 1000 {
+        if let Some((key, payload)) = input.long_piece().split_first() {
+            batch.push(batch.len() as u64, u64::from(*key), payload);
+        }
+    }
+    if log.append(&batch, ignore()).is_err() {
+        return;
+    }
+    writer.finish().unwrap();
+    let shared::Opened { log, mut writer, .. } = match open() {
+        Ok(opened) => opened,
+        Err(error) => return assert!(error.is_damage(), "{error}"),
+    };
+    for group in log.groups() {
+        let entries = log.read(group.key, group.first..u64::MAX, u64::MAX).unwrap();
+        assert_eq!(entries.len() as u64, group.end - group.first);
+        // Fails at the last index.
+        let _ = log.append(group.key, group.end, &["one more".into()]);
+    }
+    writer.step().unwrap();
+    writer.finish().unwrap();
+    assert_eq!(open().expect("a closed log opens again").log.groups(), log.groups());
+}
+
+/// Records of a shared log, as [`shared`] takes them.
+pub fn shared_records() -> Vec<Vec<u8>> {
+    let disk = SimDisk::new(1);
+    let opened = shared::open(disk.clone(), Owner::default(), shared::Options::with_limit(0)).unwrap();
+    let log = opened.log;
+    let written = [
+        log.create(1, b"label"),
+        log.append(1, 0, &["a".into(), "b".into(), "c".into()]),
+        log.truncate(1, 2),
+        log.purge(1, 0, b"id"),
+        log.save_vote(1, b"vote"),
+        log.remove(1),
+        log.create(1, b"again"),
+        log.set_note(b"note"),
+    ];
+    assert!(written.iter().all(Result::is_ok));
+    log.save_committed(1, 1).unwrap();
+    opened.writer.finish().unwrap();
+    let (_, payloads) = quorate_log::open(disk, options()).unwrap().log.read(0..u64::MAX, u64::MAX).unwrap();
+    payloads.iter().map(|payload| [&[1], &payload[..]].concat()).collect()
 }
 
 /// A directory of snapshots. The first byte says whether to fix checksums; the rest changes the files.

@@ -55,6 +55,7 @@ pub fn seeds() -> Vec<Seed> {
     add("log_codec", log_values());
     add("log_directory", changes(6));
     add("log_votes", changes(2));
+    add("log_shared", vec![lengthened(crate::log::shared_records())]);
     add("snapshot_file", changes(2));
     add("snapshot_content", [0, 1, 6, 9].map(snapshot_bytes).to_vec());
     add("node_identity", identities());

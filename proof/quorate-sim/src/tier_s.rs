@@ -4,7 +4,8 @@
 //! Acknowledged data survives any crash. Unacknowledged data may survive or not, and nothing else may ever appear. A
 //! start may be refused only if the disk was damaged, or if a power cut left garbage where it was writing.
 //!
-//! Each seed also runs a history of the table of client sessions, which is a part of the stored state.
+//! Each seed also runs a history of the table of client sessions, which is a part of the stored state. Every eighth seed
+//! begins with a schedule of [many groups in one log](groups).
 
 use std::cell::Cell;
 
@@ -17,6 +18,8 @@ use crate::tier_s::chaos::Chaos;
 use crate::trace::Trace;
 
 pub mod chaos;
+pub mod groups;
+pub mod ledger;
 pub mod machine;
 pub mod mischief;
 pub mod model;
@@ -25,25 +28,32 @@ pub mod sessions;
 
 /// Runs one seed to its end. Panics if an invariant is broken.
 pub fn run_seed(seed: u64, plan: &Plan, trace: Option<Trace>) -> Outcome {
+    let before = (seed % 8 == 7).then(|| groups::run_seed(seed, plan, trace.clone()));
+    let first = before.as_ref().map_or(0, |before| before.steps);
     world::install(World::new(seed, false));
     let _ended = Ended(Cell::new(()));
     let mut dice = Dice(seed);
-    let steps = plan.steps(20 + dice.below(150));
+    let steps = plan.steps(first + 20 + dice.below(150));
     let mut chaos = Chaos::new(seed, dice, trace);
-    for step in 0..steps {
+    for step in 0..steps - first {
         if chaos.is_over() {
             break;
         }
         plan.begin_step();
         // Each step has its own random numbers, so that leaving one out does not change the others.
         chaos.dice = Dice(seed ^ (step + 1).rotate_left(40));
-        if plan.does(step) {
+        if plan.does(first + step) {
             chaos.step();
         }
     }
     chaos.finish();
     chaos.tally.requests = sessions::run(Dice::of(seed, 0, 1));
-    Outcome { tally: chaos.tally.clone(), hash: chaos.hash(), steps, acts: steps }
+    let mut outcome = Outcome { tally: chaos.tally.clone(), hash: chaos.hash(), steps, acts: steps };
+    if let Some(before) = before {
+        outcome.tally.add(&before.tally);
+        outcome.hash ^= before.hash;
+    }
+    outcome
 }
 
 /// Ends the simulated world of this thread, even after a panic.

@@ -20,6 +20,8 @@ const SEGMENTS_MIN: u64 = 8;
 const SEGMENTS_ASIDE: u64 = 4;
 /// Number of steps over which the copying of a full segment is spread. The writes of the groups wait for each.
 const STEPS: u64 = 16;
+/// Maximum number of groups that surveys visit for each purge, truncation or removal.
+const GROUPS_PER_DELETION: usize = 64;
 
 pub(super) struct Collector<D: Directory> {
     log: SharedLog<D>,
@@ -35,6 +37,8 @@ pub(super) struct Collector<D: Directory> {
     unreadable: Option<u64>,
     /// The newest segment at the last survey, and whether the disk was nearly full. `None` if another survey is due.
     surveyed: Option<(u64, bool)>,
+    /// Whether the file of the next segment exists.
+    has_spare: bool,
     /// The end of the log after the last step.
     end: u64,
     /// What the hook was last called for: the durable position, and whether there was space.
@@ -68,6 +72,7 @@ struct Survey {
 
 impl<D: Directory> Layer for Collector<D> {
     fn stepped(&mut self, has_spare: bool) -> bool {
+        self.has_spare = has_spare;
         let shared = &self.log.log.shared;
         let spare_bytes = if has_spare { shared.options.segment_bytes } else { 0 };
         self.log.inner.spare_bytes.store(spare_bytes, Ordering::Relaxed);
@@ -94,6 +99,9 @@ impl<D: Directory> Layer for Collector<D> {
 
     fn idle(&mut self) {
         let mut table = self.log.table();
+        if table.deletions > 0 {
+            self.surveyed = None;
+        }
         if let Ok(mut state) = self.log.log.shared.state() {
             self.log.stage_commits(&mut table, &mut state);
         }
@@ -122,6 +130,7 @@ impl<D: Directory> Collector<D> {
             plan: Vec::new(),
             unreadable: None,
             surveyed: None,
+            has_spare: false,
             end,
             notified,
         }
@@ -135,7 +144,8 @@ impl<D: Directory> Collector<D> {
             if budget == 0 || self.plan.is_empty() {
                 break;
             }
-            if !self.has_room() {
+            budget = budget.min(self.room_for_copies());
+            if budget == 0 {
                 // Purges may leave less to copy, so plan again in the next step.
                 (self.plan, self.surveyed) = (Vec::new(), None);
                 break;
@@ -152,10 +162,15 @@ impl<D: Directory> Collector<D> {
         let log = self.log.clone();
         let mut table = log.table();
         let state = log.log.shared.open_state()?;
-        let (room, newest) = (log.log.room(), state.header.sequence);
+        let (room, newest) = (log.room(&state), state.header.sequence);
         let is_short = room < state.record_max().saturating_mul(2);
         let is_same = self.surveyed.replace((newest, is_short)) == Some((newest, is_short));
-        if !std::mem::take(&mut table.has_shrunk) && is_same || self.oldest == newest {
+        // A survey visits every group, so with many groups it waits for several deletions, or until the log is idle.
+        if is_same && table.deletions <= table.groups.len() / GROUPS_PER_DELETION {
+            return Ok(());
+        }
+        table.deletions = 0;
+        if self.oldest == newest {
             return Ok(());
         }
         let starts = state.starts.iter().copied().filter(|(segment, _)| *segment >= self.oldest).collect();
@@ -223,15 +238,25 @@ impl<D: Directory> Collector<D> {
         self.plan.sort_unstable_by_key(|item| std::cmp::Reverse(item.place));
     }
 
-    /// Whether the disk has room for the rest of the plan. Otherwise the copies would wait for space, and the votes behind them.
-    fn has_room(&self) -> bool {
+    /// Maximum bytes to copy now; zero unless the disk has room for the rest of the plan. Copies must never wait for space, because
+    /// the votes would wait behind them.
+    fn room_for_copies(&self) -> u64 {
         let sizes = self.plan.iter().map(|item| item.size);
         // A record that does not fit leaves the rest of its segment unused. Votes need some room too.
         let needed = sizes.clone().sum::<u64>() + sizes.max().unwrap_or(0) + self.segment_bytes / STEPS;
         // What is queued may begin a segment, which the writer still counts as room.
         let queued = self.log.queued_bytes();
         let taken = if queued == 0 { 0 } else { queued.saturating_add(self.segment_bytes) };
-        self.log.log.room_max().saturating_sub(taken) >= needed
+        let fits = |room: u64| room.saturating_sub(taken) >= needed;
+        if fits(self.log.log.room()) {
+            return u64::MAX;
+        }
+        // Snapshots may take the last free space at any time. So copy only what the spare can hold.
+        if self.has_spare && taken == 0 && fits(self.log.log.room_max()) {
+            self.segment_bytes / STEPS
+        } else {
+            0
+        }
     }
 
     /// Copies about `budget` bytes of the plan, and at least one item. Returns the size of what it staged.
@@ -280,7 +305,8 @@ impl<D: Directory> Collector<D> {
             tracing::warn!(%error, key, "cannot copy an entry; its segment stays until its group is purged");
         }
         let mut table = self.log.table();
-        if key.is_some_and(|key| table.groups.contains_key(&key) && table.pinning.insert(key)) {
+        let newest = self.log.log.shared.lock().header.sequence;
+        if key.is_some_and(|key| holds(&table, key, self.oldest, newest) && table.pinning.insert(key)) {
             drop(table);
             self.log.notify();
         }

@@ -86,3 +86,64 @@ fn segment_bytes(folder: &Path) -> io::Result<u64> {
     let segments = entries.iter().filter(|entry| entry.name().ends_with(".seg"));
     segments.map(|entry| Ok(fs::metadata(&entry.path)?.len)).sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::disk::identity::Identity;
+    use crate::site::files::remove_all;
+    use crate::testing::World;
+
+    fn open(data_dir: &str, owner: u128) -> Result<GroupStorage, StartError> {
+        GroupStorage::open(Path::new(data_dir), Uid(owner), 0)
+    }
+
+    #[test]
+    fn only_the_folder_of_the_last_start_is_opened() {
+        World::new(1).block_on(async {
+            let refusal = || open("/data", 1).err().unwrap().to_string();
+            open("/other", 2).unwrap();
+            open("/old", 1).unwrap();
+            open("/data", 1).unwrap().log.create(7, b"").unwrap();
+            open("/data", 1).unwrap();
+            fs::rename("/data/groups", "/away").unwrap();
+            assert!(refusal().contains("/data/groups holds no log"));
+            fs::create_dir("/data/groups").unwrap();
+            assert!(refusal().contains("holds no log") && fs::list("/data/groups").unwrap().is_empty());
+            for (from, cause) in [("/other/groups", "another owner"), ("/old/groups", "an older copy")] {
+                fs::rename(from, "/data/groups").unwrap();
+                assert!(refusal().contains(cause), "{}", refusal());
+                remove_all(Path::new("/data/groups")).unwrap();
+            }
+            fs::rename("/away", "/data/groups").unwrap();
+            assert_eq!(open("/data", 1).unwrap().log.groups().len(), 1);
+            let formatted = Identity::open(Path::new("/data"), 1, true);
+            assert!(
+                matches!(formatted, Err(StartError::CorruptIdentity { .. })),
+                "the groups lack an identity"
+            );
+        });
+    }
+
+    #[test]
+    fn a_write_waits_for_a_hanging_disk_and_a_full_one_opens() {
+        let world = World::new(1);
+        let machine = world.machine([127, 0, 0, 1]);
+        world.block_on(async {
+            let storage = open("/data", 1).unwrap();
+            machine.set_sync_time("/data/groups", Duration::from_secs(2));
+            let position = storage.log.create(7, b"").unwrap();
+            storage.log.flush();
+            World::pass(Duration::from_secs(1)).await;
+            assert_eq!(storage.log.durable(), Ok(0));
+            World::pass(Duration::from_secs(2)).await;
+            assert_eq!(storage.log.durable(), Ok(position));
+            drop(storage);
+            machine.disk("/").set_capacity(Some(0));
+            let storage = open("/data", 1).unwrap();
+            assert_eq!((storage.log.has_space(), storage.log.groups().len()), (false, 1));
+        });
+    }
+}

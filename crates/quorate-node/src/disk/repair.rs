@@ -191,6 +191,7 @@ mod tests {
 
     use super::*;
     use crate::create_cluster;
+    use crate::disk::groups::GroupStorage;
     use crate::disk::identity::Identity;
     use crate::disk::log::encoded_vote;
     use crate::disk::storage::{Storage, prepare};
@@ -279,6 +280,19 @@ mod tests {
             assert_eq!(storage.log.log().vote().unwrap().as_deref(), Some(&*vote), "{lost}");
             assert!(is_running(&dir));
         }
+    }
+
+    #[tokio::test]
+    async fn a_repair_leaves_the_groups_alone() {
+        let place = tempfile::tempdir().unwrap();
+        let (dir, _) = voter(place.path());
+        let groups = || GroupStorage::open(&dir, Identity::reopen(&dir).unwrap().uid(), 0).unwrap();
+        groups().log.create(7, b"").unwrap();
+        drop(start(&dir).await.unwrap());
+        fs::write(dir.join(LOG).join("log-0000000000000001.seg"), "damaged").unwrap();
+        drop(start(&dir).await.unwrap());
+        assert!(is_running(&dir));
+        assert_eq!(groups().log.groups().len(), 1);
     }
 
     #[tokio::test]

@@ -366,6 +366,7 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::disk::groups::GroupStorage;
     use crate::rig::Sum;
     use crate::{create_cluster, inspect};
 
@@ -437,6 +438,16 @@ mod tests {
             drop(identity);
             (dir, others) = (states.last().unwrap().clone(), Vec::new());
         }
+    }
+
+    #[test]
+    fn a_recovery_leaves_the_groups_alone() {
+        let place = tempfile::tempdir().unwrap();
+        let (dir, other, _) = survivors(place.path());
+        let groups = || GroupStorage::open(&dir, Identity::reopen(&dir).unwrap().uid(), 0).unwrap();
+        groups().log.create(7, b"").unwrap();
+        check_recovered(&dir, &recover(&dir, &[other], 0, 0u64).unwrap());
+        assert_eq!(groups().log.groups().len(), 1);
     }
 
     #[test]
