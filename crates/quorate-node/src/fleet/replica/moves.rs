@@ -101,13 +101,17 @@ impl Replica {
     }
 
     /// Whether a member responds, and has almost all entries.
+    ///
+    /// It must have the last membership, which is newer than the plan. Otherwise a learner that died just before its promotion was
+    /// ordered would count, and the joint configuration could wait for it permanently.
     fn is_ready(&self, shared: &Shared, seat: Seat) -> bool {
+        let members_at = self.core.effective_membership().log_id;
         let mut peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
         seat == self.seat()
             || peers.any(|(peer, progress)| {
                 *peer == seat
                     && progress.mode() == Mode::Stream
-                    && progress.matched().is_some()
+                    && progress.matched().is_some_and(|matched| Some(*matched) >= members_at)
                     && next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index()
                     && progress
                         .acked_time()
