@@ -67,6 +67,7 @@ const LEFT_OUT: &[&str] = &[
     "openraft/contract/",
     "proof/quorate-chaos/",
     "proof/quorate-fuzz/",
+    "proof/quorate-groups/",
     "proof/quorate-kit/",
     "proof/quorate-life/",
 ];

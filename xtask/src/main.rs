@@ -53,6 +53,11 @@ const COMMANDS: &[Command] = &[
         run: life,
     },
     Command {
+        name: "groups",
+        about: "play faults and changes on simulated nodes with many groups; see `groups --help`",
+        run: groups,
+    },
+    Command {
         name: "fuzz",
         about: "run the fuzz targets with cargo-fuzz; see `fuzz --help`",
         run: fuzz::run,
@@ -114,15 +119,19 @@ fn sim(arguments: &[String]) -> Result<bool, String> {
 }
 
 fn chaos(arguments: &[String]) -> Result<bool, String> {
-    run_with_server("quorate-chaos", arguments)
+    run_checker("quorate-chaos", true, arguments)
 }
 
 fn life(arguments: &[String]) -> Result<bool, String> {
-    run_with_server("quorate-life", arguments)
+    run_checker("quorate-life", true, arguments)
 }
 
-/// Runs a program that starts servers. Without `--release`, both are debug builds, which check more invariants.
-fn run_with_server(program: &str, arguments: &[String]) -> Result<bool, String> {
+fn groups(arguments: &[String]) -> Result<bool, String> {
+    run_checker("quorate-groups", false, arguments)
+}
+
+/// Runs a program that may start servers. Without `--release`, both are debug builds, which check more invariants.
+fn run_checker(program: &str, needs_server: bool, arguments: &[String]) -> Result<bool, String> {
     let has = |options: &[&str]| arguments.iter().any(|argument| options.contains(&argument.as_str()));
     let (profile, mut options) = match has(&["--release"]) {
         true => ("release", vec!["--release", "--package", program]),
@@ -130,14 +139,14 @@ fn run_with_server(program: &str, arguments: &[String]) -> Result<bool, String> 
         false => ("debug", vec!["--workspace"]),
     };
     options.extend(["--bin", program]);
-    if !has(&["--simulated", "--twice"]) {
+    if needs_server && !has(&["--simulated", "--twice"]) {
         // Both together, so that the server is next to the program that starts it.
         options.extend(["--bin", "quorate"]);
         options.extend(has(&["--release"]).then_some("--package=quorate-server"));
     }
     let source = source(has(&["--mutant", "--mutants"]))?;
     if !cargo("build", &source)?.args(options).status().is_ok_and(|status| status.success()) {
-        return Err("cannot build the server".to_owned());
+        return Err(format!("cannot build {program}"));
     }
     let arguments = arguments.iter().filter(|argument| *argument != "--release");
     run(process::Command::new(target()?.join(profile).join(program)).args(arguments))

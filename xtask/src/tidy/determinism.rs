@@ -69,6 +69,7 @@ const WALL_CLOCK_READERS: &[&str] = &[
     "crates/quorate-service/src/cli/traces.rs",
     "openraft/quorate-legacy/src/network_v1/sender.rs",
     "proof/quorate-chaos/src/main.rs",
+    "proof/quorate-groups/src/record.rs",
     "proof/quorate-life/src/main.rs",
     "proof/quorate-life/src/simulated/events.rs",
 ];

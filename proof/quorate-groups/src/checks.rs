@@ -1,0 +1,341 @@
+//! The promises that need time: groups serve, end their moves, free their disks and rest.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Display, Write as _};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_node::NodeId;
+use quorate_node::fleet::{FleetStatus, GroupError, GroupId, GroupStatus, Placement};
+use quorate_node::site::fs;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::acts::Verb;
+use crate::clients::{Call, Read};
+use crate::cluster::DATA;
+use crate::ledger::Load;
+use crate::model::{Change, Promise, Verdict, View, Violation, ensure};
+use crate::play::{CROWD, Play, pick};
+use crate::record::{self, count};
+
+/// Maximum time until something holds: 15 election timeouts.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// Maximum time of a call in a calm cluster. An election, or a second attempt after a timeout, takes longer.
+const PROMPT: Duration = Duration::from_millis(400);
+/// Time for which idle groups are watched. It exceeds each election timeout and lease.
+const IDLE: Duration = Duration::from_millis(1200);
+/// Maximum messages that an idle node sends to another one in that time: 13 beats, and 13 responses.
+const IDLE_MESSAGES_MAX: u64 = 26;
+/// Number of groups of a crowd that get all checks.
+const SAMPLE: u64 = 40;
+
+type Catalog = BTreeMap<GroupId, Placement>;
+
+/// Repeats an attempt until it succeeds. The promise is broken if that takes too long.
+pub(crate) async fn until<T>(
+    promise: Promise,
+    mut attempt: impl AsyncFnMut() -> Result<T, String>,
+) -> Result<T, Violation> {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match attempt().await {
+            Ok(result) => return Ok(result),
+            Err(why) if Instant::now() >= end => {
+                return Err(Violation(promise, format!("after {PATIENCE:?}, {why}")));
+            }
+            Err(_) => sleep(Duration::from_millis(100)).await,
+        }
+    }
+}
+
+pub(crate) async fn answer<T, E: Display>(call: Call<Result<T, E>>) -> Result<T, String> {
+    match timeout(PATIENCE, call).await {
+        Ok(Ok(result)) => result.map_err(|error| error.to_string()),
+        Ok(Err(_)) => Err("the node is down".to_owned()),
+        Err(_) => Err("a call does not end".to_owned()),
+    }
+}
+
+fn unless(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(why()) }
+}
+
+impl Play<'_> {
+    /// While the faults last, each group with a fit majority accepts a command. It ends its move if all its new nodes are fit.
+    pub(crate) async fn serve(&mut self, within_ms: u64) -> Verdict {
+        let (fit, callers) = (self.cluster.fit(), self.cluster.callers());
+        // Without the catalog, a node may not know its replicas.
+        let has_catalog = fit.len() * 2 > self.cluster.ids().len();
+        let mut probes = Vec::new();
+        for (group, placements, moves) in certain_groups().into_iter().filter(|_| has_catalog) {
+            let votes = |placed: &Placement| self.dead.is_some_and(|dead| placed.voters.contains(&dead));
+            let reachable = moves.iter().filter(|target| !votes(target) || placements.iter().any(votes));
+            let is_fit = |node: &NodeId| fit.contains(node) && !is_poisoned(*node, group);
+            let has_majority = |placed: &Placement| {
+                placed.voters.iter().copied().filter(is_fit).count() * 2 > placed.voters.len()
+            };
+            let node = pick(&mut self.random, &callers.iter().copied().filter(is_fit).collect::<Vec<_>>());
+            if node != 0 && placements.iter().chain(reachable).all(has_majority) {
+                let target = moves.last().filter(|last| last.nodes().all(|at| is_fit(&at)));
+                probes.push((node, group, target.cloned()));
+            }
+        }
+        let is_faulty = fit.len() < self.cluster.ids().len();
+        count("groups that served during a fault", if is_faulty { probes.len() as u64 } else { 0 });
+        let probe = async |(node, group, target): (NodeId, GroupId, Option<Placement>)| {
+            let begun = Instant::now();
+            self.write(node, group).await?;
+            let time = begun.elapsed();
+            let is_in_time = within_ms == 0 || time <= Duration::from_millis(within_ms);
+            ensure(is_in_time, Promise::Prompt, || format!("group {group} serves only after {time:?}"))?;
+            let Some(target) = target else { return Ok(()) };
+            count("moves that ended during a fault", is_faulty.into());
+            let place = || self.cluster.clients.change(node, group, Change::Place(target.clone()));
+            self.explained(group, until(Promise::Moves, async || answer(place()).await).await).await
+        };
+        join_all(probes.into_iter().map(probe)).await.into_iter().collect()
+    }
+
+    /// In a calm cluster, each healthy group reads and writes at once: after a pause, and beside ill groups.
+    pub(crate) async fn prompt(&mut self) -> Verdict {
+        let (nodes, mut probes) = (self.cluster.ids(), Vec::new());
+        for (group, placements, _) in certain_groups().into_iter().filter(|_| self.is_calm) {
+            if group < CROWD + SAMPLE
+                && !self.bloated.contains(&group)
+                && !nodes.iter().any(|node| is_poisoned(*node, group))
+            {
+                let replicas: Vec<_> = placements.iter().flat_map(Placement::nodes).collect();
+                probes.push((group, pick(&mut self.random, &replicas), pick(&mut self.random, &nodes)));
+            }
+        }
+        let clients = &self.cluster.clients;
+        let probe = async |(group, reader, writer)| {
+            let begun = Instant::now();
+            let leased = answer(clients.read(reader, group, Read::Lease)).await;
+            let read = leased.and(answer(clients.read(reader, group, Read::Quorum)).await);
+            let written = answer(clients.write(writer, group, Load::None, false)).await;
+            let verdict = ensure(
+                read.is_ok() && written.is_ok() && begun.elapsed() <= PROMPT,
+                Promise::Prompt,
+                || {
+                    format!(
+                        "group {group} takes {:?} for {read:?} on node {reader} and {written:?} on node {writer}",
+                        begun.elapsed()
+                    )
+                },
+            );
+            self.explained(group, verdict).await
+        };
+        join_all(probes.into_iter().map(probe)).await.into_iter().collect()
+    }
+
+    /// Ends all faults, and checks everything.
+    pub(crate) async fn check(&mut self) -> Verdict {
+        self.is_busy.set(false);
+        self.fault(Verb::Heal, 0, 0);
+        self.drain().await?;
+        let (nodes, mut catalog) = (self.cluster.ids(), self.catalog().await?);
+        let known: BTreeSet<_> =
+            record::model(|model| model.groups.keys().chain(catalog.keys()).copied().collect());
+        known.iter().try_for_each(|group| record::model(|model| model.listed(*group, catalog.get(group))))?;
+        // Before any command, which would wake a group that has missed something.
+        let is_whole = |group| {
+            record::model(|model| model.group(group).open_removals + model.group(group).open_copies == 0)
+        };
+        let whole = catalog.iter().filter(|(group, _)| is_whole(**group));
+        join_all(whole.map(|(group, placement)| self.placed(*group, placement, None)))
+            .await
+            .into_iter()
+            .collect::<Verdict>()?;
+        let callers: Vec<_> = catalog.keys().map(|group| (pick(&mut self.random, &nodes), *group)).collect();
+        let mut views = BTreeMap::new();
+        for revived in join_all(callers.into_iter().map(|(node, group)| self.revive(node, group))).await {
+            views.extend(revived?.map(|view| (view.group, view)));
+        }
+        catalog.retain(|group, _| views.contains_key(group));
+        self.bloated.clear();
+        let placed = views
+            .values()
+            .zip(catalog.values())
+            .map(|(view, placement)| self.placed(view.group, placement, Some(*view)));
+        join_all(placed).await.into_iter().collect::<Verdict>()?;
+        self.freed(&catalog).await?;
+        self.rested().await?;
+        self.drain().await?;
+        for group in known {
+            let found = catalog.remove(&group).zip(views.remove(&group));
+            record::model(|model| model.settled(group, found))?;
+        }
+        self.is_calm = true;
+        self.prompt().await
+    }
+
+    pub(crate) async fn status(&self, node: NodeId) -> Result<FleetStatus, String> {
+        answer(self.cluster.clients.call(node, |fleet| async move { fleet.status().await })).await
+    }
+
+    async fn drain(&self) -> Verdict {
+        let in_flight = || self.cluster.clients.in_flight();
+        until(Promise::Runs, async || {
+            unless(in_flight() == 0, || format!("{} calls have not ended", in_flight()))
+        })
+        .await
+    }
+
+    /// Reads the catalog on each node, so that all have caught up.
+    async fn catalog(&self) -> Result<Catalog, Violation> {
+        let mut catalog = Catalog::new();
+        for node in self.cluster.ids() {
+            let fetch = || self.cluster.clients.call(node, |fleet| async move { fleet.fetch_groups().await });
+            catalog = until(Promise::Serves, async || answer(fetch()).await).await?.into_iter().collect();
+        }
+        Ok(catalog)
+    }
+
+    /// Writes to a group. Completes a removal that was interrupted, and abandons a copy whose first state is lost: `None` then.
+    async fn revive(&self, node: NodeId, group: GroupId) -> Result<Option<View>, Violation> {
+        let (removals, copies) =
+            record::model(|model| (model.group(group).open_removals, model.group(group).open_copies));
+        let (clients, begun) = (&self.cluster.clients, Instant::now());
+        let attempt = async || {
+            let way_out = match clients.write(node, group, self.load(group), false).await {
+                Ok(Ok(view)) => return Ok(Some(view)),
+                Ok(Err(GroupError::NotFound { .. })) if removals > 0 => Change::Remove,
+                Ok(Err(_)) if copies > 0 && begun.elapsed() > PATIENCE / 3 => Change::Abandon,
+                failed => return Err(format!("node {node} gets {failed:?}")),
+            };
+            count("interrupted changes that an operator completed", 1);
+            match clients.change(node, group, way_out).await {
+                Ok(Ok(()) | Err(GroupError::NotFound { .. })) => Ok(None),
+                failed => Err(format!("node {node} cannot remove it: {failed:?}")),
+            }
+        };
+        let view = self.explained(group, until(Promise::Serves, attempt).await).await?;
+        if view.is_some() && self.bloated.contains(&group) {
+            let write = || clients.write(node, group, Load::None, false);
+            self.explained(group, until(Promise::Serves, async || answer(write()).await).await).await?;
+        }
+        Ok(view)
+    }
+
+    /// A group ends its move by itself. Its preferred voter leads, and all replicas have all commands.
+    async fn placed(&self, group: GroupId, placement: &Placement, written: Option<View>) -> Verdict {
+        for node in placement.nodes() {
+            let has_moved = async || {
+                let status = self.group_status(node, group).await?;
+                let is_led = status.leader.is_some()
+                    && placement.preferred.is_none_or(|node| status.leader == Some(node));
+                let is_placed = status.voters == placement.voters && status.learners == placement.learners;
+                unless(is_led && is_placed && !status.is_moving, || {
+                    format!("node {node} has not reached {placement:?}")
+                })
+            };
+            self.explained(group, until(Promise::Moves, has_moved).await).await?;
+            let has_all = async || {
+                let seen = answer(self.cluster.clients.read(node, group, Read::Stale)).await?;
+                let view = written.unwrap_or(seen);
+                let wanted = View { length: record::model(|model| model.length(view)), ..view };
+                unless(seen == wanted, || format!("node {node} has {seen:?} instead of {wanted:?}"))
+            };
+            self.explained(group, until(Promise::Agree, has_all).await).await?;
+        }
+        Ok(())
+    }
+
+    /// Each node has only the replicas that are placed on it, and a log of about its limit.
+    async fn freed(&self, catalog: &Catalog) -> Verdict {
+        for node in self.cluster.ids() {
+            let placed =
+                catalog.values().filter(|placement| placement.nodes().any(|each| each == node)).count();
+            let has_no_more = async || {
+                let status = self.status(node).await?;
+                let files = self.cluster.machine(node).with(|| fs::list(format!("{DATA}/groups")));
+                let files = files
+                    .map_err(|error| format!("the snapshots of node {node} cannot be listed: {error}"))?;
+                let files = files.iter().filter(|file| file.name().starts_with("group-")).count();
+                let is_small = status.log_bytes <= 2 * self.cluster.log_bytes();
+                unless(status.replicas == placed && files <= placed && is_small, || {
+                    format!("node {node} has {files} snapshots for {placed} replicas: {status:?}")
+                })
+            };
+            until(Promise::Frees, has_no_more).await?;
+        }
+        Ok(())
+    }
+
+    /// Idle groups are healthy, and send nothing of their own.
+    async fn rested(&self) -> Verdict {
+        let nodes = self.cluster.ids();
+        let statuses = async || {
+            let mut statuses = Vec::new();
+            for node in &nodes {
+                let status = self.status(*node).await?;
+                let rests = status.resting == status.replicas && status.ill_count + status.moving == 0;
+                unless(rests, || format!("node {node} does not rest: {status:?}"))?;
+                statuses.push(status);
+            }
+            Ok::<_, String>(statuses)
+        };
+        let is_silent = async || {
+            let before = statuses().await?;
+            sleep(IDLE).await;
+            let after = statuses().await?;
+            for (old, new) in before.iter().zip(&after).map(|(old, new)| (old.counters, new.counters)) {
+                let messages_max = old.messages_sent + IDLE_MESSAGES_MAX * (nodes.len() as u64 - 1);
+                let is_same = (old.heartbeats, old.elections) == (new.heartbeats, new.elections);
+                unless(is_same && new.messages_sent <= messages_max, || {
+                    format!("idle groups go from {old:?} to {new:?}")
+                })?;
+            }
+            Ok(after)
+        };
+        for status in until(Promise::Rests, is_silent).await? {
+            record::most("snapshots built", status.counters.snapshots_built);
+            record::most("snapshots installed", status.counters.snapshots_installed);
+        }
+        Ok(())
+    }
+
+    async fn write(&self, node: NodeId, group: GroupId) -> Result<View, Violation> {
+        let write = || self.cluster.clients.write(node, group, self.load(group), group < CROWD + SAMPLE);
+        let attempt = async || answer(write()).await.map_err(|error| format!("node {node} gets: {error}"));
+        self.explained(group, until(Promise::Serves, attempt).await).await
+    }
+
+    /// The load of a command that the group must accept.
+    fn load(&self, group: GroupId) -> Load {
+        if self.bloated.contains(&group) { Load::Trim } else { Load::None }
+    }
+
+    async fn group_status(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, String> {
+        answer(self.cluster.clients.call(node, move |fleet| async move { fleet.group(group).status().await }))
+            .await
+    }
+
+    /// Adds what each node says about the group to a violation.
+    async fn explained<T>(&self, group: GroupId, result: Result<T, Violation>) -> Result<T, Violation> {
+        let Err(Violation(promise, what)) = result else { return result };
+        let mut what = format!("group {group}: {what}");
+        for node in self.cluster.ids() {
+            let status = timeout(PROMPT, self.group_status(node, group)).await;
+            let _ = write!(
+                what,
+                "\n  node {node}: {:?}",
+                status.unwrap_or_else(|_| Err("no response".to_owned()))
+            );
+        }
+        Err(Violation(promise, what))
+    }
+}
+
+/// The groups that exist for certain, with their placements and moves.
+fn certain_groups() -> Vec<(GroupId, Vec<Placement>, Vec<Placement>)> {
+    record::model(|model| {
+        let there = model.groups.iter().filter(|(_, group)| group.there_since.is_some());
+        there.map(|(id, group)| (*id, group.placements.clone(), group.moves.clone())).collect()
+    })
+}
+
+fn is_poisoned(node: NodeId, group: GroupId) -> bool {
+    record::with(|record| record.poisoned.contains(&(node, group)))
+}

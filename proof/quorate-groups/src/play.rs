@@ -1,0 +1,291 @@
+//! Plays one sequence.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_node::NodeId;
+use quorate_node::fleet::{GroupError, GroupId, Placement};
+use quorate_node::testing::{Random, World};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::acts::{Act, Acts, Verb, digits};
+use crate::checks::{answer, until};
+use crate::clients::{Clients, Read};
+use crate::cluster::{Cluster, QUOTA_BYTES};
+use crate::ledger::Load;
+use crate::model::{Change, Promise, Verdict, Violation};
+use crate::record::{self, Reach, count, note};
+
+/// The first id of the groups of `crowd`.
+pub(crate) const CROWD: GroupId = 100;
+/// Size of a command of `burst`, in bytes.
+const BURST_BYTES: usize = 4 << 10;
+/// Maximum duration of `wait`.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Played {
+    pub(crate) violation: Option<Violation>,
+    pub(crate) reach: Reach,
+    pub(crate) digest: u64,
+}
+
+pub(crate) struct Play<'a> {
+    pub(crate) cluster: Cluster<'a>,
+    pub(crate) random: Random,
+    /// Whether clients make random calls.
+    pub(crate) is_busy: &'a Cell<bool>,
+    /// Whether no fault of a node and no change has happened since the last check.
+    pub(crate) is_calm: bool,
+    /// The node that died in a calm cluster, and is still down. No move that adds it as a voter can begin.
+    pub(crate) dead: Option<NodeId>,
+    /// The groups that may be over their quota.
+    pub(crate) bloated: BTreeSet<GroupId>,
+}
+
+pub(crate) fn play(acts: &Acts, seed: u64) -> Played {
+    let (world, is_busy) = (World::new(seed), Cell::new(false));
+    world.block_on(async {
+        let mut random = Random::new(!seed);
+        let cluster = Cluster::new(&world, &mut random);
+        let calls = call_at_random(cluster.clients.clone(), Random::new(random.below(u64::MAX)), &is_busy);
+        let mut play =
+            Play { cluster, random, is_busy: &is_busy, is_calm: false, dead: None, bloated: BTreeSet::new() };
+        let all = async {
+            for act in acts.0.iter().chain([&Act::new(Verb::Check, &[])]) {
+                note(format_args!("== {act}"));
+                count(act.0.name(), 1);
+                play.act(*act)
+                    .await
+                    .map_err(|Violation(promise, what)| Violation(promise, format!("{act}: {what}")))?;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            () = calls => {}
+            verdict = all => record::check(|_| verdict),
+        }
+    });
+    count("seconds of virtual time", world.elapsed().as_secs());
+    let (violation, reach) =
+        record::with(|record| (record.violation.take(), std::mem::take(&mut record.reach)));
+    let played = Played { violation, reach, digest: world.digest() };
+    // The process ends, which is faster than ending each node.
+    std::mem::forget(world);
+    played
+}
+
+/// Calls any node about any group while `is_busy`. Ends when a promise is broken.
+async fn call_at_random(clients: Clients, mut random: Random, is_busy: &Cell<bool>) {
+    while record::with(|record| record.violation.is_none()) {
+        if !is_busy.get() {
+            sleep(Duration::from_millis(50)).await;
+            continue;
+        }
+        let groups: Vec<_> = record::model(|model| model.groups.range(..CROWD).map(|(id, _)| *id).collect());
+        let (node, group) = (pick(&mut random, &clients.ids()), pick(&mut random, &groups));
+        match random.below(8) {
+            0 => drop(clients.write(node, group, Load::None, true)),
+            1..5 => drop(clients.write(node, group, Load::None, false)),
+            _ => drop(clients.read(node, group, random.pick([Read::Quorum, Read::Lease, Read::Stale]))),
+        }
+        sleep(Duration::from_millis(random.below(50))).await;
+    }
+}
+
+/// One of the ids, or 0 if there is none.
+pub(crate) fn pick(random: &mut Random, ids: &[u64]) -> u64 {
+    ids.get(random.below(ids.len() as u64) as usize).copied().unwrap_or(0)
+}
+
+impl Play<'_> {
+    async fn act(&mut self, Act(verb, [first, second, third, fourth]): Act) -> Verdict {
+        let clients = self.cluster.clients.clone();
+        match verb {
+            Verb::Form => {
+                for _ in 0..first {
+                    self.join().await?;
+                }
+            }
+            Verb::Join => self.join().await?,
+            Verb::Retire => self.retire(first, second > 0).await?,
+            Verb::Create => self.change(first, Change::Create(self.placement(second, third, fourth))),
+            Verb::Crowd => self.crowd(first, self.placement(second, 0, third)).await,
+            Verb::Copy => clients.copy(self.operator(), first, second, self.placement(third, 0, 0)),
+            Verb::Move => self.change(first, Change::Place(self.placement(second, third, fourth))),
+            Verb::Remove => self.change(first, Change::Remove),
+            Verb::Abandon => self.change(first, Change::Abandon),
+            Verb::Wait => {
+                let end = Instant::now() + WAIT_MAX;
+                while clients.in_flight() > 0 && Instant::now() < end {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            }
+            Verb::Write => drop(clients.write(first, second, Load::None, true)),
+            Verb::Read => drop(clients.read(first, second, Read::Quorum)),
+            Verb::Lease => drop(clients.read(first, second, Read::Lease)),
+            Verb::Burst => {
+                for _ in 0..second {
+                    drop(clients.write(self.caller(), first, Load::Passing("b".repeat(BURST_BYTES)), false));
+                    sleep(Duration::from_millis(self.random.pick([0, 0, 0, 5]))).await;
+                }
+            }
+            Verb::Bloat => self.bloat(first).await,
+            Verb::Busy => self.is_busy.set(true),
+            Verb::Rest => self.rest().await,
+            Verb::Pass => sleep(Duration::from_millis(first)).await,
+            Verb::Poison => record::with(|record| _ = record.poisoned.insert((first, second))),
+            Verb::Serve => self.serve(first).await?,
+            Verb::Prompt => self.prompt().await?,
+            Verb::Check => self.check().await?,
+            _ => self.fault(verb, first, second),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn fault(&mut self, verb: Verb, node: NodeId, number: u64) {
+        match verb {
+            Verb::Kill | Verb::PowerFail if self.is_calm => self.dead = Some(node),
+            Verb::Start | Verb::Heal => self.dead = None,
+            _ => {}
+        }
+        self.is_calm = false;
+        let (all, cluster) = (self.cluster.ids(), &mut self.cluster);
+        match verb {
+            Verb::Kill => cluster.kill(node),
+            Verb::Stop => cluster.stop(node),
+            Verb::Start => cluster.start(node),
+            Verb::Halt => cluster.halt(node),
+            Verb::PowerFail => cluster.fail_power(node),
+            Verb::PowerFailAt => cluster.fail_power_after(node, number),
+            Verb::PowerFailAll => all.into_iter().for_each(|each| cluster.fail_power(each)),
+            Verb::Isolate | Verb::Deafen | Verb::Mute => {
+                for other in all {
+                    if verb != Verb::Deafen {
+                        cluster.cut(node, other, node);
+                    }
+                    if verb != Verb::Mute {
+                        cluster.cut(other, node, node);
+                    }
+                }
+            }
+            Verb::Cut => cluster.cut(node, number, node),
+            Verb::Hang => cluster.hang(node),
+            Verb::Fill => cluster.fill(node),
+            Verb::Slow => cluster.slow(node, Duration::from_millis(number)),
+            _ => cluster.heal(),
+        }
+    }
+
+    async fn join(&mut self) -> Verdict {
+        self.fault(Verb::Heal, 0, 0);
+        let (node, clients) = (self.cluster.add(), &self.cluster.clients);
+        until(Promise::Serves, async || {
+            answer(clients.call(node, |fleet| async move { fleet.fetch_groups().await })).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Removes a node. The groups that need it for their quorum move away first, and the others only afterwards if it `dies`.
+    async fn retire(&mut self, node: NodeId, dies: bool) -> Verdict {
+        let others: Vec<_> = self.cluster.ids().into_iter().filter(|other| *other != node).collect();
+        if others.len() < 2 || others.len() == self.cluster.ids().len() {
+            return Ok(());
+        }
+        let was_busy = self.is_busy.get();
+        self.check().await?;
+        self.is_busy.set(was_busy);
+        let (at, clients) = (pick(&mut self.random, &others), self.cluster.clients.clone());
+        let placed: Vec<_> = record::model(|model| {
+            model
+                .groups
+                .iter()
+                .filter_map(|(id, group)| Some((*id, group.placements.first()?.clone())))
+                .collect()
+        });
+        let (late, early): (Vec<_>, Vec<_>) = placed
+            .into_iter()
+            .filter(|(_, placement)| placement.nodes().any(|each| each == node))
+            .partition(|(_, placement)| dies && placement.voters.len() > 2);
+        let target = Change::Place(Placement::voters(others.iter().copied().take(3)));
+        let leave = async |groups: Vec<(GroupId, Placement)>| {
+            let one = async |(group, _)| {
+                until(Promise::Moves, async || answer(clients.change(at, group, target.clone())).await).await
+            };
+            join_all(groups.into_iter().map(one)).await.into_iter().collect::<Verdict>()
+        };
+        leave(early).await?;
+        if dies {
+            self.cluster.discard(node);
+        }
+        let remove = || clients.call(at, move |fleet| async move { fleet.node().remove(node).await });
+        until(Promise::Serves, async || answer(remove()).await).await?;
+        self.cluster.discard(node);
+        self.is_calm = false;
+        leave(late).await
+    }
+
+    async fn crowd(&mut self, size: u64, placement: Placement) {
+        let (node, clients) = (self.operator(), &self.cluster.clients);
+        let create = |group| answer(clients.change(node, group, Change::Create(placement.clone())));
+        join_all((CROWD..CROWD + size).map(create)).await;
+    }
+
+    /// Adds to the state until the group refuses that.
+    async fn bloat(&mut self, group: GroupId) {
+        self.bloated.insert(group);
+        for _ in 0..12 {
+            let load = Load::Kept("k".repeat(QUOTA_BYTES as usize / 4));
+            let node = self.caller();
+            let written = self.cluster.clients.write(node, group, load, false);
+            if !matches!(
+                tokio::time::timeout(WAIT_MAX, written).await,
+                Ok(Ok(Ok(_) | Err(GroupError::Overloaded { .. })))
+            ) {
+                break;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn rest(&mut self) {
+        self.is_busy.set(false);
+        sleep(Duration::from_millis(700)).await;
+        for node in self.cluster.fit() {
+            let resting = self.status(node).await.map_or(0, |status| status.resting);
+            count("replicas that rest before a fault", resting as u64);
+        }
+        sleep(Duration::from_millis(self.random.below(200))).await;
+    }
+
+    fn change(&mut self, group: GroupId, change: Change) {
+        let node = self.operator();
+        drop(self.cluster.clients.change(node, group, change));
+    }
+
+    /// The node for a change.
+    fn operator(&mut self) -> NodeId {
+        self.is_calm = false;
+        self.caller()
+    }
+
+    /// Mostly a fit node.
+    fn caller(&mut self) -> NodeId {
+        let fit = Vec::from_iter(self.cluster.fit());
+        let nodes = if fit.is_empty() || self.random.below(8) == 0 { self.cluster.ids() } else { fit };
+        pick(&mut self.random, &nodes)
+    }
+
+    /// Leaves out nodes that do not exist, so that a sequence stays valid without some of its acts.
+    fn placement(&self, voters: u64, learners: u64, preferred: NodeId) -> Placement {
+        let ids = self.cluster.ids();
+        let nodes = |number| digits(number).filter(|node| ids.contains(node));
+        let placement = Placement::voters(nodes(voters)).with_learners(nodes(learners));
+        if placement.voters.contains(&preferred) { placement.preferring(preferred) } else { placement }
+    }
+}
