@@ -170,3 +170,21 @@ tests:
               summary: "a:80 or another node refuses connections: certificate"
       - eval_time: 40m
         alertname: QuorateRefusedConnections
+  - name: a group that is ill
+    interval: 1m
+    input_series:
+      - series: 'quorate_alarm{instance="a:80", job="quorate", kind="ill_groups"}'
+        values: '0x2 1x10 0x5'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: QuorateIllGroups
+      - eval_time: 10m
+        alertname: QuorateIllGroups
+        exp_alerts:
+          - exp_labels: {instance: "a:80", job: "quorate", kind: "ill_groups"}
+            exp_annotations:
+              summary: "Groups on a:80 are ill; the command `status` names them"
+      - eval_time: 10m
+        alertname: QuorateAlarm
+      - eval_time: 16m
+        alertname: QuorateIllGroups

@@ -17,7 +17,7 @@ groups:
 
       # The nodes know most causes themselves: a silent member, a full disk, an overdue backup, a certificate that expires.
       - alert: QuorateAlarm
-        expr: quorate_alarm{kind!="no_successor"} == 1
+        expr: quorate_alarm{kind!="no_successor", kind!="ill_groups"} == 1
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} raises the alarm {{ $labels.kind }}; `quorate status` explains it"
@@ -29,6 +29,13 @@ groups:
         for: 3m
         annotations:
           summary: "If the leader {{ $labels.instance }} fails, no other node can be elected, and writes fail"
+
+      # Only nodes with many groups raise it. The other groups go on, so totals of errors may hide it.
+      - alert: QuorateIllGroups
+        expr: quorate_alarm{kind="ill_groups"} == 1
+        for: 2m
+        annotations:
+          summary: "Groups on {{ $labels.instance }} are ill; the command `status` names them"
 
       - alert: QuorateFailedOperations
         expr: rate(quorate_failed_writes_total[5m]) + rate(quorate_failed_reads_total[5m]) > 0

@@ -17,6 +17,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod check;
+pub(crate) mod group_backup;
 pub(crate) mod groups;
 pub(crate) mod identity;
 pub(crate) mod joining;

@@ -35,6 +35,7 @@
 //! The node's own group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
 //! cluster. Commands and reads take only that of their group.
 
+mod backup;
 mod catalog;
 mod client;
 #[cfg(feature = "testing")]
@@ -47,29 +48,39 @@ mod golden_tests;
 mod group;
 mod links;
 mod machine;
+mod prometheus;
 mod replica;
+mod restore;
 mod shared;
 mod start;
+mod survey;
 mod turns;
 mod types;
 mod wire;
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use self::catalog::{CatalogMachine, Change, Plan};
+#[doc(hidden)]
+pub use self::backup::SavedGroup;
+use self::catalog::{Catalog, CatalogMachine, Change, Plan};
 use self::client::{Client, Patience};
 use self::driver::{Order, Seed};
 use self::entry::{LeaderId, LogId, Seat};
 pub use self::error::GroupError;
 pub use self::group::Group;
 use self::machine::{Machine, NewState};
+#[doc(hidden)]
+pub use self::restore::{Origin, SavedGroups};
+pub use self::restore::{Restored, recover};
+pub use self::survey::{FleetSurvey, GroupSurvey};
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, Illness, Limits, Placement,
 };
 use self::wire::Call;
+use crate::engine::Engine;
 use crate::node::Node;
 use crate::state::application::State;
 use crate::state::state_machine::StateMachine;
@@ -91,6 +102,12 @@ pub struct Fleet<S> {
     client: Arc<Client>,
     timeout: Duration,
     state: PhantomData<fn() -> S>,
+}
+
+/// A handle for background work, which does not keep the node running.
+struct WeakFleet {
+    client: Weak<Client>,
+    timeout: Duration,
 }
 
 impl<S: StateMachine> Fleet<S> {
@@ -132,8 +149,14 @@ impl<S: StateMachine> Fleet<S> {
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
         let node = builder.clone().start(machine).await?.untyped();
+        node.engine().backups().leave_to_fleet();
         match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
-            Ok(client) => Ok(Self { client: Arc::new(client), timeout, state: PhantomData }),
+            Ok(client) => {
+                let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
+                fleet.untyped().answer_members();
+                fleet.untyped().watch_illness();
+                Ok(fleet)
+            }
             Err(error) => {
                 node.abort().await;
                 Err(error)
@@ -142,6 +165,8 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     /// The node: its members, status and alarms. Move the groups away before you [remove](Node::remove) a node.
+    ///
+    /// Its own state is only the catalog, so it refuses backups. Use [`backup`](Self::backup).
     pub fn node(&self) -> &Node<()> {
         &self.client.node
     }
@@ -149,6 +174,12 @@ impl<S: StateMachine> Fleet<S> {
     /// A handle whose calls take at most `timeout`, instead of the [request timeout](Builder::request_timeout).
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// A handle that manages groups without knowing their type. Do not propose or read with it. Not a stable API.
+    #[doc(hidden)]
+    pub fn untyped(&self) -> Fleet<()> {
+        Fleet { client: self.client.clone(), timeout: self.timeout, state: PhantomData }
     }
 
     /// The handle of a group. It need not exist yet.
@@ -277,7 +308,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// [`GroupError::Catalog`] if the cluster has no quorum.
     pub async fn fetch_groups(&self) -> Result<Vec<(GroupId, Placement)>, GroupError> {
-        self.client.refresh(&self.client.patience(self.timeout)).await?;
+        self.read_catalog().await?;
         let copy = self.client.catalog.lock();
         Ok(copy.plans.groups.iter().map(|(id, plan)| (*id, plan.placement.clone())).collect())
     }
@@ -313,6 +344,23 @@ impl<S: StateMachine> Fleet<S> {
         reason
     }
 
+    fn engine(&self) -> &Engine {
+        self.node().engine()
+    }
+
+    fn catalog(&self) -> &Catalog {
+        &self.client.catalog
+    }
+
+    fn downgrade(&self) -> WeakFleet {
+        WeakFleet { client: Arc::downgrade(&self.client), timeout: self.timeout }
+    }
+
+    /// Brings this node's copy of the catalog up to date.
+    async fn read_catalog(&self) -> Result<(), GroupError> {
+        self.client.refresh(&self.client.patience(self.timeout)).await
+    }
+
     async fn check(&self, placement: &Placement, patience: &Patience) -> Result<(), GroupError> {
         if let Some(cause) = placement.flaw() {
             return Err(GroupError::Invalid { cause });
@@ -336,10 +384,10 @@ impl<S: StateMachine> Fleet<S> {
         }
         let machine = Machine::new(new_state, id, Default::default())?;
         machine.install_state(&snapshot.state)?;
-        let Some(state) = machine.typed.downcast_ref::<State<S>>().filter(|_| snapshot.index > 0) else {
+        if snapshot.index == 0 {
             return Ok((machine, 0));
-        };
-        state.restored(snapshot.index + INDEX_GAP);
+        }
+        machine.restored(snapshot.index + INDEX_GAP);
         Ok((machine, snapshot.index + INDEX_GAP))
     }
 
@@ -365,6 +413,12 @@ impl<S: StateMachine> Fleet<S> {
         let revision = self.client.change(&change, patience).await?;
         self.client.until((id, revision), patience, |_| Some(())).await;
         Ok(())
+    }
+}
+
+impl WeakFleet {
+    fn upgrade(&self) -> Option<Fleet<()>> {
+        Some(Fleet { client: self.client.upgrade()?, timeout: self.timeout, state: PhantomData })
     }
 }
 

@@ -21,6 +21,7 @@ mod members;
 mod metrics;
 mod on_disk;
 mod once;
+mod operators;
 mod quorums;
 mod repair;
 mod simulated;

@@ -7,6 +7,7 @@ use quorate_node::{AttributesChange, Members, NodeId, QuorumRule, Status, Uid};
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Token, TokenRole};
+pub use crate::groups::{GroupsReply, IllGroup};
 
 /// Response header: client address of the leader, sent by nodes that are not the leader.
 pub const LEADER_HEADER: &str = "quorate-leader";

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
+use quorate_node::fleet::Fleet;
 use quorate_node::sessions::RequestId;
 use quorate_node::{
     BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, RecoverError, Recovered, StartError, Survivor,
@@ -23,6 +24,11 @@ pub trait Application: Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     fn profile(&self) -> &'static Profile;
+
+    /// Whether its nodes run many groups.
+    fn has_groups(&self) -> bool {
+        false
+    }
 
     /// Where a node can keep its state. The first place is the default.
     fn places(&self) -> &'static [StatePlace];
@@ -49,6 +55,11 @@ pub trait Application: Send + Sync + 'static {
 /// An application with a running node.
 pub trait Hosted: Send + Sync + 'static {
     fn node(&self) -> &Node<()>;
+
+    /// The groups on the node, if it runs many.
+    fn fleet(&self) -> Option<&Fleet<()>> {
+        None
+    }
 
     /// The routes of the application, each behind a [`guard`](crate::http::routes::guard).
     fn routes(&self, app: &App) -> Router;
@@ -105,6 +116,12 @@ impl Profile {
         condition_advice: "remove it",
         header: None,
         description: None,
+    };
+
+    /// The profile of an application with many groups.
+    pub const GROUPS: Self = Self {
+        paths: "beside the routes of the application, there are /v1/groups, /v1/groups/ID",
+        ..Self::PLAIN
     };
 }
 

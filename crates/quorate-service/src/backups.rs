@@ -9,9 +9,11 @@ use std::{fmt, fs, io};
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::fleet::Fleet;
 use quorate_node::{Backup, BackupError, BackupFile, BackupInfo, ClusterId, Node, ReadError};
 use tokio::time::{Instant, sleep};
 
+use crate::application::Hosted;
 use crate::config::Schedule;
 
 /// Maximum pause after a failed backup, before the next attempt.
@@ -83,13 +85,19 @@ impl Backups {
     /// Takes backups of a node until the future is dropped. The first is due one interval after the newest backup of the same
     /// cluster in the directory, which may be from before a restart.
     pub async fn run(&self, node: &Node<()>, schedule: &Schedule) {
-        self.run_with(node, schedule, newest_in).await;
+        self.run_with(node, None, schedule, newest_in).await;
+    }
+
+    /// As [`run`](Self::run), for an application that may have many groups.
+    pub(crate) async fn run_for(&self, hosted: &dyn Hosted, schedule: &Schedule) {
+        self.run_with(hosted.node(), hosted.fleet(), schedule, newest_in).await;
     }
 
     /// As [`run`](Self::run), with a function that looks for the newest backup of a cluster in a directory.
     async fn run_with(
         &self,
         node: &Node<()>,
+        fleet: Option<&Fleet<()>>,
         schedule: &Schedule,
         newest_in: impl FnOnce(&Path, ClusterId) -> Option<SystemTime> + Send + 'static,
     ) {
@@ -113,7 +121,11 @@ impl Backups {
         loop {
             sleep(due).await;
             due = schedule.every;
-            match take(node, schedule).await {
+            let taken = match fleet {
+                Some(fleet) => take_of_groups(fleet, cluster, schedule).await,
+                None => take(node, schedule).await,
+            };
+            match taken {
                 Ok((file, info)) => {
                     self.succeeded(SystemTime::now(), Duration::ZERO);
                     node.note_backup(Duration::ZERO);
@@ -154,6 +166,23 @@ async fn take(node: &Node<()>, schedule: &Schedule) -> Result<(PathBuf, BackupIn
     })
 }
 
+/// Groups have no common log index, so the time in milliseconds takes its place in the name.
+async fn take_of_groups(
+    fleet: &Fleet<()>,
+    cluster: ClusterId,
+    schedule: &Schedule,
+) -> Result<(PathBuf, BackupInfo), BackupError> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let name = Name { cluster: short(cluster), index: u64::try_from(now.as_millis()).unwrap_or(u64::MAX) };
+    let (dir, file) = (schedule.to.clone(), schedule.to.join(name.to_string()));
+    let created =
+        TokioRuntime::spawn_blocking(move || fs::create_dir_all(dir)).await.map_err(io::Error::other);
+    created.and_then(|created| created).map_err(|error| BackupError::io("create", &schedule.to, &error))?;
+    let (info, schedule) = (fleet.backup_to(&file).await?, schedule.clone());
+    drop(TokioRuntime::spawn_blocking(move || tidy(&name, &schedule)).await);
+    Ok((file, info))
+}
+
 /// Writes a backup to the directory, and then removes the oldest ones of the same cluster beyond the number to keep.
 fn store(backup: Backup, schedule: &Schedule) -> Result<(PathBuf, BackupInfo), BackupError> {
     let dir = &schedule.to;
@@ -162,11 +191,15 @@ fn store(backup: Backup, schedule: &Schedule) -> Result<(PathBuf, BackupInfo), B
     let name = Name { cluster: cluster_id.map(short).unwrap_or_default(), index: *index };
     let file = dir.join(name.to_string());
     let info = backup.write_to(&file)?;
-    // The new backup is verified, so older ones may go.
-    if let Err(error) = remove_old(&name, schedule) {
-        tracing::warn!(dir = %dir.display(), %error, "cannot remove old backups");
-    }
+    tidy(&name, schedule);
     Ok((file, info))
+}
+
+/// The newest backup is verified, so older ones may go.
+fn tidy(newest: &Name, schedule: &Schedule) {
+    if let Err(error) = remove_old(newest, schedule) {
+        tracing::warn!(dir = %schedule.to.display(), %error, "cannot remove old backups");
+    }
 }
 
 /// Removes backups that hold less than the newest one, and are more than the number to keep.
@@ -293,7 +326,7 @@ mod tests {
             released.recv().ok().map(|()| SystemTime::now())
         };
         tokio::select! {
-            () = backups.run_with(&node, &schedule, stuck) => {}
+            () = backups.run_with(&node, None, &schedule, stuck) => {}
             looked = looks => looked.unwrap(),
         }
         assert!(backups.is_due() && backups.newest().is_none());

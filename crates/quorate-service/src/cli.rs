@@ -5,6 +5,7 @@ pub mod backup;
 pub mod exit;
 pub mod files;
 mod first_token;
+pub(crate) mod group;
 pub mod help;
 pub mod ignored;
 mod logger;
@@ -159,7 +160,7 @@ impl Command {
             Self::Member(command) => admin::member(global, command).await,
             Self::TransferLeader(args) => admin::transfer_leader(global, args).await,
             Self::Snapshot => admin::snapshot(global).await,
-            Self::Backup(args) => backup::backup(global, args).await,
+            Self::Backup(args) => backup::backup(global, &*application, args).await,
             Self::Restore(args) => backup::restore(global, application, args).await,
             Self::Token(command) => token::run(global, command).await,
             Self::Tls(command) => tls::run(global, command),

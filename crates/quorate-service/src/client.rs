@@ -20,6 +20,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, StatusCode};
+use quorate_node::fleet::{GroupId, GroupSurvey};
 use quorate_node::sessions;
 use quorate_node::sessions::RequestId;
 use quorate_node::tls::ClientTls;
@@ -33,7 +34,8 @@ pub use self::backup::BackupStream;
 use self::http::{Http, NoResponse, Response, unsent};
 use self::route::Route;
 use crate::api::{
-    CLUSTER_HEADER, ErrorBody, LEADER_HEADER, Outcome, REQUEST_HEADER, StatusReply, TIMEOUT_HEADER,
+    CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REQUEST_HEADER, StatusReply,
+    TIMEOUT_HEADER,
 };
 
 /// Upper limit for the timeout of a request.
@@ -272,6 +274,24 @@ impl<S> Client<S> {
         let query = if explain { vec![("explain", "true")] } else { Vec::new() };
         self.json(&Call { method: Method::GET, path: "/v1/quorum", query, body: None, kind: Kind::Read })
             .await
+    }
+
+    /// Returns the totals of an application with [many groups](crate::Service::fleet), and the ill groups of the whole cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
+    pub async fn groups(&self) -> Result<GroupsReply, ClientError> {
+        self.json(&backup::get("/v1/groups", Kind::Read)).await
+    }
+
+    /// Returns where one of these groups should be, and the status of each of its replicas.
+    ///
+    /// # Errors
+    ///
+    /// As [`groups`](Self::groups).
+    pub async fn group(&self, id: GroupId) -> Result<GroupSurvey, ClientError> {
+        self.json(&backup::get(&format!("/v1/groups/{id}"), Kind::Read)).await
     }
 
     /// Sends the admin request with this name under `/v1/admin/`. Admin requests are idempotent, so they are retried.

@@ -11,6 +11,7 @@ pub mod authorize;
 mod backup;
 mod body;
 pub mod error;
+mod groups;
 mod head;
 pub mod headers;
 pub mod json;

@@ -26,6 +26,8 @@ pub mod config;
 #[doc(hidden)]
 pub mod descriptors;
 #[cfg(feature = "http")]
+mod groups;
+#[cfg(feature = "http")]
 #[doc(hidden)]
 pub mod http;
 #[cfg(feature = "http")]

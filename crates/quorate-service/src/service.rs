@@ -4,7 +4,7 @@ pub(crate) mod command_line;
 mod running;
 mod state;
 mod storage;
-mod tokens;
+pub(crate) mod tokens;
 
 use std::fmt;
 use std::path::Path;
@@ -13,11 +13,12 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::MethodRouter;
 use futures_util::future::BoxFuture;
+use quorate_node::fleet::{Fleet, GroupId, Limits};
 use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::storage::{InMemory, OnDisk, Storage};
+use self::storage::{InGroups, InMemory, OnDisk, Storage};
 use crate::http::app::App;
 
 /// Creates a part of a service for a node that has started.
@@ -45,6 +46,27 @@ impl<S: DiskStateMachine> Service<Disk<S>> {
         open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
     ) -> Self {
         Self::with_storage(name, Arc::new(OnDisk(Arc::new(open))))
+    }
+}
+
+impl Service<()> {
+    /// Describes an application with [many groups](crate#many-groups) on each node. `limits` and `new_state` are as for
+    /// [`Fleet::start_with`].
+    ///
+    /// `routes` is called once the fleet has started, and may spawn tasks that run until [`Fleet::stopped`]. Its routes are guarded as
+    /// those of [`routes`](Self::routes). There is no `/v1/command`, because only the application knows the group of a command.
+    ///
+    /// Run it with [`main`](Self::main) or [`main_with`](Self::main_with), which add the command `group`.
+    pub fn fleet<S: StateMachine>(
+        name: &'static str,
+        limits: Limits,
+        new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+        routes: impl Fn(Fleet<S>) -> Router + Send + Sync + 'static,
+    ) -> Self {
+        Self::with_storage(
+            name,
+            Arc::new(InGroups { limits, new_state: Arc::new(new_state), routes: Arc::new(routes) }),
+        )
     }
 }
 

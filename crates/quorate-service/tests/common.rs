@@ -148,6 +148,14 @@ impl Process {
         Self { printed, terminate, exit }
     }
 
+    /// Waits until `serve` has printed its address for clients.
+    pub(crate) async fn address(&mut self) -> String {
+        let is_serving = within(self.printed.wait_for(|text| text.contains("clients on "))).await.is_ok();
+        let text = self.printed.borrow().clone();
+        assert!(is_serving, "{text}");
+        text.split("clients on ").nth(1).unwrap().split(' ').next().unwrap().to_owned()
+    }
+
     /// The exit code, and all that was printed.
     pub(crate) async fn ended(self) -> (u8, String) {
         (within(self.exit).await.unwrap(), self.printed.borrow().clone())
@@ -176,10 +184,7 @@ impl<S: Summing> Member<S> {
         });
         let line = format!("serve --id {id} --data {}/{id} {ANY_PORTS} {options}", dir.display());
         let mut process = Process::start(service, line.trim_end());
-        let is_serving = within(process.printed.wait_for(|text| text.contains("clients on "))).await.is_ok();
-        let text = process.printed.borrow().clone();
-        assert!(is_serving, "{text}");
-        let address = text.split("clients on ").nth(1).unwrap().split(' ').next().unwrap().to_owned();
+        let address = process.address().await;
         Self { process, address, nodes }
     }
 

@@ -12,6 +12,7 @@ use quorate_log::{LogError, SnapshotExport, SnapshotReader, StoredFile as _, sna
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::disk::group_backup::{has_groups, verify};
 use crate::site::SiteDirectory;
 use crate::site::files::{sync_parent, unfinished_name};
 use crate::site::fs::{self, File, OpenOptions};
@@ -78,6 +79,23 @@ pub enum BackupError {
     )]
     Unreadable {
         /// The error of the state.
+        cause: String,
+    },
+    /// The node belongs to a [fleet](crate::fleet). Its own state only lists the groups.
+    #[error("cannot take a backup: this node's own state holds no data of its groups; use Fleet::backup")]
+    HasGroups,
+    /// A backup of many groups was given up.
+    #[error("the backup is incomplete: {cause}")]
+    Incomplete {
+        /// Which group is missing, and why.
+        cause: String,
+    },
+    /// A part of a backup of many groups was not restored. Others may have been; restore the same file again.
+    #[error("{what} was not restored: {cause}")]
+    NotRestored {
+        /// The group, or the annex.
+        what: String,
+        /// Why.
         cause: String,
     },
 }
@@ -169,7 +187,12 @@ impl BackupInfo {
     ///
     /// [`BackupError::Damaged`] or [`BackupError::Io`].
     pub fn read(file: impl AsRef<Path>) -> Result<Self, BackupError> {
-        open(file.as_ref()).map(|(_, _, info)| info)
+        Self::of_file(file.as_ref(), open_file(file.as_ref())?)
+    }
+
+    /// Verifies a backup of one state, or of many groups.
+    fn of_file(path: &Path, file: File) -> Result<Self, BackupError> {
+        Ok(if has_groups(&file) { verify(path, file)?.0 } else { describe(path, file)?.2 })
     }
 }
 
@@ -178,7 +201,17 @@ type Opened = (SnapshotReader<SiteDirectory>, Position, BackupInfo);
 /// Verifies a backup. Returns its content after the header of this crate, the log position of the content, and a
 /// description.
 pub(crate) fn open(file: &Path) -> Result<Opened, BackupError> {
-    describe(file, File::open(file).map_err(|error| BackupError::io("read", file, &error.kind().into()))?)
+    let opened = open_file(file)?;
+    if has_groups(&opened) {
+        let cause =
+            "it holds many groups, which only their application restores, into a running cluster".to_owned();
+        return Err(BackupError::Damaged { file: file.to_owned(), cause });
+    }
+    describe(file, opened)
+}
+
+pub(crate) fn open_file(file: &Path) -> Result<File, BackupError> {
+    File::open(file).map_err(|error| BackupError::io("read", file, &error.kind().into()))
 }
 
 /// Describes a backup that was verified.
@@ -253,7 +286,7 @@ impl BackupFile {
         let io = |error: io::Error| BackupError::io("write", &self.path, &error);
         self.file.sync_all().map_err(io)?;
         // On a network share (SMB), a locked file can only be read where it was opened.
-        let (_, _, info) = describe(&self.unfinished, File::clone(&self.file))?;
+        let info = BackupInfo::of_file(&self.unfinished, File::clone(&self.file))?;
         fs::rename(&self.unfinished, &self.path).map_err(io)?;
         self.is_complete = true;
         sync_parent(&self.path).map_err(|error| BackupError::io("write", &self.path, &error))?;

@@ -149,7 +149,12 @@ impl<S: StateMachine> Group<S> {
     }
 
     async fn export(&self, machine: Arc<Machine>, patience: &Patience) -> Result<GroupSnapshot, GroupError> {
-        self.look(&machine, patience, |_| ()).await?;
+        if !timeout_at(patience.deadline, machine.is_whole()).await.map_err(|_| patience.timeout(self.id))? {
+            return Err(GroupError::Failed {
+                group: self.id,
+                cause: "the state machine panicked".to_owned(),
+            });
+        }
         let exported = self.client.setup.site.blocking(move || machine.freeze()?.export());
         let exported =
             timeout_at(patience.deadline, exported).await.map_err(|_| patience.timeout(self.id))?;

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -190,6 +190,22 @@ impl Machine {
         self.install_state(state)?;
         *position = installed;
         Ok(())
+    }
+
+    /// Waits until the state is not being changed. Returns whether it is whole. Does not block, and needs no type.
+    pub(super) async fn is_whole(&self) -> bool {
+        loop {
+            let changed = self.changed.notified();
+            match self.application.check_whole() {
+                Err(TryLockError::WouldBlock) => changed.await,
+                checked => return checked.is_ok(),
+            }
+        }
+    }
+
+    /// Tells the application that its state continues at this index.
+    pub(super) fn restored(&self, index: u64) {
+        self.application.restored(index);
     }
 
     /// Replaces the application's state.

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate::metrics::WaitError;
@@ -23,6 +24,8 @@ pub(crate) struct Backups {
     reads: Arc<Reads>,
     snapshots: Arc<Snapshots>,
     data_dir: PathBuf,
+    /// Whether the state is only the catalog of many groups.
+    has_groups: AtomicBool,
 }
 
 impl Backups {
@@ -32,7 +35,12 @@ impl Backups {
         snapshots: Arc<Snapshots>,
         data_dir: PathBuf,
     ) -> Self {
-        Self { replica, reads, snapshots, data_dir }
+        Self { replica, reads, snapshots, data_dir, has_groups: AtomicBool::new(false) }
+    }
+
+    /// Refuses backups from now on. One of the catalog would pass for a backup of the groups' data.
+    pub(crate) fn leave_to_fleet(&self) {
+        self.has_groups.store(true, Ordering::Relaxed);
     }
 
     /// The stored snapshots.
@@ -42,6 +50,9 @@ impl Backups {
 
     /// Takes a snapshot that holds every command acknowledged before this call, unless there is one already.
     pub(crate) async fn backup(&self, within: Duration) -> Result<Backup, BackupError> {
+        if self.has_groups.load(Ordering::Relaxed) {
+            return Err(BackupError::HasGroups);
+        }
         self.reads.wait_linearizable(within).await?;
         let (Some(cluster_id), Some(wanted)) = (self.replica.cluster_id(), self.replica.state().applied())
         else {

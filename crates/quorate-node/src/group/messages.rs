@@ -1,6 +1,7 @@
 //! Asks other nodes, beyond the requests of Raft. Each question is a function with a plain result; only this room and the
 //! [answers](super::answers) know how they look on the [wire](super::wire).
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -31,8 +32,6 @@ pub(super) const BATCH_MAX: usize = 512;
 pub(super) const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Fraction of the caller's timeout that the leader gets.
 const ANSWERED_WITHIN: f64 = 0.8;
-/// The kind of the pipes that carry the messages of many groups.
-const PIPE_KIND: u32 = 1;
 /// Timeout for opening a pipe, including the connection.
 const PIPE_OPENS_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum pipes that are accepted, but not taken yet.
@@ -65,6 +64,18 @@ pub(crate) enum Topic {
     /// What a node remembers.
     History = 110,
 }
+
+/// The kind of a pipe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The messages of many groups.
+    Groups = 1,
+    /// One question about them, for an operator.
+    Question = 2,
+}
+
+/// A pipe that a member has opened.
+type Accepted = (NodeId, Lane, Pipe);
 
 /// Where to send a request that a node did not handle, and never will: it does not lead, or cannot act as the leader now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,8 +132,8 @@ pub(crate) struct Peers {
     /// Maximum time for which a leader may be silent. It may have been replaced.
     silence_max: Duration,
     listening_since: Instant,
-    /// Where the pipes go that members open.
-    pipes: Mutex<Option<mpsc::Sender<(NodeId, Lane, Pipe)>>>,
+    /// Where the pipes go that members open, by their kind.
+    pipes: Mutex<BTreeMap<u32, mpsc::Sender<Accepted>>>,
 }
 
 impl Peers {
@@ -143,13 +154,27 @@ impl Peers {
 
     /// Opens a pipe. Returns once the member has accepted it.
     pub(crate) async fn open_pipe(&self, id: NodeId, member: &Member, lane: Lane) -> Result<Pipe, CallError> {
-        self.transport.open_pipe::<NodeConfig>(&id, member, PIPE_KIND, lane, PIPE_OPENS_WITHIN).await
+        self.transport
+            .open_pipe::<NodeConfig>(&id, member, Purpose::Groups as u32, lane, PIPE_OPENS_WITHIN)
+            .await
+    }
+
+    /// The same for a question.
+    pub(crate) async fn open_question(&self, id: NodeId, member: &Member) -> Result<Pipe, CallError> {
+        self.transport
+            .open_pipe::<NodeConfig>(&id, member, Purpose::Question as u32, Lane::Bulk, PIPE_OPENS_WITHIN)
+            .await
     }
 
     /// Returns the pipes that members open from now on. They are refused before, and after the result is dropped.
-    pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<(NodeId, Lane, Pipe)> {
+    pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<Accepted> {
+        self.accept(Purpose::Groups)
+    }
+
+    /// The same for any purpose.
+    pub(crate) fn accept(&self, purpose: Purpose) -> mpsc::Receiver<Accepted> {
         let (accepted, pipes) = mpsc::channel(PIPES_WAITING_MAX);
-        *self.pipes.lock().unwrap_or_else(PoisonError::into_inner) = Some(accepted);
+        self.pipes.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose as u32, accepted);
         pipes
     }
 
@@ -161,8 +186,8 @@ impl Peers {
         lane: Lane,
         pipe: Pipe,
     ) -> Result<(), CallRefusal> {
-        let pipes = self.pipes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let pipes = pipes.filter(|_| kind == PIPE_KIND).ok_or(CallRefusal::UnknownKind { kind })?;
+        let pipes = self.pipes.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
+        let pipes = pipes.ok_or(CallRefusal::UnknownKind { kind })?;
         pipes
             .try_send((from, lane, pipe))
             .map_err(|_| CallRefusal::Overloaded { retry_after: Duration::ZERO })

@@ -117,14 +117,14 @@ fn render_metrics(text: &mut Text, metrics: &Metrics) {
 
 /// Metrics as text. Writing to a string does not fail, so the results are ignored.
 #[derive(Default)]
-struct Text(String);
+pub(crate) struct Text(pub(crate) String);
 
 impl Text {
     fn header(&mut self, name: &str, kind: &str, help: &str) {
         let _ = write!(self.0, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}\n");
     }
 
-    fn single(&mut self, name: &str, kind: &str, help: &str, value: Option<impl Display>) {
+    pub(crate) fn single(&mut self, name: &str, kind: &str, help: &str, value: Option<impl Display>) {
         self.header(name, kind, help);
         if let Some(value) = value {
             let _ = writeln!(self.0, "quorate_{name} {value}");

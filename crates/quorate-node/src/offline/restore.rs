@@ -19,7 +19,7 @@ use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::disk::states::StateFolders;
 use crate::site::files::create_whole;
 use crate::site::{Site, SiteDirectory};
-use crate::state::application::State;
+use crate::state::application::{Application as _, State};
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;
 use crate::state::on_disk::{Engines, Opener, Place, read_all};

@@ -3,7 +3,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockResult};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
 
 use crate::state::command::{Answer, Command, Reply, encode, unpanicked};
 use crate::state::extras::At;
@@ -66,6 +66,14 @@ pub trait Application: Send + Sync + 'static {
     ///
     /// Errors of `input`, and those of the state machine.
     fn install(&self, input: &mut dyn Read) -> io::Result<()>;
+
+    /// Checks without blocking that the state is whole: no command is being applied, and none has panicked.
+    fn check_whole(&self) -> TryLockResult<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::restored`].
+    fn restored(&self, _index: u64) {}
 
     /// Whether there is a state. A log-only member has none.
     fn holds_state(&self) -> bool {
@@ -157,11 +165,6 @@ impl<S: StateMachine> State<S> {
         Arc::into_inner(self).map(|state| state.machine.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// See [`StateMachine::restored`].
-    pub(crate) fn restored(&self, index: u64) {
-        self.machine.write().unwrap_or_else(PoisonError::into_inner).restored(index);
-    }
-
     /// Replaces the state.
     pub(crate) fn replace(&self, machine: S) {
         let replaced =
@@ -177,6 +180,17 @@ impl<S: StateMachine> State<S> {
 }
 
 impl<S: StateMachine> Application for State<S> {
+    fn check_whole(&self) -> TryLockResult<()> {
+        self.try_read().map(drop).map_err(|error| match error {
+            TryLockError::Poisoned(_) => PoisonError::new(()).into(),
+            TryLockError::WouldBlock => TryLockError::WouldBlock,
+        })
+    }
+
+    fn restored(&self, index: u64) {
+        self.machine.write().unwrap_or_else(PoisonError::into_inner).restored(index);
+    }
+
     fn command_version(&self) -> u32 {
         S::COMMAND_VERSION
     }

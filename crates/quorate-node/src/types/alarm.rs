@@ -49,6 +49,8 @@ pub enum AlarmKind {
     DiskHangs,
     /// A part of the state on disk of this node cannot be read. The node fetches the state from another member, if one has it.
     DamagedState,
+    /// A replica of one of the node's [many groups](crate::fleet) has been ill for five to ten seconds.
+    IllGroups,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -56,7 +58,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 16] = [
+    pub(crate) const ALL: [Self; 17] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -72,6 +74,7 @@ impl AlarmKind {
         Self::OtherCluster,
         Self::DiskHangs,
         Self::DamagedState,
+        Self::IllGroups,
         Self::Other,
     ];
 }

@@ -19,7 +19,7 @@ use crate::config::server_address;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Timeout of commands that wait until other nodes have started or caught up.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum time that a new member needs to tell its zone.
 const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
@@ -251,6 +251,6 @@ pub fn this_node(global: &Global) -> Result<Client, Failure> {
     Ok(client.pinned(first))
 }
 
-fn done(global: &Global, text: &str) -> Result<(), Failure> {
+pub(super) fn done(global: &Global, text: &str) -> Result<(), Failure> {
     if global.json { output::json(&Done { ok: true }) } else { output::line(text) }
 }

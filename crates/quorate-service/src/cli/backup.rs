@@ -46,7 +46,7 @@ pub struct RestoreArgs {
     state: Option<StatePlace>,
 }
 
-pub async fn backup(global: &Global, args: BackupArgs) -> Result<(), Failure> {
+pub async fn backup(global: &Global, application: &dyn Application, args: BackupArgs) -> Result<(), Failure> {
     let failed = |error: io::Error| unwritable(&args.to, &error);
     let (info, is_stdout) = match Place::of(&args.to).map_err(failed)? {
         Place::Regular(path) => (download(global, &path).await?, false),
@@ -69,19 +69,27 @@ pub async fn backup(global: &Global, args: BackupArgs) -> Result<(), Failure> {
     } else {
         let (index, bytes) = (info.index, output::thousands(info.bytes));
         let name = if is_stdout { "the backup".into() } else { args.to.to_string_lossy() };
-        format!("{name} holds everything up to index {index} ({bytes} bytes)")
+        match application.has_groups() {
+            true => format!("{name} holds all groups, each consistent by itself ({bytes} bytes)"),
+            false => format!("{name} holds everything up to index {index} ({bytes} bytes)"),
+        }
     };
     output::about(is_stdout, &text)
 }
 
 /// Writes a backup to a file. If a server fails, another one of `--server` does the work.
 pub async fn download(global: &Global, to: &Path) -> Result<BackupInfo, Failure> {
+    download_from(global, "/v1/backup", to).await
+}
+
+/// The same from any route that sends a backup.
+pub(super) async fn download_from(global: &Global, route: &str, to: &Path) -> Result<BackupInfo, Failure> {
     let client = global.client(TIMEOUT);
     let (mut attempts, mut line) = (global.server.len(), ProgressLine::new(global));
     loop {
         let mut file = BackupFile::create(to)?;
         line.step("waiting for the snapshot");
-        let mut backup = client.backup().await?;
+        let mut backup = client.backup_at(route).await?;
         let (mut received, size) = (0_u64, backup.size());
         line.step("receiving the backup");
         attempts = attempts.saturating_sub(1);

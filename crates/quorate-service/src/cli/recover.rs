@@ -93,7 +93,7 @@ pub(crate) async fn recover(
     application: Arc<dyn Application>,
     args: RecoverArgs,
 ) -> Result<(), Failure> {
-    let (name, data) = (application.name(), args.data.clone());
+    let (name, data, has_groups) = (application.name(), args.data.clone(), application.has_groups());
     let recovered = TokioRuntime::spawn_blocking(move || {
         let others = args.survivors.iter().map(inspect_dir).collect::<Result<Vec<_>, _>>()?;
         application.recover(&args.data, &others, args.lose_entries)
@@ -118,7 +118,12 @@ pub(crate) async fn recover(
          it with empty directories:",
         recovered.cluster_id
     ))?;
-    output::line(&format!("  {name} serve --id {id} --data {}", quoted(data)))
+    output::line(&format!("  {name} serve --id {id} --data {}", quoted(data)))?;
+    if has_groups {
+        output::line("then continue the groups that have lost their quorum too:")?;
+        output::line(&format!("  {name} group recover --to FILE"))?;
+    }
+    Ok(())
 }
 
 impl From<RecoverError> for Failure {

@@ -186,15 +186,22 @@ async fn serve(
         () = provide_token(settings, &*hosted, &server) => Ok(None),
         cause = hosted.work() => Err(Failure::new(Exit::Failed, "task", cause)),
         reason = node.stopped() => Ok(Some(reason)),
-        () = back_up(settings, node, &backups) => Ok(None),
+        () = back_up(settings, &*hosted, &backups) => Ok(None),
         () = &mut end => Ok(None),
     };
     info!("stopping: finishing requests, transferring leadership");
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
-    if tokio::time::timeout(STOP_TIMEOUT, node.shutdown()).await.is_err() {
+    if tokio::time::timeout(STOP_TIMEOUT, shut_down(&*hosted)).await.is_err() {
         warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
     }
     outcome
+}
+
+async fn shut_down(hosted: &dyn Hosted) {
+    match hosted.fleet() {
+        Some(fleet) => fleet.shutdown().await,
+        None => hosted.node().shutdown().await,
+    }
 }
 
 fn follow_memory_limit() {
@@ -275,9 +282,9 @@ async fn reload_on_signal(node: &Node<()>, hangup: Hangups<'_>) {
 }
 
 /// Takes backups as scheduled. Never returns.
-async fn back_up(settings: &Settings, node: &Node<()>, backups: &Backups) {
+async fn back_up(settings: &Settings, hosted: &dyn Hosted, backups: &Backups) {
     match &settings.backups {
-        Some(schedule) => backups.run(node, schedule).await,
+        Some(schedule) => backups.run_for(hosted, schedule).await,
         None => std::future::pending().await,
     }
 }

@@ -7,15 +7,18 @@ use quorate_node::{MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, 
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::api::StatusReply;
+use crate::api::{GroupsReply, StatusReply};
 use crate::application::Application;
-use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{self, thousands};
+use crate::cli::{Global, group};
 use crate::client::{Client, ClientError};
 
 /// Timeout for the response of a member. Short, so that a dead member does not delay the table.
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for the status of many groups. The node that is asked waits for the others.
+const GROUPS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub struct StatusArgs {
@@ -31,6 +34,9 @@ struct Cluster {
     nodes: Vec<Seen>,
     /// `None` if the node that was asked is too old to know it.
     quorum: Option<QuorumStatus>,
+    /// Only of an application with many groups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    groups: Option<GroupsReply>,
 }
 
 /// A member, and its own status if it responds.
@@ -71,13 +77,17 @@ pub(crate) async fn run(
         ask(&client, member, is_log_only(member.id)).await
     }))
     .await;
-    let cluster = Cluster { members, nodes, quorum };
+    let groups =
+        if application.has_groups() { Some(global.client(GROUPS_TIMEOUT).groups().await) } else { None };
+    let (groups, no_groups) =
+        groups.transpose().map_or_else(|error| (None, Some(error)), |groups| (groups, None));
+    let cluster = Cluster { members, nodes, quorum, groups };
     if global.json {
         output::json(&cluster)?
     } else {
         print(&cluster, application.profile().has_keys)?
     }
-    match no_leader {
+    match no_leader.or(no_groups) {
         Some(error) => Err(error.into()),
         None if cluster.nodes.iter().all(|seen| seen.answer.is_none()) => Err(Failure::new(
             Exit::Unavailable,
@@ -85,7 +95,7 @@ pub(crate) async fn run(
             "no member responds at its client address; check the addresses that the nodes advertise \
              (serve --advertise)",
         )),
-        None if check => check_all(&cluster.nodes),
+        None if check => check_all(&cluster),
         None => Ok(()),
     }
 }
@@ -132,9 +142,13 @@ pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
     if members.joint { output::line("a membership change is in progress") } else { Ok(()) }
 }
 
-/// Fails unless every member responds, and none has an alarm.
-fn check_all(nodes: &[Seen]) -> Result<(), Failure> {
-    let problems: Vec<String> = nodes.iter().filter_map(problem).collect();
+/// Fails unless every member responds, none has an alarm, and no group is ill.
+fn check_all(Cluster { nodes, groups, .. }: &Cluster) -> Result<(), Failure> {
+    let ill = groups
+        .as_ref()
+        .and_then(|groups| groups.ill.first())
+        .map(|group| format!("group {} is ill", group.id));
+    let problems: Vec<String> = nodes.iter().filter_map(problem).chain(ill).collect();
     if problems.is_empty() { Ok(()) } else { Err(unhealthy(&problems.join("; "))) }
 }
 
@@ -205,7 +219,7 @@ fn print(cluster: &Cluster, has_keys: bool) -> Result<(), Failure> {
             output::line(&format!("node {}: {alarm}", seen.member.id))?;
         }
     }
-    Ok(())
+    cluster.groups.as_ref().map_or(Ok(()), group::print_status)
 }
 
 /// Which voters must agree, and what follows from that.

@@ -26,6 +26,10 @@ impl<S> Client<S> {
     ///
     /// As [`status`](Self::status). A large state takes minutes before the first byte, so give the client a long timeout.
     pub async fn backup(&self) -> Result<BackupStream, ClientError> {
+        self.backup_at("/v1/backup").await
+    }
+
+    pub(crate) async fn backup_at(&self, route: &str) -> Result<BackupStream, ClientError> {
         // A server that is silent for long may be dead, or prepare a backup. So look for one that responds to a short request.
         let (first, _) = self.send(&get("/v1/status", Kind::Read)).await?;
         let mut servers = self.servers();
@@ -34,7 +38,7 @@ impl<S> Client<S> {
         let mut failure = None;
         for server in servers {
             let only = self.pinned(&server).with_unreachable_max(Duration::ZERO);
-            match only.send(&get("/v1/backup", Kind::Stream)).await {
+            match only.send(&get(route, Kind::Stream)).await {
                 Ok((server, response)) => return Ok(BackupStream { server, response }),
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -43,7 +47,7 @@ impl<S> Client<S> {
     }
 }
 
-fn get(path: &str, kind: Kind) -> Call<'_> {
+pub(super) fn get(path: &str, kind: Kind) -> Call<'_> {
     Call { method: Method::GET, path, query: Vec::new(), body: None, kind }
 }
 

@@ -4,6 +4,7 @@ use std::io::{self, Read as _};
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -12,19 +13,20 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::{Backup, BackupError};
 
-use super::UNBUFFERED;
+use super::app::App;
 use super::authorize::Admin;
 use super::error::ApiError;
+use super::{UNBUFFERED, groups};
 
 /// Number of bytes read from the disk at a time.
 pub(super) const PIECE_BYTES: usize = 256 * 1024;
 
 /// Takes a backup on this node. The client detects an incomplete one by its length and its checksum.
-pub(super) async fn backup(Admin(node): Admin) -> Result<Response, ApiError> {
-    let backup = node.backup().await.map_err(|error| match error {
-        BackupError::NotTaken(error) => ApiError::from(error),
-        error => ApiError::failed(error),
-    })?;
+pub(super) async fn backup(State(app): State<App>, Admin(node): Admin) -> Result<Response, ApiError> {
+    if let Some(fleet) = app.hosted.fleet() {
+        return groups::send_file(fleet.backup().await);
+    }
+    let backup = node.backup().await.map_err(not_taken)?;
     let length = backup.info().bytes;
     let pieces = stream::unfold(Some(backup), |backup| async move {
         match TokioRuntime::spawn_blocking(move || piece(backup?)).await {
@@ -46,6 +48,13 @@ pub(super) async fn backup(Admin(node): Admin) -> Result<Response, ApiError> {
         (header::CONTENT_LENGTH, length.to_string()),
     ];
     Ok((UNBUFFERED, headers, Body::from_stream(pieces)).into_response())
+}
+
+pub(super) fn not_taken(error: BackupError) -> ApiError {
+    match error {
+        BackupError::NotTaken(error) => ApiError::from(error),
+        error => ApiError::failed(error),
+    }
 }
 
 /// Reads the next bytes of a backup; `None` at its end.

@@ -105,7 +105,7 @@ impl ApiError {
         Self::unknown("outcome unknown: the node returned no result; read the state before trying again")
     }
 
-    fn unknown(error: impl ToString) -> Self {
+    pub(super) fn unknown(error: impl ToString) -> Self {
         let mut this = Self::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", error);
         this.body.outcome = Outcome::Unknown;
         this

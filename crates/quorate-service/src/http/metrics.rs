@@ -12,6 +12,10 @@ use super::app::App;
 type Metric = (&'static str, &'static str, &'static str, Option<u64>);
 
 pub(super) async fn render(State(app): State<App>) -> impl IntoResponse {
+    let text = match app.hosted.fleet() {
+        Some(fleet) => fleet.prometheus().await,
+        None => app.node.prometheus(),
+    };
     let size = app.hosted.size().into_iter().flat_map(|(keys, revision)| {
         [
             ("keys", "gauge", "Keys in the state machine.", Some(keys)),
@@ -29,7 +33,7 @@ pub(super) async fn render(State(app): State<App>) -> impl IntoResponse {
         ),
         ("backup_failures_total", "counter", "Failed scheduled backups.", Some(app.backups.failures())),
     ];
-    respond(app.node.prometheus(), [starting(0)].into_iter().chain(size).chain(backups))
+    respond(text, [starting(0)].into_iter().chain(size).chain(backups))
 }
 
 /// The metrics before there is a node. The tokens are not known yet, so they say no more than the health checks.

@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_node::{ClusterStatus, History, LeadershipWatch, Members, Node, QuorumStatus};
+use quorate_node::{ClusterStatus, History, LeadershipWatch, Members, QuorumStatus};
 use serde::Serialize;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
@@ -27,6 +27,7 @@ use super::app::App;
 use super::authorize::Grant;
 use super::error::ApiError;
 use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
+use crate::groups::GroupsReply;
 
 /// Maximum number of concurrent event streams.
 const STREAMS_MAX: usize = 64;
@@ -65,6 +66,8 @@ struct Shown {
     status: ClusterStatus,
     quorum: QuorumStatus,
     history: History,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    groups: Option<GroupsReply>,
 }
 
 /// One event stream.
@@ -161,15 +164,17 @@ impl Default for Live {
 
 impl Live {
     /// The present event.
-    async fn event(&self, node: &Node<()>, is_whole: bool) -> Bytes {
+    async fn event(&self, app: &App, is_whole: bool) -> Bytes {
         let (newest, span) = if is_whole { (&self.whole, Duration::MAX) } else { (&self.recent, RECENT) };
         // The others wait for the one that asks the members, and share its event.
         let mut newest = newest.lock().await;
         if let Some((_, event)) = newest.as_ref().filter(|(taken, _)| taken.elapsed() < SHARED_MAX) {
             return event.clone();
         }
-        let ((status, quorum), history) = tokio::join!(biased; node.survey(), node.history(span));
-        let status = serde_json::to_string(&Shown { status, quorum, history });
+        let groups = async { Some(app.hosted.fleet()?.survey().await.into()) };
+        let ((status, quorum), history, groups) =
+            tokio::join!(biased; app.node.survey(), app.node.history(span), groups);
+        let status = serde_json::to_string(&Shown { status, quorum, history, groups });
         let event = Bytes::from(format!("data: {}\n\n", status.unwrap_or_else(|error| error.to_string())));
         *newest = Some((Instant::now(), event.clone()));
         event
@@ -188,7 +193,7 @@ impl Events {
             }
         }
         self.app.authorizer.check(&self.grant).ok()?;
-        Some(self.app.live.event(&self.app.node, self.sent == 2).await)
+        Some(self.app.live.event(&self.app, self.sent == 2).await)
     }
 }
 

@@ -17,7 +17,7 @@ use super::app::App;
 use super::authorize::{authorize, may_see_details};
 use super::error::ApiError;
 use super::query::Params;
-use super::{admin, backup, metrics, page};
+use super::{admin, backup, groups, metrics, page};
 use crate::access::TokenRole;
 use crate::application::Profile;
 
@@ -77,6 +77,7 @@ impl Terms {
             // Browsers send no token with the question whether they may send one.
             "/v1/live" if *method == Method::OPTIONS => None,
             "/v1/status" | "/v1/quorum" | "/v1/live" | "/metrics" => Some(TokenRole::Read),
+            "/v1/groups" | "/v1/groups/{id}" => Some(TokenRole::Read),
             _ => Some(TokenRole::Admin),
         };
         Self {
@@ -99,6 +100,7 @@ impl Gate {
 pub(super) fn router(app: App) -> Router {
     let without_parameters = Router::new()
         .nest("/v1/admin", admin::routes())
+        .merge(groups::routes(&app))
         .route("/v1/backup", get(backup::backup))
         .route("/v1/live", get(page::live).options(page::preflight));
     let admitted = Router::new()

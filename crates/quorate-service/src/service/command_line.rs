@@ -7,8 +7,10 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_node::StateMachine;
 
 use super::Service;
+use crate::application::Application as _;
 use crate::cli::exit::Failure;
-use crate::cli::{self, Command, Global};
+use crate::cli::group::{self, GroupCommand};
+use crate::cli::{self, Command, Global, Reach};
 use crate::client::Client;
 
 #[derive(Parser)]
@@ -28,7 +30,30 @@ enum Either<C: Subcommand> {
 }
 
 #[derive(Subcommand)]
+enum WithGroups<C: Subcommand> {
+    #[command(flatten)]
+    Own(C),
+    /// Show, move, remove, restore and recover groups
+    #[command(subcommand)]
+    Group(GroupCommand),
+}
+
+#[derive(Subcommand)]
 enum NoCommand {}
+
+impl<C: Subcommand> Cli<C> {
+    fn widen(self) -> Cli<WithGroups<C>> {
+        let command = match self.command {
+            Either::Own(command) => Either::Own(WithGroups::Own(command)),
+            Either::Shared(command) => Either::Shared(command),
+        };
+        Cli { global: self.global, command }
+    }
+}
+
+async fn run_group(global: Global, command: GroupCommand) -> Result<(), Failure> {
+    cli::run(global, Reach::Long, |global| async move { group::run(&global, command).await }).await
+}
 
 /// Parses the arguments of this process, as [`Parser::parse`] does. It also groups the commands in the help, adds the command
 /// `completions`, and keeps secrets out of errors.
@@ -49,9 +74,16 @@ impl<S: StateMachine> Service<S> {
         self,
         run: impl AsyncFnOnce(C, Client<S>) -> Result<(), Failure>,
     ) -> ExitCode {
-        let Cli { global, command } = cli::parse::main(self.parser::<C>());
+        // Other applications may have a command `group` of their own.
+        let Cli { global, command } = match self.has_groups() {
+            true => cli::parse::main(self.parser::<WithGroups<C>>()),
+            false => cli::parse::main::<Cli<C>>(self.parser::<C>()).widen(),
+        };
         match command {
-            Either::Own(command) => cli::finish(global.json, async { run(command, global.connect()?).await }),
+            Either::Own(WithGroups::Own(command)) => {
+                cli::finish(global.json, async { run(command, global.connect()?).await })
+            }
+            Either::Own(WithGroups::Group(command)) => cli::finish(global.json, run_group(global, command)),
             Either::Shared(command) => self.run(global, command),
         }
     }
@@ -68,11 +100,20 @@ impl<S: StateMachine> Service<S> {
     pub async fn main_on(self, arguments: Vec<String>, console: cli::simulated::Console) -> u8 {
         let arguments: Vec<std::ffi::OsString> =
             [self.name.into()].into_iter().chain(arguments.into_iter().map(Into::into)).collect();
-        let parsed = cli::parse::parse(self.parser::<NoCommand>(), &arguments).map(
-            |Cli::<NoCommand> { global, command: Either::Shared(command) }| {
-                (global.json, Box::pin(self.carry_out(global, command)))
-            },
-        );
+        let parsed = match self.has_groups() {
+            true => cli::parse::parse(self.parser::<WithGroups<NoCommand>>(), &arguments),
+            false => cli::parse::parse(self.parser::<NoCommand>(), &arguments).map(Cli::<NoCommand>::widen),
+        };
+        let parsed = parsed.map(|Cli { global, command }| {
+            let json = global.json;
+            let work = async move {
+                match command {
+                    Either::Own(WithGroups::Group(command)) => run_group(global, command).await,
+                    Either::Shared(command) => self.carry_out(global, command).await,
+                }
+            };
+            (json, Box::pin(work))
+        });
         cli::simulated::finish(console, parsed).await
     }
 
@@ -84,7 +125,7 @@ impl<S: StateMachine> Service<S> {
             .name(self.name)
             .about(about.unwrap_or_else(|| "A replicated service".into()))
             .mut_subcommand("serve", hide("state"))
-            .mut_subcommand("restore", hide("state"))
+            .mut_subcommand("restore", |restore| hide("state")(restore).hide(self.has_groups()))
             .mut_subcommand("token", |token| token.mut_subcommand("create", hide("prefix")))
     }
 

@@ -7,9 +7,11 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use futures_util::future::BoxFuture;
+use quorate_node::fleet::Fleet;
 use quorate_node::{Node, StateMachine};
 use tokio::task::JoinSet;
 
+use super::storage::Started;
 use super::tokens::AnnexTokens;
 use super::{Service, state};
 use crate::access::{AccessError, TokenRole};
@@ -24,6 +26,7 @@ pub(super) struct Running<S: StateMachine> {
     node: Node<S>,
     untyped: Node<()>,
     tokens: Arc<AnnexTokens>,
+    fleet: Option<(Fleet<()>, Router)>,
 }
 
 impl Server {
@@ -33,13 +36,19 @@ impl Server {
     /// Start the node with [`Builder::client_addr`](quorate_node::Builder::client_addr), so that clients find the leader. The
     /// service keeps its access tokens in the [annex](Node::annex) of the node.
     pub fn open<S: StateMachine>(&self, service: &Service<S>, node: Node<S>) {
-        self.host_and_work(Running::hosted(service.clone(), node));
+        self.host_and_work(Running::hosted(service.clone(), node.into()));
     }
 }
 
 impl<S: StateMachine> Running<S> {
-    pub(super) fn hosted(service: Service<S>, node: Node<S>) -> Arc<dyn Hosted> {
-        Arc::new(Self { service, untyped: node.untyped(), tokens: AnnexTokens::new(node.untyped()), node })
+    pub(super) fn hosted(service: Service<S>, Started { node, fleet }: Started<S>) -> Arc<dyn Hosted> {
+        Arc::new(Self {
+            service,
+            untyped: node.untyped(),
+            tokens: AnnexTokens::new(node.untyped()),
+            node,
+            fleet,
+        })
     }
 }
 
@@ -48,10 +57,16 @@ impl<S: StateMachine> Hosted for Running<S> {
         &self.untyped
     }
 
+    fn fleet(&self) -> Option<&Fleet<()>> {
+        self.fleet.as_ref().map(|(fleet, _)| fleet)
+    }
+
     fn routes(&self, app: &App) -> Router {
         let Self { service, node, .. } = self;
-        let mut of_state =
-            Router::new().route("/v1/command", state::command(node.clone(), service.accept.clone()));
+        let mut of_state = match &self.fleet {
+            Some((_, routes)) => Router::new().merge(routes.clone().with_state(())),
+            None => Router::new().route("/v1/command", state::command(node.clone(), service.accept.clone())),
+        };
         for (path, route) in [("/v1/query", &service.query), ("/v1/feed", &service.feed)] {
             if let Some(route) = route {
                 of_state = of_state.route(path, route(node.clone()));

@@ -1,10 +1,13 @@
-//! How a node of a service starts, and is restored and recovered, with its state in memory or on disk.
+//! How a node of a service starts, and is restored and recovered, with its state in memory, on disk, or in many groups.
 
 use std::path::Path;
 use std::slice;
 use std::sync::Arc;
 
+use axum::Router;
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
+use quorate_node::fleet::{self, Fleet, GroupId, Limits};
 use quorate_node::{
     BackupError, BackupInfo, Builder, ClusterId, Disk, DiskStateMachine, Failed, Node, NodeId, RecoverError,
     Recovered, StartError, StateMachine, Survivor,
@@ -24,11 +27,35 @@ pub(super) trait Storage<S>: Send + Sync {
     /// `None` if the state is read in place.
     fn detach(&self) -> Option<Detach<S>>;
 
-    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Node<S>, StartError>>;
+    fn has_groups(&self) -> bool {
+        false
+    }
+
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S>, StartError>>;
 
     fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError>;
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError>;
+}
+
+/// A node that runs.
+pub(super) struct Started<S> {
+    pub(super) node: Node<S>,
+    /// Its groups if it has many, and the routes to them.
+    pub(super) fleet: Option<(Fleet<()>, Router)>,
+}
+
+impl<S> From<Node<S>> for Started<S> {
+    fn from(node: Node<S>) -> Self {
+        Self { node, fleet: None }
+    }
+}
+
+/// Runs a fleet.
+pub(super) struct InGroups<S> {
+    pub(super) limits: Limits,
+    pub(super) new_state: Arc<dyn Fn(GroupId) -> S + Send + Sync>,
+    pub(super) routes: Arc<dyn Fn(Fleet<S>) -> Router + Send + Sync>,
 }
 
 /// Creates an empty state.
@@ -46,8 +73,8 @@ impl<S: StateMachine, F: Fn() -> S + Send + Sync> Storage<S> for InMemory<F> {
         None
     }
 
-    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Node<S>, StartError>> {
-        Box::pin(builder.start(self.0()))
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S>, StartError>> {
+        Box::pin(builder.start(self.0()).map_ok(Started::from))
     }
 
     fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
@@ -75,8 +102,8 @@ impl<S: DiskStateMachine> Storage<Disk<S>> for OnDisk<S> {
         Some(Disk::clone)
     }
 
-    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Node<Disk<S>>, StartError>> {
-        Box::pin(builder.start_on_disk(self.opener()))
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<Disk<S>>, StartError>> {
+        Box::pin(builder.start_on_disk(self.opener()).map_ok(Started::from))
     }
 
     fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
@@ -88,13 +115,49 @@ impl<S: DiskStateMachine> Storage<Disk<S>> for OnDisk<S> {
     }
 }
 
+impl<S: StateMachine> Storage<()> for InGroups<S> {
+    fn place(&self) -> &'static StatePlace {
+        &StatePlace::Memory
+    }
+
+    fn detach(&self) -> Option<Detach<()>> {
+        None
+    }
+
+    fn has_groups(&self) -> bool {
+        true
+    }
+
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<()>, StartError>> {
+        let (limits, new_state, routes) = (self.limits, self.new_state.clone(), self.routes.clone());
+        Box::pin(async move {
+            let fleet = Fleet::start_with(builder, limits, move |group| new_state(group)).await?;
+            Ok(Started { node: fleet.node().clone(), fleet: Some((fleet.untyped(), routes(fleet))) })
+        })
+    }
+
+    fn restore(&self, _: &Path, _: &Path, _: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+        let cause =
+            "groups are restored into a running cluster; start one, and use `group restore`".to_owned();
+        Err(BackupError::NotRestored { what: "the backup".to_owned(), cause })
+    }
+
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
+        fleet::recover::<S>(dir, others, lose_entries)
+    }
+}
+
 impl<S: StateMachine> Application for Service<S> {
     fn name(&self) -> &'static str {
         self.name
     }
 
     fn profile(&self) -> &'static Profile {
-        &Profile::PLAIN
+        if self.has_groups() { &Profile::GROUPS } else { &Profile::PLAIN }
+    }
+
+    fn has_groups(&self) -> bool {
+        self.storage.has_groups()
     }
 
     fn places(&self) -> &'static [StatePlace] {

@@ -101,7 +101,7 @@ fn encode(tokens: &Tokens) -> io::Result<Vec<u8>> {
     tokens.write(&mut bytes).map(|()| bytes)
 }
 
-fn decode(annex: &[u8]) -> io::Result<Tokens> {
+pub(crate) fn decode(annex: &[u8]) -> io::Result<Tokens> {
     if annex.is_empty() {
         return Ok(Tokens::default());
     }

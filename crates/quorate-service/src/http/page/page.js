@@ -16,7 +16,7 @@ const EVENTS_MAX = 100;
 /** Number of runs that are kept. */
 const RUNS_MAX = 128;
 /** Alarms about the node that raises them. Others name the node that they are about. */
-const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "repairing", "damaged_state", "snapshot_failed", "certificate", "backup"];
+const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "repairing", "damaged_state", "snapshot_failed", "certificate", "backup", "ill_groups"];
 
 /** What each process of a node has recorded. Its times count from `start`, which is on the clock of the browser. */
 const runs = new Map();
@@ -123,7 +123,7 @@ function askForToken() {
 
 // Understanding
 
-function show({ members, nodes: reports, quorum = { rule: "majority", attributes: {} }, history }, origin) {
+function show({ members, nodes: reports, quorum = { rule: "majority", attributes: {} }, history, groups }, origin) {
   const at = (heard = Date.now());
   const nodes = reports.map((report) => report.status);
   const newest = nodes.reduce((newest, node) => (node.term > newest.term ? node : newest));
@@ -149,7 +149,7 @@ function show({ members, nodes: reports, quorum = { rule: "majority", attributes
   origins = [...new Set([origin, ...others, location.origin])];
   failures = 0;
 
-  draw({ at, leader, term: newest.term, quorum }, known, nodes, members.joint, origin);
+  draw({ at, leader, term: newest.term, quorum, groups }, known, nodes, members.joint, origin);
 }
 
 /** Adds a piece of a run. */
@@ -334,7 +334,9 @@ function draw(sample, known, nodes, isJoint, origin) {
   document.body.classList.remove("old");
   say("#source", `Live from ${new URL(origin).host}`);
   const noCluster = `Bootstrap one with the command init, or let node ${nodes[0].id} join one with the command join.`;
-  const [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : verdict(sample, known, isJoint);
+  let [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : verdict(sample, known, isJoint);
+  // The verdict is about the node's own group, which only lists the others.
+  if (headline === "The cluster works" && sample.groups?.ill.length > 0) headline = "Some groups are ill";
   tell(headline, summary);
   const alarms = alarmsOf(nodes);
   say("#advice", advice(headline, known, alarms));
@@ -344,6 +346,7 @@ function draw(sample, known, nodes, isJoint, origin) {
   drawCharts();
   keep($("#nodes tbody"), known, ({ id }) => id, () => copy("#node"), drawNode);
   keep($("#events ol"), [...happened].reverse(), ({ key }) => key, () => copy("#event"), drawEvent);
+  drawGroups(sample.groups);
 }
 
 /** Whether the cluster works, and what it can bear. */
@@ -588,7 +591,28 @@ function drawNode(row, { id, node, role, kind, attributes, resources, member, ma
     resources && !attributes?.log_only ? backup : "–",
     node?.version || "–",
   ];
-  const headings = document.querySelectorAll("#nodes thead th");
+  drawCells(row, cells, "#nodes");
+}
+
+/** Shows the groups of an application that has many. */
+function drawGroups(groups) {
+  $("#groups").hidden = !groups;
+  if (!groups) return;
+  say("#groups h2", `Groups: ${number(groups.groups)}${groups.ill.length === 0 ? ", none is ill" : ""}`);
+  const where = (nodes) => (nodes.length === 0 ? "" : ` on node${nodes.length > 1 ? "s" : ""} ${nodes.join(", ")}`);
+  const ill = groups.ill.map(({ id, nodes, text }) => `Group ${id}${where(nodes)}: ${text}`);
+  if (groups.has_more) ill.push("Further groups are ill.");
+  keep($("#groups ul"), ill, (text) => text, () => document.createElement("li"), say);
+  keep($("#groups tbody"), Object.entries(groups.nodes), ([id]) => id, () => copy("#replicas"), (row, [id, node]) => {
+    say(row.querySelector("b"), `Node ${id}`);
+    const counts = [node.replicas, node.leading, node.without_leader, node.moving, node.ill_count];
+    drawCells(row, [...counts.map(number), size(node.log_bytes)], "#groups");
+  });
+}
+
+/** Fills the cells after the heading of a row. */
+function drawCells(row, cells, table) {
+  const headings = document.querySelectorAll(`${table} thead th`);
   cells.forEach((text, index) => {
     const cell = row.cells[index + 1] ?? row.insertCell();
     cell.dataset.label = headings[index + 1].textContent;

@@ -1,0 +1,286 @@
+//! Creates groups from a file, in a cluster that runs: after a backup, or in place of groups that have lost their quorum.
+//!
+//! Each step first looks at what an earlier attempt has left. So after a crash, the same file is restored again.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use serde::{Deserialize, Serialize};
+
+use super::Fleet;
+use super::backup::{SavedGroup, blocking, store};
+use super::catalog::{CatalogMachine, Plan};
+use super::error::GroupError;
+use super::types::{GroupId, GroupSnapshot, GroupStatus, Illness, Placement};
+use crate::disk::backup::{BackupError, open_file};
+use crate::disk::group_backup::{Decoder, Record, verify};
+use crate::disk::replace::Recovered;
+use crate::offline::inspect::Survivor;
+use crate::offline::recover::RecoverError;
+use crate::site::fs;
+use crate::state::state_machine::StateMachine;
+use crate::types::member::{ClusterId, NodeId};
+
+/// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
+const RESTORING_MAX: usize = 32;
+const RESTORING_BYTES_MAX: usize = 16 << 20;
+
+/// What a [restore](Fleet::restore) or a [recovery](Fleet::recover) has done.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Restored {
+    /// Groups that were created from the file.
+    pub created: u64,
+    /// Those of them that have fewer voters than before, because the cluster has too few nodes.
+    pub shrunk: u64,
+    /// Groups that existed already, and were left as they are.
+    pub existing: u64,
+    /// Groups without a quorum of which no replica survived. [Abandon](Fleet::abandon) them, and restore a backup.
+    pub lost: Vec<GroupId>,
+}
+
+/// Where a file comes from. Not a stable API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct Origin {
+    pub cluster_id: ClusterId,
+    /// Whether a recovery wrote it.
+    pub is_stale: bool,
+}
+
+/// A verified file with groups. Not a stable API.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct SavedGroups {
+    pub origin: Origin,
+    pub count: u64,
+    pub annex: Bytes,
+    lost: Vec<GroupId>,
+    decoder: Decoder,
+}
+
+impl<S: StateMachine> Fleet<S> {
+    /// Creates the groups of a [backup](Self::backup_to) in this cluster, and returns once all are placed. Let all nodes join first,
+    /// and keep clients away until it is complete. After an error or a crash, call it again.
+    ///
+    /// A group keeps the nodes of its placement whose ids are members of this cluster. Other members take the places of missing
+    /// voters, as far as there are any; missing learners are left out. The [annex](crate::Node::annex) is restored last, unless this
+    /// cluster has one.
+    ///
+    /// No state is overwritten. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Damaged`] before anything is changed. [`BackupError::NotRestored`] if a group cannot be created, also if
+    /// another one has its id.
+    pub async fn restore(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
+        let (fleet, file) = (&self.untyped(), file.into());
+        let saved = SavedGroups::open(file).await?;
+        let (origin, annex) = (saved.origin, saved.annex.clone());
+        let restore = |group: SavedGroup, state| async move {
+            let what = format!("group {}", group.id);
+            fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
+        };
+        let restored = saved.restore_each(restore).await?;
+        if !annex.is_empty() {
+            fleet.restore_annex(annex).await.map_err(|error| not_restored("the annex".to_owned(), &error))?;
+        }
+        Ok(restored)
+    }
+
+    /// Replaces the groups that have lost a majority of their voters by new ones, with the state of their newest surviving replica.
+    /// **Commands that this replica has not applied are lost, even acknowledged ones.**
+    ///
+    /// First [remove](crate::Node::remove) the lost nodes from the cluster, and let their successors join. Groups that only wait
+    /// for a member are not touched. If the cluster itself has lost its quorum, begin with [`recover`](super::recover).
+    ///
+    /// The states are written to `file` before any group is changed. If that exists after an error or a crash, continue with
+    /// [`restore`](Self::restore). The new groups are placed as described there.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Io`] if the file exists. Those of [`backup_to`](Self::backup_to) and [`restore`](Self::restore).
+    pub async fn recover(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
+        let file = file.into();
+        SavedGroups::refuse_existing(file.clone()).await?;
+        store(self.untyped().salvage().await?, file.clone()).await?;
+        self.restore(file).await
+    }
+}
+
+/// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
+///
+/// The node keeps its replicas, but those on all other nodes are lost. Start it, let new nodes join, and call [`Fleet::recover`].
+///
+/// # Errors
+///
+/// [`RecoverError`].
+pub fn recover<S: StateMachine>(
+    dir: impl AsRef<Path>,
+    others: &[Survivor],
+    lose_entries: u64,
+) -> Result<Recovered, RecoverError> {
+    crate::offline::recover::recover(dir, others, lose_entries, CatalogMachine::<S>::default())
+}
+
+impl Fleet<()> {
+    /// Restores one group of a file. Not a stable API.
+    #[doc(hidden)]
+    pub async fn restore_group(
+        &self,
+        origin: Origin,
+        saved: SavedGroup,
+        state: Bytes,
+    ) -> Result<Restored, GroupError> {
+        let SavedGroup { id, index, .. } = saved;
+        self.read_catalog().await?;
+        if let Some(plan) = self.catalog().plan(id) {
+            if !self.gives_way(origin, &saved, &plan).await.map_err(|cause| GroupError::Invalid { cause })? {
+                if is_unfinished(&plan) {
+                    self.place(id, plan.placement.clone()).await?;
+                }
+                return Ok(Restored { existing: 1, ..Restored::default() });
+            }
+            self.abandon(id).await?;
+        }
+        let members = self.engine().replica().state().members();
+        let nodes = members.membership.nodes().map(|(node, _)| *node);
+        let nodes = nodes.filter(|node| !members.settings.of(*node).log_only).collect();
+        let placement = adapt(id, &saved.placement, &nodes);
+        let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
+        self.create_from(id, placement, GroupSnapshot { index, state }).await?;
+        Ok(Restored { created: 1, shrunk, ..Restored::default() })
+    }
+
+    /// Sets the annex, unless the cluster has another one. Returns whether it has this one now. Not a stable API.
+    #[doc(hidden)]
+    pub async fn restore_annex(&self, bytes: Bytes) -> Result<bool, GroupError> {
+        self.read_catalog().await?;
+        let annex = self.node().annex();
+        if !annex.bytes.is_empty() {
+            return Ok(annex.bytes == bytes);
+        }
+        self.node().set_annex(annex.revision, bytes).await.map_err(GroupError::Catalog)
+    }
+
+    /// Whether the group with the id of a saved one must be replaced. It is an error if it is neither replaced nor the same.
+    async fn gives_way(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<bool, String> {
+        let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
+        if origin.is_stale && is_ours && plan.generation == saved.generation {
+            return Ok(self.survivors(id, plan).await?.is_some());
+        }
+        // The node that was to create it may have crashed before it had stored the state.
+        if is_unfinished(plan) {
+            let is_empty = |replica: &GroupStatus| {
+                replica.last_index.is_none() && !matches!(replica.illness, Some(Illness::Failed { .. }))
+            };
+            return Ok(self.replicas_of(id, plan).await?.values().all(is_empty));
+        }
+        if is_ours || plan.is_seeded {
+            return Ok(false);
+        }
+        Err(format!("this cluster has a group {id} of its own; remove it, or restore into a new cluster"))
+    }
+}
+
+/// Whether a group is created from a state, and has not reached its first placement.
+fn is_unfinished(plan: &Plan) -> bool {
+    plan.is_seeded && plan.is_moving && plan.revision == plan.generation
+}
+
+/// The placement on `nodes` that is closest to an old one. The groups take turns in which nodes they get.
+fn adapt(group: GroupId, old: &Placement, nodes: &BTreeSet<NodeId>) -> Placement {
+    let mut voters = &old.voters & nodes;
+    let mut spare: Vec<NodeId> = nodes.difference(&voters).copied().collect();
+    let turn = group.checked_rem(spare.len() as u64).and_then(|turn| usize::try_from(turn).ok());
+    spare.rotate_left(turn.unwrap_or(0));
+    voters.extend(spare.into_iter().take(old.voters.len().saturating_sub(voters.len())));
+    let learners = &(&old.learners & nodes) - &voters;
+    Placement { preferred: old.preferred.filter(|node| voters.contains(node)), voters, learners }
+}
+
+fn not_restored(what: String, error: &GroupError) -> BackupError {
+    BackupError::NotRestored { what, cause: error.to_string() }
+}
+
+impl SavedGroups {
+    /// Opens a file, and verifies all of it.
+    pub async fn open(path: PathBuf) -> Result<Self, BackupError> {
+        blocking(move || {
+            let file = open_file(&path)?;
+            let (_, end) = verify(&path, file.clone())?;
+            let (decoder, head, annex) = Decoder::open(&path, file)?;
+            let origin = Origin { cluster_id: head.cluster_id, is_stale: head.is_stale };
+            Ok(Self { origin, count: end.groups, annex, lost: end.lost, decoder })
+        })
+        .await
+    }
+
+    /// Fails if a recovery would replace a file. That may hold the only copy of the groups of an earlier attempt.
+    pub async fn refuse_existing(path: PathBuf) -> Result<(), BackupError> {
+        let refusal = |path: &Path| {
+            let cause = "it exists; restore it to finish an earlier recovery, or give another name";
+            BackupError::io("write", path, &std::io::Error::other(cause))
+        };
+        blocking(move || if fs::exists(&path) { Err(refusal(&path)) } else { Ok(()) }).await
+    }
+
+    /// Passes each group to `restore`, several small ones at once, and adds up the results.
+    pub async fn restore_each<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
+        self,
+        restore: impl Fn(SavedGroup, Bytes) -> F,
+    ) -> Result<Restored, E> {
+        let (mut decoder, mut total) = (self.decoder, Restored { lost: self.lost, ..Restored::default() });
+        let mut is_read = false;
+        while !is_read {
+            let groups;
+            (decoder, groups, is_read) = blocking(move || {
+                let (groups, is_read) = next_groups(&mut decoder)?;
+                Ok((decoder, groups, is_read))
+            })
+            .await?;
+            let mut running: FuturesUnordered<_> =
+                groups.into_iter().map(|(group, state)| restore(group, state)).collect();
+            while let Some(one) = running.next().await.transpose()? {
+                total.created = total.created.saturating_add(one.created);
+                total.shrunk = total.shrunk.saturating_add(one.shrunk);
+                total.existing = total.existing.saturating_add(one.existing);
+            }
+        }
+        Ok(total)
+    }
+}
+
+/// Groups with their states.
+type Batch = Vec<(SavedGroup, Bytes)>;
+
+/// Reads the groups that are restored together, and tells whether they are the last. Blocks.
+fn next_groups(decoder: &mut Decoder) -> Result<(Batch, bool), BackupError> {
+    let (mut groups, mut bytes) = (Vec::new(), 0_usize);
+    while groups.len() < RESTORING_MAX && bytes < RESTORING_BYTES_MAX {
+        let (Record::Group(group), state) = decoder.next()? else { return Ok((groups, true)) };
+        bytes = bytes.saturating_add(state.len());
+        groups.push((group, state));
+    }
+    Ok((groups, false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placement_keeps_its_members_and_replaces_missing_voters() {
+        let old = Placement::voters([1, 2, 3]).with_learners([4, 5]).preferring(2);
+        let on = |group, nodes: &[NodeId]| adapt(group, &old, &nodes.iter().copied().collect());
+        assert_eq!(on(0, &[1, 2, 3, 4, 5, 6]), old);
+        assert_eq!(on(0, &[1, 3, 4, 5]), Placement::voters([1, 3, 4]).with_learners([5]));
+        assert_eq!(on(0, &[2]), Placement::voters([2]).preferring(2));
+        assert_eq!(on(0, &[6, 7, 8, 9]), Placement::voters([6, 7, 8]));
+        assert_eq!(on(3, &[6, 7, 8, 9]), Placement::voters([9, 6, 7]));
+        assert!(on(1, &[]).flaw().is_some());
+    }
+}

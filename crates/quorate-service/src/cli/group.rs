@@ -1,0 +1,263 @@
+//! `group`: the commands of an application with many groups.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use clap::Subcommand;
+use quorate_node::NodeId;
+use quorate_node::fleet::{
+    FleetStatus, GroupId, GroupStatus, GroupSurvey, Origin, Placement, Restored, SavedGroup, SavedGroups,
+};
+
+use crate::api::Done;
+use crate::cli::admin::{OTHERS_TIMEOUT, TIMEOUT, done, this_node};
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{self, thousands};
+use crate::cli::progress::ProgressLine;
+use crate::cli::{Global, backup};
+use crate::client::{Client, ClientError};
+use crate::groups::{
+    GroupsReply, IllGroup, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece,
+};
+
+/// Timeout for the restore of one group, until it has reached all its nodes.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Maximum groups that an error names.
+const NAMED_MAX: usize = 100;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupCommand {
+    /// Show where a group should be, and how each of its replicas is
+    Show {
+        /// Id of the group
+        id: GroupId,
+    },
+    /// Move a group to other nodes, or change its roles, while it serves clients
+    Move {
+        /// Id of the group
+        id: GroupId,
+        /// Ids of its voters, separated by commas
+        #[arg(long, required = true, value_name = "NODES", value_delimiter = ',')]
+        voters: Vec<NodeId>,
+        /// Ids of nodes that hold its state, but do not vote
+        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        learners: Vec<NodeId>,
+        /// Id of the voter that should lead
+        #[arg(long, value_name = "NODE")]
+        prefer: Option<NodeId>,
+    },
+    /// Remove a group, and delete its data
+    Remove {
+        /// Id of the group
+        id: GroupId,
+        /// Do not ask the group, because it has lost its quorum
+        #[arg(long)]
+        abandon: bool,
+    },
+    /// Create the groups of a backup in a running cluster; repeat it after an interruption
+    Restore {
+        /// The file of `backup`, or of `group recover`
+        #[arg(long, value_name = "FILE")]
+        from: PathBuf,
+        /// Restore only these groups, and no access tokens
+        #[arg(value_name = "ID")]
+        ids: Vec<GroupId>,
+    },
+    /// Continue the groups that lost their quorum with removed members, from their newest surviving replicas; writes may be lost
+    Recover {
+        /// New file for the states of these replicas; after an interruption, continue with `group restore --from FILE`
+        #[arg(long, value_name = "FILE")]
+        to: PathBuf,
+    },
+}
+
+pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
+    let client = global.client(TIMEOUT);
+    match command {
+        GroupCommand::Show { id } => {
+            let group = client.group(id).await?;
+            if global.json { output::json(&group) } else { show(id, &group) }
+        }
+        GroupCommand::Move { id, voters, learners, prefer } => {
+            let mut placement = Placement::voters(voters).with_learners(learners);
+            placement.preferred = prefer;
+            let text = format!("group {id} has {}", placed(&placement));
+            let client = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
+            let Done { .. } = client.admin("move-group", &MoveGroup { id, placement }).await?;
+            done(global, &text)
+        }
+        GroupCommand::Remove { id, abandon } => {
+            let Done { .. } = client.admin("remove-group", &RemoveGroup { id, abandon }).await?;
+            done(global, &format!("group {id} is removed"))
+        }
+        GroupCommand::Restore { from, ids } => restore(global, from, ids.into_iter().collect()).await,
+        GroupCommand::Recover { to } => {
+            SavedGroups::refuse_existing(to.clone()).await?;
+            backup::download_from(global, "/v1/admin/survivors", &to).await?;
+            restore(global, to, BTreeSet::new()).await
+        }
+    }
+}
+
+/// The part of `status` about the groups.
+pub(super) fn print_status(reply: &GroupsReply) -> Result<(), Failure> {
+    let row = |(node, status): (&NodeId, &FleetStatus)| {
+        let counts =
+            [status.replicas, status.leading, status.without_leader, status.moving, status.ill_count];
+        let numbers = counts.map(|count| count as u64).into_iter().chain([status.log_bytes]);
+        [node.to_string()].into_iter().chain(numbers.map(thousands)).collect()
+    };
+    let verdict = if reply.ill.is_empty() { ", none is ill" } else { "" };
+    output::lines(["", &format!("groups: {}{verdict}", thousands(reply.groups as u64))])?;
+    let head = ["node", "replicas", "leads", "no leader", "moving", "ill", "log bytes"];
+    output::bytes(output::table(&head, &reply.nodes.iter().map(row).collect::<Vec<_>>()).as_bytes())?;
+    output::lines(reply.ill.iter().map(|IllGroup { id, nodes, text }| match &nodes[..] {
+        [] => format!("group {id}: {text}"),
+        [node] => format!("group {id} on node {node}: {text}"),
+        nodes => format!("group {id} on nodes {}: {text}", list(nodes)),
+    }))?;
+    if reply.has_more { output::line("further groups are ill") } else { Ok(()) }
+}
+
+fn show(id: GroupId, group: &GroupSurvey) -> Result<(), Failure> {
+    let verb = if group.is_moving { "is moving to" } else { "has" };
+    output::line(&format!("group {id} {verb} {}", placed(&group.placement)))?;
+    let row = |node: NodeId, replica: &GroupStatus| {
+        let role = match () {
+            () if replica.leader == Some(node) => "leader",
+            () if replica.voters.contains(&node) => "voter",
+            () if replica.learners.contains(&node) => "learner",
+            () => "-",
+        };
+        let GroupStatus { term, last_index, applied, log_bytes, snapshot_bytes, .. } = *replica;
+        let numbers = [Some(term), last_index, applied, Some(log_bytes), Some(snapshot_bytes)];
+        let numbers = numbers.map(|number| number.map_or_else(|| "-".to_owned(), thousands));
+        [node.to_string(), role.to_owned()].into_iter().chain(numbers).collect()
+    };
+    let rows = group.replicas.iter().filter_map(|(node, replica)| Some(row(*node, replica.as_ref().ok()?)));
+    let head = ["node", "role", "term", "last entry", "applied", "log bytes", "snapshot bytes"];
+    output::bytes(output::table(&head, &rows.collect::<Vec<_>>()).as_bytes())?;
+    output::lines(group.replicas.iter().filter_map(|(node, replica)| match replica {
+        Ok(replica) => Some(format!("node {node}: {}", replica.illness.as_ref()?)),
+        Err(cause) => Some(format!("node {node}: {cause}")),
+    }))
+}
+
+async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Result<(), Failure> {
+    let mut line = ProgressLine::new(global);
+    line.step("verifying the file");
+    let saved = SavedGroups::open(from.clone()).await?;
+    line.step("restoring groups");
+    let (origin, count, annex) = (saved.origin, saved.count, saved.annex.clone());
+    // One node gets all pieces of a state, and holds those of one state at a time.
+    let (client, turn) =
+        (this_node(global)?.with_timeout(global.timeout(RESTORE_TIMEOUT)), tokio::sync::Mutex::new(()));
+    let progress = Mutex::new((line, 0_u64, ids.clone()));
+    let again = format!("then continue with `group restore --from {}`", quorate_node::show::quoted(&from));
+    let (client, turn, progress_of, ids, again) = (&client, &turn, &progress, &ids, &again);
+    let restored = saved.restore_each(|group, state| async move {
+        let (id, mut restored) = (group.id, Restored::default());
+        if ids.is_empty() || ids.contains(&id) {
+            let _turn = if state.len() > PIECE_BYTES { Some(turn.lock().await) } else { None };
+            let sent = send(client, origin, group, &state).await;
+            restored = sent.map_err(|error| {
+                Failure::from(error).with_note(&format!("group {id} is not restored; {again}"))
+            })?;
+        }
+        if let Ok((line, done, missing)) = progress_of.lock().as_deref_mut() {
+            *done = done.saturating_add(1);
+            missing.remove(&id);
+            line.count(*done, Some(count), "groups");
+        }
+        Ok::<_, Failure>(restored)
+    });
+    let restored = restored.await?;
+    let missing = progress.into_inner().map(|(_, _, missing)| missing).unwrap_or_default();
+    let mut has_tokens = None;
+    if ids.is_empty() && !annex.is_empty() {
+        has_tokens = Some(
+            client.admin("restore-tokens", &RestoreTokens { annex: BASE64_STANDARD.encode(annex) }).await?,
+        );
+    }
+    if global.json {
+        output::json(&restored)?
+    } else {
+        output::lines(report(&restored, origin, has_tokens))?
+    }
+    if !missing.is_empty() {
+        return Err(Failure::new(
+            Exit::NotFound,
+            "no_group",
+            format!("the file lacks the groups {}", list(&missing)),
+        ));
+    }
+    if restored.lost.is_empty() {
+        return Ok(());
+    }
+    let error = format!(
+        "groups without a surviving replica: {} ({}); use `group remove --abandon` for each, and restore them from a backup",
+        restored.lost.len(),
+        list(restored.lost.iter().take(NAMED_MAX))
+    );
+    Err(Failure::new(Exit::Failed, "groups_lost", error))
+}
+
+/// Sends one group, in pieces if it is large.
+async fn send(
+    client: &Client,
+    origin: Origin,
+    group: SavedGroup,
+    state: &Bytes,
+) -> Result<Restored, ClientError> {
+    let (upload, mut rest, mut number) = (rand::random(), &state[..], 0_usize);
+    loop {
+        let piece;
+        (piece, rest) = rest.split_at(rest.len().min(PIECE_BYTES));
+        let piece = StatePiece { upload, number, data: BASE64_STANDARD.encode(piece) };
+        if rest.is_empty() {
+            return client.admin("restore-group", &RestoreGroup { origin, group, last: piece }).await;
+        }
+        let Done { .. } = client.admin("upload-state", &piece).await?;
+        number = number.saturating_add(1);
+    }
+}
+
+fn report(restored: &Restored, origin: Origin, has_tokens: Option<bool>) -> Vec<String> {
+    let verb = if origin.is_stale { "recovered" } else { "restored" };
+    let mut lines = vec![format!("groups {verb}: {}", thousands(restored.created))];
+    if restored.existing > 0 {
+        lines.push(format!("groups that exist already, and are unchanged: {}", thousands(restored.existing)));
+    }
+    if restored.shrunk > 0 {
+        let count = thousands(restored.shrunk);
+        lines.push(format!("groups with fewer voters than before: {count}; add nodes, and use `group move`"));
+    }
+    if origin.is_stale && restored.created == 0 && restored.existing == 0 {
+        lines.push(
+            "a group is recovered only after its lost nodes are removed with `member remove`".to_owned(),
+        );
+    }
+    lines.extend(has_tokens.map(|has_tokens| match has_tokens {
+        true => "the access tokens of the backup apply".to_owned(),
+        false => "the cluster keeps its own access tokens; those of the backup do not apply".to_owned(),
+    }));
+    lines
+}
+
+fn placed(placement: &Placement) -> String {
+    let mut text = format!("the voters {}", list(&placement.voters));
+    if !placement.learners.is_empty() {
+        text = format!("{text} and the learners {}", list(&placement.learners));
+    }
+    placement.preferred.map_or_else(|| text.clone(), |node| format!("{text}; node {node} should lead"))
+}
+
+fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
+    ids.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}

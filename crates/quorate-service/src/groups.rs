@@ -1,0 +1,106 @@
+//! JSON types of the routes for [many groups](crate::Service::fleet).
+
+use std::collections::BTreeMap;
+
+use quorate_node::NodeId;
+use quorate_node::fleet::{FleetStatus, FleetSurvey, GroupId, Origin, Placement, SavedGroup};
+use serde::{Deserialize, Serialize};
+
+/// Maximum ill groups in a reply.
+const ILL_MAX: usize = 100;
+
+/// Maximum size of a piece of a state, in bytes.
+pub(crate) const PIECE_BYTES: usize = 1024 * 1024;
+
+/// Response to `GET /v1/groups`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupsReply {
+    /// Groups of the cluster.
+    pub groups: usize,
+    /// The totals of each member that responded. Their lists of ill groups are empty.
+    pub nodes: BTreeMap<NodeId, FleetStatus>,
+    /// Up to 100 ill groups of the whole cluster, worst first.
+    pub ill: Vec<IllGroup>,
+    /// Whether there are more.
+    pub has_more: bool,
+}
+
+/// What is wrong with a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct IllGroup {
+    /// The group.
+    pub id: GroupId,
+    /// The nodes that say so. Empty if no node with a replica responds.
+    pub nodes: Vec<NodeId>,
+    /// The cause, and what to do.
+    pub text: String,
+}
+
+/// Request to `/v1/admin/move-group`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MoveGroup {
+    pub(crate) id: GroupId,
+    pub(crate) placement: Placement,
+}
+
+/// Request to `/v1/admin/remove-group`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemoveGroup {
+    pub(crate) id: GroupId,
+    #[serde(default)]
+    pub(crate) abandon: bool,
+}
+
+/// A piece of a state. All but the last one are sent to `/v1/admin/upload-state`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StatePiece {
+    /// A random number, the same for all pieces.
+    pub(crate) upload: u64,
+    /// Counted from 0.
+    pub(crate) number: usize,
+    /// In base64.
+    pub(crate) data: String,
+}
+
+/// Request to `/v1/admin/restore-group`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreGroup {
+    pub(crate) origin: Origin,
+    pub(crate) group: SavedGroup,
+    pub(crate) last: StatePiece,
+}
+
+/// Request to `/v1/admin/restore-tokens`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreTokens {
+    /// In base64.
+    pub(crate) annex: String,
+}
+
+impl From<FleetSurvey> for GroupsReply {
+    fn from(FleetSurvey { groups, mut nodes, unseen_count, unseen, .. }: FleetSurvey) -> Self {
+        let mut has_more = unseen_count > unseen.len();
+        // No illness is the worst: no replica responds.
+        let mut ill: BTreeMap<_, Vec<NodeId>> =
+            unseen.into_iter().map(|id| ((None, id), Vec::new())).collect();
+        for (node, status) in &mut nodes {
+            has_more |= status.ill_count > status.ill.len();
+            for group in std::mem::take(&mut status.ill) {
+                ill.entry((group.illness, group.id)).or_default().push(*node);
+            }
+        }
+        has_more |= ill.len() > ILL_MAX;
+        let ill = ill.into_iter().take(ILL_MAX).map(|((illness, id), nodes)| {
+            let unseen = || "no node with a replica responds; start one".to_owned();
+            IllGroup { id, nodes, text: illness.map_or_else(unseen, |illness| illness.to_string()) }
+        });
+        Self { groups, nodes, ill: ill.collect(), has_more }
+    }
+}

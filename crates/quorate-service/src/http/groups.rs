@@ -1,0 +1,215 @@
+//! The routes of a node with many groups: their status, moves, removals, backups and restores.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Json, Router};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use futures_util::stream::{BoxStream, StreamExt as _};
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate_node::fleet::{Fleet, GroupError, GroupSurvey, Restored};
+use quorate_node::{BackupError, ProposeError};
+
+use super::app::{App, time_limit};
+use super::authorize::Admin;
+use super::error::ApiError;
+use super::json::Sent;
+use super::{RETRY_AFTER_MS, UNBUFFERED};
+use crate::api::Done;
+use crate::groups::{
+    GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece,
+};
+use crate::service::tokens;
+
+/// Maximum pieces of a state that is being uploaded: 4 GiB.
+const PIECES_MAX: usize = 4096;
+
+/// Time without a new piece after which an upload is dropped.
+const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(300);
+
+type Answer<T> = Result<Json<T>, ApiError>;
+
+const DONE: Json<Done> = Json(Done { ok: true });
+
+/// The first pieces of a state that is too large for one request, with the id of their upload. A new upload replaces them.
+#[derive(Clone, Default)]
+struct Upload(Arc<Mutex<(u64, Vec<Vec<u8>>)>>);
+
+pub(super) fn routes(app: &App) -> Router<App> {
+    let Some(fleet) = app.hosted.fleet() else { return Router::new() };
+    Router::new()
+        .route("/v1/groups", get(all))
+        .route("/v1/groups/{id}", get(one))
+        .route("/v1/admin/move-group", post(place))
+        .route("/v1/admin/remove-group", post(remove))
+        .route("/v1/admin/survivors", get(survivors))
+        .route("/v1/admin/upload-state", post(upload))
+        .route("/v1/admin/restore-group", post(restore))
+        .route("/v1/admin/restore-tokens", post(restore_tokens))
+        .layer(Extension(fleet.clone()))
+        .layer(Extension(Upload::default()))
+}
+
+async fn all(Extension(fleet): Extension<Fleet<()>>) -> Json<GroupsReply> {
+    Json(fleet.survey().await.into())
+}
+
+async fn one(Extension(fleet): Extension<Fleet<()>>, Path(id): Path<String>) -> Answer<GroupSurvey> {
+    let id = id.parse().map_err(|_| ApiError::invalid("the id of a group is a number"))?;
+    Ok(Json(fleet.survey_group(id).await?))
+}
+
+async fn place(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    headers: HeaderMap,
+    Sent(MoveGroup { id, placement }): Sent<MoveGroup>,
+) -> Answer<Done> {
+    limited(&fleet, &headers)?.place(id, placement).await?;
+    Ok(DONE)
+}
+
+async fn remove(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    headers: HeaderMap,
+    Sent(RemoveGroup { id, abandon }): Sent<RemoveGroup>,
+) -> Answer<Done> {
+    let fleet = limited(&fleet, &headers)?;
+    if abandon {
+        fleet.abandon(id).await?
+    } else {
+        fleet.remove(id).await?
+    }
+    Ok(DONE)
+}
+
+/// Sends the states of the groups that have lost their quorum, in the format of a backup.
+async fn survivors(_: Admin, Extension(fleet): Extension<Fleet<()>>) -> Result<Response, ApiError> {
+    send_file(fleet.salvage().await)
+}
+
+/// The size is not known in advance. The file itself tells whether it is complete.
+pub(super) fn send_file(file: Result<BoxStream<'static, Bytes>, BackupError>) -> Result<Response, ApiError> {
+    let body = Body::from_stream(file.map_err(super::backup::not_taken)?.map(Ok::<_, Infallible>));
+    Ok((UNBUFFERED, [(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
+}
+
+async fn upload(
+    _: Admin,
+    Extension(upload): Extension<Upload>,
+    Sent(StatePiece { upload: id, number, data }): Sent<StatePiece>,
+) -> Answer<Done> {
+    let data = decode(&data)?;
+    if number >= PIECES_MAX || data.len() > PIECE_BYTES {
+        return Err(ApiError::invalid(format!(
+            "a state has at most {PIECES_MAX} pieces of {PIECE_BYTES} bytes"
+        )));
+    }
+    let mut held = upload.lock();
+    if number == 0 {
+        *held = (id, Vec::new());
+    } else if held.0 != id || held.1.len() < number {
+        return Err(upload_gone());
+    }
+    // A piece may be repeated.
+    if held.1.len() == number {
+        held.1.push(data);
+    }
+    let (upload, count) = (upload.clone(), held.1.len());
+    drop(TokioRuntime::spawn(async move {
+        tokio::time::sleep(UPLOAD_PAUSE_MAX).await;
+        upload.discard(id, count);
+    }));
+    Ok(DONE)
+}
+
+async fn restore(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    Extension(upload): Extension<Upload>,
+    headers: HeaderMap,
+    Sent(RestoreGroup { origin, group, last }): Sent<RestoreGroup>,
+) -> Answer<Restored> {
+    let mut state = match &*upload.lock() {
+        _ if last.number == 0 => Vec::new(),
+        (id, pieces) if *id == last.upload && pieces.len() == last.number => pieces.concat(),
+        _ => return Err(upload_gone()),
+    };
+    state.extend(decode(&last.data)?);
+    let restored = limited(&fleet, &headers)?.restore_group(origin, group, state.into()).await?;
+    // After an error, the client may repeat this request.
+    upload.discard(last.upload, last.number);
+    Ok(Json(restored))
+}
+
+/// Responds whether the cluster has the tokens of the backup now. It keeps its own, if it has any.
+async fn restore_tokens(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    Sent(RestoreTokens { annex }): Sent<RestoreTokens>,
+) -> Answer<bool> {
+    let annex = decode(&annex)?;
+    tokens::decode(&annex).map_err(ApiError::invalid)?;
+    Ok(Json(fleet.restore_annex(annex.into()).await?))
+}
+
+impl Upload {
+    /// Drops an upload if it still has this number of pieces.
+    fn discard(&self, id: u64, count: usize) {
+        let mut held = self.lock();
+        if held.0 == id && held.1.len() == count {
+            held.1 = Vec::new();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (u64, Vec<Vec<u8>>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn upload_gone() -> ApiError {
+    let error = "the first pieces of the state are gone: the node has restarted, or another restore runs";
+    ApiError::conflict("upload_gone", error)
+}
+
+fn decode(base64: &str) -> Result<Vec<u8>, ApiError> {
+    BASE64_STANDARD.decode(base64).map_err(|_| ApiError::invalid("the data is not in base64"))
+}
+
+/// The fleet, with the time limit that the client sent.
+fn limited(fleet: &Fleet<()>, headers: &HeaderMap) -> Result<Fleet<()>, ApiError> {
+    Ok(time_limit(headers)?.map_or_else(|| fleet.clone(), |limit| fleet.with_timeout(limit)))
+}
+
+impl From<GroupError> for ApiError {
+    fn from(error: GroupError) -> Self {
+        let code = match &error {
+            GroupError::Catalog(error) => return ProposeError::clone(error).into(),
+            GroupError::Overloaded { .. } => return Self::overloaded(RETRY_AFTER_MS, error),
+            _ if error.may_have_effect() => return Self::unknown(error),
+            GroupError::NotFound { .. } => "no_group",
+            GroupError::Exists { .. } => "group_exists",
+            GroupError::NotHere { .. } => "not_here",
+            GroupError::Invalid { .. } => "invalid",
+            GroupError::NoLeader { .. } => "no_leader",
+            GroupError::TooLarge { .. } => "too_large",
+            GroupError::NoSpace { .. } => "no_space",
+            GroupError::OverQuota { .. } => "over_quota",
+            GroupError::TooNew { .. } => "too_new",
+            GroupError::Stopped(_) => "stopped",
+            _ => "failed",
+        };
+        let status = StatusCode::from_u16(error.http_status());
+        Self::new(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), code, error)
+    }
+}

@@ -1,0 +1,151 @@
+//! The commands of an application with many groups.
+
+use std::path::Path;
+
+use quorate_node::StateMachine;
+use quorate_node::fleet::{Fleet, GroupId, Limits, Placement};
+use quorate_service::access::TokenRole;
+use quorate_service::axum::extract::{Path as Part, State};
+use quorate_service::axum::routing::put;
+use quorate_service::axum::{Json, Router};
+use quorate_service::{ApiError, Client, Service};
+use serde::{Deserialize, Serialize};
+
+use crate::common::{ANY_PORTS, LONG, Process, curl, within};
+
+/// Grows by the number of bytes in a command, and responds with its size.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Filler(String);
+
+impl StateMachine for Filler {
+    type Command = usize;
+    type Response = usize;
+
+    fn apply(&mut self, _: u64, bytes: usize) -> usize {
+        self.0 += &"x".repeat(bytes);
+        self.0.len()
+    }
+}
+
+fn service() -> Service<()> {
+    type Call = (State<Fleet<Filler>>, Part<GroupId>);
+    let create = async |(State(fleet), Part(id)): Call| {
+        fleet
+            .create(id, Placement::voters([fleet.node().status().id]))
+            .await
+            .map(drop)
+            .map_err(ApiError::from)
+    };
+    let grow = async |(State(fleet), Part(id)): Call, Json(bytes)| {
+        fleet.group(id).propose(bytes).await.map(Json).map_err(ApiError::from)
+    };
+    let routes = Router::new().route("/{id}", put(create).post(grow));
+    Service::fleet(
+        "filler",
+        Limits::default(),
+        |_| Filler::default(),
+        move |fleet| routes.clone().with_state(fleet),
+    )
+}
+
+/// The command `serve`.
+struct Member(Process, String);
+
+impl Member {
+    async fn serve(dir: &Path, id: u64, options: &str) -> Self {
+        let line = format!("serve --id {id} --data {}/{id} {ANY_PORTS} {options}", dir.display());
+        let mut process = Process::start(service(), line.trim_end());
+        let address = process.address().await;
+        Self(process, address)
+    }
+
+    async fn run(&self, line: &str) -> (u8, String) {
+        Process::start(service(), &format!("{line} -s {} --timeout {}", self.1, LONG.as_secs())).ended().await
+    }
+
+    /// Runs a command, and checks its exit code and a part of its output.
+    async fn says(&self, line: &str, exit: u8, part: &str) {
+        let (found, text) = self.run(line).await;
+        assert!(found == exit && text.contains(part), "{line}: exit {found}: {text}");
+    }
+
+    async fn curl(&self, request: &str, body: &str) -> (u16, String) {
+        curl(&self.1, request, &[], body).await
+    }
+}
+
+#[tokio::test]
+async fn groups_are_shown_moved_saved_and_restored() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().display();
+    let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    // The second state takes several requests.
+    for (id, bytes) in [(1, "5"), (2, "2500000"), (3, "0")] {
+        assert_eq!(a.curl(&format!("PUT /{id}"), "").await.0, 200);
+        assert_eq!(a.curl(&format!("POST /{id}"), bytes).await, (200, bytes.to_owned()));
+    }
+    a.says("group move 1 --voters 2", 0, "group 1 has the voters 2").await;
+    a.says("group move 1 --voters 2,9", 1, "node 9 is no member").await;
+    a.says("group show 2", 0, "group 2 has the voters 1\nnode").await;
+    a.says("group remove 3", 0, "removed").await;
+    a.says("group show 3", 1, "there is no group 3").await;
+    a.says("status", 0, "groups: 2").await;
+    assert!(a.curl("GET /metrics", "").await.1.contains("\nquorate_groups 2\n"));
+    for (request, status) in [("GET /v1/groups/x", 400), ("POST /v1/command", 404), ("POST /3", 404)] {
+        assert_eq!(a.curl(request, "1").await.0, status, "{request}");
+    }
+
+    let token = Client::<()>::new([a.1.clone()], LONG).create_token(TokenRole::Admin, "").await.unwrap();
+    let token = token.reveal().to_owned();
+    std::fs::write(folder.path().join("token"), &token).unwrap();
+    for request in ["GET /v1/groups", "GET /v1/admin/survivors", "POST /v1/admin/restore-group", "POST /1"] {
+        assert_eq!(a.curl(request, "1").await.0, 401, "{request}");
+    }
+    a.says(&format!("backup --to {dir}/backup --token-file {dir}/token"), 0, "holds all groups").await;
+    tokio::join!(a.0.terminate(), b.0.terminate());
+
+    let (exit, text) =
+        Process::start(service(), &format!("restore --from {dir}/backup --data {dir}/7")).ended().await;
+    assert!(exit == 1 && text.contains("group restore"), "{text}");
+    let c = Member::serve(folder.path(), 7, "").await;
+    c.says("init", 0, "bootstrapped").await;
+    c.says(&format!("group restore --from {dir}/backup 1 3"), 4, "lacks the groups 3").await;
+    let restored = "groups restored: 1\ngroups that exist already, and are unchanged: 1\nthe access tokens of the backup apply";
+    c.says(&format!("group restore --from {dir}/backup"), 0, restored).await;
+    assert_eq!(c.curl("POST /1", "1").await.0, 401);
+    let bearer = format!("Bearer {token}");
+    for (request, size) in [("POST /1", "6"), ("POST /2", "2500001")] {
+        assert_eq!(curl(&c.1, request, &[("authorization", &bearer)], "1").await, (200, size.to_owned()));
+    }
+    c.says(&format!("group show 1 --token-file {dir}/token"), 0, "1,000,000,0").await;
+    c.0.terminate().await;
+}
+
+#[tokio::test]
+async fn ill_groups_are_named_and_those_without_a_quorum_are_recovered() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().display();
+    let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    for id in [1, 2] {
+        assert_eq!(a.curl(&format!("PUT /{id}"), "").await.0, 200);
+        assert_eq!(a.curl(&format!("POST /{id}"), "5").await.0, 200);
+    }
+    a.says("group move 1 --voters 1,2", 0, "voters 1, 2").await;
+    a.says("group move 2 --voters 2", 0, "voters 2").await;
+    b.0.terminate().await;
+    a.says("member remove 2", 0, "no longer").await;
+    // The leader takes a moment to notice.
+    within(async { while !a.run("status").await.1.contains("group 1 on node 1: no leader") {} }).await;
+    a.says("status --check", 1, "group 2: no node with a replica responds").await;
+
+    a.says(&format!("group recover --to {dir}/survivors"), 1, "groups recovered: 1").await;
+    assert_eq!(a.curl("POST /1", "1").await, (200, "6".to_owned()));
+    a.says(&format!("group recover --to {dir}/survivors"), 1, "it exists").await;
+    a.says("group remove 2 --abandon", 0, "removed").await;
+    a.says("status", 0, "groups: 1").await;
+    a.0.terminate().await;
+}
