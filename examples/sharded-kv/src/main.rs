@@ -1,0 +1,71 @@
+//! A key-value store whose key ranges are Raft groups. `README.md` shows how to run it.
+
+mod range;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::process::ExitCode;
+
+use quorate_node::fleet::{GroupId, Limits, Placement};
+use quorate_service::axum::extract::{Path, State};
+use quorate_service::axum::http::StatusCode;
+use quorate_service::axum::routing::{get, post};
+use quorate_service::axum::{Json, Router};
+use quorate_service::{ApiError, Service};
+
+use crate::range::{FIRST, Range};
+use crate::store::Store;
+
+/// Maximum size of a key and its value together. A part of a split must fit into one command.
+const PAIR_BYTES_MAX: usize = 16 * 1024;
+
+fn main() -> ExitCode {
+    let routes = |fleet| {
+        Router::new()
+            .route("/create", post(create))
+            .route("/kv/{key}", get(read).put(write).delete(delete))
+            .route("/range/{key}", get(find).put(split))
+            .with_state(Store::new(fleet))
+    };
+    Service::fleet("sharded-kv", Limits::default(), Range::new, routes).main()
+}
+
+/// Creates the first range.
+async fn create(State(store): State<Store>, Json(placement): Json<Placement>) -> Result<(), ApiError> {
+    store.fleet.create(FIRST, placement).await?;
+    Ok(())
+}
+
+async fn read(State(store): State<Store>, Path(key): Path<String>) -> Result<String, ApiError> {
+    let (_, value) = store.get(&key).await?;
+    value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "no_key", "there is no such key"))
+}
+
+async fn write(State(store): State<Store>, Path(key): Path<String>, value: String) -> Result<(), ApiError> {
+    check_size(key.len() + value.len())?;
+    Ok(store.set(&key, Some(value)).await?)
+}
+
+async fn delete(State(store): State<Store>, Path(key): Path<String>) -> Result<(), ApiError> {
+    Ok(store.set(&key, None).await?)
+}
+
+/// Returns the group that has a key.
+async fn find(State(store): State<Store>, Path(key): Path<String>) -> Result<Json<GroupId>, ApiError> {
+    Ok(Json(store.get(&key).await?.0))
+}
+
+/// Begins a range at a key, and returns its group.
+async fn split(State(store): State<Store>, Path(key): Path<String>) -> Result<Json<GroupId>, ApiError> {
+    check_size(key.len())?;
+    Ok(Json(store.split(&key).await?))
+}
+
+fn check_size(bytes: usize) -> Result<(), ApiError> {
+    if bytes <= PAIR_BYTES_MAX {
+        return Ok(());
+    }
+    let error = format!("key and value have {bytes} bytes, the limit is {PAIR_BYTES_MAX}; shorten them");
+    Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", error))
+}

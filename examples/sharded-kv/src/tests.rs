@@ -1,0 +1,92 @@
+//! Splits that are interrupted, repeated and concurrent, on a simulated node.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_node::Node;
+use quorate_node::fleet::{Fleet, Placement};
+use quorate_node::testing::World;
+use tokio::time::timeout;
+
+use crate::range::{Command, FIRST, PART_PAIRS_MAX, Range, Response};
+use crate::store::Store;
+
+fn with_store(test: impl AsyncFnOnce(Store)) {
+    World::new(1).block_on(async {
+        let builder = Node::builder(1, "/data", "127.0.0.1:7500").bootstrap();
+        let fleet = Fleet::start(builder, Range::new).await.unwrap();
+        fleet.create(FIRST, Placement::voters([1])).await.unwrap();
+        test(Store::new(fleet)).await;
+    });
+}
+
+/// Each key gets itself as its value.
+async fn fill(store: &Store, keys: &[String]) {
+    let written = join_all(keys.iter().map(|key| store.set(key, Some(key.clone())))).await;
+    assert!(written.iter().all(Result::is_ok), "{written:?}");
+}
+
+async fn check(store: &Store, keys: &[String]) {
+    for (key, read) in keys.iter().zip(join_all(keys.iter().map(|key| store.get(key))).await) {
+        assert_eq!(read.unwrap().1.as_ref(), Some(key));
+    }
+}
+
+#[test]
+fn a_split_may_be_dropped_at_any_point() {
+    with_store(async |store| {
+        for polls in 1.. {
+            let keys = ["", "a"].map(|suffix| format!("{polls:03}{suffix}"));
+            fill(&store, &keys).await;
+            let is_complete = polled(polls, store.split(&keys[0])).await;
+            // Another node, which knows no range yet.
+            let other = Store::new(store.fleet.clone());
+            check(&other, &keys).await;
+            assert_eq!(other.split(&keys[0]).await.unwrap(), store.get(&keys[1]).await.unwrap().0);
+            assert_eq!(store.fleet.groups().len(), 1 + polls, "no group is left over");
+            if is_complete {
+                return assert!(polls > 5, "a split has more steps");
+            }
+        }
+    });
+}
+
+/// Drops a future after it was polled this often. Returns whether it is complete.
+async fn polled(mut polls: usize, future: impl Future) -> bool {
+    let mut future = std::pin::pin!(future);
+    std::future::poll_fn(|context| {
+        polls -= 1;
+        match future.as_mut().poll(context) {
+            std::task::Poll::Pending if polls == 0 => false.into(),
+            poll => poll.map(|_| true),
+        }
+    })
+    .await
+}
+
+#[test]
+fn concurrent_splits_move_many_parts() {
+    with_store(async |store| {
+        let keys: Vec<_> = (0..2 * PART_PAIRS_MAX + 20).map(|number| format!("{number:03}")).collect();
+        fill(&store, &keys).await;
+        let splits = join_all(["005", "200", "005", "zzz", ""].map(|key| store.split(key)));
+        let groups = timeout(Duration::from_secs(60), splits).await.unwrap();
+        assert_eq!((&groups[0], &groups[4]), (&groups[2], &Ok(FIRST)));
+        assert_eq!(store.fleet.groups().len(), 4);
+        check(&Store::new(store.fleet.clone()), &keys).await;
+    });
+}
+
+#[test]
+fn a_late_copy_of_a_part_undoes_no_write() {
+    with_store(async |store| {
+        fill(&store, &["b".to_owned(), "c".to_owned()]).await;
+        let cut = store.fleet.group(FIRST).propose(Command::Cut { key: "a".to_owned(), to: 99 }).await;
+        let Ok(Response::Splitting(part)) = cut else { panic!("{cut:?}") };
+        store.set("b", Some("new".to_owned())).await.unwrap();
+        store.set("c", None).await.unwrap();
+        store.fleet.group(99).propose(Command::Adopt(part)).await.unwrap();
+        assert_eq!(store.get("b").await, Ok((99, Some("new".to_owned()))));
+        assert_eq!(store.get("c").await, Ok((99, None)));
+    });
+}

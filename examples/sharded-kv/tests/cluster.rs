@@ -1,0 +1,155 @@
+//! Four processes of the example on the loopback interface, and a client that tries them in turn.
+
+use std::cell::{Cell, RefCell};
+use std::fs::OpenOptions;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use reqwest::{Client, Method};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::net::TcpSocket;
+use tokio::time::{Instant, interval};
+
+pub(crate) const NODES: [usize; 4] = [1, 2, 3, 4];
+/// Only a test that has failed waits so long for one request.
+pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
+
+pub(crate) struct Cluster {
+    dir: TempDir,
+    /// Two for each node. They do not listen: the system gives their ports to no other test, but a node can use them.
+    ports: Vec<TcpSocket>,
+    processes: RefCell<[Option<Child>; 4]>,
+    http: Client,
+    requests: Cell<usize>,
+}
+
+impl Cluster {
+    /// Starts nodes 1 to 3.
+    pub(crate) async fn new() -> Self {
+        let hold = |_| {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.set_reuseaddr(true).unwrap();
+            socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+            socket
+        };
+        let this = Self {
+            dir: TempDir::new().unwrap(),
+            ports: (0..2 * NODES.len()).map(hold).collect(),
+            processes: RefCell::default(),
+            http: Client::builder().no_proxy().build().unwrap(),
+            requests: Cell::new(0),
+        };
+        (1..=3).for_each(|id| this.start(id));
+        for line in ["init", "member promote 2", "member promote 3"] {
+            until(async |_| {
+                let mut command = Command::new(env!("CARGO_BIN_EXE_sharded-kv"));
+                let output =
+                    command.args(line.split(' ')).args(["--server", &this.address(0)]).output().unwrap();
+                if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+            })
+            .await;
+        }
+        this
+    }
+
+    fn address(&self, port: usize) -> String {
+        self.ports[port].local_addr().unwrap().to_string()
+    }
+
+    /// Starts a node, unless it runs. Its snapshots are frequent, so that restarts and moves use them.
+    pub(crate) fn start(&self, id: usize) {
+        let log = self.dir.path().join(format!("{id}.log"));
+        let log = OpenOptions::new().create(true).append(true).open(log).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_sharded-kv"));
+        command
+            .args(["serve", "--id", &id.to_string(), "--snapshot-every", "50", "--snapshot-keep", "10"])
+            .args(["--listen", &self.address(id - 1), "--peer-listen", &self.address(id + 3)])
+            .args(["--join", &[4, 5, 6].map(|port| self.address(port)).join(",")])
+            .args((id == 4).then_some("--learner"))
+            .arg("--data")
+            .arg(self.dir.path().join(id.to_string()))
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
+        self.processes.borrow_mut()[id - 1].get_or_insert_with(|| command.spawn().unwrap());
+    }
+
+    /// `kill -9`
+    pub(crate) fn kill(&self, id: usize) {
+        if let Some(mut process) = self.processes.borrow_mut()[id - 1].take() {
+            _ = process.kill();
+            _ = process.wait();
+        }
+    }
+
+    pub(crate) fn signal(&self, id: usize, signal: Signal) {
+        kill_process(Pid::from_child(self.processes.borrow()[id - 1].as_ref().unwrap()), signal).unwrap();
+    }
+
+    /// Sends a request, such as `GET /kv/a`, to one node. Returns the body, or what went wrong.
+    pub(crate) async fn ask(
+        &self,
+        id: usize,
+        request: &str,
+        body: &str,
+        limit: Duration,
+    ) -> Result<String, String> {
+        let exit = self.processes.borrow_mut()[id - 1].as_mut().map(|process| process.try_wait().unwrap());
+        assert_eq!(exit.ok_or(format!("node {id} is down"))?, None, "node {id} has ended by itself");
+        let (method, path) = request.split_once(' ').unwrap();
+        let url = format!("http://{}{path}", self.address(id - 1));
+        let sent = self.http.request(method.parse::<Method>().unwrap(), url).timeout(limit);
+        let sent = sent.header("content-type", "application/json").body(body.to_owned()).send();
+        let failed = |error: reqwest::Error| format!("{request} on node {id}: {error:?}");
+        let response = sent.await.map_err(failed)?;
+        let (status, text) = (response.status(), response.text().await.map_err(failed)?);
+        if status.is_success() { Ok(text) } else { Err(format!("{request} on node {id}: {status} {text}")) }
+    }
+
+    /// Repeats a request on one node after the other, until it succeeds or fails with `accepted` in its error.
+    pub(crate) async fn send_or(&self, request: &str, body: &str, accepted: Option<&str>) -> Option<String> {
+        let first = self.requests.replace(self.requests.get() + 1);
+        until(async |attempt| {
+            let limit = Duration::from_secs(1 + attempt as u64);
+            match self.ask(NODES[(first + attempt) % NODES.len()], request, body, limit).await {
+                Err(error) if accepted.is_some_and(|accepted| error.contains(accepted)) => Ok(None),
+                result => result.map(Some),
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn send(&self, request: &str, body: &str) -> String {
+        self.send_or(request, body, None).await.unwrap()
+    }
+
+    /// The status of the groups on all nodes that this one reaches.
+    pub(crate) async fn groups(&self, id: usize) -> Result<Value, String> {
+        Ok(serde_json::from_str(&self.ask(id, "GET /v1/groups", "", DEADLINE).await?).unwrap())
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        NODES.into_iter().for_each(|id| self.kill(id));
+        if std::thread::panicking() {
+            self.dir.disable_cleanup(true);
+            eprintln!("data and logs of the nodes are in {}", self.dir.path().display());
+        }
+    }
+}
+
+/// Repeats an attempt, which gets its number, until it succeeds.
+pub(crate) async fn until<T>(attempt: impl AsyncFn(usize) -> Result<T, String>) -> T {
+    let (mut ticks, end) = (interval(Duration::from_millis(20)), Instant::now() + DEADLINE);
+    let mut errors = Vec::new();
+    loop {
+        ticks.tick().await;
+        match attempt(errors.len()).await {
+            Ok(value) => return value,
+            Err(error) => errors.push(error),
+        }
+        assert!(Instant::now() < end, "{:#?}", &errors[errors.len().saturating_sub(NODES.len())..]);
+    }
+}
