@@ -7,7 +7,7 @@
 use std::fmt;
 use std::fmt::{Debug, Formatter};
 use std::ops::Deref;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use quorate_rt::watch::SendError;
 use quorate_rt::{OptionalSend, OptionalSync, RecvError, Watch, WatchReceiver, WatchSender};
@@ -46,29 +46,43 @@ struct View<'a>(&'a Views);
 /// Wakes senders that wait for references to be dropped.
 #[derive(Default)]
 struct Views {
-    dropped: Mutex<u64>,
+    counts: Mutex<Counts>,
     waker: Condvar,
+}
+
+#[derive(Default)]
+struct Counts {
+    dropped: u64,
+    waiting: usize,
 }
 
 impl Views {
     /// Number of references dropped so far.
     fn dropped(&self) -> u64 {
-        *self.dropped.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock().dropped
     }
 
     /// Blocks the thread until more than `seen` references were dropped.
     fn wait(&self, seen: u64) {
-        let dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.waker.wait_while(dropped, |dropped| *dropped == seen));
+        let mut counts = self.lock();
+        counts.waiting += 1;
+        let woken = self.waker.wait_while(counts, |counts| counts.dropped == seen);
+        woken.unwrap_or_else(PoisonError::into_inner).waiting -= 1;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for View<'_> {
     fn drop(&mut self) {
-        let mut dropped = self.0.dropped.lock().unwrap_or_else(PoisonError::into_inner);
-        *dropped = dropped.wrapping_add(1);
-        drop(dropped);
-        self.0.waker.notify_all();
+        let mut counts = self.0.lock();
+        counts.dropped = counts.dropped.wrapping_add(1);
+        // A notification is a system call, even if no thread waits.
+        if counts.waiting > 0 {
+            self.0.waker.notify_all();
+        }
     }
 }
 
@@ -158,6 +172,10 @@ impl<T: OptionalSend + OptionalSync> WatchSender<TokioWatch, T> for TokioWatchSe
 
     fn subscribe(&self) -> TokioWatchReceiver<T> {
         TokioWatchReceiver { channel: self.channel.subscribe(), views: self.views.clone() }
+    }
+
+    fn receiver_count(&self) -> Option<usize> {
+        Some(self.channel.receiver_count())
     }
 
     fn send_if_different(&self, value: T) -> bool

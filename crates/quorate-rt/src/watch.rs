@@ -39,6 +39,11 @@ pub trait WatchSender<W: Watch, T: OptionalSend + OptionalSync>: OptionalSend + 
     /// Creates a receiver that has seen the current value.
     fn subscribe(&self) -> W::Receiver<T>;
 
+    /// Number of receivers, if the channel counts them. A node then publishes only the metrics that are read.
+    fn receiver_count(&self) -> Option<usize> {
+        None
+    }
+
     /// Replaces the value if `value` is different. Returns whether it did.
     fn send_if_different(&self, value: T) -> bool
     where

@@ -25,7 +25,9 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
     pub async fn test_watch_send_error_no_receiver() {
         let (tx, rx) = Rt::Watch::channel(1_u64);
         let other = rx.clone();
+        assert_eq!(tx.receiver_count().unwrap_or(2), 2, "a clone counts as a receiver");
         drop(rx);
+        assert_eq!(tx.receiver_count().unwrap_or(1), 1, "a dropped receiver does not count");
         assert_eq!(tx.send(2), Ok(()), "one receiver is enough");
         drop(other);
         assert_eq!(tx.send(3), Err(SendError(3)));

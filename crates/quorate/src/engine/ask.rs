@@ -31,9 +31,13 @@ where
             peer.ask.wait().await;
             continue;
         };
-        let client = factory.lock().await.new_client(peer.id.clone(), &peer.node).await;
-        // A late response counts as none.
-        let _ = C::timeout(ttl, put(&host, &peer, client, ask, ttl)).await;
+        // Boxed, so that the idle loop is small.
+        Box::pin(async {
+            let client = factory.lock().await.new_client(peer.id.clone(), &peer.node).await;
+            // A late response counts as none.
+            let _ = C::timeout(ttl, put(&host, &peer, client, ask, ttl)).await;
+        })
+        .await;
     }
 }
 

@@ -64,7 +64,8 @@ where
     let mut patience = host.config.append_timeout();
     while let Some(heartbeat) = next(&host, &peer).await {
         let beats = Arc::new(Beats::new(peer.heartbeat.open(), heartbeat.ticket));
-        let has_worked = stream(&host, &peer, &mut client, &beats, heartbeat, &mut patience).await;
+        // Boxed, so that the idle loop is small.
+        let has_worked = Box::pin(stream(&host, &peer, &mut client, &beats, heartbeat, &mut patience)).await;
         if !has_worked {
             // The network may be slower than before, or the next attempt may work. Try both.
             let (least, most) = (host.config.append_timeout(), patience_max(&host));

@@ -164,7 +164,10 @@ fn report<C: RaftTypeConfig>(state: &mut State<C>, now: Time, (write, done): (Wr
             Done::Written => state.replica.written(seq),
             Done::Flushed => state.replica.flushed(now, seq),
         },
-        Write::Purge { upto } => state.replica.purge_finished(&upto),
+        Write::Purge { upto } => {
+            state.replica.purge_finished(&upto);
+            state.has_compacted = true;
+        }
         Write::Committed { commit } => state.replica.commit_saved(commit),
     }
 }

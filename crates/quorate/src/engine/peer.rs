@@ -194,7 +194,7 @@ pub(crate) struct Flight<C: RaftTypeConfig> {
     answered: AtomicU64,
     /// Parts of requests that the network has sent.
     progress: Progress,
-    /// Number of responses and parts when [`has_stalled`](Self::has_stalled) was last called.
+    /// Number of responses and parts when [`has_moved`](Self::has_moved) was last called.
     seen: AtomicU64,
     /// Maximum entries in the next request.
     entries_max: AtomicU64,
@@ -280,11 +280,10 @@ impl<C: RaftTypeConfig> Flight<C> {
         self.entries_max.store(next, Ordering::Relaxed);
     }
 
-    /// Whether requests are in flight, and since the last call no response arrived and no part of a request was sent.
-    pub(crate) fn has_stalled(&self) -> bool {
+    /// Whether a response arrived or a part of a request was sent since the last call.
+    pub(crate) fn has_moved(&self) -> bool {
         let moved = self.answered.load(Ordering::Relaxed).saturating_add(self.progress.count());
-        let before = self.seen.swap(moved, Ordering::Relaxed);
-        before == moved && !self.is_empty()
+        self.seen.swap(moved, Ordering::Relaxed) != moved
     }
 
     pub(crate) fn starve(&self) {

@@ -37,39 +37,62 @@ pub(crate) async fn run<C, NF, SM>(
     NF::Network: NetSnapshot<C, SnapshotData = SM::SnapshotData>,
     SM: RaftStateMachine<C>,
 {
-    let mut failures: u32 = 0;
-    let mut backoff: Option<Backoff> = None;
+    let mut retries = Retries::default();
     while !peer.is_closed() {
         let Some(work) = host.step(|state, now| state.replica.next_snapshot(now, &peer.id)) else {
             peer.snapshot.wait().await;
             continue;
         };
-        host.counting.command(CommandName::ReplicateSnapshot);
-        let ticket = work.ticket;
-        let mut client = factory.lock().await.new_snapshot_client(peer.id.clone(), &peer.node).await;
-        let delay = match transfer(&host, &peer, &mut client, &commands, work).await {
-            Ok(()) if host.look(|state| state.replica.peer_ready(&peer.id).snapshot) => {
-                // The peer responded but still needs a snapshot. An immediate retry would not help.
-                true
-            }
-            Ok(()) => {
-                (failures, backoff) = (0, None);
-                continue;
-            }
-            Err(error) => {
-                tracing::debug!(id = %host.id, peer = %peer.id, %error, "failed to send a snapshot");
-                failures = failures.saturating_add(1);
-                matches!(error, StreamingError::Unreachable(_)) || failures > RETRIES_AT_ONCE_MAX
-            }
-        };
-        if delay {
-            let delays = backoff
-                .get_or_insert_with(|| client.backoff().unwrap_or_else(|| host.config.build_backoff()));
-            let wait = delays.next().unwrap_or(BACKOFF_LAST);
-            let _ = C::AsyncRuntime::select2(C::sleep(wait), peer.snapshot_retry.wait()).await;
-        }
-        host.step(|state, _| state.replica.peer_lost(&peer.id, &ticket));
+        // Boxed, so that the idle loop is small.
+        Box::pin(attempt::<C, NF, SM>(&host, &peer, &factory, &commands, work, &mut retries)).await;
     }
+}
+
+/// The failures since the last success.
+#[derive(Default)]
+struct Retries {
+    failures: u32,
+    backoff: Option<Backoff>,
+}
+
+/// Sends one snapshot. After a failure, waits until the next attempt is due.
+async fn attempt<C, NF, SM>(
+    host: &Arc<Host<C>>,
+    peer: &Arc<Peer<C>>,
+    factory: &MutexOf<C, NF>,
+    commands: &MpscSenderOf<C, Command<SM>>,
+    work: SendSnapshot<C::LeaderId>,
+    retries: &mut Retries,
+) where
+    C: RaftTypeConfig,
+    NF: RaftNetworkFactory<C>,
+    NF::Network: NetSnapshot<C, SnapshotData = SM::SnapshotData>,
+    SM: RaftStateMachine<C>,
+{
+    host.counting.command(CommandName::ReplicateSnapshot);
+    let ticket = work.ticket;
+    let mut client = factory.lock().await.new_snapshot_client(peer.id.clone(), &peer.node).await;
+    let delay = match transfer(host, peer, &mut client, commands, work).await {
+        Ok(()) if host.look(|state| state.replica.peer_ready(&peer.id).snapshot) => {
+            // The peer responded but still needs a snapshot. An immediate retry would not help.
+            true
+        }
+        Ok(()) => {
+            *retries = Retries::default();
+            return;
+        }
+        Err(error) => {
+            tracing::debug!(id = %host.id, peer = %peer.id, %error, "failed to send a snapshot");
+            retries.failures = retries.failures.saturating_add(1);
+            matches!(error, StreamingError::Unreachable(_)) || retries.failures > RETRIES_AT_ONCE_MAX
+        }
+    };
+    if delay {
+        let delays = || client.backoff().unwrap_or_else(|| host.config.build_backoff());
+        let wait = retries.backoff.get_or_insert_with(delays).next().unwrap_or(BACKOFF_LAST);
+        let _ = C::AsyncRuntime::select2(C::sleep(wait), peer.snapshot_retry.wait()).await;
+    }
+    host.step(|state, _| state.replica.peer_lost(&peer.id, &ticket));
 }
 
 async fn transfer<C, N, SM>(

@@ -28,13 +28,19 @@ impl Signal {
         }
     }
 
+    /// Lowers the flag. Returns whether it was raised.
+    #[inline]
+    pub(crate) fn lower(&self) -> bool {
+        self.raised.swap(false, Ordering::AcqRel)
+    }
+
     /// Returns ready if the flag is raised, and lowers it.
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.raised.swap(false, Ordering::AcqRel) {
+        if self.lower() {
             return Poll::Ready(());
         }
         self.waker.register(cx.waker());
-        if self.raised.swap(false, Ordering::AcqRel) { Poll::Ready(()) } else { Poll::Pending }
+        if self.lower() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Waits until the flag is raised. Cancel safe: if the future is dropped, the flag stays raised.

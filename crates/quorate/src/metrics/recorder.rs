@@ -83,9 +83,14 @@ impl Recording {
         drop(before);
     }
 
+    #[inline]
+    pub(crate) fn is_on(&self) -> bool {
+        self.on.load(Ordering::Acquire)
+    }
+
     /// Calls the recorder. Without one, this only reads a flag.
     pub(crate) fn tell(&self, what: impl FnOnce(&dyn MetricsRecorder)) {
-        if !self.on.load(Ordering::Acquire) {
+        if !self.is_on() {
             return;
         }
         let recorder = self.recorder.lock().unwrap_or_else(PoisonError::into_inner).clone();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate::{BasicNode, ChangeMembers, Config, ReadPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, by_hand, compact, config, elapse, soon, term, write};
+use crate::cluster::{Cluster, LONG, PATIENCE, by_hand, compact, config, elapse, soon, spawn, term, write};
 use crate::network::{Failure, Kind, Purpose};
 use crate::stores::Add;
 
@@ -286,4 +286,37 @@ async fn streams_that_end_at_once_are_opened_again_at_a_measured_pace() {
     assert!((10..=100).contains(&opened), "{opened} streams in a second");
     cluster.router.close_streams(0);
     soon(cluster.leader()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_stream_is_closed_and_the_next_write_opens_one_with_the_same_client() {
+    let mut cluster = Cluster::new(config());
+    cluster.router.pump();
+    let leader = cluster.found([1, 2, 3]).await;
+    let peer = cluster.others(&leader)[0];
+    // This network counts one call for each stream.
+    let counts = || (cluster.router.count(peer, Kind::Append), cluster.router.clients(peer, Purpose::Any));
+    elapse(Duration::from_millis(100)).await;
+    let (streams, clients) = counts();
+    for _ in 0..20 {
+        cluster.applied(write(&leader, 1).await).await;
+        elapse(Duration::from_millis(cluster.config.election_timeout_max)).await;
+    }
+    elapse(LONG).await;
+    assert_eq!(counts(), (streams, clients));
+    cluster.applied(write(&leader, 1).await).await;
+    assert_eq!(counts(), (streams + 1, clients));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_waits_for_its_entries_is_not_idle() {
+    let (cluster, leader, _) = Cluster::of_three(config()).await;
+    let gate = &cluster.disks[leader.node_id()].log.read_gate;
+    gate.close();
+    let writer = leader.clone();
+    let written = spawn(async move { writer.client_write(Add(1)).await });
+    elapse(LONG).await;
+    assert!(!written.is_finished());
+    gate.open();
+    soon(written).await.unwrap().unwrap();
 }

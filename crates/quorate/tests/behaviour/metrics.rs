@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use quorate::async_runtime::WatchReceiver;
-use quorate::raft::AppendEntriesRequest;
-use quorate::{Config, RaftMetrics, Vote};
+use quorate::metrics::RaftDataMetrics;
+use quorate::raft::{AppendEntriesRequest, FlushPoint};
+use quorate::{Config, RaftMetrics, ServerState, Vote};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, soon, spawn, term};
+use crate::cluster::{
+    Cluster, LONG, PATIENCE, acknowledged, by_hand, config, elapse, soon, spawn, steady, term,
+};
 use crate::network::Node;
-use crate::stores::{Add, Types};
+use crate::stores::{Add, Id, Types};
 
 async fn found() -> (Cluster, Node, [u64; 2]) {
     let mut cluster = Cluster::new(config());
@@ -155,4 +159,72 @@ async fn the_watched_leader_is_no_mix_of_two() {
     assert_eq!(*watch.borrow_watched(), Some(greater.vote.leader_id));
     let server = node.server_metrics().borrow_watched().clone();
     assert_eq!((server.vote.leader_id.term, server.current_leader), (term(&leader), Some(next)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_receiver_that_is_created_after_a_time_without_readers_is_current_and_follows() {
+    let (_cluster, leader, _) = found().await;
+    macro_rules! follows {
+        ($watch:ident, $shown:expr) => {{
+            soon(leader.client_write(Add(1))).await.unwrap();
+            elapse(LONG).await;
+            let before = soon(leader.client_write(Add(1))).await.unwrap().log_id;
+            elapse(LONG).await;
+            let mut receiver = leader.$watch();
+            let current = receiver.wait_until(|value| $shown(value) == Some(before)).now_or_never();
+            assert!(current.is_some(), stringify!($watch));
+            let next = soon(leader.client_write(Add(1))).await.unwrap().log_id;
+            elapse(LONG).await;
+            let followed = receiver.wait_until(|value| $shown(value) == Some(next)).now_or_never();
+            assert!(followed.is_some(), stringify!($watch));
+        }};
+    }
+    follows!(metrics, |metrics: &RaftMetrics<Types>| metrics.last_applied);
+    follows!(data_metrics, |data: &RaftDataMetrics<Types>| data.last_applied);
+    follows!(watch_log_progress, |point: &Option<FlushPoint<Types>>| point.as_ref()?.last_log_id);
+    follows!(watch_commit_progress, |commit: &Option<Id>| *commit);
+    follows!(watch_apply_progress, |applied: &Option<Id>| *applied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_apply_although_no_metrics_are_read() {
+    let (cluster, leader, others) = Cluster::of_three(steady()).await;
+    leader.runtime_config().heartbeat(false);
+    for sum in 1..=3 {
+        elapse(Duration::from_millis(100)).await;
+        soon(leader.client_write(Add(1))).await.unwrap();
+        elapse(Duration::from_millis(10)).await;
+        assert_eq!(others.map(|id| cluster.sum(id)), [sum; 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_reader_sees_the_last_complete_snapshot_while_a_purge_waits() {
+    let (cluster, leader, _) = Cluster::of_three(by_hand()).await;
+    let mut written = Vec::new();
+    for _ in 0..2 {
+        written.push(soon(leader.client_write(Add(1))).await.unwrap().log_id);
+        elapse(Duration::from_millis(10)).await;
+        leader.trigger().snapshot().await.unwrap();
+        elapse(Duration::from_millis(10)).await;
+        cluster.disks[leader.node_id()].log.purge_gate.close();
+    }
+    assert_eq!(shown(&leader).snapshot, Some(written[0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_metrics_alone_show_a_candidate_that_gives_up() {
+    let (cluster, _, [id, other]) = Cluster::of_three(Config::default()).await;
+    cluster.router.isolate(id);
+    elapse(LONG).await;
+    // The next campaign takes the last term.
+    let node = &cluster.nodes[&id];
+    let vote = Vote::new_committed(u64::MAX - 1, other);
+    let heartbeat =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    node.append_entries(heartbeat).await.unwrap();
+    let mut server = node.server_metrics();
+    for state in [ServerState::Candidate, ServerState::Follower] {
+        soon(server.wait_until(|server| server.state == state)).await.unwrap();
+    }
 }
