@@ -6,7 +6,8 @@
 //! `cargo run --release -- SUBJECT SIZE [--seconds S] [--operations N]`
 //!
 //! SIZE is the number of clients, or what `xtask/src/bench.rs` varies for the subject. `idle`, `in-flight`,
-//! `snapshot` and `growth` measure Quorate alone, and print sentences.
+//! `snapshot` and `growth` measure Quorate alone, and print sentences. `quorate-groups` and `openraft-groups` take the
+//! arguments of `groups::main`.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cluster")]
@@ -15,7 +16,6 @@ mod cluster;
 mod figures;
 #[cfg(feature = "cluster")]
 mod growth;
-mod load;
 mod log;
 mod protocol;
 
@@ -23,15 +23,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use load::{Load, Outcome};
+use quorate_bench::{groups, load};
 
 mod quorate_library {
     use quorate as lib;
     include!("library.rs");
+    include!("library_groups.rs");
 }
 
 mod openraft_0_10 {
     use openraft as lib;
     include!("library.rs");
+    include!("library_groups.rs");
 }
 
 mod quorate_0_9 {
@@ -88,6 +91,11 @@ fn main() -> ExitCode {
         Some("in-flight") => return figures::in_flight(),
         Some("snapshot") => return figures::snapshot(),
         Some("growth") => return growth::run(args.get(1)),
+        _ => {}
+    }
+    match args.first().map(String::as_str) {
+        Some("quorate-groups") => return groups::main::<quorate_library::Rafts>(&args[1..]),
+        Some("openraft-groups") => return groups::main::<openraft_0_10::Rafts>(&args[1..]),
         _ => {}
     }
     let [subject, size, options @ ..] = args.as_slice() else {

@@ -3,6 +3,7 @@
 //! The programs that are measured are in `bench/`, which is not part of the workspace. Each measurement is a process of
 //! its own. Ours and theirs run in turns, so that other load on the machine affects both.
 
+mod groups;
 mod measure;
 mod plot;
 
@@ -18,7 +19,7 @@ Runs Quorate and its peers in turns, and prints for each comparison a line `rati
 second divided by theirs, higher is better. Close other programs first. `bench/NOTES.md` explains the output.
 
   --quick      five pairs of half a second instead of eleven of one, three pairs for servers; counts fewer
-               instructions, and leaves out how the speed changes with more nodes, a longer log and the like
+               instructions, and leaves out how the speed changes with more nodes, a longer log or many groups
   --only NAME  one comparison, such as library, or one of its lines, such as library/64
   --help       this text
 
@@ -197,10 +198,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
         .filter(|(comparison, _)| !quick || only.is_some() || comparison.kind != Kind::Growth)
         .filter(|(_, sizes)| !sizes.is_empty())
         .collect();
-    if wanted.is_empty() {
+    let parts = groups::selected(only.unwrap_or(if quick { "" } else { "groups" }));
+    if wanted.is_empty() && parts.is_empty() {
         return Err(format!("no comparison `{}`\n\n{}", only.unwrap_or_default(), help()));
     }
-    let bench = Bench::build(quick)?;
+    let bench = Bench::build(quick, !wanted.is_empty(), !parts.is_empty())?;
     let machine = machine();
     crate::print(&format!("{machine}\n"))?;
     let mut lines = Vec::new();
@@ -223,6 +225,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
             crate::print(&bench.output(program)?.0)?;
         }
     }
+    groups::run(&bench, &parts)?;
     if lines.is_empty() {
         return Ok(true);
     }
@@ -234,7 +237,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
 
 fn help() -> String {
     let names = COMPARISONS.iter().map(|each| format!("  {:<13} {}\n", each.name, each.about));
-    format!("{HELP}{}", names.collect::<String>())
+    format!("{HELP}{}{}", names.collect::<String>(), groups::HELP)
 }
 
 impl Comparison {
@@ -250,18 +253,19 @@ impl Comparison {
 }
 
 impl Bench {
-    fn build(quick: bool) -> Result<Self, String> {
+    fn build(quick: bool, compares: bool, has_groups: bool) -> Result<Self, String> {
         eprintln!("building the benchmarks, which takes minutes the first time");
         let source = Path::new(&crate::repo::top()?).join("bench");
         let installed = |name| Command::new(name).arg("--version").output().is_ok();
         let (valgrind, etcd) = (installed("valgrind"), installed("etcd"));
         let mut build = crate::cargo("build", &source)?;
-        build.arg("--release").args(etcd.then_some("--features=cluster"));
+        build.arg("--release").args((etcd && compares).then_some("--features=cluster"));
+        build.args(has_groups.then_some("--features=fleet"));
         let built = build.status();
         if !built.is_ok_and(|status| status.success()) {
             return Err("cannot build the benchmarks".to_owned());
         }
-        if !valgrind {
+        if compares && !valgrind {
             eprintln!("valgrind is not installed: instructions are not counted");
         }
         let folder = crate::target()?;

@@ -1,0 +1,164 @@
+//! Measures three nodes with many groups. `NOTES.md` describes the method.
+
+use std::fs;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, future, stream};
+use tokio::time::sleep;
+
+use crate::load::{Load, Outcome};
+
+/// Groups that are created at a time.
+const CREATING_MAX: usize = 256;
+/// Concurrent writers.
+const CLIENTS: u64 = 64;
+/// Pause after the start of the nodes, and after the creation of the groups.
+const SETTLE: Duration = Duration::from_secs(2);
+/// Interval at which leaders are counted.
+const POLL: Duration = Duration::from_millis(50);
+/// Maximum time of a part, besides its measurement.
+const PART_MAX: Duration = Duration::from_secs(30);
+
+/// Nodes 1, 2 and 3, which each hold a replica of every group.
+#[expect(async_fn_in_trait, reason = "only writes run in other tasks")]
+pub trait Nodes: Send + Sync + 'static {
+    /// Starts the nodes for at most `groups` groups, but creates none.
+    async fn start(groups: u64) -> Self;
+
+    /// Creates a group that `leader` should lead.
+    async fn create(&self, group: u64, leader: u64);
+
+    /// Writes to a group on one node. Returns whether the write was applied.
+    fn write(&self, node: u64, group: u64, value: u64) -> impl Future<Output = bool> + Send;
+
+    /// Number of groups that a node leads.
+    async fn leading(&self, node: u64) -> u64;
+
+    /// Stops a node without a handover.
+    async fn abort(&self, node: u64);
+}
+
+/// Measures one part and prints its figures. The arguments are `PART GROUPS [SECONDS]`.
+pub fn main<N: Nodes>(arguments: &[String]) -> ExitCode {
+    let number = |at: usize| arguments.get(at).and_then(|text| text.parse::<u64>().ok()).filter(|n| *n > 0);
+    let (Some(part @ ("idle" | "writes" | "failover")), Some(groups)) =
+        (arguments.first().map(String::as_str), number(1))
+    else {
+        eprintln!("arguments: idle|writes|failover GROUPS [SECONDS]");
+        return ExitCode::from(2);
+    };
+    let time = Duration::from_secs(number(2).unwrap_or(5));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let nodes = Arc::new(runtime.block_on(N::start(groups)));
+    let measure = async {
+        match part {
+            "idle" => idle(&*nodes, groups, time).await,
+            "writes" => writes(&nodes, groups, time).await,
+            _ => failover(&*nodes, groups).await,
+        }
+    };
+    if runtime.block_on(async { tokio::time::timeout(PART_MAX + time, measure).await }).is_err() {
+        println!("  did not finish within {} s", (PART_MAX + time).as_secs());
+    }
+    runtime.shutdown_background();
+    ExitCode::SUCCESS
+}
+
+async fn idle(nodes: &impl Nodes, groups: u64, time: Duration) {
+    let empty = cpu_share(SETTLE).await;
+    let memory = resident_kib();
+    create(nodes, groups).await;
+    let share = cpu_share(time).await;
+    print("memory of an idle replica", (resident_kib() - memory) / 3.0 / groups as f64, 1, "KiB");
+    print("CPU of an idle node", share, 2, "% of a core");
+    print("the same before the first group", empty, 2, "% of a core");
+}
+
+async fn writes(nodes: &Arc<impl Nodes>, groups: u64, time: Duration) {
+    create(&**nodes, groups).await;
+    let load = Load { size: CLIENTS, time, ..Load::default() };
+    let before = cpu_seconds();
+    let clients = load.run(&[], |client, end| {
+        let nodes = nodes.clone();
+        async move {
+            // In a fixed order, the clients would gather in one group and share its batches.
+            let (mut random, mut done) = (client + 1, 0);
+            while !end.reached(done) {
+                random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+                let group = (random >> 33) % groups;
+                // After an election, another node leads.
+                for node in [group, group + 1, group + 2].map(leader_of) {
+                    if nodes.write(node, group, done).await {
+                        done += 1;
+                        break;
+                    }
+                    tokio::task::yield_now().await;
+                }
+            }
+            done
+        }
+    });
+    let Outcome { operations, seconds, .. } = clients.await;
+    print("writes of 64 clients", operations as f64 / seconds, 0, "a second");
+    print("CPU time of a write", (cpu_seconds() - before) * 1e6 / operations as f64, 0, "µs");
+}
+
+async fn failover(nodes: &impl Nodes, groups: u64) {
+    create(nodes, groups).await;
+    print("the node that dies leads", nodes.leading(1).await as f64, 0, "groups");
+    let begun = Instant::now();
+    let led_again = async {
+        all_lead(nodes, &[2, 3], groups).await;
+        begun.elapsed()
+    };
+    let ((), time) = future::join(nodes.abort(1), led_again).await;
+    print("every group leads again after", time.as_secs_f64(), 2, "s");
+}
+
+/// Creates the groups, and lets them come to rest.
+async fn create(nodes: &impl Nodes, groups: u64) {
+    let begun = Instant::now();
+    stream::iter(0..groups)
+        .for_each_concurrent(CREATING_MAX, |group| nodes.create(group, leader_of(group)))
+        .await;
+    all_lead(nodes, &[1, 2, 3], groups).await;
+    print("all groups are created and lead after", begun.elapsed().as_secs_f64(), 2, "s");
+    sleep(SETTLE).await;
+}
+
+fn leader_of(group: u64) -> u64 {
+    group % 3 + 1
+}
+
+async fn all_lead(nodes: &impl Nodes, among: &[u64], groups: u64) {
+    while future::join_all(among.iter().map(|node| nodes.leading(*node))).await.iter().sum::<u64>() < groups {
+        sleep(POLL).await;
+    }
+}
+
+/// CPU time of one node during `time`, in percent of a core.
+async fn cpu_share(time: Duration) -> f64 {
+    let (before, begun) = (cpu_seconds(), Instant::now());
+    sleep(time).await;
+    (cpu_seconds() - before) / begun.elapsed().as_secs_f64() / 3.0 * 100.0
+}
+
+/// CPU time of this process, in steps of 10 ms. Unlike `schedstat`, it includes threads that have ended.
+fn cpu_seconds() -> f64 {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let Some((_, fields)) = stat.rsplit_once(')') else { return f64::NAN };
+    fields.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse().unwrap_or(f64::NAN)).sum::<f64>()
+        / 100.0
+}
+
+fn resident_kib() -> f64 {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(f64::NAN)
+}
+
+fn print(what: &str, value: f64, decimals: usize, unit: &str) {
+    println!("  {what:<40} {value:>9.decimals$} {unit}");
+}
