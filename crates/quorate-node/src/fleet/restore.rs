@@ -95,7 +95,7 @@ impl<S: StateMachine> Fleet<S> {
     /// **Commands that this replica has not applied are lost, even acknowledged ones.**
     ///
     /// First [remove](crate::Node::remove) the lost nodes from the cluster, and let their successors join. Groups that only wait
-    /// for a member are not touched. If the cluster itself has lost its quorum, begin with [`recover`](super::recover).
+    /// for a member are not touched. If the cluster itself has lost its quorum, begin with [`fleet::recover`](super::recover).
     ///
     /// The states are written to `file` before any group is changed. If that exists after an error or a crash, continue with
     /// [`restore`](Self::restore). The new groups are placed as described there.

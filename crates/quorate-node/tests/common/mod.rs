@@ -2,7 +2,7 @@
 //!
 //! A test whose subject is the real machine gets a temporary directory and the loopback interface. There, an election or an alarm can
 //! come at any moment: assert only what calls return, and what holds with any leader.
-#![allow(dead_code, missing_docs, unreachable_pub)]
+#![allow(dead_code, missing_docs, unreachable_pub, unused_imports, unused_macros)]
 
 pub mod book;
 pub mod fleet;
