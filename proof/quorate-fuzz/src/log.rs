@@ -215,7 +215,7 @@ pub fn shared(data: &[u8]) {
     assert_eq!(open().expect("a closed log opens again").log.groups(), log.groups());
 }
 
-/// Records of a shared log, as [`shared`] takes them.
+/// Records of a shared log, as [`shared()`] takes them.
 pub fn shared_records() -> Vec<Vec<u8>> {
     let disk = SimDisk::new(1);
     let opened = shared::open(disk.clone(), Owner::default(), shared::Options::with_limit(0)).unwrap();
