@@ -38,7 +38,7 @@ pub struct Restored {
     pub shrunk: u64,
     /// Groups that existed already, and were left as they are.
     pub existing: u64,
-    /// Groups without a quorum of which no replica survived. [Abandon](Fleet::abandon) them, and restore a backup.
+    /// Groups that have no surviving replica. [Abandon](Fleet::abandon) them, and restore a backup.
     pub lost: Vec<GroupId>,
 }
 

@@ -76,7 +76,7 @@ impl Replica {
         }
     }
 
-    /// Passes on the outcomes of applied entries. Whoever waits for an index proposed that entry: a step down sends all away.
+    /// Sends the outcomes of applied entries to their callers. The index identifies a caller, because a step down removes all callers.
     pub(super) fn tell_proposers(&mut self, shared: &mut Shared, outcomes: Vec<(u64, Outcome)>) {
         for (index, outcome) in outcomes {
             if self.proposers.front().is_some_and(|(awaited, _)| *awaited == index)
