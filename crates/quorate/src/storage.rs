@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::ops::{RangeBounds, RangeInclusive};
 use std::{fmt, io};
 
+use futures_util::future::Either;
 use futures_util::{Stream, stream};
 use thiserror::Error as ThisError;
 
@@ -88,11 +89,10 @@ pub trait RaftLogReader<C: RaftTypeConfig>: OptionalSend + OptionalSync + 'stati
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         async move {
-            let results = match self.try_get_log_entries(range).await {
-                Ok(entries) => entries.into_iter().map(Ok).collect::<Vec<_>>(),
-                Err(error) => vec![Err(error)],
-            };
-            stream::iter(results)
+            match self.try_get_log_entries(range).await {
+                Ok(entries) => Either::Left(stream::iter(entries.into_iter().map(Ok))),
+                Err(error) => Either::Right(stream::iter([Err(error)])),
+            }
         }
     }
 
@@ -451,7 +451,8 @@ pub type EntryResponder<C> = (EntryOf<C>, Option<ApplyResponder<C>>);
 /// Sends the state machine's response to the client.
 pub struct ApplyResponder<C: RaftTypeConfig> {
     log_id: LogIdOf<C>,
-    membership: Option<Membership<C::NodeId, C::Node>>,
+    /// Boxed, because it is rare and large, and responders are moved often.
+    membership: Option<Box<Membership<C::NodeId, C::Node>>>,
     inner: CoreResponder<C>,
 }
 
@@ -462,12 +463,13 @@ impl<C: RaftTypeConfig> ApplyResponder<C> {
         membership: Option<Membership<C::NodeId, C::Node>>,
         inner: CoreResponder<C>,
     ) -> Self {
-        Self { log_id, membership, inner }
+        Self { log_id, membership: membership.map(Box::new), inner }
     }
 
     /// Reports that the entry was applied, with this response.
     pub fn send(self, response: C::R) {
         let Self { log_id, membership, inner } = self;
+        let membership = membership.map(|membership| *membership);
         inner.on_complete(Ok(ClientWriteResponse { log_id, data: response, membership }));
     }
 }

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use quorate_core::work::Apply;
 use crate::base::{BoxAsyncOnceMut, OptionalSend};
 use crate::engine::clients::Taken;
 use crate::engine::host::Host;
+use crate::engine::sync::yield_now;
 use crate::entry::RaftEntry;
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
 use crate::log_id::LogIdOptionExt;
@@ -100,7 +102,13 @@ where
         let _alive = Alive { host: self.host.clone() };
         loop {
             let has_more = self.run_commands().await;
-            let done = match self.next_work() {
+            let work = self.next_work();
+            if !matches!(work, Work::Wait | Work::Stop) {
+                // The state machine may block this thread. tokio would then run neither a task that was just woken here, nor any
+                // timer if its other threads sleep. A yield runs that task, and wakes another thread.
+                yield_now().await;
+            }
+            let done = match work {
                 Work::Install => self.install().await,
                 Work::Build => {
                     self.build().await;
@@ -147,12 +155,11 @@ where
     /// now.
     async fn run_commands(&mut self) -> bool {
         for _ in 0..COMMANDS_TOGETHER_MAX {
-            // If the node stopped in the middle of a batch, the state machine must not be read.
-            let Some(applied) = self.applied() else { return false };
             let Some(command) = self.held.take().or_else(|| self.commands.try_recv().ok()) else {
                 return false;
             };
-            if command.after > applied {
+            // If the node stopped in the middle of a batch, the state machine must not be read.
+            if self.applied().is_none_or(|applied| command.after > applied) {
                 self.held = Some(command);
                 return false;
             }
@@ -172,10 +179,13 @@ where
     ) -> Result<(), StorageError<C>> {
         self.host.counting.command(CommandName::StateMachine(SMCommandName::Apply));
         let Apply { first, last } = apply;
+        if clients.len() > 1 {
+            self.host.many_clients.raise();
+        }
         let read = self.reader.entries_stream(first..last.index.saturating_add(1)).await;
         let mut expected = first;
         let entries = read.map(|entry| with_client(entry?, &last, &mut expected, &mut clients));
-        let applied = unless_stopped(&self.host, self.machine.apply(Box::pin(entries))).await;
+        let applied = unless_stopped(&self.host, self.machine.apply(pin!(entries))).await;
         let Some(applied) = applied else { return Ok(()) };
         applied.map_err(|error| {
             StorageError::from_io_error(ErrorSubject::Apply(last.clone()), ErrorVerb::Write, error)

@@ -86,6 +86,11 @@ pub(crate) struct Taken<C: RaftTypeConfig> {
 }
 
 impl<C: RaftTypeConfig> Taken<C> {
+    /// Number of entries, with or without a client.
+    pub(crate) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
     /// Returns the client of the entry at `index`. Call this with increasing indexes.
     pub(crate) fn take(&mut self, index: u64) -> Option<CoreResponder<C>> {
         while self.first < index {

@@ -12,6 +12,7 @@ use quorate_core::work::Write;
 
 use crate::base::OptionalSend;
 use crate::engine::host::{Host, Pending, State};
+use crate::engine::sync::{Signal, yield_now};
 use crate::entry::{RaftEntry, RaftPayload};
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
 use crate::runtime::{AsyncRuntime, OneshotSender, Select2};
@@ -24,11 +25,13 @@ use crate::vote::RaftVote;
 /// Loops that wait for a reader of the log store. Only the owner of the store can create one.
 pub(crate) struct Readers<C: RaftTypeConfig, LR: OptionalSend> {
     waiting: Mutex<Vec<OneshotSenderOf<C, LR>>>,
+    /// Saves the log loop the lock while no loop waits.
+    wanted: Signal,
 }
 
 impl<C: RaftTypeConfig, LR: OptionalSend> Default for Readers<C, LR> {
     fn default() -> Self {
-        Self { waiting: Mutex::new(Vec::new()) }
+        Self { waiting: Mutex::new(Vec::new()), wanted: Signal::default() }
     }
 }
 
@@ -37,6 +40,7 @@ impl<C: RaftTypeConfig, LR: OptionalSend> Readers<C, LR> {
     pub(crate) async fn get(&self, host: &Host<C>) -> Option<LR> {
         let (tx, rx) = C::oneshot();
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(tx);
+        self.wanted.raise();
         host.log_work.raise();
         match C::AsyncRuntime::select2(rx, host.until_stopped()).await {
             Select2::First(reader) => reader.ok(),
@@ -45,6 +49,9 @@ impl<C: RaftTypeConfig, LR: OptionalSend> Readers<C, LR> {
     }
 
     fn take(&self) -> Vec<OneshotSenderOf<C, LR>> {
+        if !self.wanted.lower() {
+            return Vec::new();
+        }
         std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -87,6 +94,10 @@ where
             }
             Next::Wait => {
                 host.log_work.wait().await;
+                if host.many_clients.lower() {
+                    // tokio runs a woken task next. The first client would get a batch of its own, while the others are ready to run.
+                    yield_now().await;
+                }
                 continue;
             }
             Next::Stop => return,
@@ -317,7 +328,8 @@ fn entry_of<C: RaftTypeConfig>(pending: Pending<C>) -> C::Entry {
         Pending::Entry(entry) => entry,
         Pending::Payload(log_id, payload) => C::Entry::new(log_id, payload),
         Pending::Blank(log_id) => C::Entry::new(log_id, C::Payload::blank()),
-        Pending::Membership(log_id, membership, payload) => {
+        Pending::Membership(log_id, change) => {
+            let (membership, payload) = *change;
             let payload = payload.unwrap_or_else(C::Payload::blank);
             C::Entry::new(log_id, payload.with_membership(membership))
         }

@@ -31,7 +31,8 @@ impl Signal {
     /// Lowers the flag. Returns whether it was raised.
     #[inline]
     pub(crate) fn lower(&self) -> bool {
-        self.raised.swap(false, Ordering::AcqRel)
+        // Usually it is not, and a load is cheaper than a swap.
+        self.raised.load(Ordering::Relaxed) && self.raised.swap(false, Ordering::AcqRel)
     }
 
     /// Returns ready if the flag is raised, and lowers it.
@@ -47,6 +48,19 @@ impl Signal {
     pub(crate) async fn wait(&self) {
         poll_fn(|cx| self.poll(cx)).await;
     }
+}
+
+/// Lets the other tasks that are ready run first.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        if replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Removes and returns the first `count` elements. Usually that is all of them, and none is moved.

@@ -8,12 +8,13 @@
 //! block all later ones.
 
 use std::collections::VecDeque;
-use std::mem::{swap, take};
+use std::mem::{replace, swap, take};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_core::Time;
 use smallvec::SmallVec;
 
+use crate::base::BoxFuture;
 use crate::engine::host::{Host, Pending, State, refused_write};
 use crate::errors::{ClientWriteError, Fatal, PreconditionFailed, RaftError};
 use crate::log_id::LogId;
@@ -166,6 +167,31 @@ impl<C: RaftTypeConfig> Admitted<C> {
     }
 }
 
+/// Proposes one write without conditions, if the inbox has room. Otherwise returns the call of [`propose`] to wait for.
+///
+/// That call is rare and large. In a box, it leaves the caller's future small.
+#[inline]
+pub(crate) fn propose_one<C: RaftTypeConfig>(
+    host: &Host<C>,
+    write: Write<C>,
+) -> Option<BoxFuture<'_, Result<(), Fatal<C>>>> {
+    let mut slot = host.inbox.lock();
+    let Some(room) = slot.room.checked_sub(1) else {
+        drop(slot);
+        let offer = Offer { writes: Writes::<C>::from_buf([write]), option: WriteOption::default() };
+        return Some(Box::pin(propose(host, offer)));
+    };
+    let is_first = slot.writes.is_empty();
+    slot.room = room;
+    slot.writes.push(write);
+    drop(slot);
+    host.counting.message(RaftMsgName::ClientWrite);
+    if is_first {
+        host.log_work.raise();
+    }
+    None
+}
+
 /// Proposes the writes, or tells their clients why this node does not accept them. Waits for room in the log.
 ///
 /// If the call is dropped while it waits, nothing is proposed, unless the writes were just added to the log.
@@ -270,7 +296,10 @@ impl<C: RaftTypeConfig> State<C> {
     pub(crate) fn enter_inbox(&mut self, host: &Host<C>) {
         let accepts =
             self.stopped.is_none() && self.waiting_writes.is_empty() && self.replica.role_refusal().is_none();
-        self.inbox_is_open = accepts;
+        if !replace(&mut self.inbox_is_open, accepts) && !accepts {
+            // The inbox was emptied when it was closed.
+            return;
+        }
         let mut writes = take(&mut self.entering);
         host.inbox.take(if accepts { self.room() } else { 0 }, &mut writes);
         let count = writes.len();

@@ -1,9 +1,13 @@
 //! Handlers for requests from other nodes. The application's RPC server calls them.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::mem::swap;
+use std::pin::pin;
 use std::sync::PoisonError;
+use std::task::Poll;
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use quorate_core::message::{
     Append, AppendReply, EntryIds, Held, Reply, Transfer, TransferRefusal, VoteReply,
 };
@@ -25,7 +29,7 @@ use crate::raft::Raft;
 use crate::runtime::{AsyncRuntime, Mutex, Select2};
 use crate::stats::counting::RaftMsgName;
 use crate::storage::RaftStateMachine;
-use crate::type_config::alias::{LogIdOf, MutexOf, SmSnapshotOf, VoteOf};
+use crate::type_config::alias::{LeaderIdOf, LogIdOf, MutexOf, SmSnapshotOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::messages::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
@@ -81,17 +85,14 @@ where
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + 'static,
     {
-        let host = self.inner.host.clone();
-        let answers = stream.map(move |rpc| {
-            let prev = rpc.prev_log_id.clone();
-            let accepted = accept(&host, rpc);
-            answer_when_durable(host.clone(), prev, accepted)
+        let open = (self.inner.host.clone(), Box::pin(stream.fuse()), VecDeque::new());
+        let answers = stream::unfold(Some(open), |open| async {
+            let (host, mut requests, mut later) = open?;
+            let answer = next_answer(&host, &mut requests, &mut later).await?;
+            let goes_on = matches!(answer, Ok(Ok(_)));
+            Some((answer, goes_on.then_some((host, requests, later))))
         });
-        answers.buffered(STREAM_INFLIGHT_MAX).scan(false, |ended, answer| {
-            let goes_on = !*ended;
-            *ended |= !matches!(answer, Ok(Ok(_)));
-            std::future::ready(goes_on.then_some(answer))
-        })
+        Box::pin(answers.fuse())
     }
 
     /// Handles a candidate's vote request (thesis §3.4). Returns when the vote is durable.
@@ -284,10 +285,37 @@ fn accept<C: RaftTypeConfig>(
     })
 }
 
+/// A request of a stream that waits for its response: the entry before its entries, and the result of [`accept`].
+type Accepted<C> = (Option<LogIdOf<C>>, Result<Reply<AppendReply<LeaderIdOf<C>>>, Fatal<C>>);
+
+/// The response to the oldest request of a stream; `None` at its end. Accepts further requests into `later` while it waits.
+///
+/// `StreamExt::buffered` would do the same, but makes its task yield for each request.
+async fn next_answer<C: RaftTypeConfig>(
+    host: &Host<C>,
+    requests: &mut (impl Stream<Item = AppendEntriesRequest<C>> + Unpin),
+    later: &mut VecDeque<Accepted<C>>,
+) -> Option<Result<StreamAppendResult<C>, Fatal<C>>> {
+    let take = |rpc: AppendEntriesRequest<C>| (rpc.prev_log_id.clone(), accept(host, rpc));
+    let oldest = match later.pop_front() {
+        Some(oldest) => oldest,
+        None => take(requests.next().await?),
+    };
+    let mut answer = pin!(answer_when_durable(host, oldest));
+    poll_fn(|cx| {
+        while later.len() + 1 < STREAM_INFLIGHT_MAX
+            && let Poll::Ready(Some(rpc)) = requests.poll_next_unpin(cx)
+        {
+            later.push_back(take(rpc));
+        }
+        answer.as_mut().poll(cx).map(Some)
+    })
+    .await
+}
+
 async fn answer_when_durable<C: RaftTypeConfig>(
-    host: Arc<Host<C>>,
-    prev: Option<LogIdOf<C>>,
-    accepted: Result<Reply<AppendReply<C::LeaderId>>, Fatal<C>>,
+    host: &Host<C>,
+    (prev, accepted): Accepted<C>,
 ) -> Result<StreamAppendResult<C>, Fatal<C>> {
     let Reply { message, after } = accepted?;
     host.flushed(after).await?;

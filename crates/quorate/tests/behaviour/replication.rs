@@ -7,10 +7,10 @@ use std::time::Duration;
 use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, RaftError};
 use quorate::raft::responder::ProgressResponder;
-use quorate::{BasicNode, Config};
+use quorate::{BasicNode, Config, ReadPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn, term};
-use crate::network::Kind;
+use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn, term, write};
+use crate::network::{Kind, Node};
 use crate::stores::Add;
 
 #[tokio::test(start_paused = true)]
@@ -263,4 +263,59 @@ async fn a_write_may_be_for_one_leader_alone() {
     let ClientWriteError::ForwardToLeader(forward) = refused else { panic!("{refused}") };
     assert_eq!(forward.leader_id, Some(1));
     assert_eq!(leader.client_write(Add(1)).await.unwrap().data, 3);
+}
+
+/// A cluster after many writes that took no time. Returns the leader, the follower that it needs, and the deferred one.
+async fn quick_cluster(config: Config) -> (Cluster, Node, [u64; 2]) {
+    let (cluster, leader, mut followers) = Cluster::of_three(config).await;
+    write(&leader, 100).await;
+    followers.sort_by_key(|id| std::cmp::Reverse(cluster.disks[id].log.last()));
+    (cluster, leader, followers)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_quick_commits_do_not_need_gets_its_entries_together() {
+    for (config, together) in [
+        (Config { max_payload_entries: 50, ..config() }, 50),
+        (Config { max_in_snapshot_log_to_keep: 20, ..config() }, 10),
+        (Config { max_in_snapshot_log_to_keep: 0, ..config() }, 1),
+    ] {
+        let (cluster, leader, followers) = quick_cluster(config).await;
+        let appends = || followers.map(|id| cluster.disks[&id].log.appends()).iter().sum::<u64>();
+        let before = appends();
+        let last = write(&leader, 200).await;
+        assert!((appends() - before).abs_diff(200 + 200 / together) <= 2, "{}", appends() - before);
+        elapse(Duration::from_millis(2)).await;
+        assert_eq!(followers.map(|id| cluster.disks[&id].log.last().unwrap().index), [last; 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deferred_follower_replaces_a_failed_one_within_a_millisecond() {
+    let (cluster, leader, [needed, deferred]) = quick_cluster(config()).await;
+    assert!(cluster.disks[&deferred].log.last() < cluster.disks[&needed].log.last());
+    cluster.router.hang(needed);
+    let began = tokio::time::Instant::now();
+    write(&leader, 100).await;
+    assert!(began.elapsed() <= Duration::from_millis(1), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_sends_a_deferred_follower_its_entries() {
+    let (cluster, leader, [needed, deferred]) = quick_cluster(config()).await;
+    let (began, last) = (tokio::time::Instant::now(), cluster.disks[&needed].log.last());
+    assert!(cluster.disks[&deferred].log.last() < last);
+    let linearizer = leader.get_read_linearizer(ReadPolicy::ReadIndex).await.unwrap();
+    soon(linearizer.await_ready(&cluster.nodes[&deferred])).await.unwrap();
+    assert_eq!((cluster.sum(deferred), began.elapsed()), (100, Duration::ZERO));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_follower_is_deferred_where_a_commit_takes_time() {
+    let (cluster, leader, followers) = Cluster::of_three(config()).await;
+    for _ in 0..100 {
+        let last = write(&leader, 1).await;
+        tokio::time::advance(Duration::from_micros(250)).await;
+        assert_eq!(followers.map(|id| cluster.disks[&id].log.last().unwrap().index), [last; 2]);
+    }
 }

@@ -422,6 +422,8 @@ pub struct Machine {
     pub applied_gate: Gate,
     pub build_gate: Gate,
     pub install_gate: Gate,
+    /// While a test holds this lock, `apply` blocks its thread.
+    pub thread_gate: Arc<Mutex<()>>,
     token: Arc<()>,
 }
 
@@ -524,6 +526,7 @@ impl RaftStateMachine<Types> for Machine {
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             self.apply_gate.pass().await;
+            drop(self.thread_gate.lock());
             let mut inner = self.lock();
             let panics = inner.faults.panic_at.map(Add);
             if inner.faults.apply {

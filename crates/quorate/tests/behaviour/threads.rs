@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::errors::Fatal;
 
-use crate::cluster::{Cluster, PATIENCE, soon, spawn, steady};
+use crate::cluster::{Cluster, PATIENCE, last_log, soon, spawn, steady};
 use crate::network::Node;
 use crate::stores::{Add, Types};
 
@@ -67,6 +67,27 @@ async fn shutdown_under_load_leaves_no_client_waiting() {
         let told = tokio::time::timeout(Duration::from_secs(20), clients).await.expect("it hangs").unwrap();
         assert_eq!(told, vec![Some(Fatal::Stopped); 16]);
     }
+}
+
+/// With one follower, a write wakes one task after the other on the thread whose timer fired. The other thread sleeps.
+#[test]
+fn a_state_machine_that_blocks_its_thread_delays_no_heartbeat() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let mut cluster = Cluster::new(steady());
+    let leader = runtime.block_on(cluster.found([1, 2]));
+    let (commits, told) = std::sync::mpsc::channel();
+    cluster.router.listen(move |_, _, request| {
+        let _ = commits.send(request.leader_commit.map(|commit| commit.index));
+    });
+    cluster.router.delay_entries(Duration::from_millis(5));
+    let index = last_log(&leader).map(|last| last + 1);
+    let blocks = cluster.disks[leader.node_id()].machine.thread_gate.lock().unwrap();
+    let write = runtime.spawn(async move { leader.client_write(Add(1)).await });
+    let requests = std::iter::repeat_with(|| told.recv_timeout(PATIENCE.unwrap()).expect("a heartbeat"));
+    assert_eq!(requests.filter(|commit| *commit == index).take(4).count(), 4);
+    assert!(!write.is_finished());
+    drop(blocks);
+    runtime.block_on(write).unwrap().unwrap();
 }
 
 #[test]

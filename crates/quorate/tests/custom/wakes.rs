@@ -52,10 +52,9 @@ async fn polls_per_write(clients: usize, rounds: u64) -> Vec<Polls> {
 async fn one_write_wakes_few_tasks() {
     let polls = polls_per_write(1, 200).await;
     println!("one client at a time: leader {:?}, followers {:?}", polls[0], &polls[1..]);
-    assert!(polls[0].driver <= 3.1 && polls[0].apply <= 1.1, "{polls:?}");
-    for follower in &polls[1..] {
-        assert!(follower.driver <= 1.1 && follower.apply <= 0.1, "{polls:?}");
-    }
+    // The state machine's task yields before each batch. One follower soon gets its entries together.
+    assert!(polls[0].driver <= 2.1 && polls[0].apply <= 2.1, "{polls:?}");
+    assert!(polls[1].driver + polls[2].driver <= 1.3 && polls[1].apply + polls[2].apply <= 0.1, "{polls:?}");
 }
 
 #[tokio::test(start_paused = true)]
