@@ -1,7 +1,8 @@
 //! `RaftLogStorage` on a real directory and on a simulated disk.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate::entry::RaftEntry;
@@ -185,7 +186,7 @@ async fn a_purge_holds_up_no_append() {
     assert_eq!(store.get_log_reader().await.try_get_log_entries(..).await.unwrap(), entries(2, 21..=22));
 }
 
-/// A directory that records which threads remove segments from it.
+/// A directory that records which threads remove segments from it. A removal waits for the lock.
 #[derive(Clone)]
 struct Watched(DiskDirectory, Arc<Mutex<Vec<String>>>);
 
@@ -241,16 +242,20 @@ fn purged_segments_are_removed_beside_the_writer() {
     let options = Options { segment_bytes: 64 * 1024, ..Options::default() };
     let Opened { log, writer, .. } = quorate_log::open(watched.clone(), options).unwrap();
     let thread = writer.spawn().unwrap();
-    for index in 0..100 {
+    let stalled = watched.1.lock().unwrap();
+    for first in [0, 30, 60] {
         let mut batch = EntryBatch::new();
-        batch.push(index, 1, &[7; 10_000]);
+        (first..first + 30).for_each(|index| batch.push(index, 1, &[7; 10_000]));
         log.append(&batch, Box::new(|_| {})).unwrap();
+        let (done, durable) = mpsc::channel();
+        log.purge(first + 28, b"id", Box::new(move |outcome| _ = done.send(outcome))).unwrap();
+        durable.recv_timeout(Duration::from_secs(120)).expect("no write waits for a removal").unwrap();
     }
-    log.purge(98, b"98", Box::new(|_| {})).unwrap();
+    drop(stalled);
     thread.close().unwrap();
     let segments = watched.list().unwrap().iter().filter(|name| name.ends_with(".seg")).count();
     let removed = watched.1.lock().unwrap();
-    assert!(segments <= 2 && removed.len() > 10, "{segments} are left, {} were removed", removed.len());
+    assert!(segments <= 2 && removed.len() >= 10, "{segments} are left, {} were removed", removed.len());
     assert!(removed.iter().all(|thread| thread == "quorate-purge"), "{removed:?}");
 }
 
