@@ -184,11 +184,31 @@ impl StoredFile for File {
     fn size(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        let size = self.size()?;
+        match rustix::fs::fallocate(self, rustix::fs::FallocateFlags::empty(), 0, len) {
+            Ok(()) => self.sync_all(),
+            // Not every file system supports it. Any other cause also fails the writes.
+            Err(_) => self.zero_fill(size, len),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn allocation_keeps_the_contents_and_adds_zeroes() {
+        let file = tempfile::tempfile().unwrap();
+        StoredFile::write_at(&file, b"kept", 0).unwrap();
+        file.allocate(100_000).unwrap();
+        let mut bytes = vec![1; 100_001];
+        assert_eq!(StoredFile::read_at(&file, &mut bytes, 0).unwrap(), 100_000);
+        assert!(bytes.starts_with(b"kept") && bytes[4..100_000].iter().all(|byte| *byte == 0));
+    }
 
     #[test]
     fn a_lock_ends_although_a_child_process_has_a_copy_of_its_file() {

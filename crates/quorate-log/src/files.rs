@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// Size of the data after which a long file is synced, in bytes. The log's own syncs would wait for more.
 pub(crate) const SYNC_EVERY: u64 = 4 * 1024 * 1024;
+/// The same for the zeroes of a new segment, which every busy log writes.
+const ZEROES_SYNC_EVERY: u64 = 1024 * 1024;
 
 /// A flat directory for a log and its snapshots, and nothing else.
 ///
@@ -87,12 +89,19 @@ pub trait StoredFile: Send + Sync + 'static {
             let chunk = zeroes.get(..step as usize).unwrap_or(&zeroes);
             self.write_at(chunk, at)?;
             at = at.saturating_add(step);
-            if at.saturating_sub(synced) >= SYNC_EVERY {
+            if at.saturating_sub(synced) >= ZEROES_SYNC_EVERY {
                 self.sync_data()?;
                 synced = at;
             }
         }
         self.sync_data()
+    }
+
+    /// Extends the file to `len` bytes, durably, and reserves their space. The new bytes read as zeroes.
+    ///
+    /// The default writes them. If an implementation does not, later syncs may be slower.
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.zero_fill(self.size()?, len)
     }
 }
 

@@ -54,6 +54,9 @@
 //! purge and commit records, so that older segments can be removed. The one exception is the mark that an idle log
 //! writes at its end, which says that everything before it is durable. The next record replaces the mark.
 //!
+//! A new segment is filled with zeroes in advance, so that a sync need not change the file system's metadata. While
+//! batches average more than 256 KiB, writing each byte twice costs more than that saves, and the space is only allocated.
+//!
 //! # Guarantees
 //!
 //! - An entry is readable when [`Log::append`] returns, and durable when its completion is called.

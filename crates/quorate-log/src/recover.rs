@@ -15,7 +15,7 @@ use crate::files::{Directory, LockFailure, StoredFile};
 use crate::format::{FILE_HEADER, Kind, RECORD_HEADER, Record, SegmentHeader, seed_of};
 use crate::index::Index;
 use crate::log::{Log, Options, Shared};
-use crate::segment::{SegmentReader, make_spare, parse_segment_name, publish, seal, segment_name};
+use crate::segment::{Fill, SegmentReader, make_spare, parse_segment_name, publish, seal, segment_name};
 use crate::state::{State, crc_of_block};
 use crate::tear::{Tear, examine};
 use crate::vote::{StoredVote, VoteFiles};
@@ -176,7 +176,7 @@ fn create_first_segment<D: Directory>(
     };
     let block = header.encode();
     let spare = spare_name();
-    let file = make_spare(directory, &spare, header.file_len)?;
+    let file = make_spare(directory, &spare, header.file_len, Fill::Write)?;
     publish(directory, &file, &spare, &name, &block)?;
     let state = State::new(Index::new(None), header, crc_of_block(&block), FILE_HEADER as u64, seed);
     Ok((state, file))

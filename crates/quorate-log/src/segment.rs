@@ -27,10 +27,25 @@ pub(crate) fn parse_segment_name(name: &str) -> Option<u64> {
     (segment_name(sequence) == name).then_some(sequence)
 }
 
-/// Creates the file of a future segment: zero-filled, durable, under a temporary name.
+/// How a new segment gets its zeroes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fill {
+    /// The disk writes each byte of the segment twice, and each sync is as fast as it can be.
+    Write,
+    /// The disk writes each byte once, and each sync also changes the file system's metadata.
+    Allocate,
+}
+
+/// Creates the file of a future segment: all zeroes, durable, under a temporary name.
 ///
-/// Reuses an existing file of that name, so that the log keeps the space of a purged segment.
-pub(crate) fn make_spare<D: Directory>(directory: &D, name: &str, bytes: u64) -> Result<D::File, LogError> {
+/// Reuses an existing file of that name, so that the log keeps the space of a purged segment. Its contents are always
+/// overwritten: only zeroes tell a sector that a crash left unwritten from a damaged one.
+pub(crate) fn make_spare<D: Directory>(
+    directory: &D,
+    name: &str,
+    bytes: u64,
+    fill: Fill,
+) -> Result<D::File, LogError> {
     let made = || {
         let used = match directory.open(name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -48,7 +63,11 @@ pub(crate) fn make_spare<D: Directory>(directory: &D, name: &str, bytes: u64) ->
             }
             None => directory.create(name)?,
         };
-        file.zero_fill(0, bytes)?;
+        if fill == Fill::Allocate && size == 0 {
+            file.allocate(bytes)?;
+        } else {
+            file.zero_fill(0, bytes)?;
+        }
         Ok(file)
     };
     made().map_err(|error| {
@@ -173,6 +192,16 @@ mod tests {
         assert_eq!(parse_segment_name(&segment_name(17)), Some(17));
         for name in ["log-17.seg", "log-0000000000000017.seg.tmp", "vote.0", "log--000000000000017.seg"] {
             assert_eq!(parse_segment_name(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_reused_file_keeps_none_of_its_contents() {
+        for fill in [Fill::Write, Fill::Allocate] {
+            let disk = crate::sim_disk::SimDisk::new(1);
+            disk.create("spare").unwrap().write_at(b"old records", 0).unwrap();
+            make_spare(&disk, "spare", 100, fill).unwrap();
+            assert_eq!(disk.contents("spare").unwrap(), [0; 100], "{fill:?}");
         }
     }
 

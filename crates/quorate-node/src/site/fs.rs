@@ -99,6 +99,10 @@ impl StoredFile for File {
     fn size(&self) -> io::Result<u64> {
         self.0.size()
     }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.0.allocate(len)
+    }
 }
 
 impl Read for File {
