@@ -45,6 +45,10 @@ pub struct HelloReply {
     /// Absent if the other node is accepted.
     #[prost(message, optional, tag = "2")]
     pub refusal: ::core::option::Option<Refusal>,
+    /// In the dialer's reply, from protocol 2 on: the connection is a shortcut. It carries the messages of one StreamAppend in
+    /// plain frames, and no HTTP/2.
+    #[prost(bool, tag = "3")]
+    pub shortcut: bool,
 }
 /// Why a connection or a request is refused.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

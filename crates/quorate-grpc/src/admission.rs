@@ -43,6 +43,8 @@ pub(crate) enum RequestKind {
 pub(crate) struct Session {
     pub(crate) peer: PeerIdentity,
     pub(crate) purpose: Purpose,
+    /// The newest protocol version of both ends.
+    pub(crate) protocol: u32,
     /// Maximum message size that both ends accept, in bytes.
     pub(crate) message_size_max: usize,
     pub(crate) gate: Arc<Gate>,
@@ -332,7 +334,8 @@ impl Admission {
             self.refuse_older_start(&peer, is_established)?;
         }
         let message_size_max = message_size_max.min(self.message_size_max);
-        let session = Arc::new(Session { peer, purpose, message_size_max, gate, certificate });
+        let protocol = other.protocol.max.min(self.protocol.max);
+        let session = Arc::new(Session { peer, purpose, protocol, message_size_max, gate, certificate });
         if purpose == Purpose::Raft {
             self.register_member(&session)?;
         } else {

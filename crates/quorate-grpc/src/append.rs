@@ -15,7 +15,7 @@ use quorate::entry::RaftEntry;
 use quorate::network::Progress;
 use quorate::raft::AppendEntriesRequest;
 use quorate::type_config::alias::{LogIdOf, VoteOf};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::error::TransportError;
@@ -164,12 +164,13 @@ impl<T> Window<T> {
 
     /// Ready when another request may be pushed. If none is in flight, one of any size may be pushed.
     pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
-        self.room.register(cx.waker());
         let state = self.lock();
         let has_room = state.in_flight.len() < self.count_max && state.bytes < self.bytes_max;
         if has_room || state.in_flight.is_empty() || state.is_closed {
             Poll::Ready(())
         } else {
+            // Only now, so that a response wakes no task in vain.
+            self.room.register(cx.waker());
             Poll::Pending
         }
     }
@@ -253,8 +254,6 @@ pub(crate) struct Outbound<C: RaftTypeConfig, S> {
     bytes_of: EntryBytes<C>,
     is_over: bool,
     on_sent: Box<dyn Fn() + Send>,
-    /// Dropped with the upload.
-    _alive: oneshot::Sender<()>,
 }
 
 impl<C: RaftTypeConfig, S> Outbound<C, S> {
@@ -264,10 +263,9 @@ impl<C: RaftTypeConfig, S> Outbound<C, S> {
         size_max: usize,
         bytes_of: EntryBytes<C>,
         on_sent: impl Fn() + Send + 'static,
-        alive: oneshot::Sender<()>,
     ) -> Self {
         let on_sent = Box::new(on_sent);
-        Self { input, cutter: None, window, size_max, bytes_of, is_over: false, on_sent, _alive: alive }
+        Self { input, cutter: None, window, size_max, bytes_of, is_over: false, on_sent }
     }
 }
 
@@ -311,24 +309,24 @@ where
 
 /// Converts a peer's messages into requests for the library. A message that cannot be read ends the stream, and the
 /// window stores its error.
-pub(crate) struct Inbound<C: RaftTypeConfig> {
-    messages: tonic::Streaming<wire::AppendRequest>,
+pub(crate) struct Inbound<C: RaftTypeConfig, S> {
+    messages: S,
     window: Arc<Window<()>>,
     is_over: bool,
     decode_entry: DecodeEntry<C>,
 }
 
-impl<C: RaftTypeConfig> Inbound<C> {
-    pub(crate) fn new(
-        messages: tonic::Streaming<wire::AppendRequest>,
-        window: Arc<Window<()>>,
-        decode_entry: DecodeEntry<C>,
-    ) -> Self {
+impl<C: RaftTypeConfig, S> Inbound<C, S> {
+    pub(crate) fn new(messages: S, window: Arc<Window<()>>, decode_entry: DecodeEntry<C>) -> Self {
         Self { messages, window, is_over: false, decode_entry }
     }
 }
 
-impl<C: RaftTypeConfig> Stream for Inbound<C> {
+impl<C, S> Stream for Inbound<C, S>
+where
+    C: RaftTypeConfig,
+    S: Stream<Item = Result<wire::AppendRequest, TransportError>> + Unpin,
+{
     type Item = AppendEntriesRequest<C>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -347,7 +345,7 @@ impl<C: RaftTypeConfig> Stream for Inbound<C> {
                 }
                 Err(error) => Some(error),
             },
-            Some(Err(status)) => Some(TransportError::from_status(&status)),
+            Some(Err(error)) => Some(error),
             None => None,
         };
         this.is_over = true;

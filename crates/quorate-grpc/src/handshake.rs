@@ -28,12 +28,21 @@ const FOREIGN_SHOWN_MAX: usize = 32;
 /// First bytes of a connection on which only the other end uses TLS: its hello, or its alert about ours.
 const TLS: [[u8; 2]; 2] = [[0x16, 3], [0x15, 3]];
 
+/// What follows the handshake on a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Follows {
+    Http2,
+    /// The frames of a [shortcut](crate::shortcut).
+    Frames,
+}
+
 /// The dialer's side of the handshake.
 pub(crate) async fn dial(
     connection: &mut Guarded,
     admission: &Admission,
     expected: Option<&NodeTag>,
     purpose: Purpose,
+    follows: Follows,
 ) -> Result<Arc<Session>, Failure> {
     write_frame(connection, &admission.hello(expected, purpose)).await?;
     let reply: wire::HelloReply = read_frame(connection).await?;
@@ -47,9 +56,9 @@ pub(crate) async fn dial(
         Some(hello) => admission.judge_listener(expected, purpose, hello, connection).await,
         None => Err(HandshakeError::Malformed { what: "a reply without a sender".into() }),
     };
-    let agreed =
-        wire::HelloReply { hello: None, refusal: judged.as_ref().err().map(HandshakeError::to_wire) };
-    write_frame(connection, &agreed).await?;
+    let (refusal, shortcut) =
+        (judged.as_ref().err().map(HandshakeError::to_wire), follows == Follows::Frames);
+    write_frame(connection, &wire::HelloReply { hello: None, refusal, shortcut }).await?;
     if judged.is_err() {
         let _ = connection.shutdown().await;
     }
@@ -57,7 +66,10 @@ pub(crate) async fn dial(
 }
 
 /// The listener's side of the handshake. Tells a refused dialer the reason.
-pub(crate) async fn accept(connection: &mut Guarded, admission: &Admission) -> Result<Arc<Session>, Failure> {
+pub(crate) async fn accept(
+    connection: &mut Guarded,
+    admission: &Admission,
+) -> Result<(Arc<Session>, Follows), Failure> {
     let mut theirs = Bytes::new();
     let judged = match read_frame::<wire::Hello>(connection).await {
         Ok(hello) => {
@@ -74,8 +86,8 @@ pub(crate) async fn accept(connection: &mut Guarded, admission: &Admission) -> R
             return Err(Failure::Ours(error));
         }
     };
-    finish_accept(connection, admission, session.purpose, &theirs).await?;
-    Ok(session)
+    let follows = finish_accept(connection, admission, session.purpose, &theirs).await?;
+    Ok((session, follows))
 }
 
 /// Tells a dialer why it is refused, in a protocol that it understands.
@@ -86,7 +98,11 @@ pub(crate) async fn refuse(connection: &mut Guarded, admission: &Admission, erro
         }
         error => {
             let hello = Some(admission.hello(None, Purpose::Calls));
-            write_frame(connection, &wire::HelloReply { hello, refusal: Some(error.to_wire()) }).await
+            write_frame(
+                connection,
+                &wire::HelloReply { hello, refusal: Some(error.to_wire()), shortcut: false },
+            )
+            .await
         }
     };
     if told.is_ok() {
@@ -99,12 +115,12 @@ async fn finish_accept(
     admission: &Admission,
     purpose: Purpose,
     theirs: &[u8],
-) -> Result<(), Failure> {
+) -> Result<Follows, Failure> {
     let hello = Some(admission.hello(None, purpose));
-    write_frame(connection, &wire::HelloReply { hello, refusal: None }).await?;
+    write_frame(connection, &wire::HelloReply { hello, refusal: None, shortcut: false }).await?;
     let agreed: wire::HelloReply = read_frame(connection).await?;
     match &agreed.refusal {
-        None => Ok(()),
+        None => Ok(if agreed.shortcut { Follows::Frames } else { Follows::Http2 }),
         Some(refusal) => Err(admission.judge_refusal(theirs, refusal)),
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::admission::{Admission, Introduction, Purpose, RequestKind, Session};
 use crate::error::{Failure, HandshakeError, TransportError, VersionRange};
-use crate::handshake::{accept, dial};
+use crate::handshake::{Follows, accept, dial};
 use crate::identity::{Identity, NodeStart, NodeTag, PeerIdentity};
 use crate::io::{Certificate, Connection, Duplex, Guarded};
 use crate::options::PROTOCOL;
@@ -122,12 +122,12 @@ async fn meet(dialer: &Admission, expected: Option<&NodeTag>, listener: &Admissi
     let address = socket.local_addr().unwrap();
     let dialing = async {
         let mut connection = guarded(TcpStream::connect(address).await.unwrap());
-        let session = dial(&mut connection, dialer, expected, purpose).await?;
+        let session = dial(&mut connection, dialer, expected, purpose, Follows::Http2).await?;
         Ok((session, connection))
     };
     let listening = async {
         let mut connection = guarded(socket.accept().await.unwrap().0);
-        let session = accept(&mut connection, listener).await?;
+        let (session, _) = accept(&mut connection, listener).await?;
         Ok((session, connection))
     };
     tokio::join!(dialing, listening)
@@ -619,7 +619,7 @@ async fn a_node_that_dials_a_client_port_is_told_what_it_found() {
     };
     let dialing = async {
         let mut connection = guarded(TcpStream::connect(address).await.unwrap());
-        dial(&mut connection, &admission, Some(&tag(2)), Purpose::Raft).await.map(|_| ())
+        dial(&mut connection, &admission, Some(&tag(2)), Purpose::Raft, Follows::Http2).await.map(|_| ())
     };
     let (result, _connection) = tokio::join!(dialing, serving);
     match result {
@@ -690,8 +690,10 @@ async fn a_refusal_counts_only_from_a_node_with_the_right_certificate() {
         let mut dialing = certified(here, &[name]);
         let mut listening = guarded(there);
         let (expected, accepting) = (tag(2), accept(&mut listening, &listener));
-        let (dialed, _) =
-            tokio::join!(dial(&mut dialing, &dialer, Some(&expected), Purpose::Raft), accepting);
+        let (dialed, _) = tokio::join!(
+            dial(&mut dialing, &dialer, Some(&expected), Purpose::Raft, Follows::Http2),
+            accepting
+        );
         match dialed.unwrap_err() {
             Failure::Theirs(HandshakeError::Removed { index: 7, .. }) => assert!(proven),
             Failure::Ours(HandshakeError::WrongCertificate { .. }) => assert!(!proven),

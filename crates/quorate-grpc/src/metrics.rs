@@ -59,6 +59,8 @@ pub struct TransportMetrics {
     pub oversize: Counter,
     /// Append requests sent on streams; each carries a batch of entries.
     pub append_requests: Counter,
+    /// Times that the requests of a stream moved from HTTP/2 to a shortcut.
+    pub shortcuts: Counter,
     /// Snapshot bytes sent.
     pub snapshot_bytes_sent: Counter,
     /// Snapshot bytes received and stored.

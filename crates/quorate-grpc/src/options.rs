@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::error::VersionRange;
 
-/// Protocol versions that this release supports.
-pub const PROTOCOL: VersionRange = VersionRange { min: 1, max: 1 };
+/// Protocol versions that this release supports. Version 2 has the messages of version 1, and adds shortcuts.
+pub const PROTOCOL: VersionRange = VersionRange { min: 1, max: 2 };
 /// Default of [`TransportOptions::message_size_max`]: 8 MiB.
 pub const MESSAGE_SIZE_MAX: usize = 8 * 1024 * 1024;
 

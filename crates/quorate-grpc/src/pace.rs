@@ -60,7 +60,7 @@ struct State {
 
 /// A measurement in progress.
 #[derive(Debug, Clone, Copy)]
-struct Probe {
+pub(crate) struct Probe {
     begun: Instant,
     /// Bytes sent before it, and those of them that had not arrived.
     sent: u64,
@@ -143,7 +143,8 @@ impl Pace {
         self.lock().window
     }
 
-    fn measured(&self, probe: &Probe) {
+    /// Adapts the limit to a probe that has just returned.
+    pub(crate) fn measured(&self, probe: &Probe) {
         let mut state = self.lock();
         state.measured(probe, probe.begun.elapsed());
         let waiting = std::mem::take(&mut state.waiting);
@@ -172,8 +173,7 @@ impl Paced {
         &self.pace
     }
 
-    fn probe(&self) {
-        let Some(probe) = self.pace.lock().probe(Instant::now()) else { return };
+    fn probe(&self, probe: Probe) {
         let Self { channel, pace } = self.clone();
         tokio::spawn(async move {
             // Any response will do, also that of an earlier version, which does not know this request. After an error of
@@ -196,8 +196,9 @@ impl Service<http::Request<Body>> for Paced {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let progress = request.extensions().get::<Progress>().cloned().unwrap_or_default();
         let link = self.clone();
-        let request =
-            request.map(|body| Body::new(Pieces { body, rest: Bytes::new(), link, progress, pause: None }));
+        let request = request.map(|body| {
+            Body::new(Pieces { body, rest: Bytes::new(), link, progress, turn: Turn::default() })
+        });
         self.channel.call(request)
     }
 }
@@ -209,8 +210,7 @@ struct Pieces {
     rest: Bytes,
     link: Paced,
     progress: Progress,
-    /// Size of the next piece, until its time has come.
-    pause: Option<(usize, Pin<Box<Sleep>>)>,
+    turn: Turn,
 }
 
 impl http_body::Body for Pieces {
@@ -231,20 +231,40 @@ impl http_body::Body for Pieces {
                 end => return Poll::Ready(end),
             }
         }
-        let size = ready!(this.poll_room(cx));
+        let size =
+            ready!(this.turn.poll(cx, &this.link.pace, this.rest.len(), |probe| this.link.probe(probe)));
         this.progress.note();
         Poll::Ready(Some(Ok(Frame::data(this.rest.split_to(size)))))
     }
 }
 
-impl Pieces {
-    /// Ready when the next piece may be sent, with its size.
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
+/// A sender's wait for its next piece.
+#[derive(Default)]
+pub(crate) struct Turn {
+    /// Size of the next piece, until its time has come.
+    pause: Option<(usize, Pin<Box<Sleep>>)>,
+}
+
+impl Turn {
+    /// Ready when the next piece of `rest` bytes may be sent, with its size. Calls `send` if a probe must precede it.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        pace: &Pace,
+        rest: usize,
+        send: impl FnOnce(Probe),
+    ) -> Poll<usize> {
         if self.pause.is_none() {
-            self.link.probe();
-            let (mut state, now) = (self.link.pace.lock(), Instant::now());
-            let Some((size, at)) = state.take(self.rest.len(), now) else {
-                state.waiting.push(cx.waker().clone());
+            let now = Instant::now();
+            let probe = pace.lock().probe(now);
+            if let Some(probe) = probe {
+                send(probe);
+            }
+            let mut state = pace.lock();
+            let Some((size, at)) = state.take(rest, now) else {
+                if !state.waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
+                    state.waiting.push(cx.waker().clone());
+                }
                 return Poll::Pending;
             };
             if at <= now + PAUSE_MIN {

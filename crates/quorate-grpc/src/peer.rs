@@ -22,7 +22,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use crate::admission::{Purpose, Session};
 use crate::backoff;
 use crate::error::{Failure, HandshakeError, TransportError};
-use crate::handshake;
+use crate::handshake::{self, Follows};
 use crate::identity::NodeTag;
 use crate::inner::Inner;
 use crate::io::Guarded;
@@ -64,6 +64,7 @@ pub(crate) struct Peer {
 pub(crate) struct Link {
     pub(crate) client: Client,
     pub(crate) session: Arc<Session>,
+    pub(crate) address: Arc<str>,
     pub(crate) pace: Arc<Pace>,
     /// A channel that closes when the last clone is dropped.
     in_use: (Arc<oneshot::Sender<()>>, Shared<oneshot::Receiver<()>>),
@@ -81,7 +82,7 @@ type Dial = Shared<BoxFuture<'static, Result<Link, TransportError>>>;
 enum Slot {
     Idle,
     Dialing(Dial),
-    Ready(Link),
+    Ready(Box<Link>),
 }
 
 /// Whether the peer is up. Only a change of `state` is logged.
@@ -154,7 +155,7 @@ impl Peer {
         deadline: Instant,
     ) -> Result<Link, TransportError> {
         let dial = match &*self.lane(lane) {
-            Slot::Ready(link) if !link.session.gate.is_closed() => return Ok(link.clone()),
+            Slot::Ready(link) if !link.session.gate.is_closed() => return Ok(Link::clone(link)),
             Slot::Dialing(dial) => Some(dial.clone()),
             Slot::Ready(_) | Slot::Idle => None,
         };
@@ -184,7 +185,7 @@ impl Peer {
                 continue;
             }
             match self.dial(kind).await {
-                Ok(link) => *self.lane(kind) = Slot::Ready(link),
+                Ok(link) => *self.lane(kind) = Slot::Ready(Box::new(link)),
                 Err(error) => {
                     let (peer, address) = (&self.tag.node_id, &self.address);
                     tracing::warn!("cannot renew the connection to peer {peer} at {address}: {error}");
@@ -225,7 +226,7 @@ impl Peer {
         match &*lane {
             Slot::Dialing(dial) => return Ok(dial.clone()),
             Slot::Ready(link) if !link.session.gate.is_closed() => {
-                return Ok(std::future::ready(Ok(link.clone())).boxed().shared());
+                return Ok(std::future::ready(Ok(Link::clone(link))).boxed().shared());
             }
             Slot::Ready(_) | Slot::Idle => {}
         }
@@ -268,7 +269,7 @@ impl Peer {
 
     fn finish_dial(&self, kind: Lane, result: &Result<Link, TransportError>) {
         *self.lane(kind) = match result {
-            Ok(link) => Slot::Ready(link.clone()),
+            Ok(link) => Slot::Ready(Box::new(link.clone())),
             Err(_) => Slot::Idle,
         };
         match result {
@@ -370,7 +371,13 @@ pub(crate) async fn connect(
             let client = Client::new(paced);
             let client = client.max_decoding_message_size(size_max).max_encoding_message_size(size_max);
             let (in_use, retired) = oneshot::channel();
-            Link { client, session, pace, in_use: (Arc::new(in_use), retired.shared()) }
+            Link {
+                client,
+                session,
+                address: address.into(),
+                pace,
+                in_use: (Arc::new(in_use), retired.shared()),
+            }
         }),
         Err(_) => {
             inner.metrics.count_refusal(&HandshakeError::TimedOut(limit));
@@ -389,13 +396,41 @@ pub(crate) async fn connect_channel(
     purpose: Purpose,
     on_close: impl FnOnce() + Send + 'static,
 ) -> Result<(Channel, Arc<Session>), TransportError> {
+    let (connection, session) =
+        shake_hands(inner, address, expected, purpose, Follows::Http2, on_close).await?;
+    let failed = |message: String| TransportError::Connect { address: address.to_string(), message };
+    let options = &inner.options;
+    let mut endpoint = Endpoint::from_static("http://peer")
+        .http2_keep_alive_interval(options.keep_alive_interval)
+        .keep_alive_timeout(options.keep_alive_timeout)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    if inner.connector.is_simulated() {
+        // `h2` measures this on the real clock, and answers a late response differently afterwards.
+        endpoint = endpoint.http2_reset_stream_duration(Duration::MAX);
+    }
+    let made = endpoint.connect_with_connector(Once(Some(connection))).await;
+    let channel = made.map_err(|error| failed(error.to_string()))?;
+    Ok((channel, session))
+}
+
+/// Connects, and performs the handshake.
+pub(crate) async fn shake_hands(
+    inner: &Inner,
+    address: &str,
+    expected: Option<&NodeTag>,
+    purpose: Purpose,
+    follows: Follows,
+    on_close: impl FnOnce() + Send + 'static,
+) -> Result<(Guarded, Arc<Session>), TransportError> {
     let failed = |message: String| TransportError::Connect { address: address.to_string(), message };
     let limit = inner.options.connect_timeout;
     let connected = timeout(limit, inner.connector.connect(address.to_string())).await;
     let connected = connected.map_err(|_| failed(format!("no connection within {limit:?}")))?;
     let handshake = async {
         let mut connection = Guarded::new(connected?, on_close);
-        let session = handshake::dial(&mut connection, &inner.admission, expected, purpose).await?;
+        let session = handshake::dial(&mut connection, &inner.admission, expected, purpose, follows).await?;
         if purpose == Purpose::Raft {
             connection.count_in(inner.metrics.traffic_with(&session.peer.node_id));
         }
@@ -417,20 +452,7 @@ pub(crate) async fn connect_channel(
     if inner.is_closing() {
         return Err(failed("this node is shutting down".into()));
     }
-    let options = &inner.options;
-    let mut endpoint = Endpoint::from_static("http://peer")
-        .http2_keep_alive_interval(options.keep_alive_interval)
-        .keep_alive_timeout(options.keep_alive_timeout)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
-    if inner.connector.is_simulated() {
-        // `h2` measures this on the real clock, and answers a late response differently afterwards.
-        endpoint = endpoint.http2_reset_stream_duration(Duration::MAX);
-    }
-    let made = endpoint.connect_with_connector(Once(Some(connection))).await;
-    let channel = made.map_err(|error| failed(error.to_string()))?;
-    Ok((channel, session))
+    Ok((connection, session))
 }
 
 /// Hands out an existing connection, once. When it closes, a new one needs a new handshake.

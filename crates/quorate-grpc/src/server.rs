@@ -23,13 +23,14 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::admission::{Purpose, RequestKind, Session};
 use crate::append::{self, Inbound, Window};
 use crate::error::{Failure, HandshakeError, TransportError};
-use crate::handshake;
+use crate::handshake::{self, Follows};
 use crate::inner::Inner;
 use crate::io::{Guarded, Incoming};
 use crate::network::{read_message, write_message};
 use crate::peer::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::pipe::{self, Opening};
 use crate::service::{CallHandler, Caller, PeerService};
+use crate::shortcut;
 use crate::snapshot::SnapshotFiles;
 use crate::snapshot_receive::Inbox;
 use crate::transport::Transport;
@@ -68,7 +69,7 @@ impl Transport {
         let inner = &self.inner;
         let options = &inner.options;
         let inbox = Arc::new(Inbox::new(Arc::clone(inner), Arc::clone(&raft), snapshots));
-        let handlers = Handlers { inner: Arc::clone(inner), raft, inbox, calls };
+        let handlers = Handlers { inner: Arc::clone(inner), raft: Arc::clone(&raft), inbox, calls };
         let size_max = options.frame_size_max();
         let service = peer_server::PeerServer::new(handlers)
             .max_decoding_message_size(size_max)
@@ -89,7 +90,7 @@ impl Transport {
         let ended = tokio::select! {
             biased;
             () = shutdown => Ok(()),
-            () = accept_all(self, incoming, admitted) => {
+            () = accept_all(self, incoming, admitted, raft) => {
                 Err(io::Error::new(io::ErrorKind::BrokenPipe, "no more connections can arrive"))
             }
             result = &mut serving => {
@@ -104,10 +105,11 @@ impl Transport {
 }
 
 /// Accepts connections, with a limited number of concurrent handshakes.
-async fn accept_all(
+async fn accept_all<C: RaftTypeConfig, P: PeerService<C>>(
     transport: &Transport,
     incoming: impl Stream<Item = io::Result<Incoming>>,
     admitted: mpsc::Sender<Admitted>,
+    raft: Arc<P>,
 ) {
     let inner = &transport.inner;
     let handshakes = Arc::new(Semaphore::new(inner.options.handshakes_max.max(1)));
@@ -120,7 +122,17 @@ async fn accept_all(
             Some(Ok(new)) => {
                 is_failing = false;
                 let place = Arc::clone(&connections).try_acquire_owned().ok();
-                tasks.spawn(admit(transport.clone(), new, turn, place, admitted.clone()));
+                let (transport, admitted, raft) = (transport.clone(), admitted.clone(), Arc::clone(&raft));
+                tasks.spawn(async move {
+                    match admit(&transport, new, turn, place).await {
+                        // Fails only if the listener is shutting down.
+                        Some((new, Follows::Http2)) => drop(admitted.send(new).await),
+                        Some((new, Follows::Frames)) => {
+                            shortcut::serve(&transport.inner, &*raft, &new.session, new.connection).await;
+                        }
+                        None => {}
+                    }
+                });
                 while tasks.try_join_next().is_some() {}
             }
             Some(Err(error)) => {
@@ -135,13 +147,13 @@ async fn accept_all(
     }
 }
 
+/// Performs the handshake. Counts and logs a refusal.
 async fn admit(
-    transport: Transport,
+    transport: &Transport,
     new: Incoming,
     turn: OwnedSemaphorePermit,
     place: Option<OwnedSemaphorePermit>,
-    admitted: mpsc::Sender<Admitted>,
-) {
+) -> Option<(Admitted, Follows)> {
     let inner = &transport.inner;
     let limit = inner.options.handshake_timeout;
     let handshake = async {
@@ -152,17 +164,16 @@ async fn admit(
             handshake::refuse(&mut connection, &inner.admission, &busy).await;
             return Err(Failure::Ours(busy));
         }
-        let session = handshake::accept(&mut connection, &inner.admission).await?;
-        Ok(Admitted { connection, session })
+        let (session, follows) = handshake::accept(&mut connection, &inner.admission).await?;
+        Ok((Admitted { connection, session }, follows))
     };
     let result = timeout(limit, handshake).await;
     drop(turn);
     match result {
-        Ok(Ok(new)) => {
+        Ok(Ok((new, follows))) => {
             inner.metrics.accepted.increment();
             transport.peers.seen(&new.session.peer.node_id);
-            // Fails only if the listener is shutting down.
-            let _ = admitted.send(new).await;
+            return Some((new, follows));
         }
         Ok(Err(Failure::Ours(error) | Failure::Outsider(error))) => {
             inner.note_refused_dialer(&new.address, &error)
@@ -174,6 +185,7 @@ async fn admit(
         Ok(Err(Failure::Io(error))) => tracing::debug!("a connection from {} broke: {error}", new.address),
         Err(_) => inner.note_refused_dialer(&new.address, &HandshakeError::TimedOut(limit)),
     }
+    None
 }
 
 /// A connection after its handshake, for the HTTP/2 server.
@@ -316,7 +328,9 @@ where
         self.admit(&request, RequestKind::Raft)?;
         let options = &self.inner.options;
         let window = Window::new(options.append_in_flight_max, options.append_in_flight_bytes_max);
-        let requests = Inbound::<C>::new(request.into_inner(), Arc::clone(&window), P::decode_entry);
+        let messages =
+            request.into_inner().map(|read| read.map_err(|status| TransportError::from_status(&status)));
+        let requests = Inbound::<C, _>::new(messages, Arc::clone(&window), P::decode_entry);
         let answered = Arc::clone(&window);
         let answers = self.raft.stream_append(requests).map(move |result| {
             answered.pop();

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -19,6 +20,7 @@ use crate::admission::{Admission, Introduction, Purpose};
 use crate::append::{Cutter, read_request};
 use crate::codec;
 use crate::error::{Failure, HandshakeError, TransportError, VersionRange};
+use crate::frames::{Frame, Frames};
 use crate::handshake::{self, read_frame, write_frame};
 use crate::identity::{Identity, NodeTag, PeerIdentity};
 use crate::io::{Connection, Guarded};
@@ -312,7 +314,7 @@ pub fn read_hello(bytes: &[u8]) -> Result<Hello, HandshakeError> {
 pub fn write_hello_reply(reply: HelloReply) -> Result<Bytes, HandshakeError> {
     let hello = reply.hello.map(|hello| Introduction::from(hello).write());
     let refusal = reply.refusal.as_ref().map(HandshakeError::to_wire);
-    write_whole_frame(&wire::HelloReply { hello, refusal })
+    write_whole_frame(&wire::HelloReply { hello, refusal, shortcut: false })
 }
 
 /// Decodes the frame of a reply.
@@ -346,6 +348,20 @@ impl From<Failure> for HandshakeFailure {
     }
 }
 
+/// Reads the frames of a shortcut from these bytes. Returns its messages, and why no more follow.
+pub fn read_frames(bytes: &[u8], size_max: usize) -> (Vec<Bytes>, TransportError) {
+    let connection =
+        Connection::unsecured(tokio::io::join(io::Cursor::new(bytes.to_vec()), tokio::io::sink()));
+    let (mut frames, mut messages) = (Frames::new(Guarded::new(connection, || {}), size_max), Vec::new());
+    loop {
+        match frames.poll_next(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Ok(Frame::Message(message))) => messages.push(message),
+            Poll::Ready(Err(error)) => return (messages, error),
+            Poll::Ready(Ok(Frame::Probe)) | Poll::Pending => {}
+        }
+    }
+}
+
 /// Performs the handshakes of one node, as dialer and as listener, on any connection. Remembers the accepted nodes
 /// for as long as it lives.
 pub struct Door(Admission);
@@ -367,7 +383,14 @@ impl Door {
         carries_raft: bool,
     ) -> Result<PeerIdentity, HandshakeFailure> {
         let mut connection = Guarded::new(connection, || {});
-        let session = handshake::dial(&mut connection, &self.0, expected, purpose(carries_raft)).await?;
+        let session = handshake::dial(
+            &mut connection,
+            &self.0,
+            expected,
+            purpose(carries_raft),
+            handshake::Follows::Http2,
+        )
+        .await?;
         Ok(session.peer.clone())
     }
 
@@ -377,7 +400,7 @@ impl Door {
     /// Why the handshake failed.
     pub async fn accept(&self, connection: Connection) -> Result<PeerIdentity, HandshakeFailure> {
         let mut connection = Guarded::new(connection, || {});
-        let session = handshake::accept(&mut connection, &self.0).await?;
+        let (session, _) = handshake::accept(&mut connection, &self.0).await?;
         Ok(session.peer.clone())
     }
 }

@@ -15,9 +15,7 @@ use quorate::raft::{
 use quorate::type_config::alias::SnapshotMetaOf;
 use quorate::{Entry, EntryPayload, Membership, StoredMembership, Vote};
 use quorate_grpc::testing::{self, Hello, HelloReply, SnapshotAnswer, SnapshotPart};
-use quorate_grpc::{
-    CallRefusal, HandshakeError, NodeTag, PROTOCOL, PeerIdentity, TransportError, VersionRange,
-};
+use quorate_grpc::{CallRefusal, HandshakeError, NodeTag, PeerIdentity, TransportError, VersionRange};
 use quorate_log::golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -261,9 +259,9 @@ fn messages() -> Vec<Message> {
 }
 
 #[test]
-fn the_current_version_is_written_as_its_golden_files() {
+fn messages_are_written_as_in_version_1() {
     let written = messages().into_iter().map(|message| (message.name, message.written.to_vec())).collect();
-    golden::check(&folder(PROTOCOL.max), &written).unwrap();
+    golden::check(&folder(1), &written).unwrap();
 }
 
 #[test]

@@ -6,5 +6,6 @@ mod conformance;
 mod golden;
 mod pipes;
 mod requests;
+mod shortcuts;
 mod slow;
 mod snapshots;

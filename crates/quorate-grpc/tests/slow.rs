@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::{FutureExt, stream};
 use quorate::network::RPCOption;
 use quorate::raft::VoteRequest;
 use quorate::{RaftNetworkV2, Snapshot, SnapshotMeta, StoredMembership, Vote};
@@ -191,20 +191,28 @@ async fn beside<T>(large: impl Future<Output = T>, small: impl AsyncFn()) -> (T,
 /// The election timeout is 500 ms, as the library's TTL says.
 #[tokio::test(start_paused = true)]
 async fn an_entry_may_take_longer_than_an_election_and_votes_do_not_wait_for_it() {
+    for (before, shortcuts) in [(0, 0), (BUSY, 1)] {
+        assert_eq!(send_large_entry(before).await, shortcuts);
+    }
+}
+
+/// Sends a large entry after some small ones. Returns the number of shortcuts that were taken.
+async fn send_large_entry(before: usize) -> u64 {
     let (near, far) = slow_nodes();
-    let (mut network, ttl) = (near.network_to(&far).await, Duration::from_millis(500));
+    let mut network = near.network_to(&far).await;
+    let mut appends = Appends::open(&mut network, Duration::from_millis(500)).await;
+    appends.one_by_one(before).await;
     let sent = async {
-        let input = stream::iter([append(1, 1, MB)]).chain(stream::pending());
-        let mut answers = network.stream_append(input, RPCOption::new(ttl)).await.unwrap();
-        answers.next().await.unwrap().unwrap()
+        appends.send(MB);
+        appends.settle().await;
     };
     let vote = async || {
         let request = VoteRequest::new(Vote::new(2, 1), None);
         near.network_to(&far).await.vote(request, RPCOption::new(PATIENCE)).await.unwrap();
     };
-    let (answer, time, slowest) = beside(sent, vote).await;
-    assert_eq!(answer, Ok(Some(log_id(1))));
+    let ((), time, slowest) = beside(sent, vote).await;
     assert!(time < LARGE_MAX && slowest < Duration::from_millis(700), "{time:?}, votes {slowest:?}");
+    near.transport.metrics().shortcuts.get()
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,6 +55,7 @@ pub const TARGETS: &[Target] = &[
     target("wire_snapshot", wire::snapshot, MIB, 2000),
     target("wire_hello", wire::hello, MIB, 3000),
     target("wire_handshake", wire::handshake, MIB, 500),
+    target("wire_frames", wire::frames, MIB, 2000),
     target("wire_call", wire::call, MIB, 2000),
     target("log_codec", log::codec, MIB, 3000),
     target("log_directory", log::directory, 8 * MIB, 40),

@@ -45,6 +45,7 @@ pub fn seeds() -> Vec<Seed> {
     add("wire_snapshot", snapshots());
     add("wire_hello", hellos());
     add("wire_handshake", handshakes());
+    add("wire_frames", vec![b"\x01\0\0\x02ab\x02\0\0\0\0\0\0\x01c\0\0\0\0".to_vec()]);
     add(
         "wire_call",
         vec![

@@ -40,6 +40,14 @@ pub fn append(data: &[u8]) {
     assert_same(&request.entries, &entries);
 }
 
+/// The frames of a shortcut. A connection that ends early delivers the same first messages.
+pub fn frames(data: &[u8]) {
+    let (messages, error) = testing::read_frames(data, PART_BYTES);
+    let _ = error.to_string();
+    assert!(messages.iter().all(|message| message.len() <= PART_BYTES), "a message respects its size limit");
+    assert!(messages.starts_with(&testing::read_frames(&data[..data.len() / 2], PART_BYTES).0));
+}
+
 /// The other requests and responses: one value in each message, selected by the first byte.
 pub fn message(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };

@@ -11,14 +11,16 @@ use std::{fmt, io};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, stream};
-use quorate::errors::Fatal;
+use quorate::base::BoxStream;
+use quorate::errors::{Fatal, RPCError};
 use quorate::impls::leader_id_adv::LeaderId;
+use quorate::network::RPCOption;
 use quorate::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate::type_config::alias::{LogIdOf, SnapshotOf, VoteOf};
-use quorate::{Entry, EntryPayload, LogId, RaftNetworkFactory, Vote, declare_raft_types};
+use quorate::{Entry, EntryPayload, LogId, RaftNetworkFactory, RaftNetworkV2, Vote, declare_raft_types};
 use quorate_grpc::{
     CallHandler, CallRefusal, Caller, Connection, Connector, Duplex, GrpcNetwork, HandshakeError, Identity,
     Incoming, Lane, PeerAddress, PeerService, Pipe, Roster, SnapshotFiles, SnapshotSink, SnapshotSource,
@@ -642,3 +644,51 @@ impl Node {
         (&mut self.serving).await.unwrap().unwrap();
     }
 }
+
+/// An append stream whose requests the test sends one by one.
+pub struct Appends<'a> {
+    requests: mpsc::UnboundedSender<AppendEntriesRequest<Types>>,
+    pub answers: BoxStream<'a, Result<StreamAppendResult<Types>, RPCError<Types>>>,
+    sent: u64,
+    answered: u64,
+}
+
+impl<'a> Appends<'a> {
+    pub async fn open(network: &'a mut GrpcNetwork<Types, TestSnapshots>, ttl: Duration) -> Self {
+        let (requests, mut waiting) = mpsc::unbounded_channel();
+        let input = stream::poll_fn(move |cx| waiting.poll_recv(cx));
+        let answers = network.stream_append(input, RPCOption::new(ttl)).await.unwrap();
+        Self { requests, answers, sent: 0, answered: 0 }
+    }
+
+    /// Sends the next entry, with `size` bytes of payload. Returns its index.
+    pub fn send(&mut self, size: usize) -> u64 {
+        self.sent += 1;
+        self.requests.send(append(self.sent, self.sent, size)).unwrap();
+        self.sent
+    }
+
+    /// Expects the responses to all requests, in order.
+    pub async fn settle(&mut self) {
+        while self.answered < self.sent {
+            self.answered += 1;
+            assert_eq!(self.answers.next().await.unwrap().unwrap(), Ok(Some(log_id(self.answered))));
+        }
+    }
+
+    /// Sends small entries, each after the response to the one before.
+    pub async fn one_by_one(&mut self, count: usize) {
+        for _ in 0..count {
+            self.send(1);
+            self.settle().await;
+        }
+    }
+
+    /// Ends the requests.
+    pub fn end(&mut self) {
+        self.requests = mpsc::unbounded_channel().0;
+    }
+}
+
+/// Number of requests after which a stream has taken its shortcut.
+pub const BUSY: usize = 50;
