@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::net::TcpListener;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -123,12 +124,18 @@ impl Store for Client {
     }
 }
 
+/// The release build of the server. `cargo xtask bench` puts it beside this program.
+pub fn server() -> PathBuf {
+    let program = std::env::current_exe().unwrap().with_file_name("quorate");
+    assert!(program.exists(), "{} is missing: build the server into the same folder", program.display());
+    program
+}
+
 pub async fn quorate() -> (Servers, Client) {
     let mut servers = Servers::new();
     let addresses = addresses();
     let [founder, founder_peer] = &addresses[0];
-    // This program is also the server, see `main`. So all of it is compiled with one profile.
-    let program = std::env::current_exe().unwrap();
+    let program = server();
     for (id, [client, peer]) in (1..).zip(&addresses) {
         let mut command = Command::new(&program);
         command.args([

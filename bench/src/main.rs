@@ -80,11 +80,6 @@ const SUBJECTS: &[(&str, fn(Load) -> Outcome)] = &[
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    // The nodes of the cluster are processes of this program. The command `quorate` makes the same call and no other.
-    #[cfg(feature = "cluster")]
-    if matches!(args.first().map(String::as_str), Some("serve" | "init")) {
-        return quorate_server::cli::main();
-    }
     #[cfg(feature = "cluster")]
     match args.first().map(String::as_str) {
         Some("idle") => return figures::idle(),

@@ -265,6 +265,12 @@ impl Bench {
         if !built.is_ok_and(|status| status.success()) {
             return Err("cannot build the benchmarks".to_owned());
         }
+        // The server as users get it: with its own profile and allocator.
+        let mut server = crate::cargo("build", Path::new(&crate::repo::top()?))?;
+        server.args(["--release", "--package", "quorate-server"]);
+        if etcd && compares && !server.status().is_ok_and(|status| status.success()) {
+            return Err("cannot build the server".to_owned());
+        }
         if compares && !valgrind {
             eprintln!("valgrind is not installed: instructions are not counted");
         }

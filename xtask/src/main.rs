@@ -76,6 +76,9 @@ const COMMANDS: &[Command] = &[
     Command { name: "lines", about: "count lines of code, tests and comments per crate", run: lines::run },
 ];
 
+/// The profile of optimized checkers. It builds faster than `release`.
+const SEARCH: &str = "search";
+
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let (name, rest) = match arguments.split_first() {
@@ -113,7 +116,7 @@ fn sim(arguments: &[String]) -> Result<bool, String> {
     // The core alone builds in seconds, the whole library in minutes.
     let whole = arguments.iter().any(|argument| matches!(argument.as_str(), "b" | "s"))
         || mutants && !arguments.iter().any(|argument| matches!(argument.as_str(), "a" | "--canary"));
-    let mut which = vec!["--release", "--package", "quorate-sim"];
+    let mut which = vec!["--profile", SEARCH, "--package", "quorate-sim"];
     which.extend((!whole).then_some("--no-default-features"));
     run_program(&source(mutants)?, &which, arguments)
 }
@@ -134,7 +137,7 @@ fn groups(arguments: &[String]) -> Result<bool, String> {
 fn run_checker(program: &str, needs_server: bool, arguments: &[String]) -> Result<bool, String> {
     let has = |options: &[&str]| arguments.iter().any(|argument| options.contains(&argument.as_str()));
     let (profile, mut options) = match has(&["--release"]) {
-        true => ("release", vec!["--release", "--package", program]),
+        true => (SEARCH, vec!["--profile", SEARCH, "--package", program]),
         // With the features of the whole workspace, as for the tests, which have built most of this.
         false => ("debug", vec!["--workspace"]),
     };
