@@ -30,6 +30,7 @@ use quorate::impls::TokioRuntime;
 pub use quorate_grpc::Duplex;
 use quorate_grpc::{Connector, Incoming};
 pub use quorate_log::StoredFile;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 pub use self::directory::SiteDirectory;
 use self::host::Host;
@@ -128,4 +129,17 @@ impl fmt::Debug for Listener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Listener").field("address", &self.address).finish_non_exhaustive()
     }
+}
+
+/// Runs a call that may block. Another thread takes over the tasks of this one, if the runtime can do that.
+pub(crate) fn hand_tasks_over<T>(call: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(call),
+        _ => call(),
+    }
+}
+
+/// Lets the runtime look at its sockets and timers, and run other tasks.
+pub(crate) async fn let_others_run() {
+    tokio::task::yield_now().await;
 }

@@ -38,7 +38,7 @@ use crate::types::member::Member;
 /// Maximum number of entries in one append request.
 const PAYLOAD_ENTRIES_MAX: u64 = 1024;
 
-/// Maximum number of connections from other nodes. Each node has two. The limit leaves file descriptors for the next
+/// Maximum number of connections from other nodes. Each node has two, and the leader four. The limit leaves file descriptors for the next
 /// segment of the log, even if the process may have only 1024.
 const PEER_CONNECTIONS_MAX: usize = 256;
 /// Interval between checks whether another process has released the data directory.
@@ -87,6 +87,7 @@ pub(crate) async fn open(
         when_free(options, |options| Storage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
     let Storage { shared, mut log, snapshots, space, .. } = storage;
+    shared.set_may_block(options.state_may_block);
 
     let (life, reports) = (Life::default(), Arc::new(Reports::default()));
     let starts = Arc::new(Starts::open(&options.data_dir));

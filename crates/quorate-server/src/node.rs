@@ -88,6 +88,11 @@ impl Application for KeyValueApplication {
         &PROFILE
     }
 
+    /// Each request has limits, and a state on disk is used on other threads.
+    fn is_short(&self) -> bool {
+        true
+    }
+
     fn places(&self) -> &'static [StatePlace] {
         if cfg!(feature = "disk") { &[StatePlace::Memory, StatePlace::Disk] } else { &[StatePlace::Memory] }
     }

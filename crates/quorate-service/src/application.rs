@@ -30,6 +30,12 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
+    /// Whether each of its commands and routes takes a few milliseconds at most, and waits for no disk. They then share the
+    /// thread of the protocol.
+    fn is_short(&self) -> bool {
+        false
+    }
+
     /// Where a node can keep its state. The first place is the default.
     fn places(&self) -> &'static [StatePlace];
 

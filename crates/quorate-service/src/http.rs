@@ -50,6 +50,7 @@ use self::memory::Memory;
 use self::websites::SiteGuard;
 use crate::application::{Hosted, Profile};
 use crate::backups::Backups;
+use crate::threads::ProtocolThread;
 
 /// Delay before a retry that an overloaded server suggests.
 pub const RETRY_AFTER_MS: u64 = 100;
@@ -79,6 +80,8 @@ pub struct Server {
 struct Routes {
     profile: &'static Profile,
     node: OnceLock<(SiteGuard, Router)>,
+    /// The thread that serves new connections while it has time.
+    thread: OnceLock<Arc<ProtocolThread>>,
     starting: Router,
     full: Router,
 }
@@ -124,6 +127,11 @@ impl Server {
             );
             (guard, routes::router(app))
         });
+    }
+
+    /// Serves new connections on the thread of the node, while that has time.
+    pub(crate) fn share(&self, thread: Arc<ProtocolThread>) {
+        self.routes.thread.get_or_init(|| thread);
     }
 
     /// As [`host`](Self::host), and runs the background work of the application until the server closes.
@@ -176,13 +184,19 @@ impl Routes {
             .route("/metrics", get(metrics::render_starting))
             .fallback(async || ApiError::starting());
         let full = Router::new().fallback(async || ApiError::full());
-        Self { profile, node: OnceLock::new(), starting, full }
+        Self { profile, node: OnceLock::new(), thread: OnceLock::new(), starting, full }
     }
 
     /// Answers every request with this error, and closes its connection.
     fn refusing(error: fn() -> ApiError) -> Self {
         let router = Router::new().fallback(async move || ([(header::CONNECTION, "close")], error()));
-        Self { profile: &Profile::PLAIN, node: OnceLock::new(), starting: router.clone(), full: router }
+        Self {
+            profile: &Profile::PLAIN,
+            node: OnceLock::new(),
+            thread: OnceLock::new(),
+            starting: router.clone(),
+            full: router,
+        }
     }
 
     /// Returns the router for a request. Health checks work on every connection, so that a process is not killed for

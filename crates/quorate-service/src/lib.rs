@@ -34,6 +34,8 @@ pub mod http;
 pub mod secret;
 #[cfg(feature = "http")]
 mod service;
+#[cfg(feature = "http")]
+mod threads;
 
 #[cfg(feature = "http")]
 pub use {axum, clap};

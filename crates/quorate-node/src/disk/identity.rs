@@ -50,6 +50,8 @@ pub(crate) struct Identity {
     /// The stored cluster id. It has a lock of its own, because each request reads it and must not wait for a write.
     cluster_id: RwLock<Option<ClusterId>>,
     file: Mutex<IdentityFile>,
+    /// Held while other files of the directory change, so that readers of `file` need not wait for that. Taken before `file`.
+    changing: Mutex<()>,
 }
 
 /// The part that only writers need.
@@ -165,7 +167,14 @@ impl Identity {
             Body { node_id, incarnation, founder: file.body.founder && !is_renamed, ..file.body.clone() };
         file.store(body).map_err(|error| StartError::io("write", &dir.join(FILE), &error))?;
         let (uid, cluster_id) = (file.body.uid, file.body.cluster());
-        Ok(Self { node_id, uid, incarnation, cluster_id: RwLock::new(cluster_id), file: Mutex::new(file) })
+        Ok(Self {
+            node_id,
+            uid,
+            incarnation,
+            cluster_id: RwLock::new(cluster_id),
+            file: Mutex::new(file),
+            changing: Mutex::default(),
+        })
     }
 
     /// Opens the directory of any node, which must exist, with all of its folders.
@@ -225,7 +234,7 @@ impl Identity {
     ///
     /// Nothing has changed after an error, or the next opening completes the change.
     pub(crate) fn replace(&self, parts: Vec<Part>, recovery: Option<Recovery>) -> Result<(), StartError> {
-        let mut file = self.file();
+        let (_changing, mut file) = (self.changing(), self.file());
         let failed = |error: io::Error| StartError::io("change", &file.dir, &error);
         file.ensure_locked().map_err(failed)?;
         replace::decide(&file.dir, parts, recovery).map_err(failed)?;
@@ -295,6 +304,7 @@ impl Identity {
 
     /// Releases the lock of the directory. Nothing may be written to the directory after this.
     pub(crate) fn release(&self) {
+        let _changing = self.changing();
         self.file().lock = None;
     }
 
@@ -320,8 +330,8 @@ impl Identity {
     ///
     /// Those of `change`, or the lock is released already.
     pub(crate) fn while_locked<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let file = self.file();
-        file.ensure_locked()?;
+        let _changing = self.changing();
+        self.file().ensure_locked()?;
         change()
     }
 
@@ -338,6 +348,10 @@ impl Identity {
         file.store(body)?;
         *self.cluster_id.write().unwrap_or_else(PoisonError::into_inner) = file.body.cluster();
         Ok(())
+    }
+
+    fn changing(&self) -> MutexGuard<'_, ()> {
+        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn file(&self) -> MutexGuard<'_, IdentityFile> {

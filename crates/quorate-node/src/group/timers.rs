@@ -72,7 +72,7 @@ impl Timers {
     async fn due(&self) -> Result<Option<Time>, String> {
         let state = self.replica.state();
         match state.on_disk.clone() {
-            None => state.application.next_wake(),
+            None => state.call(|| state.application.next_wake()),
             Some(on_disk) => {
                 let due = Site::default().blocking(move || on_disk.next_wake()).await;
                 due.and_then(|due| due).map_err(|error| error.to_string())

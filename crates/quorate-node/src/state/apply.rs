@@ -9,7 +9,7 @@ use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
 use quorate_log::{Directory, LogStoreReader};
 
-use crate::site::SiteDirectory;
+use crate::site::{SiteDirectory, let_others_run};
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::Frozen;
@@ -26,10 +26,13 @@ use crate::state::transfers::Written;
 pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::Machine>;
 pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, SiteDirectory>;
 
-/// Maximum number of entries in one transaction of a state on disk.
+/// Maximum number of entries in one batch for a thread, which is one transaction of a state on disk.
 pub(crate) const BATCH_ENTRIES_MAX: usize = 1024;
-/// Size in bytes from which a batch for a state on disk is complete.
+/// Size in bytes from which such a batch is complete.
 const BATCH_BYTES: u64 = 4 * 1024 * 1024;
+
+/// Size of the entries that are applied to a state in memory before other tasks get the thread, in bytes.
+const TURN_BYTES: u64 = 128 * 1024;
 
 /// Approximate overhead of a command in the log, in bytes.
 const ENTRY_OVERHEAD: u64 = 100;
@@ -67,15 +70,16 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
         let begun = C::now();
         if let Some(on_disk) = self.shared.on_disk.clone() {
             while self.apply_batch(&on_disk, &mut entries).await? {}
+        } else if self.shared.may_block() {
+            while self.apply_on_thread(&mut entries).await? {}
         } else {
+            let mut bytes = 0_u64;
             while let Some(next) = entries.next().await {
-                let (entry, responder) = next?;
-                let size = entry_size::<C>(&entry);
-                let reply = self.shared.apply(entry, responder.is_some())?;
-                self.snapshots.grow(size);
-                if let Some(responder) = responder {
-                    responder.send(reply);
+                if bytes >= TURN_BYTES {
+                    bytes = 0;
+                    let_others_run().await;
                 }
+                bytes = bytes.saturating_add(apply_in_memory(&self.shared, &self.snapshots, next?)?);
             }
         }
         self.shared.applies.record(begun.elapsed());
@@ -199,6 +203,20 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
         replaced.await?.map(|()| self.snapshots.forget_growth())
     }
 
+    /// Applies the next entries to a state in memory, on a thread that may block. Returns false if there were none.
+    async fn apply_on_thread(
+        &mut self,
+        entries: &mut (impl Stream<Item = io::Result<EntryResponder<C>>> + Unpin),
+    ) -> io::Result<bool> {
+        let (batch, _) = next_batch::<C>(entries).await?;
+        if batch.is_empty() {
+            return Ok(false);
+        }
+        let (shared, snapshots) = (self.shared.clone(), self.snapshots.clone());
+        let apply = move |next| apply_in_memory(&shared, &snapshots, next).map(drop);
+        C::spawn_blocking(move || batch.into_iter().try_for_each(apply)).await?.map(|()| true)
+    }
+
     /// Applies the next entries to a state on disk, in one transaction. Returns false if there were none.
     ///
     /// Leaves them out if the state is too damaged. Their callers then propose them again, to the next leader.
@@ -206,16 +224,9 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
     where
         Strm: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + OptionalSend,
     {
-        let (mut batch, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0_u64);
-        while batch.len() < BATCH_ENTRIES_MAX
-            && bytes < BATCH_BYTES
-            && let Some(next) = entries.next().await
-        {
-            let (entry, responder) = next?;
-            bytes = bytes.saturating_add(entry_size::<C>(&entry));
-            batch.push((entry, responder.is_some()));
-            responders.push(responder);
-        }
+        let (batch, bytes) = next_batch::<C>(entries).await?;
+        let split = |(entry, responder): EntryResponder<C>| ((entry, responder.is_some()), responder);
+        let (batch, responders): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
         let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(false) };
         if self.passed.is_some() || self.shared.is_halted() {
             self.passed = Some(last);
@@ -242,6 +253,37 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
         }
         Ok(true)
     }
+}
+
+/// The next entries for a thread, and their size in bytes.
+async fn next_batch<C: NodeTypes>(
+    entries: &mut (impl Stream<Item = io::Result<EntryResponder<C>>> + Unpin),
+) -> io::Result<(Vec<EntryResponder<C>>, u64)> {
+    let (mut batch, mut bytes) = (Vec::new(), 0_u64);
+    while batch.len() < BATCH_ENTRIES_MAX
+        && bytes < BATCH_BYTES
+        && let Some(next) = entries.next().await
+    {
+        let next = next?;
+        bytes = bytes.saturating_add(entry_size::<C>(&next.0));
+        batch.push(next);
+    }
+    Ok((batch, bytes))
+}
+
+/// Applies an entry to a state in memory, and responds to its caller. Returns its size in bytes.
+fn apply_in_memory<C: NodeTypes, D: Directory>(
+    shared: &Shared<C>,
+    snapshots: &Snapshots<C, D>,
+    (entry, responder): EntryResponder<C>,
+) -> io::Result<u64> {
+    let size = entry_size::<C>(&entry);
+    let reply = shared.apply(entry, responder.is_some())?;
+    snapshots.grow(size);
+    if let Some(responder) = responder {
+        responder.send(reply);
+    }
+    Ok(size)
 }
 
 /// Writes one frozen state to a snapshot file, or makes a state on disk durable.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use quorate::metrics::LatencyHistogram;
@@ -10,6 +10,7 @@ use quorate::sessions::{Lookup, Sessions};
 use quorate::vote::RaftLeaderIdExt as _;
 use quorate::watch;
 
+use crate::site::hand_tasks_over;
 use crate::state::application::Application;
 #[cfg(feature = "testing")]
 use crate::state::application::State;
@@ -45,6 +46,7 @@ pub struct Shared<C: NodeTypes = NodeConfig> {
     failure: OnceLock<StopReason>,
     /// Times to apply the entries that were committed together.
     pub(crate) applies: LatencyHistogram,
+    may_block: AtomicBool,
 }
 
 impl<C: NodeTypes> Shared<C> {
@@ -83,8 +85,22 @@ impl<C: NodeTypes> Shared<C> {
         let (applied, failure) = (watch::Sender::new(position.applied.clone()), OnceLock::new());
         let loaded = index_of(position.applied.as_ref()).into();
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
-        let applies = LatencyHistogram::default();
-        Self { application, on_disk: None, position, sessions, applied, loaded, failure, applies }
+        let (applies, may_block) = Default::default();
+        Self { application, on_disk: None, position, sessions, applied, loaded, failure, applies, may_block }
+    }
+
+    /// See [`Builder::state_may_block`](crate::Builder::state_may_block).
+    pub(crate) fn set_may_block(&self, may_block: bool) {
+        self.may_block.store(may_block, Ordering::Relaxed);
+    }
+
+    pub(crate) fn may_block(&self) -> bool {
+        self.may_block.load(Ordering::Relaxed)
+    }
+
+    /// Calls the state machine from a task of the node.
+    pub(crate) fn call<T>(&self, call: impl FnOnce() -> T) -> T {
+        if self.may_block() { hand_tasks_over(call) } else { call() }
     }
 
     /// Why an entry could not be applied, if that happened. No later entry is applied, and the state may hold a part of
@@ -363,9 +379,10 @@ impl<C: NodeTypes> Shared<C> {
     /// same time.
     pub(crate) fn freeze(&self) -> Frozen<C> {
         let sessions = self.sessions().clone();
+        let write = self.call(|| self.application.freeze());
         let write = match &self.on_disk {
-            Some(on_disk) => on_disk.damage().watch(self.application.freeze()),
-            None => self.application.freeze(),
+            Some(on_disk) => on_disk.damage().watch(write),
+            None => write,
         };
         Frozen { position: self.position(), sessions, write }
     }

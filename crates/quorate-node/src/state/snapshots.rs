@@ -41,7 +41,10 @@ pub struct Snapshots<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
     store: SnapshotStore<D>,
     /// The newest snapshot. The lock is held while a snapshot is published. So a snapshot that took long to write
     /// cannot replace a later one, whose log entries are purged already.
+    /// Tasks of the node read this, so it is not locked while the disk works.
     newest: Mutex<Option<Stored<C, D>>>,
+    /// Held while the newest snapshot changes.
+    changing: Mutex<()>,
     /// The errors of damaged snapshots that are newer than the newest intact one, when the directory was opened.
     damaged: Vec<LogError>,
     growth: Mutex<Growth>,
@@ -113,6 +116,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         Ok(Self {
             store,
             newest: Mutex::new(newest),
+            changing: Mutex::default(),
             damaged,
             growth: Mutex::default(),
             headers_only: false,
@@ -255,7 +259,8 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
 
     /// Removes all files. Blocks.
     pub(crate) fn clear(&self) -> io::Result<()> {
-        *self.lock() = None;
+        let _changing = self.changing();
+        self.set_newest(None);
         self.store.clear().map_err(io::Error::other)
     }
 
@@ -287,10 +292,10 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         writer: SnapshotWriter<D>,
         position: &Position<C>,
     ) -> io::Result<Stored<C, D>> {
-        let mut newest = self.lock();
-        match newest.as_ref().filter(|stored| position.applied < stored.position.applied) {
-            Some(later) => Ok(later.clone()),
-            None => finish(writer, &mut newest),
+        let changing = self.changing();
+        match self.newest().filter(|stored| position.applied < stored.position.applied) {
+            Some(later) => Ok(later),
+            None => self.finish(writer, &changing),
         }
     }
 
@@ -298,7 +303,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     pub(crate) fn keep(&self, snapshot: SnapshotFile<C, D>) -> io::Result<Stored<C, D>> {
         match snapshot {
             SnapshotFile::Stored(stored) => Ok(stored),
-            SnapshotFile::Received(writer) => finish(*writer, &mut self.lock()),
+            SnapshotFile::Received(writer) => self.finish(*writer, &self.changing()),
             SnapshotFile::View(_)
             | SnapshotFile::Streamed(_)
             | SnapshotFile::Prepared(_)
@@ -382,18 +387,25 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         }
     }
 
+    fn finish(&self, writer: SnapshotWriter<D>, _changing: &MutexGuard<'_, ()>) -> io::Result<Stored<C, D>> {
+        let stored = Stored::of(writer.finish().map_err(io::Error::other)?)?;
+        self.set_newest(Some(stored.clone()));
+        Ok(stored)
+    }
+
+    fn set_newest(&self, newest: Option<Stored<C, D>>) {
+        let former = std::mem::replace(&mut *self.lock(), newest);
+        // Closing a removed file can take long.
+        drop(former);
+    }
+
+    fn changing(&self) -> MutexGuard<'_, ()> {
+        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Option<Stored<C, D>>> {
         self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn finish<C: NodeTypes, D: Directory>(
-    writer: SnapshotWriter<D>,
-    newest: &mut Option<Stored<C, D>>,
-) -> io::Result<Stored<C, D>> {
-    let stored = Stored::of(writer.finish().map_err(io::Error::other)?)?;
-    *newest = Some(stored.clone());
-    Ok(stored)
 }
 
 impl<C: NodeTypes, D: Directory> Stored<C, D> {

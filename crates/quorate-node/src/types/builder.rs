@@ -48,6 +48,7 @@ pub struct Builder {
     pub(crate) log_bytes_min: u64,
     pub(crate) skipped: Vec<EntryId>,
     pub(crate) insecure_peers: bool,
+    pub(crate) state_may_block: bool,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
     #[cfg(feature = "tls")]
@@ -105,6 +106,7 @@ impl Builder {
             log_bytes_min: 64 * 1024 * 1024,
             skipped: Vec::new(),
             insecure_peers: false,
+            state_may_block: false,
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]
@@ -143,6 +145,17 @@ impl Builder {
     pub fn join_as_learner(mut self, addr: impl Into<String>) -> Self {
         self.fresh = self.fresh.max(Fresh::Join);
         self.members.push(addr.into());
+        self
+    }
+
+    /// Keeps the state machine from blocking the runtime's threads, so that it delays no heartbeat, however long it takes. This costs
+    /// two changes of threads for each batch of commands. A state on disk always applies its commands in this way.
+    ///
+    /// [`freeze`](crate::StateMachine::freeze) and [`next_wake`](crate::StateMachine::next_wake) are covered only on a multi-threaded
+    /// runtime. Readers of a state in memory still block their thread while a command runs, so keep them on another runtime
+    /// than the one that starts the node.
+    pub fn state_may_block(mut self) -> Self {
+        self.state_may_block = true;
         self
     }
 

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt as _, poll_fn};
@@ -15,6 +16,7 @@ use quorate_node::tls::ServerTls;
 use quorate_node::{AlarmKind, JoinError, Node, StartError, StopReason};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
 use crate::application::{Application, Hosted};
@@ -26,6 +28,7 @@ use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output, place};
 use crate::config::{Options, Settings};
 use crate::http::{Port, Server};
+use crate::threads::ProtocolThread;
 
 /// Number of attempts to listen on a port that is in use or a name that does not resolve, and the pause between them.
 const BIND_ATTEMPTS: u32 = 20;
@@ -77,7 +80,7 @@ pub(crate) async fn run(application: &dyn Application, args: ServeArgs) -> Resul
     if let Some((terminate, mut hangups)) = super::simulated::signals() {
         let (end, hangups) =
             (pin!(async { _ = terminate.await }), &mut poll_fn(|context| hangups.poll_recv(context)));
-        return run_until(application, &options, settings, end, hangups).await;
+        return run_until(application, &options, settings, None, end, hangups).await;
     }
     let traces =
         settings.tracing.as_ref().map(|tracing| Traces::start(application.name(), settings.id, tracing));
@@ -86,9 +89,10 @@ pub(crate) async fn run(application: &dyn Application, args: ServeArgs) -> Resul
     let end = pin!(end(exit_with_stdin)?);
     // From now on, SIGHUP does not end the process, also while a long log is read.
     let mut hangup = signal(SignalKind::hangup())?;
-    let outcome =
-        run_until(application, &options, settings, end, &mut poll_fn(|context| hangup.poll_recv(context)))
-            .await;
+    let hangups = &mut poll_fn(|context| hangup.poll_recv(context));
+    // The connections and the driver of many groups have work for several threads, and their states have their own.
+    let thread = (!application.has_groups()).then(ProtocolThread::start).transpose()?.map(Arc::new);
+    let outcome = run_until(application, &options, settings, thread.as_ref(), end, hangups).await;
     if let Some(traces) = traces {
         traces.finish().await;
     }
@@ -106,11 +110,12 @@ async fn run_until(
     application: &dyn Application,
     options: &Options,
     mut settings: Settings,
+    thread: Option<&Arc<ProtocolThread>>,
     mut end: End<'_>,
     hangup: Hangups<'_>,
 ) -> Result<(), Failure> {
     loop {
-        match serve(application, options, &settings, end.as_mut(), hangup).await {
+        match serve(application, options, &settings, thread, end.as_mut(), hangup).await {
             Ok(Some(StopReason::Replaced { by, index })) => {
                 let (old, renewed) = (settings.id, options.clone().settings()?);
                 // With `--id`, the directory keeps its id.
@@ -135,6 +140,7 @@ async fn serve(
     application: &dyn Application,
     options: &Options,
     settings: &Settings,
+    thread: Option<&Arc<ProtocolThread>>,
     mut end: End<'_>,
     hangup: Hangups<'_>,
 ) -> Result<Option<StopReason>, Failure> {
@@ -156,8 +162,11 @@ async fn serve(
     if let Some(tls) = https {
         builder = builder.client_tls(tls);
     }
+    if thread.is_some() && !application.is_short() {
+        builder = builder.state_may_block();
+    }
     // In a task of its own, so that a disk that hangs does not keep the process from ending.
-    let starting = TokioRuntime::spawn(application.start(builder, state));
+    let starting = spawn(thread, application.start(builder, state));
     let hosted = tokio::select! {
         hosted = starting => match hosted.map_err(Failure::other)? {
             Err(StartError::Stopped(reason)) => return Ok(Some(reason)),
@@ -172,6 +181,9 @@ async fn serve(
     if settings.admin_token.is_some() && !node.is_log_only() {
         server.lock();
     }
+    if let Some(thread) = thread.filter(|_| application.is_short()) {
+        server.share(thread.clone());
+    }
     server.host(hosted.clone());
     let backups = server.backups();
     node.raise_while(AlarmKind::Backup, {
@@ -181,7 +193,7 @@ async fn serve(
     announce(application.name(), settings, node, &client_addr);
 
     let outcome = tokio::select! {
-        () = reload_on_signal(node, hangup) => Ok(None),
+        () = reload_on_signal(node, thread, hangup) => Ok(None),
         failure = begin(settings, node) => Err(failure),
         () = provide_token(settings, &*hosted, &server) => Ok(None),
         cause = hosted.work() => Err(Failure::new(Exit::Failed, "task", cause)),
@@ -195,6 +207,15 @@ async fn serve(
         warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
     }
     outcome
+}
+
+/// Spawns a task of the node, on its thread if it has one.
+fn spawn<T: Send + 'static>(
+    thread: Option<&Arc<ProtocolThread>>,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    let _entered = thread.map(|thread| thread.handle().enter());
+    TokioRuntime::spawn(task)
 }
 
 async fn shut_down(hosted: &dyn Hosted) {
@@ -274,10 +295,11 @@ async fn provide_token(settings: &Settings, hosted: &dyn Hosted, server: &Server
 }
 
 /// Reads the certificates again when the process gets SIGHUP. Never returns.
-async fn reload_on_signal(node: &Node<()>, hangup: Hangups<'_>) {
+async fn reload_on_signal(node: &Node<()>, thread: Option<&Arc<ProtocolThread>>, hangup: Hangups<'_>) {
     while hangup.next().await.is_some() {
-        // Errors are logged.
-        drop(node.reload_tls().await);
+        // New connections to members stay on the thread that makes them. Errors are logged.
+        let node = node.clone();
+        drop(spawn(thread, async move { node.reload_tls().await }).await);
     }
 }
 

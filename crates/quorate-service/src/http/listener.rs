@@ -102,7 +102,8 @@ pub enum Port {
 }
 
 enum Accepted {
-    Tcp(TcpStream),
+    /// Not yet known to a runtime: that of its first task will watch it.
+    Tcp(std::net::TcpStream),
     Site(Box<dyn Duplex>),
 }
 
@@ -124,7 +125,8 @@ impl Port {
     async fn accept(&mut self) -> io::Result<(Accepted, IpAddr)> {
         match self {
             Self::Tcp(listener) => {
-                listener.accept().await.map(|(tcp, client)| (Accepted::Tcp(tcp), client.ip()))
+                let (tcp, client) = listener.accept().await?;
+                Ok((Accepted::Tcp(tcp.into_std()?), client.ip()))
             }
             Self::Site(listener) => {
                 let incoming = listener.incoming.next().await.ok_or(io::ErrorKind::NotConnected)??;
@@ -172,7 +174,8 @@ pub(super) async fn serve(
                 }
                 let (permit, pace) = (place.or(refusal), Pace::new(memory.clone()));
                 let (tls, routes, closing) = (tls.clone(), routes.clone(), closing.clone());
-                connections.spawn(async move {
+                let thread = routes.thread.get().cloned();
+                let connection = async move {
                     let secured = match accepted {
                         Accepted::Tcp(tcp) => {
                             secure(tcp, tls.as_ref(), routes, limits.handshake_max, closing.clone()).await
@@ -184,7 +187,11 @@ pub(super) async fn serve(
                         converse(connection, routes, &limits, is_served, closing).await;
                     }
                     drop(permit);
-                });
+                };
+                match thread {
+                    Some(thread) => connections.spawn(async move { thread.lend(connection).await }),
+                    None => connections.spawn(connection),
+                };
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_failing, true) {
@@ -200,12 +207,15 @@ pub(super) async fn serve(
 
 /// Completes the TLS handshake, if the server uses TLS. A client without TLS is told to use it.
 async fn secure(
-    tcp: TcpStream,
+    tcp: std::net::TcpStream,
     tls: Option<&ServerTls>,
     routes: Arc<Routes>,
     handshake_max: Duration,
     closing: watch::Receiver<bool>,
 ) -> Option<(Box<dyn Duplex>, Arc<Routes>)> {
+    let tcp = TcpStream::from_std(tcp)
+        .inspect_err(|error| tracing::debug!(%error, "cannot serve a connection"))
+        .ok()?;
     if let Err(error) = tcp.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY; responses on this connection may be delayed");
     }

@@ -1,0 +1,146 @@
+//! The threads of a server.
+//!
+//! A node's tasks wake each other several times for each write. That is cheapest on one thread, so they have one for
+//! themselves: the *protocol thread*. Nothing that may block runs on it. Disks have their own threads. The application's routes
+//! and tasks run on the *pool*, which is the ordinary runtime with a thread for each core. Its state machine runs on
+//! threads that may block.
+//!
+//! If an application's commands and routes are [short](crate::application::Application::is_short), they run on the protocol
+//! thread too, and a request needs no second thread. When several connections leave that thread no rest, they move to the pool.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// Minimum time without work that counts as a rest. A look at the sockets takes less.
+const REST_MIN: Duration = Duration::from_micros(20);
+/// Time without a rest after which the protocol thread is busy.
+const WORK_MAX: Duration = Duration::from_millis(10);
+/// How long a connection stays on the pool before it tries the protocol thread again.
+const AWAY: Duration = Duration::from_millis(200);
+
+/// The protocol thread. Its tasks end when this is dropped.
+#[derive(Debug)]
+pub(crate) struct ProtocolThread {
+    /// `None` only while it is dropped.
+    runtime: Option<Runtime>,
+    handle: Handle,
+    rests: Arc<Rests>,
+    guests: AtomicU64,
+}
+
+impl ProtocolThread {
+    pub(crate) fn start() -> io::Result<Self> {
+        let rests = Arc::new(Rests::new(Instant::now()));
+        let (begins, ends) = (rests.clone(), rests.clone());
+        // Only this kind of runtime can pass its tasks to another thread, for `Builder::state_may_block`.
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("node")
+            .on_thread_park(move || begins.begin(Instant::now()))
+            .on_thread_unpark(move || ends.end(Instant::now()))
+            .enable_all()
+            .build()?;
+        Ok(Self {
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+            rests,
+            guests: AtomicU64::new(0),
+        })
+    }
+
+    /// Tasks that are spawned with this, and those that they spawn, run on the thread.
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
+    /// Runs `work` on the protocol thread, and in the caller's task while that thread is busy. Each of its steps must be short.
+    pub(crate) async fn lend(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let mut work: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(work);
+        // Dropping the set drops the work.
+        let mut task = JoinSet::new();
+        let guest = self.guests.fetch_add(1, Ordering::Relaxed);
+        loop {
+            let rests = self.rests.clone();
+            let visit = async move {
+                let is_done = poll_fn(|cx| match rests.turns_away(guest, Instant::now()) {
+                    true => Poll::Ready(false),
+                    false => work.as_mut().poll(cx).map(|()| true),
+                });
+                (!is_done.await).then_some(work)
+            };
+            task.spawn_on(visit, &self.handle);
+            let Some(Ok(Some(rest))) = task.join_next().await else { return };
+            work = rest;
+            if timeout(AWAY, &mut work).await.is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for ProtocolThread {
+    fn drop(&mut self) {
+        // Without waiting: a disk or a state machine may hang.
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+/// Tells whether the thread has time for guests: the work that it is lent to.
+#[derive(Debug)]
+struct Rests(Mutex<Shift>);
+
+/// The work since the last rest.
+#[derive(Debug)]
+struct Shift {
+    begun: Instant,
+    /// When the thread last ran out of work.
+    paused: Instant,
+    first_guest: Option<u64>,
+    is_crowded: bool,
+}
+
+impl Shift {
+    fn new(now: Instant) -> Self {
+        Self { begun: now, paused: now, first_guest: None, is_crowded: false }
+    }
+}
+
+impl Rests {
+    fn new(now: Instant) -> Self {
+        Self(Mutex::new(Shift::new(now)))
+    }
+
+    fn begin(&self, now: Instant) {
+        self.lock().paused = now;
+    }
+
+    fn end(&self, now: Instant) {
+        let mut shift = self.lock();
+        if now.saturating_duration_since(shift.paused) >= REST_MIN {
+            *shift = Shift::new(now);
+        }
+    }
+
+    /// Whether a guest that has work must leave. A single one stays: it would only wait for the other thread.
+    fn turns_away(&self, guest: u64, now: Instant) -> bool {
+        let mut shift = self.lock();
+        shift.is_crowded |= *shift.first_guest.get_or_insert(guest) != guest;
+        shift.is_crowded && now.saturating_duration_since(shift.begun) >= WORK_MAX
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Shift> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests;
