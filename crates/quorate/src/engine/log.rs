@@ -227,7 +227,10 @@ fn next<C: RaftTypeConfig>(host: &Host<C>, state: &mut State<C>) -> Next<C> {
     if state.stopped.is_some() {
         return Next::Stop;
     }
-    state.enter_inbox(host);
+    // The commit wakes this loop again, and the writes until then form one batch.
+    if !state.replica.expects_quick_commit() {
+        state.enter_inbox(host);
+    }
     let Some(write) = state.replica.next_write() else {
         return if state.admits_writes(host) { Next::Admit } else { Next::Wait };
     };

@@ -301,6 +301,22 @@ async fn a_deferred_follower_replaces_a_failed_one_within_a_millisecond() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn writes_wait_for_a_quick_commit_together_and_for_a_millisecond_at_most() {
+    let (cluster, leader, followers) = quick_cluster(config()).await;
+    followers.into_iter().for_each(|id| cluster.router.hang(id));
+    let log = &cluster.disks[leader.node_id()].log;
+    let progress = || (log.last().unwrap().index, log.appends());
+    let (last, appends) = progress();
+    for _ in 0..10 {
+        leader.client_write_ff(Add(1), None).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(progress(), (last + 1, appends + 1));
+    elapse(Duration::from_millis(2)).await;
+    assert_eq!(progress(), (last + 10, appends + 2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_sends_a_deferred_follower_its_entries() {
     let (cluster, leader, [needed, deferred]) = quick_cluster(config()).await;
     let (began, last) = (tokio::time::Instant::now(), cluster.disks[&needed].log.last());

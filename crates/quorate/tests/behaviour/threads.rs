@@ -79,7 +79,7 @@ fn a_state_machine_that_blocks_its_thread_delays_no_heartbeat() {
     cluster.router.listen(move |_, _, request| {
         let _ = commits.send(request.leader_commit.map(|commit| commit.index));
     });
-    cluster.router.delay_entries(Duration::from_millis(5));
+    cluster.router.delay(Duration::from_millis(5));
     let index = last_log(&leader).map(|last| last + 1);
     let blocks = cluster.disks[leader.node_id()].machine.thread_gate.lock().unwrap();
     let write = runtime.spawn(async move { leader.client_write(Add(1)).await });
