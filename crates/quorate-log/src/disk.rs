@@ -13,17 +13,22 @@ use rustix::fs::{FlockOperation, flock, fstatvfs};
 use rustix::io::Errno;
 
 use crate::files::{Directory, LockFailure, StoredFile};
+use crate::reclaim::{Reclaimer, share};
 
 /// Name of the lock file, which locks the whole directory; it holds the owner's process id.
 const LOCK_FILE: &str = "LOCK";
 
 /// A directory on disk, created with mode 0700 if it does not exist.
+///
+/// A thread frees the space of large removed files in small steps, so that syncs of the log do not wait for it. With little free
+/// space, they are freed at once. Only handles from [`Directory::open`] and [`Directory::create`] can still read a removed file.
 #[derive(Debug, Clone)]
 pub struct DiskDirectory {
     path: Arc<Path>,
     /// Kept open, so that syncing a new file name never fails for lack of a file descriptor.
     handle: Arc<File>,
     opened_at: Instant,
+    pub(crate) reclaimer: Arc<Reclaimer>,
 }
 
 impl DiskDirectory {
@@ -40,7 +45,8 @@ impl DiskDirectory {
             File::open(parent)?.sync_all()?;
         }
         let handle = Arc::new(File::open(&path)?);
-        Ok(Self { path: path.into(), handle, opened_at: Instant::now() })
+        let path: Arc<Path> = path.into();
+        Ok(Self { reclaimer: Reclaimer::new(path.clone()), path, handle, opened_at: Instant::now() })
     }
 
     /// Path of the directory.
@@ -54,11 +60,18 @@ impl Directory for DiskDirectory {
     type Lock = DirectoryLock;
 
     fn create(&self, name: &str) -> io::Result<File> {
-        OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(self.path.join(name))
+        share(
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(self.path.join(name))?,
+        )
     }
 
     fn open(&self, name: &str) -> io::Result<File> {
-        OpenOptions::new().read(true).write(true).open(self.path.join(name))
+        share(OpenOptions::new().read(true).write(true).open(self.path.join(name))?)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -66,7 +79,13 @@ impl Directory for DiskDirectory {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.path.join(name))
+        let path = self.path.join(name);
+        let file = OpenOptions::new().read(true).write(true).open(&path);
+        fs::remove_file(path)?;
+        if let Ok(file) = file {
+            self.reclaimer.add(file);
+        }
+        Ok(())
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -86,9 +105,7 @@ impl Directory for DiskDirectory {
     }
 
     fn free(&self) -> io::Result<u64> {
-        let disk = fstatvfs(&self.handle)?;
-        // Some file systems, such as network ones, do not report their size.
-        Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+        free(&self.handle)
     }
 
     fn lock(&self) -> Result<DirectoryLock, LockFailure> {
@@ -130,6 +147,13 @@ impl Directory for DiskDirectory {
     fn now(&self) -> Duration {
         self.opened_at.elapsed()
     }
+}
+
+/// Free space on the disk of a file, in bytes.
+pub(crate) fn free(file: &File) -> io::Result<u64> {
+    let disk = fstatvfs(file)?;
+    // Some file systems, such as network ones, do not report their size.
+    Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
 /// Whether an error is a temporary shortage of file descriptors or memory, not a fault of the disk.

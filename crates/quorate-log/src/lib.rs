@@ -108,6 +108,7 @@ mod format;
 pub mod golden;
 mod index;
 mod log;
+mod reclaim;
 mod recover;
 mod segment;
 pub mod shared;

@@ -159,6 +159,11 @@ const EXCEPTIONS: &[Exception] = &[
         why: "the real disk, which the simulated one replaces",
     },
     Exception {
+        place: "crates/quorate-log/src/reclaim.rs",
+        names: &[],
+        why: "frees the space of files on the real disk; the simulated one frees it at once",
+    },
+    Exception {
         place: "crates/quorate-log/src/golden.rs",
         names: &[],
         why: "reads the golden files of tests, and never runs in the simulator",

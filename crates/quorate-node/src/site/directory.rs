@@ -5,14 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_log::{Directory, LockFailure, Writer};
+use quorate_log::{Directory, DiskDirectory, LockFailure, Writer};
 
 use super::Site;
 use super::files::sync_parent;
 use super::fs::{self, File, OpenOptions};
 use super::locked::Locked;
 
-/// Locks the whole folder. It has the same name in a [`DiskDirectory`](quorate_log::DiskDirectory).
+/// Locks the whole folder. It has the same name in a [`DiskDirectory`].
 const LOCK_FILE: &str = "LOCK";
 
 /// A folder of a site, with the files of a log or with snapshots.
@@ -22,6 +22,8 @@ pub struct SiteDirectory {
     path: Arc<Path>,
     /// Kept open, so that syncing a new name never fails for lack of a file descriptor.
     handle: File,
+    /// The same folder, unless it is simulated. It opens and removes the files, and frees their space without delaying the log.
+    real: Option<DiskDirectory>,
 }
 
 impl SiteDirectory {
@@ -32,7 +34,9 @@ impl SiteDirectory {
             fs::create_private_dir_all(path)?;
             sync_parent(path)?;
         }
-        Ok(Self { site: Site::default(), path: path.into(), handle: File::open(path)? })
+        let site = Site::default();
+        let real = (!site.is_simulated()).then(|| DiskDirectory::open(path)).transpose()?;
+        Ok(Self { site, path: path.into(), handle: File::open(path)?, real })
     }
 
     /// Whether another folder is on another disk.
@@ -47,6 +51,9 @@ impl SiteDirectory {
     }
 
     fn file(&self, name: &str, create_new: bool) -> io::Result<File> {
+        if let Some(real) = &self.real {
+            return Ok(File(Arc::new(if create_new { real.create(name) } else { real.open(name) }?)));
+        }
         let options = OpenOptions::new().read(true).write(true).create_new(create_new).mode(0o600);
         self.site.0.open(&self.path.join(name), &options).map(File)
     }
@@ -69,7 +76,10 @@ impl Directory for SiteDirectory {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.site.0.remove_file(&self.path.join(name))
+        match &self.real {
+            Some(real) => real.remove(name),
+            None => self.site.0.remove_file(&self.path.join(name)),
+        }
     }
 
     fn list(&self) -> io::Result<Vec<String>> {

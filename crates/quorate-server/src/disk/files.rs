@@ -1,20 +1,31 @@
 //! Changes of the files of a tree. One that finds no space leaves nothing behind, and can be repeated.
+//!
+//! The log shares the disk, and each of its syncs waits for what the disk is doing. So files are synced in small parts, and deleted
+//! one at a time.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::path::{self, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::thread;
+use std::time::Instant;
 
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
-use lsm_tree::{AbstractTree as _, AnyTree, Error, InternalValue, SeqNo, SequenceNumberCounter};
+use lsm_tree::{AbstractTree as _, AnyTree, Error, InternalValue, SeqNo, SequenceNumberCounter, TableId};
 use rustix::fs::{FlockOperation, flock, fstatvfs};
 
-use crate::disk::tree::guard;
+use crate::disk::tree::{LARGE_VALUE_BYTES, guard};
+
+/// Size of the rows after which a new file is synced, in bytes.
+const SYNC_BYTES: usize = 2 * 1024 * 1024;
 
 /// A tree, and its files.
 pub(super) struct Files {
     pub(super) tree: AnyTree,
+    /// Handles of the files that were merged, each with the first moment that does not need it. The tree deletes a file when its
+    /// last handle is dropped. Without these, it would delete many at once, under a lock or in the thread of a reader.
+    merged: Mutex<VecDeque<(SeqNo, Box<dyn Send>)>>,
     pub(super) folder: Arc<Folder>,
     /// Counts the changes of the tree.
     changes: SequenceNumberCounter,
@@ -38,13 +49,22 @@ pub(super) struct Folder {
     pub(super) capacity: Mutex<Option<u64>>,
 }
 
+/// Syncs the files for keys and small values while they are written. The tree syncs each only at its end.
+pub(super) struct Syncs {
+    folder: Arc<Folder>,
+    /// The newest file that was found.
+    newest: TableId,
+    /// Size of the rows since the last sync, in bytes.
+    bytes: usize,
+}
+
 /// The right to add rows. It holds the size of the current pairs, in bytes.
 pub(super) type Adding<'a> = MutexGuard<'a, u64>;
 
 impl Files {
     pub(super) fn new(tree: AnyTree, folder: Arc<Folder>, changes: SequenceNumberCounter) -> Self {
-        let (moments, current_bytes, changing, listed) = Default::default();
-        Self { tree, folder, changes, moments, current_bytes, changing, listed }
+        let (merged, moments, current_bytes, changing, listed) = Default::default();
+        Self { tree, merged, folder, changes, moments, current_bytes, changing, listed }
     }
 
     /// The first change that is not visible now. The files of this moment stay until the result is dropped.
@@ -73,7 +93,8 @@ impl Files {
         _: &Adding<'_>,
         rows: impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
     ) -> io::Result<()> {
-        let number = self.changes.next();
+        let (number, mut syncs) = (self.changes.next(), self.syncs());
+        let rows = rows.inspect(|(key, value)| syncs.count(key, value.as_deref().unwrap_or_default()));
         let rows = rows.map(|(key, value)| match value {
             Some(value) => InternalValue::from_components(key, value, number, lsm_tree::ValueType::Value),
             None => InternalValue::new_tombstone(key, number),
@@ -89,30 +110,55 @@ impl Files {
         })
     }
 
-    /// Deletes the files that were merged, unless a moment needs them. Returns whether none is left.
-    pub(super) fn release(&self) -> io::Result<bool> {
-        if self.tree.version_free_list_len() > 0 {
-            let oldest = self.oldest();
-            self.change(|| self.tree.get_version_history_lock().maintenance(&self.folder.path, oldest))?;
-        }
-        Ok(self.tree.version_free_list_len() == 0)
+    /// For the files that are created from now on.
+    pub(super) fn syncs(&self) -> Syncs {
+        Syncs { folder: self.folder.clone(), newest: self.tree.next_table_id(), bytes: 0 }
     }
 
-    /// Changes the files. Then deletes those that are not needed any more.
+    /// Runs a merge, which gets the oldest moment that somebody may read. Its inputs stay until they are [released](Self::release).
+    ///
+    /// # Errors
+    ///
+    /// As [`change`](Self::change).
+    pub(super) fn merge(&self, merge: impl FnOnce(SeqNo) -> Result<(), Error>) -> io::Result<()> {
+        let before = self.tree.current_version();
+        let result = self.change(|| merge(self.oldest()));
+        let (after, moment) = (self.tree.current_version(), self.changes.get());
+        let listed: HashSet<_> = after.iter_tables().map(|table| table.id()).collect();
+        let mut merged = lock(&self.merged);
+        for table in before.iter_tables().filter(|table| !listed.contains(&table.id())) {
+            merged.push_back((moment, Box::new(table.clone())));
+        }
+        for file in before.blob_files.iter().filter(|file| !after.blob_files.contains_key(file.id())) {
+            merged.push_back((moment, Box::new(file.clone())));
+        }
+        result
+    }
+
+    /// Deletes the files that were merged, unless a moment needs them. Returns whether none is left.
+    pub(super) fn release(&self) -> io::Result<bool> {
+        let oldest = self.oldest();
+        if self.tree.version_free_list_len() > 0 {
+            self.change(|| self.tree.get_version_history_lock().maintenance(&self.folder.path, oldest))?;
+        }
+        let mut merged = lock(&self.merged);
+        while merged.front().is_some_and(|(moment, _)| *moment <= oldest) {
+            let begun = Instant::now();
+            merged.pop_front();
+            thread::sleep(begun.elapsed());
+        }
+        Ok(merged.is_empty() && self.tree.version_free_list_len() == 0)
+    }
+
+    /// Changes the files.
     ///
     /// # Errors
     ///
     /// Those of `change`. After a [lack of space](is_lack_of_space) or damage, the files are as before.
-    pub(super) fn change(&self, change: impl FnOnce() -> Result<(), Error>) -> io::Result<()> {
+    fn change(&self, change: impl FnOnce() -> Result<(), Error>) -> io::Result<()> {
         let changing = self.changing.read().unwrap_or_else(PoisonError::into_inner);
         self.note_listed();
-        let changed = guard(|| {
-            // The tree would delete them while it holds up readers. These iterators keep all that there are.
-            let kept = [0, SeqNo::MAX].map(|moment| self.tree.iter(moment, None));
-            let changed = change();
-            drop(kept);
-            changed
-        });
+        let changed = guard(change);
         self.note_listed();
         drop(changing);
         if changed
@@ -153,6 +199,26 @@ impl Files {
             }
         }
         Ok(())
+    }
+}
+
+impl Syncs {
+    /// Counts a row that is about to be written.
+    pub(super) fn count(&mut self, key: &[u8], value: &[u8]) {
+        self.bytes += key.len() + if value.len() < LARGE_VALUE_BYTES as usize { value.len() } else { 0 };
+        if self.bytes < SYNC_BYTES {
+            return;
+        }
+        self.bytes = 0;
+        let path = |id: TableId| self.folder.path.join(TABLES_FOLDER).join(id.to_string());
+        while path(self.newest + 1).exists() {
+            self.newest += 1;
+        }
+        // The tree does not tell which file it writes, and a merge and a transaction may write one each. Errors are ignored: the
+        // handle of the tree reports them too.
+        for id in self.newest.saturating_sub(1)..=self.newest {
+            let _ = File::open(path(id)).and_then(|file| file.sync_data());
+        }
     }
 }
 

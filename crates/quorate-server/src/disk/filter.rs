@@ -1,4 +1,4 @@
-//! What runs within a merge, for each row: ends the merge before it fills the disk, or when the state is closed.
+//! What runs within a merge, for each row: syncs its files in parts, and ends it before it fills the disk, or when the state is closed.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -7,7 +7,7 @@ use std::{io, mem};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
-use crate::disk::files::{Folder, lock};
+use crate::disk::files::{Folder, Syncs, lock};
 
 /// Number of rows after which the free space is measured again. They take about 1 MiB at most.
 const ROWS: u32 = 1024;
@@ -39,6 +39,7 @@ pub(super) struct Orders {
     pub(super) free_min: u64,
     /// Keys to leave out of the last level, because a level above has newer rows for them.
     pub(super) outdated: Keys,
+    pub(super) syncs: Option<Syncs>,
 }
 
 /// Creates the filter of each merge.
@@ -101,6 +102,9 @@ impl CompactionFilter for Filter {
         self.control.check()?;
         if merge.is_last_level && self.orders.outdated.contains(&**row.key()) {
             return Ok(Verdict::Destroy);
+        }
+        if let Some(syncs) = self.orders.syncs.as_mut().filter(|_| !row.is_indirection()) {
+            syncs.count(row.key(), &row.value()?);
         }
         self.rows += if row.is_indirection() { ROWS_OF_LARGE_VALUE } else { 1 };
         if self.rows >= ROWS {

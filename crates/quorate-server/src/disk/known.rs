@@ -4,7 +4,7 @@
 //! Two hashes with random seeds stand for it: one chooses a group of keys, one its place there. With a million absent keys a second, one
 //! would be taken for another key every 4,000 years.
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use crate::budget::Buffer;
 use crate::disk::recent::Found;
@@ -22,7 +22,7 @@ const ERAS_MAX: usize = 1 << (u32::BITS - SIZE_BITS);
 
 /// What is known of keys.
 pub(super) struct Known {
-    seeds: [RandomState; 2],
+    places: Places,
     /// In each, the key that was changed last is the last one.
     groups: Box<[Vec<Entry>]>,
     /// The upper halves of the revisions. There are few: one for each restored cluster, and for each 4 billion writes.
@@ -31,6 +31,21 @@ pub(super) struct Known {
     has_all: bool,
     /// Whether some of them had to be removed.
     has_lost: bool,
+}
+
+/// Finds the places of keys.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Places {
+    /// Secret, so that clients cannot choose two keys with the same place.
+    pub(super) seeds: [u64; 2],
+    pub(super) groups: u32,
+}
+
+/// What stands for a key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Place {
+    pub(super) group: u32,
+    pub(super) hash: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -44,36 +59,67 @@ struct Entry {
 
 impl Default for Known {
     fn default() -> Self {
-        Self::new(Buffer::DiskKeys.items(GROUPS, GROUP_MAX * size_of::<Entry>()))
+        Self::new(Self::groups())
     }
 }
 
 impl Known {
+    /// Maximum number of keys.
+    pub(super) const KEYS_MAX: u64 = (GROUPS * GROUP_MAX) as u64;
+
+    /// The number of groups for which the process has memory.
+    pub(super) fn groups() -> u32 {
+        Buffer::DiskKeys.items(GROUPS, GROUP_MAX * size_of::<Entry>()) as u32
+    }
+
     /// Knows no keys yet. They will be in this number of groups.
-    pub(super) fn new(groups: usize) -> Self {
-        let groups = vec![Vec::new(); groups].into();
-        Self { seeds: Default::default(), groups, eras: Vec::new(), has_all: false, has_lost: false }
+    pub(super) fn new(groups: u32) -> Self {
+        Self::of(Places { seeds: [0, 1].map(|number| RandomState::new().hash_one(number)), groups })
+    }
+
+    /// Knows no keys yet. They will have these places.
+    pub(super) fn of(places: Places) -> Self {
+        let groups = vec![Vec::new(); places.groups as usize].into();
+        Self { places, groups, eras: Vec::new(), has_all: false, has_lost: false }
+    }
+
+    pub(super) fn places(&self) -> Places {
+        self.places
     }
 
     /// Returns what there is of a key, if that is known.
     pub(super) fn get(&self, key: &str) -> Option<Option<Found>> {
-        let (group, hash) = self.place(key);
-        match self.groups.get(group)?.iter().rfind(|entry| entry.hash == hash) {
-            Some(Entry { era_and_size: 0, .. }) => Some(None),
-            Some(Entry { revision, era_and_size, .. }) => {
-                let era = self.eras.get((era_and_size >> SIZE_BITS) as usize)?;
-                let revision = u64::from(*era) << u32::BITS | u64::from(*revision);
-                Some(Some(Found { revision, size: u64::from(era_and_size & ((1 << SIZE_BITS) - 1)) }))
-            }
+        let Place { group, hash } = self.places.of(key);
+        match self.groups.get(group as usize)?.iter().rfind(|entry| entry.hash == hash) {
+            Some(entry) => self.found(entry),
             None => self.is_complete().then_some(None),
         }
     }
 
+    /// What there is of the keys in a group. The key that was changed last is the last one.
+    pub(super) fn group(&self, group: u32) -> impl Iterator<Item = (Place, Option<Found>)> {
+        let entries = self.groups.get(group as usize).into_iter().flatten();
+        entries.filter_map(move |entry| Some((Place { group, hash: entry.hash }, self.found(entry)?)))
+    }
+
+    fn found(&self, Entry { revision, era_and_size, .. }: &Entry) -> Option<Option<Found>> {
+        if *era_and_size == 0 {
+            return Some(None);
+        }
+        let era = self.eras.get((era_and_size >> SIZE_BITS) as usize)?;
+        let revision = u64::from(*era) << u32::BITS | u64::from(*revision);
+        Some(Some(Found { revision, size: u64::from(era_and_size & ((1 << SIZE_BITS) - 1)) }))
+    }
+
     /// Sets what there is of a key. In a full group, the key that was changed first is removed.
     pub(super) fn set(&mut self, key: &str, found: Option<Found>) {
-        let (is_complete, (group, hash)) = (self.is_complete(), self.place(key));
-        let entry = self.entry(hash, found);
-        let Some(group) = self.groups.get_mut(group) else { return };
+        self.set_at(self.places.of(key), found);
+    }
+
+    /// As [`set`](Self::set), for the key with this place.
+    pub(super) fn set_at(&mut self, Place { group, hash }: Place, found: Option<Found>) {
+        let (is_complete, entry) = (self.is_complete(), self.entry(hash, found));
+        let Some(group) = self.groups.get_mut(group as usize) else { return };
         if let Some(place) = group.iter().rposition(|entry| entry.hash == hash) {
             group.remove(place);
         }
@@ -120,13 +166,31 @@ impl Known {
         self.has_lost
     }
 
-    fn is_complete(&self) -> bool {
-        self.has_all && !self.has_lost
+    /// Notes that keys were loaded from a file, which may lack some. No change is newer than the tree then, so none is lost.
+    pub(super) fn loaded(&mut self, has_all: bool) {
+        (self.has_all, self.has_lost) = (has_all && !self.has_lost, false);
     }
 
-    fn place(&self, key: &str) -> (usize, u64) {
-        let [group, hash] = self.seeds.each_ref().map(|seed| seed.hash_one(key));
-        (group as usize % self.groups.len(), hash)
+    /// Whether this many keys are likely to fit. The first groups are full when the average one has two thirds.
+    pub(super) fn has_room_for(&self, keys: u64) -> bool {
+        keys <= (self.groups.len() * GROUP_MAX * 2 / 3) as u64
+    }
+
+    /// Whether keys that are not known do not exist.
+    pub(super) fn is_complete(&self) -> bool {
+        self.has_all && !self.has_lost
+    }
+}
+
+impl Places {
+    pub(super) fn of(&self, key: &str) -> Place {
+        #[expect(deprecated, reason = "places are stored, and the algorithm of its successor may change")]
+        let mut hasher = std::hash::SipHasher::new_with_keys(self.seeds[0], self.seeds[1]);
+        hasher.write(key.as_bytes());
+        let hash = hasher.finish();
+        // No key has this byte.
+        hasher.write(&[0xff]);
+        Place { group: (hasher.finish() % u64::from(self.groups)) as u32, hash }
     }
 }
 
@@ -158,6 +222,14 @@ mod tests {
         set(&mut known, 3, Some((8, 3)));
         set(&mut known, 3, Some((9, 1 << 21)));
         assert_eq!(found(&known, 3), None);
+    }
+
+    /// The hash is a test vector of SipHash-2-4. If this fails, raise the format of the file `revisions`.
+    #[test]
+    fn places_are_as_before() {
+        let places = Places { seeds: [0x0706_0504_0302_0100, 0x0f0e_0d0c_0b0a_0908], groups: 1000 };
+        let Place { group, hash } = places.of("\0");
+        assert_eq!((group, hash), (246, 0x74f8_39c5_93dc_67fd));
     }
 
     /// Each restored cluster begins up to 2^44 revisions after the one before.

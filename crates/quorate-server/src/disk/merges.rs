@@ -18,7 +18,7 @@ use crate::disk::tree::guard;
 const MIB: u64 = 1024 * 1024;
 
 /// Size of the files for keys and small values, in bytes. In between, it is a 128th of the state. Syncs of the log wait while a file is
-/// synced, and reads while the last one of a merge is, so they are small.
+/// deleted, so they are small.
 const FILE_BYTES: [u64; 2] = [2 * MIB, 16 * MIB];
 
 /// Size of the files for large values, in bytes. One is written again when a quarter of it is out of date.
@@ -270,9 +270,10 @@ impl Merger<'_> {
     /// Runs a merge, which gets the oldest moment that somebody may read. Then deletes its inputs.
     fn run(&self, outdated: Keys, merge: impl FnOnce(SeqNo) -> Result<(), Error>) -> io::Result<()> {
         let free = self.files.folder.free()?;
-        let orders = Orders { free, free_min: self.free_min(free), outdated };
+        let orders =
+            Orders { free, free_min: self.free_min(free), outdated, syncs: Some(self.files.syncs()) };
         self.merges.control.run(orders, || {
-            self.files.change(|| merge(self.files.oldest()))?;
+            self.files.merge(merge)?;
             self.release().map(drop)
         })
     }
@@ -481,6 +482,22 @@ mod tests {
         state.merge().unwrap();
         assert!(state.used() < before / 2);
         state.reopen().check(keys);
+    }
+
+    #[test]
+    fn merged_files_are_deleted_by_the_next_merge_and_not_by_their_last_reader_or_a_write() {
+        let mut state = State::new();
+        state.leave(200 * MIB);
+        (0..4).for_each(|_| state.write(0..100, Some(500)));
+        let reader = state.tables.pairs();
+        state.merge().unwrap();
+        let before = state.used();
+        drop(reader);
+        state.write(0..1, None);
+        assert!(state.used() > before);
+        state.merge().unwrap();
+        assert!(state.used() < before);
+        state.check(100);
     }
 
     /// Some steps find no space, so that what they leave meets later changes.

@@ -13,6 +13,7 @@ use std::{io, str};
 use imbl::OrdMap;
 use lsm_tree::Slice;
 
+use crate::disk::files::Folder;
 use crate::disk::tree::Tree;
 use crate::leases::Leases;
 use crate::machine::TooLarge;
@@ -58,6 +59,11 @@ pub(super) trait Store: Any + Send + Sync {
     /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`Pairs`] that are kept.
     fn merge(&self, _move_readers: &dyn Fn()) -> io::Result<bool> {
         Ok(false)
+    }
+
+    /// The folder, if it is on a real disk.
+    fn folder(&self) -> Option<Arc<Folder>> {
+        None
     }
 
     /// Ends merges, before the files are closed.

@@ -29,7 +29,7 @@ use crate::tokens::invalid;
 const CACHE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Values from this size on are in files of their own, in bytes. So they are not written again whenever keys are merged.
-const LARGE_VALUE_BYTES: u32 = 1024;
+pub(super) const LARGE_VALUE_BYTES: u32 = 1024;
 
 /// Number of overlapping files at which further ones wait for a merge.
 const OVERLAPPING_MANY: usize = 24;
@@ -112,8 +112,12 @@ impl Store for Tree {
 
     fn fill(&self, read: &mut dyn FnMut(Put<'_>) -> io::Result<u64>) -> io::Result<()> {
         let mut adding = self.files.adding();
+        let mut syncs = self.files.syncs();
         let mut filling = guard(|| self.files.tree.ingestion())?;
-        let size = read(&mut |name, value| guard(|| filling.write(name, value)))?;
+        let size = read(&mut |name, value| {
+            syncs.count(&name, &value);
+            guard(|| filling.write(name, value))
+        })?;
         guard(|| filling.finish())?;
         self.files.folder.sync_large_values()?;
         *adding = size;
@@ -126,6 +130,10 @@ impl Store for Tree {
 
     fn merge(&self, move_readers: &dyn Fn()) -> io::Result<bool> {
         self.merges.merger(&self.files, move_readers).merge()
+    }
+
+    fn folder(&self) -> Option<Arc<Folder>> {
+        Some(self.files.folder.clone())
     }
 
     fn stop_merging(&self) {
