@@ -30,7 +30,7 @@ use crate::network::{read_message, write_message};
 use crate::peer::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::pipe::{self, Opening};
 use crate::service::{CallHandler, Caller, PeerService};
-use crate::shortcut;
+use crate::shortcut_listener;
 use crate::snapshot::SnapshotFiles;
 use crate::snapshot_receive::Inbox;
 use crate::transport::Transport;
@@ -128,7 +128,8 @@ async fn accept_all<C: RaftTypeConfig, P: PeerService<C>>(
                         // Fails only if the listener is shutting down.
                         Some((new, Follows::Http2)) => drop(admitted.send(new).await),
                         Some((new, Follows::Frames)) => {
-                            shortcut::serve(&transport.inner, &*raft, &new.session, new.connection).await;
+                            shortcut_listener::serve(&transport.inner, &*raft, &new.session, new.connection)
+                                .await;
                         }
                         None => {}
                     }

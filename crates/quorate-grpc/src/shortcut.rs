@@ -9,8 +9,6 @@
 //!
 //! A shortcut carries no errors: the listener closes it. The next stream begins on HTTP/2, and learns the reason there.
 
-mod listener;
-
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +24,6 @@ use quorate::network::Progress;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-pub(crate) use self::listener::serve;
 use crate::admission::{Purpose, Session};
 use crate::append::Window;
 use crate::error::TransportError;
@@ -245,7 +242,12 @@ impl Open {
 }
 
 /// Ready when nothing has moved for the time `limit`. The timer is set again only when it ends, and not for each message.
-fn poll_idle(cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>, moved: Instant, limit: Duration) -> Poll<()> {
+pub(crate) fn poll_idle(
+    cx: &mut Context<'_>,
+    mut timer: Pin<&mut Sleep>,
+    moved: Instant,
+    limit: Duration,
+) -> Poll<()> {
     loop {
         ready!(timer.as_mut().poll(cx));
         match limit.checked_sub(moved.elapsed()).filter(|left| !left.is_zero()) {

@@ -350,8 +350,7 @@ impl From<Failure> for HandshakeFailure {
 
 /// Reads the frames of a shortcut from these bytes. Returns its messages, and why no more follow.
 pub fn read_frames(bytes: &[u8], size_max: usize) -> (Vec<Bytes>, TransportError) {
-    let connection =
-        Connection::unsecured(tokio::io::join(io::Cursor::new(bytes.to_vec()), tokio::io::sink()));
+    let connection = Connection::unsecured(io::Cursor::new(bytes.to_vec()));
     let (mut frames, mut messages) = (Frames::new(Guarded::new(connection, || {}), size_max), Vec::new());
     loop {
         match frames.poll_next(&mut Context::from_waker(Waker::noop())) {

@@ -13,7 +13,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::show::quoted;
 use quorate_node::tls::ServerTls;
-use quorate_node::{AlarmKind, JoinError, Node, StartError, StopReason};
+use quorate_node::{AlarmKind, Builder, JoinError, Node, StartError, StopReason};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -157,14 +157,7 @@ async fn serve(
         () = &mut end => return Ok(None),
     };
     let server = serve_clients(application, listener, local, https.clone());
-    let proposals_bytes = Buffer::Proposals.bytes(PROPOSALS_BYTES_MAX);
-    let mut builder = settings.builder(&client_addr).in_flight_max(PROPOSALS_MAX, proposals_bytes);
-    if let Some(tls) = https {
-        builder = builder.client_tls(tls);
-    }
-    if thread.is_some() && !application.is_short() {
-        builder = builder.state_may_block();
-    }
+    let builder = builder(settings, &client_addr, https, thread.is_some() && !application.is_short());
     // In a task of its own, so that a disk that hangs does not keep the process from ending.
     let starting = spawn(thread, application.start(builder, state));
     let hosted = tokio::select! {
@@ -207,6 +200,15 @@ async fn serve(
         warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
     }
     outcome
+}
+
+fn builder(settings: &Settings, client_addr: &str, https: Option<ServerTls>, may_block: bool) -> Builder {
+    let proposals_bytes = Buffer::Proposals.bytes(PROPOSALS_BYTES_MAX);
+    let mut builder = settings.builder(client_addr).in_flight_max(PROPOSALS_MAX, proposals_bytes);
+    if let Some(tls) = https {
+        builder = builder.client_tls(tls);
+    }
+    if may_block { builder.state_may_block() } else { builder }
 }
 
 /// Spawns a task of the node, on its thread if it has one.

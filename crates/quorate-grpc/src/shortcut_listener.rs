@@ -10,7 +10,6 @@ use prost::Message as _;
 use quorate::RaftTypeConfig;
 use tokio::time::sleep;
 
-use super::poll_idle;
 use crate::admission::{RequestKind, Session};
 use crate::append::{Inbound, Window};
 use crate::error::TransportError;
@@ -19,6 +18,7 @@ use crate::inner::Inner;
 use crate::io::{Guarded, hang_up};
 use crate::network::write_message;
 use crate::service::PeerService;
+use crate::shortcut::poll_idle;
 use crate::wire;
 
 /// Serves a shortcut until its stream ends, or until it is silent for longer than its dialer keeps it.
