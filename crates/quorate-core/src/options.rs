@@ -72,8 +72,6 @@ pub struct Options {
     pub elect: bool,
     /// Send heartbeats every `heartbeat_interval`.
     pub heartbeat: bool,
-    /// Accept proposals although no quorum has confirmed the leader within its lease.
-    pub propose_without_lease: bool,
     /// Campaign at once after a restart, if this node led before.
     pub restore_leader: bool,
     /// Whether a new leader ends a joint configuration that it inherits, by proposing the uniform one.
@@ -86,9 +84,6 @@ pub struct Options {
     /// A leader steps down if writes are waiting and its disk has flushed none for this long. Such a leader can commit
     /// nothing, but its heartbeats would prevent an election. `None` never steps down.
     pub disk_stall_max: Option<Duration>,
-    /// While commits follow each other within this time, peers that the quorum does not need get their entries together, after
-    /// [`pass_commit_on`](crate::Replica::pass_commit_on). With `None`, every peer gets them at once.
-    pub quick_commit_max: Option<Duration>,
     /// Maximum entries in one append request.
     pub payload_entries_max: u64,
     /// Maximum unacknowledged entries in flight to one peer.
@@ -122,13 +117,11 @@ impl Default for Options {
             pre_vote: false,
             elect: true,
             heartbeat: true,
-            propose_without_lease: false,
             restore_leader: true,
             finish_joint: true,
             allow_log_reversion: false,
             removed_leader_step_down: Some(Duration::from_millis(150)),
             disk_stall_max: None,
-            quick_commit_max: None,
             payload_entries_max: 300,
             inflight_entries_max: 16_384,
             inflight_bytes_max: 16 << 20,

@@ -14,7 +14,7 @@ use crate::vote::RaftVote;
 const APPEND_ENTRIES_MAX: u64 = 4096;
 
 /// Maximum time between commits that counts as quick: a fraction of the millisecond for which a peer is then deferred.
-const QUICK_COMMIT_MAX: Duration = Duration::from_micros(200);
+pub(crate) const QUICK_COMMIT_MAX: Duration = Duration::from_micros(200);
 
 /// The stored state from which the replica starts.
 pub(crate) fn stored_of<C: RaftTypeConfig>(state: &RaftState<C>) -> Stored<C::LeaderId> {
@@ -50,7 +50,6 @@ pub(crate) fn options_of(config: &Config) -> Options {
         },
         // A leader with a hanging disk still sends heartbeats. Without this limit, no other node could become leader.
         disk_stall_max: Some(millis(config.election_timeout_max).saturating_mul(2)),
-        quick_commit_max: Some(QUICK_COMMIT_MAX),
         payload_entries_max: config.max_payload_entries,
         write_entries_max: config.max_append_entries.unwrap_or(APPEND_ENTRIES_MAX),
         proposals_together_max: config.api_batch_capacity,

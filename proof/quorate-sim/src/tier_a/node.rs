@@ -95,6 +95,13 @@ pub struct Node<L: Ids> {
     pub handed_over: Option<(Time, u32)>,
 }
 
+/// A new replica. For every other one, all commits count as quick, so that it defers peers as a leader.
+fn replica<L: Ids>(id: u64, options: Options, stored: Stored<L>, now: Time, dice: u64) -> Replica<L> {
+    let mut replica = Replica::new(id, options, stored, now, dice);
+    replica.set_quick_commit_max((dice % 2 == 1).then_some(std::time::Duration::MAX));
+    replica
+}
+
 impl<L: Ids> Node<L> {
     pub fn new(id: u64, options: Options, clock: Clock, now_us: u64, dice: u64) -> Self {
         Self {
@@ -105,7 +112,7 @@ impl<L: Ids> Node<L> {
             disk_hangs_until: 0,
             paused_until: 0,
             starved_until: 0,
-            replica: Replica::new(id, options, Stored::default(), clock.at(now_us), dice),
+            replica: replica(id, options, Stored::default(), clock.at(now_us), dice),
             standing: Standing::default(),
             clock,
             view: Disk::empty(),
@@ -199,7 +206,7 @@ impl<L: Ids> Node<L> {
         };
         self.config_moved = true;
         self.seen_committed = self.sm.next();
-        self.replica = Replica::new(self.id, options, stored, self.clock.at(now_us), dice);
+        self.replica = replica(self.id, options, stored, self.clock.at(now_us), dice);
     }
 
     /// The last two memberships. There are never more: a leader proposes one only after the previous one is committed.
