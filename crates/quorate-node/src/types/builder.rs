@@ -151,7 +151,7 @@ impl Builder {
     /// Keeps the state machine from blocking the runtime's threads, so that it delays no heartbeat, however long it takes. This costs
     /// two changes of threads for each batch of commands. A state on disk always applies its commands in this way.
     ///
-    /// [`freeze`](crate::StateMachine::freeze) and [`next_wake`](crate::StateMachine::next_wake) are covered only on a multi-threaded
+    /// The copy for a snapshot and [`next_wake`](crate::StateMachine::next_wake) are covered only on a multi-threaded
     /// runtime. Readers of a state in memory still block their thread while a command runs, so keep them on another runtime
     /// than the one that starts the node.
     pub fn state_may_block(mut self) -> Self {
