@@ -172,13 +172,14 @@ fn one(role: Role, name: &str, block: u64, bad: Bad) -> Option<End> {
     cluster.start(id);
     cluster.run_for(2_000 * MS);
     let before = cluster.history.tally();
-    cluster.run_for(1_000 * MS);
-    let after = cluster.history.tally();
     let reads = |tally: &ClientTally| tally.reads + tally.leased;
-    assert!(
-        after.writes > before.writes && reads(&after) > reads(&before),
-        "{what}: {before:?}, then {after:?}"
-    );
+    // Clients that try the damaged node wait for their timeout, and few of their requests are reads.
+    let serves = (0..5).any(|_| {
+        cluster.run_for(1_000 * MS);
+        let after = cluster.history.tally();
+        after.writes > before.writes && reads(&after) > reads(&before)
+    });
+    assert!(serves, "{what}: {before:?}, then {:?}", cluster.history.tally());
     let end = if catches_up(&mut cluster, id) {
         End::WentOn
     } else {

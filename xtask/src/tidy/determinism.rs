@@ -435,14 +435,19 @@ mod tests {
         let disk = ("crates/quorate-log/src/disk.rs", "use std::fs;");
         let export = ("crates/quorate-log/src/export.rs", "use std::fs;");
         let golden = ("crates/quorate-log/src/golden.rs", "use std::fs;");
+        let reclaim = ("crates/quorate-log/src/reclaim.rs", "use std::fs;");
         let writer = "crates/quorate-log/src/writer.rs";
         let threads = "use std::thread::{Builder, JoinHandle};";
         assert!(
-            findings("exception-in-use", &[manifest, disk, export, golden, (writer, threads)]).is_empty()
+            findings("exception-in-use", &[manifest, disk, export, golden, reclaim, (writer, threads)])
+                .is_empty()
         );
         assert!(findings("exception-in-use", &[disk]).is_empty(), "only crates that exist are checked");
         assert_eq!(
-            findings("exception-in-use", &[manifest, export, golden, (writer, "use std::thread::Builder;")]),
+            findings(
+                "exception-in-use",
+                &[manifest, export, golden, reclaim, (writer, "use std::thread::Builder;")]
+            ),
             [
                 "crates/quorate-log/src/disk.rs:1: unused exception in `determinism.rs`: no such file",
                 "crates/quorate-log/src/writer.rs:1: unused exception in `determinism.rs`: `std::thread::JoinHandle`",
