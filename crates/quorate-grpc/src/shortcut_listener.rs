@@ -39,7 +39,7 @@ pub(crate) async fn serve<C: RaftTypeConfig, P: PeerService<C>>(
         move |cx| {
             let request = ready!(poll_request(cx, &mut lock(&frames)));
             if matches!(request, Err(TransportError::Lost { .. })) {
-                // Nobody waits for the responses any more.
+                // The dialer is gone, so the responses are not needed.
                 gate.close();
                 return Poll::Ready(None);
             }

@@ -41,7 +41,7 @@ pub(super) struct Places {
     pub(super) groups: u32,
 }
 
-/// What stands for a key.
+/// The group of a key, and its hash there. They are kept instead of the key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
     pub(super) group: u32,
