@@ -46,9 +46,12 @@ mod error;
 #[cfg(test)]
 mod golden_tests;
 mod group;
+mod hosts;
 mod links;
 mod machine;
+mod placements;
 mod prometheus;
+mod ready;
 mod replica;
 mod restore;
 mod shared;
@@ -72,6 +75,7 @@ use self::entry::{LeaderId, LogId, Seat};
 pub use self::error::GroupError;
 pub use self::group::Group;
 use self::machine::{Machine, NewState};
+use self::placements::CatalogPlacements;
 #[doc(hidden)]
 pub use self::restore::{Origin, SavedGroups};
 pub use self::restore::{Restored, recover};
@@ -148,13 +152,17 @@ impl<S: StateMachine> Fleet<S> {
         });
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
-        let node = builder.clone().start(machine).await?.untyped();
+        let node = Builder { has_groups: true, ..builder.clone() }.start(machine).await?.untyped();
+        let (started, starting) = quorate::watch::channel(None);
+        let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
+        node.engine().members().set_placements(Box::new(placements));
         node.engine().backups().leave_to_fleet();
         match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
             Ok(client) => {
                 let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
                 fleet.untyped().answer_members();
                 fleet.untyped().watch_illness();
+                fleet.untyped().watch_start(started);
                 Ok(fleet)
             }
             Err(error) => {
@@ -164,7 +172,7 @@ impl<S: StateMachine> Fleet<S> {
         }
     }
 
-    /// The node: its members, status and alarms. Move the groups away before you [remove](Node::remove) a node.
+    /// The node: its members, status and alarms. [`Node::remove`] and [`Node::replace`] move the replicas of a node first.
     ///
     /// Its own state is only the catalog, so it refuses backups. Use [`backup`](Self::backup).
     pub fn node(&self) -> &Node<()> {

@@ -14,6 +14,7 @@ pub(crate) mod joining;
 pub(crate) mod leadership;
 pub(crate) mod members;
 pub(crate) mod messages;
+pub(crate) mod placements;
 pub(crate) mod proposals;
 pub(crate) mod questions;
 pub(crate) mod reads;
@@ -156,6 +157,7 @@ impl Group {
             fitness.clone(),
             hand_over.clone(),
             reads.clone(),
+            options.has_groups,
         ));
         let joining =
             Joining::new(me(), leader(), others(), members.clone(), strangers.clone(), dir.clone(), given());

@@ -304,6 +304,8 @@ impl<S: StateMachine> Node<S> {
     /// Waits until this node does its part: it has caught up with a leader, and none of its disks hangs. For readiness
     /// checks, also of [log-only](Builder::log_only) nodes. Cancellation safe.
     ///
+    /// The node of a [fleet](crate::fleet) is ready only after each replica that it had at its start has loaded and caught up.
+    ///
     /// # Errors
     ///
     /// [`NotReady`], at the latest after `within`.
@@ -560,16 +562,32 @@ impl<S: StateMachine> Node<S> {
     /// Removes a voter or a learner permanently: its id can never be reused. Works on any node; the leader decides. A
     /// leader can remove itself: it hands leadership over first. Idempotent.
     ///
+    /// In a [fleet](crate::fleet), the node's replicas first move to other members, and this waits for as long as the moves make progress.
+    ///
     /// # Errors
     ///
     /// [`MembershipError::EmptyVoters`], [`WouldLoseQuorum`](MembershipError::WouldLoseQuorum),
-    /// [`UnknownNode`](MembershipError::UnknownNode), [`ChangeInProgress`](MembershipError::ChangeInProgress).
+    /// [`UnknownNode`](MembershipError::UnknownNode), [`ChangeInProgress`](MembershipError::ChangeInProgress),
+    /// [`HasReplicas`](MembershipError::HasReplicas).
     pub async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.engine.change(Change::Remove { id }, self.request_timeout()).await
+        self.engine.change_when_drained(Change::Remove { id }, self.timeout).await
+    }
+
+    /// Like [`remove`](Self::remove), but the groups of a fleet lose their replicas on that node. **They may lose their quorum, or their
+    /// only copy.** Use it for a node whose data is lost, and then [replace](Self::replace) that node, or
+    /// [recover](crate::fleet::Fleet::recover) the groups.
+    ///
+    /// # Errors
+    ///
+    /// As for [`remove`](Self::remove): the cluster itself must keep its quorum.
+    pub async fn force_remove(&self, id: NodeId) -> Result<(), MembershipError> {
+        self.engine.force_remove(id, self.request_timeout()).await
     }
 
     /// Replaces member `old`, dead or alive, with member `new`: waits until `new` has caught up, and swaps the two in
     /// one change. Works on any node. Fails if `new` makes no progress for the builder's `request_timeout`. Idempotent.
+    ///
+    /// In a [fleet](crate::fleet), the replicas of `old` first move to `new`.
     ///
     /// # Errors
     ///
@@ -603,7 +621,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// Those of [`promote`](Self::promote) and [`remove`](Self::remove).
     pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
-        self.engine.change(Change::SetVoters { voters }, self.request_timeout()).await
+        self.engine.change_when_drained(Change::SetVoters { voters }, self.timeout).await
     }
 
     /// The attributes of each member, as known to this node. Members with default attributes are missing.

@@ -29,7 +29,7 @@ const HOUSES: &[House] = &[
     House {
         src: "crates/quorate-node/src/group/",
         floors: &[
-            &["replica", "messages", "wire", "roster"],
+            &["replica", "messages", "wire", "roster", "placements"],
             &["leadership", "strangers", "space", "clocks", "calendars", "history"],
             &["fitness", "reads", "held", "questions", "time"],
             &["hand_over", "proposals", "backups"],

@@ -128,6 +128,10 @@ pub struct FleetStatus {
     pub replicas: usize,
     /// Groups that this node leads.
     pub leading: usize,
+    /// Those of them whose quorum does not respond.
+    pub leading_without_quorum: usize,
+    /// Those of them that have a quorum, and a replica that is missing, does not respond, or has no space.
+    pub under_replicated: usize,
     /// Replicas that have not heard of a leader within an election timeout, or lead without a quorum.
     pub without_leader: usize,
     /// Replicas of groups that are being moved.
@@ -214,12 +218,22 @@ pub enum Illness {
         /// Why, such as the panic of its state machine.
         cause: String,
     },
+    /// The stored data of the replica is damaged or lost. The node replaces it by a new replica, if the other voters are a quorum.
+    Damaged {
+        /// What cannot be read.
+        cause: String,
+    },
     /// The group is placed on this node, which never got its first state, or has lost it.
     NoReplica,
     /// No leader was heard within an election timeout.
     NoLeader,
     /// The group exceeds [its quota](Limits::group_bytes).
     OverQuota,
+    /// A disk has no space for the entries or the snapshot of this group.
+    NoSpace {
+        /// The node with that disk.
+        node: NodeId,
+    },
     /// The state machine has applied nothing for an election timeout, or is far behind.
     ApplyLags {
         /// Committed entries that are not applied.
@@ -237,6 +251,16 @@ impl fmt::Display for Illness {
         match self {
             Self::Failed { cause } => {
                 write!(f, "the replica has stopped: {cause}; restart the node, or move the group away")
+            }
+            Self::Damaged { cause } => write!(
+                f,
+                "the replica is damaged: {cause}; it is rebuilt from the other voters. If these are no quorum, recover the group"
+            ),
+            Self::NoSpace { node } => {
+                write!(
+                    f,
+                    "the disk of node {node} has no space for it; make space, delete data, or move the group"
+                )
             }
             Self::NoReplica => f.write_str("the node has no state of it; move the group away, or restore it"),
             Self::NoLeader => f.write_str("no leader; check that a majority of its voters is up"),

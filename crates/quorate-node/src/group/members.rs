@@ -1,10 +1,12 @@
 //! Changes of the members, their attributes and their quorum rule. This is the caller's side.
 
+mod drain;
 mod leader;
 mod plan;
 mod rule;
 
-use std::sync::{Arc, Mutex};
+use std::cmp::Reverse;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -14,6 +16,7 @@ use crate::group::fitness::Fitness;
 use crate::group::hand_over::HandOver;
 use crate::group::leadership::{Asked, Attempts, Leadership};
 use crate::group::messages::{Changed, Peers};
+use crate::group::placements::Placements;
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
 use crate::types::change::Change;
@@ -42,6 +45,9 @@ pub(crate) struct Changes {
     turn: tokio::sync::Mutex<()>,
     /// On a leader: why the voters do not have the quorum rule that the settings ask for.
     rule_refusal: Mutex<Option<MembershipError>>,
+    /// Whether this node belongs to a fleet. Its placements are set a moment after the start.
+    has_groups: bool,
+    placements: OnceLock<Box<dyn Placements>>,
 }
 
 impl Changes {
@@ -52,6 +58,7 @@ impl Changes {
         fitness: Arc<Fitness>,
         hand_over: Arc<HandOver>,
         reads: Arc<Reads>,
+        has_groups: bool,
     ) -> Self {
         Self {
             replica,
@@ -62,7 +69,18 @@ impl Changes {
             reads,
             turn: tokio::sync::Mutex::default(),
             rule_refusal: Mutex::default(),
+            has_groups,
+            placements: OnceLock::new(),
         }
+    }
+
+    /// The groups of this node's fleet, if it belongs to one.
+    pub(crate) fn placements(&self) -> Option<&dyn Placements> {
+        self.placements.get().map(Box::as_ref)
+    }
+
+    pub(crate) fn set_placements(&self, placements: Box<dyn Placements>) {
+        self.placements.get_or_init(|| placements);
     }
 
     /// Waits until this node makes no change as the leader. It begins none until the result is dropped.
@@ -88,6 +106,38 @@ impl Changes {
             self.peers.change((id, &member), change.clone(), within).await
         };
         after(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
+    }
+
+    /// Lets the leader make a change once the replicas of a fleet have left the members that it removes. Fails if no group finishes its
+    /// move for a request timeout.
+    pub(crate) async fn change_when_drained(&self, change: Change, within: Duration) -> Changed {
+        let (started, timeout) = (Instant::now(), self.replica.timeouts().request);
+        let (mut left, mut progressed) = (None, started);
+        loop {
+            let changed =
+                self.change(change.clone(), within.saturating_sub(started.elapsed()).min(timeout)).await;
+            let Err(MembershipError::HasReplicas { id, count, is_moving: true, .. }) = changed else {
+                return changed;
+            };
+            if left.is_none_or(|left| (id, Reverse(count)) > left) {
+                (left, progressed) = (Some((id, Reverse(count))), Instant::now());
+            }
+            if progressed.elapsed() >= timeout
+                || within.saturating_sub(started.elapsed()) <= READY_ATTEMPT_MIN
+            {
+                return changed;
+            }
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Removes a member, and leaves the groups of a fleet without its replicas.
+    pub(crate) async fn force_remove(&self, id: NodeId, within: Duration) -> Changed {
+        // A leader of an earlier version cannot read the forced removal. It ignores the groups in the ordinary one.
+        match self.change(Change::ForceRemove { id }, within).await {
+            Err(MembershipError::OutcomeUnknown(_)) => self.change(Change::Remove { id }, within).await,
+            changed => changed,
+        }
     }
 
     /// Lets the leader hand over to a voter.
@@ -149,8 +199,7 @@ impl Changes {
         loop {
             let remaining = within.saturating_sub(started.elapsed());
             let in_time = progressed.elapsed() < patience && remaining > READY_ATTEMPT_MIN;
-            let attempt = remaining.min(self.replica.timeouts().request);
-            match self.change(change.clone(), attempt).await {
+            match self.change_when_drained(change.clone(), remaining).await {
                 Err(MembershipError::LearnerNotReady { lag, .. }) if in_time => {
                     if lag.is_some_and(|lag| least_lag.is_none_or(|least| lag < least)) {
                         (least_lag, progressed) = (lag, Instant::now());

@@ -49,6 +49,8 @@ pub struct Builder {
     pub(crate) skipped: Vec<EntryId>,
     pub(crate) insecure_peers: bool,
     pub(crate) state_may_block: bool,
+    /// Whether the state is the catalog of a fleet.
+    pub(crate) has_groups: bool,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
     #[cfg(feature = "tls")]
@@ -107,6 +109,7 @@ impl Builder {
             skipped: Vec::new(),
             insecure_peers: false,
             state_may_block: false,
+            has_groups: false,
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]

@@ -12,13 +12,29 @@ use crate::types::member::{Member, NodeId};
 /// What an operator or a joining node requests. Add new variants at the end: the position is the number on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {
-    AddLearner { id: NodeId, member: Member },
-    Promote { id: NodeId },
-    Remove { id: NodeId },
-    Swap { old: NodeId, new: NodeId },
-    SetVoters { voters: BTreeSet<NodeId> },
+    AddLearner {
+        id: NodeId,
+        member: Member,
+    },
+    Promote {
+        id: NodeId,
+    },
+    Remove {
+        id: NodeId,
+    },
+    Swap {
+        old: NodeId,
+        new: NodeId,
+    },
+    SetVoters {
+        voters: BTreeSet<NodeId>,
+    },
     SetAttributes(NodeId, AttributesChange),
     SetRule(QuorumRule),
+    /// Removes a member of a fleet although it holds replicas.
+    ForceRemove {
+        id: NodeId,
+    },
 }
 
 impl Change {
@@ -29,7 +45,11 @@ impl Change {
                 .and_then(|()| check_client_address(&member.client_addr)),
             Self::SetAttributes(_, attributes) => attributes.check(),
             Self::SetRule(rule) => rule.check(),
-            Self::Promote { .. } | Self::Remove { .. } | Self::Swap { .. } | Self::SetVoters { .. } => Ok(()),
+            Self::Promote { .. }
+            | Self::Remove { .. }
+            | Self::ForceRemove { .. }
+            | Self::Swap { .. }
+            | Self::SetVoters { .. } => Ok(()),
         };
         checked.map_err(|error| MembershipError::Invalid { cause: error.to_string() })
     }

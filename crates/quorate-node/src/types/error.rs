@@ -539,6 +539,46 @@ pub enum MembershipError {
         /// What does not fit.
         cause: String,
     },
+    /// The node of a [fleet](crate::fleet) holds replicas, so it stays a member.
+    #[error("refused: node {id} holds replicas of {}; {}", Groups(*count, groups), advice_for_replicas(*is_moving))]
+    HasReplicas {
+        /// The node.
+        id: NodeId,
+        /// Number of groups that keep it from leaving.
+        count: u64,
+        /// Up to 20 of them.
+        groups: Vec<u64>,
+        /// Whether they are moving away, and go on doing so. If not, no other member can take them, and nothing was changed.
+        is_moving: bool,
+    },
+}
+
+/// Maximum groups that an error names.
+pub(crate) const GROUPS_NAMED_MAX: usize = 20;
+
+/// Formats a number of groups, and the first of them.
+pub(crate) struct Groups<'a>(pub(crate) u64, pub(crate) &'a [u64]);
+
+impl fmt::Display for Groups<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(count, named) = *self;
+        let ids = named.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+        match count {
+            1 => write!(f, "group {ids}"),
+            _ if count > named.len() as u64 => write!(f, "{count} groups ({ids}, ...)"),
+            _ => write!(f, "{count} groups ({ids})"),
+        }
+    }
+}
+
+fn advice_for_replicas(is_moving: bool) -> &'static str {
+    if is_moving {
+        "the moves to other members go on, so repeat this to wait for them. A group without a quorum cannot move: start its voters, \
+         or remove the node by force (member remove --force) and recover the group (group recover)"
+    } else {
+        "no other member that responds can take them. Replace the node (member replace), or give the groups fewer voters (group \
+         move). If the node and its data are lost, remove it by force (member remove --force)"
+    }
 }
 
 /// Formats an optional log index.

@@ -12,7 +12,12 @@ use crate::types::member::NodeId;
 impl Replica {
     /// Adds this replica to the counts, and returns what is wrong with it.
     pub(in crate::fleet) fn count(&self, shared: &mut Shared, status: &mut FleetStatus) -> Option<Illness> {
-        status.leading += usize::from(self.core.leading().is_some());
+        if self.leads() {
+            let has_quorum = self.core.lease_is_valid(shared.now);
+            status.leading += 1;
+            status.leading_without_quorum += usize::from(!has_quorum);
+            status.under_replicated += usize::from(has_quorum && self.member_away(shared.now).is_some());
+        }
         status.without_leader += usize::from(self.leader(shared.now).is_none());
         status.moving += usize::from(self.is_moving());
         status.resting += usize::from(self.is_resting(shared));
@@ -63,9 +68,13 @@ impl Replica {
         {
             Some(Illness::ApplyLags { entries })
         } else {
-            let mut peers = self.core.leading()?.peers();
-            let away = peers.find(|(_, progress)| !self.is_recent(now, progress.acked_time()));
-            away.map(|(seat, _)| Illness::MemberAway { node: seat.node })
+            self.member_away(now).map(|node| Illness::MemberAway { node })
         }
+    }
+
+    /// On a leader: a member that does not respond.
+    fn member_away(&self, now: Time) -> Option<NodeId> {
+        let mut peers = self.core.leading()?.peers();
+        peers.find(|(_, progress)| !self.is_recent(now, progress.acked_time())).map(|(seat, _)| seat.node)
     }
 }

@@ -24,7 +24,7 @@ use crate::types::status::Members;
 /// The step for a change, if it needs one, or why it is refused.
 type Planned = Result<Option<Step>, MembershipError>;
 /// Why the library did not write an entry.
-type Refused = RaftError<NodeConfig, ClientWriteError<NodeConfig>>;
+pub(super) type Refused = RaftError<NodeConfig, ClientWriteError<NodeConfig>>;
 
 impl Changes {
     /// The members, if this node leads. A leader that has lost its voters must not present their last known state as current.
@@ -44,10 +44,12 @@ impl Changes {
         let Ok(planned) = timeout_at(deadline, self.plan(&change, deadline)).await else {
             return Err(self.leadership.elsewhere(UNCONFIRMED));
         };
-        let step = match planned? {
-            Ok(Some(step)) => step,
-            done => return Ok(done.map(drop)),
+        let (view, step) = match planned? {
+            (view, Ok(step)) => (view, step),
+            (_, Err(error)) => return Ok(Err(error)),
         };
+        let drained = self.moved(deadline, self.drain(&view, &change, step.as_ref())).await?;
+        let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
         if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
             return Err(self.leadership.elsewhere("it hands leadership over before it is removed"));
         }
@@ -64,8 +66,21 @@ impl Changes {
         timeout_at(deadline, taken).await.unwrap_or_else(timed_out)
     }
 
+    /// Waits for work that moves the replicas of a fleet. It can be repeated, so the caller tries again after a failure.
+    async fn moved<T>(
+        &self,
+        deadline: Instant,
+        work: impl Future<Output = Result<T, Refused>>,
+    ) -> Result<T, Elsewhere> {
+        if self.has_groups && self.placements().is_none() {
+            return Err(self.leadership.elsewhere("it is starting its groups"));
+        }
+        let done = timeout_at(deadline, work).await.ok().and_then(Result::ok);
+        done.ok_or_else(|| self.leadership.elsewhere("the moves of the node's replicas are not stored yet"))
+    }
+
     /// Plans a change. A leader that was just elected refuses it only once it has heard from all members, or could have.
-    async fn plan(&self, change: &Change, deadline: Instant) -> Result<Planned, Elsewhere> {
+    async fn plan(&self, change: &Change, deadline: Instant) -> Result<(View, Planned), Elsewhere> {
         let pause = self.replica.timeouts().heartbeat;
         loop {
             let view = self.current_view(deadline.saturating_duration_since(Instant::now())).await?;
@@ -73,8 +88,11 @@ impl Changes {
             let knows_all = view.nodes.keys().all(|id| view.lag.contains_key(id));
             let is_late = self.leadership.led() >= self.replica.timeouts().election_max
                 || Instant::now() + pause * 2 >= deadline;
-            if planned.is_ok() || knows_all || is_late {
-                return Ok(planned);
+            // In a fleet, the members that respond also decide where replicas can go.
+            let needs_all =
+                planned.is_err() || self.has_groups && !matches!(change, Change::AddLearner { .. });
+            if !needs_all || knows_all || is_late {
+                return Ok((view, planned));
             }
             sleep(pause).await;
         }
@@ -287,7 +305,12 @@ impl Changes {
         let Some(cluster_id) = self.replica.cluster_id() else {
             return Ok(Err(MembershipError::Uninitialized));
         };
+        let deadline = Instant::now() + within.min(self.replica.timeouts().request);
         let added = self.change_here(Change::AddLearner { id, member }, within).await?;
+        if added.is_ok() && self.has_groups {
+            let view = self.view(&self.replica.metrics());
+            self.moved(deadline, self.inherit(&view, id, BTreeSet::new())).await?;
+        }
         Ok(added.map(|()| cluster_id))
     }
 }

@@ -92,7 +92,7 @@ impl View {
                 voters.insert(*id);
                 self.set_voters(voters)
             }
-            Change::Remove { id } => self.remove(*id),
+            Change::Remove { id } | Change::ForceRemove { id } => self.remove(*id),
             Change::Swap { old, new } => self.swap(*old, *new),
             Change::SetVoters { voters } => self.set_voters(voters.clone()),
             Change::SetAttributes(id, attributes) => self.set_attributes(*id, attributes),
@@ -114,7 +114,7 @@ impl View {
         self.nodes.get(id).is_some_and(is_same)
     }
 
-    fn voters(&self) -> BTreeSet<NodeId> {
+    pub(super) fn voters(&self) -> BTreeSet<NodeId> {
         self.rule.voters()
     }
 
@@ -138,7 +138,7 @@ impl View {
     }
 
     /// Whether a silent voter had the address that another node has now, so that it cannot come back.
-    fn is_displaced(&self, voter: NodeId, by: NodeId) -> bool {
+    pub(super) fn is_displaced(&self, voter: NodeId, by: NodeId) -> bool {
         let address = |id| self.nodes.get(&id).map(|member| &member.peer_addr);
         voter != by && !self.live.contains(&voter) && address(voter) == address(by)
     }
