@@ -77,6 +77,8 @@ use crate::writer::Writer;
 
 /// Segments that entries leave free on the disk: for votes, and for the copies that let a full log shrink again.
 const SEGMENTS_RESERVED: u64 = 3;
+/// The part of a segment that no entry may use, as a divisor.
+const RESERVE_KEPT_DIVISOR: u64 = 4;
 /// Maximum number of committed indexes in one record.
 const COMMITS_MAX: usize = 256;
 
@@ -114,6 +116,8 @@ struct Table {
     /// The groups whose committed index is not staged yet.
     commits: BTreeSet<u64>,
     pinning: BTreeSet<u64>,
+    /// Key, index and place of the last entry that the collector found damaged.
+    damaged: Option<(u64, u64, Place)>,
     /// Number of purges, truncations and removals since the collector looked.
     deletions: usize,
     /// The position of the last write.
@@ -280,6 +284,19 @@ impl<D: Directory> SharedLog<D> {
         })
     }
 
+    /// Replaces the bytes of an entry, if the group has it. This gets rid of a [damaged](Self::damaged) entry, and keeps those after it.
+    pub fn overwrite(&self, key: u64, index: u64, entry: &[u8]) -> Result<Position, LogError> {
+        limit(entry.len(), ENTRY_MAX)?;
+        self.write(|table, state| {
+            let group = table.group(key)?;
+            if group.place(index).is_some() {
+                group.relocate(index, stage(state, key, Change::Copy(index, entry)));
+                table.shrunk(key);
+            }
+            Ok(())
+        })
+    }
+
     /// Deletes the entries of a group from index `from` on.
     pub fn truncate(&self, key: u64, from: u64) -> Result<Position, LogError> {
         self.write(|table, state| {
@@ -408,6 +425,31 @@ impl<D: Directory> SharedLog<D> {
     pub fn has_space(&self) -> bool {
         let state = self.log.shared.lock();
         self.room(&state) > state.queued
+    }
+
+    /// Whether entries of this size fit if they use the space that [`has_space`](Self::has_space) keeps free. Some is still left for
+    /// votes and purges. Use this only for entries that stand before those that free space.
+    pub fn has_reserve_for(&self, bytes: u64) -> bool {
+        let state = self.log.shared.lock();
+        let needed =
+            state.queued.saturating_add(bytes).saturating_add(state.record_max() / RESERVE_KEPT_DIVISOR);
+        self.log.room_max() >= needed
+    }
+
+    /// Whether there is still space for entries after a snapshot of `bytes` bytes has replaced one of `replaced` bytes.
+    pub fn has_space_for_snapshot(&self, bytes: u64, replaced: u64) -> bool {
+        // A snapshot that becomes the largest one also raises the space that is kept free for the next.
+        let raised = bytes.saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed));
+        let (state, grown) = (self.log.shared.lock(), bytes.saturating_sub(replaced));
+        grown == 0 || self.room(&state) > state.queued.saturating_add(grown).saturating_add(raised)
+    }
+
+    /// Key and index of an entry that cannot be copied because it is damaged. No segment from its own on is removed until the entry is
+    /// purged or [overwritten](Self::overwrite).
+    pub fn damaged(&self) -> Option<(u64, u64)> {
+        let table = self.table();
+        let (key, index, place) = table.damaged?;
+        (table.groups.get(&key)?.place(index)? == place).then_some((key, index))
     }
 
     /// Size of the records that hold the entries of a group, in bytes.

@@ -126,14 +126,6 @@ impl Engine {
         Box::pin(self.0.members().change_when_drained(change, within))
     }
 
-    pub(crate) fn force_remove(
-        &self,
-        id: NodeId,
-        within: Duration,
-    ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members().force_remove(id, within))
-    }
-
     pub(crate) fn transfer_leader(
         &self,
         to: NodeId,

@@ -43,6 +43,8 @@ pub(crate) mod decoders;
 mod driver;
 mod entry;
 mod error;
+mod failure;
+mod framed;
 #[cfg(test)]
 mod golden_tests;
 mod group;
@@ -52,6 +54,7 @@ mod machine;
 mod placements;
 mod prometheus;
 mod ready;
+mod repair;
 mod replica;
 mod restore;
 mod shared;
@@ -163,6 +166,7 @@ impl<S: StateMachine> Fleet<S> {
                 fleet.untyped().answer_members();
                 fleet.untyped().watch_illness();
                 fleet.untyped().watch_start(started);
+                fleet.untyped().repair_replicas();
                 Ok(fleet)
             }
             Err(error) => {

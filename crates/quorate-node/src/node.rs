@@ -581,7 +581,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// As for [`remove`](Self::remove): the cluster itself must keep its quorum.
     pub async fn force_remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.engine.force_remove(id, self.request_timeout()).await
+        self.engine.change(Change::ForceRemove { id }, self.request_timeout()).await
     }
 
     /// Replaces member `old`, dead or alive, with member `new`: waits until `new` has caught up, and swaps the two in

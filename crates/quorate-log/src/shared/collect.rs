@@ -273,6 +273,12 @@ impl<D: Directory> Collector<D> {
         let values = match read::entries(&self.log.log.shared, &places) {
             Ok(values) => values,
             Err((at, error)) => {
+                if let Some(&Item { key, index: Some(index), place, .. }) = entries.get(at)
+                    && error.is_damage()
+                {
+                    self.log.table().damaged = Some((key, index, place));
+                    self.log.notify();
+                }
                 self.give_up(entries.get(at).map(|item| item.key), &error);
                 return Ok(0);
             }

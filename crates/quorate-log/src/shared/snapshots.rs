@@ -1,8 +1,9 @@
 //! The snapshots of the groups of a shared log: one file for each key, in the format of all snapshot files.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
@@ -21,14 +22,24 @@ pub struct Snapshots<D: Directory> {
     owner: u128,
     /// Number of saves, which gives each temporary file its own name.
     saves: Arc<AtomicU64>,
-    /// Size of the largest snapshot that was saved or loaded, in bytes.
+    sizes: Arc<Mutex<Sizes>>,
+    /// The largest of these sizes. The log leaves that much space free, so it must fall when that snapshot shrinks or goes.
     largest: Arc<AtomicU64>,
+}
+
+/// The sizes of the snapshots that were saved or loaded and still exist, in bytes.
+#[derive(Debug, Default)]
+struct Sizes {
+    by_key: BTreeMap<u64, u64>,
+    /// Size and key.
+    ordered: BTreeSet<(u64, u64)>,
 }
 
 impl<D: Directory> Snapshots<D> {
     /// Removes unfinished files. The caller holds the lock of the directory.
     pub(super) fn open(directory: D, owner: u128) -> Result<Self, LogError> {
-        let snapshots = Self { directory, owner, saves: Arc::default(), largest: Arc::default() };
+        let snapshots =
+            Self { directory, owner, saves: Arc::default(), sizes: Arc::default(), largest: Arc::default() };
         for name in snapshots.list()? {
             if name.starts_with(PREFIX) && name.ends_with(TEMPORARY) {
                 snapshots.directory.remove(&name).map_err(|error| LogError::io("removing", &name, &error))?;
@@ -48,7 +59,10 @@ impl<D: Directory> Snapshots<D> {
     /// # Errors
     /// [`LogError::NoSpace`], [`LogError::Shortage`] or [`LogError::Io`]. The group then has its old snapshot or the new one.
     pub fn save(&self, key: u64, bytes: &[u8]) -> Result<(), LogError> {
-        self.largest.fetch_max(bytes.len() as u64, Ordering::Relaxed);
+        // A write that cannot succeed would fill the disk for a moment, and the log of all groups with it.
+        if self.directory.free().is_ok_and(|free| free < bytes.len() as u64) {
+            return Err(LogError::NoSpace { directory: self.directory.location() });
+        }
         let (name, meta) = (file_name(key), self.meta(key));
         let head = [encode_header(&meta, bytes.len() as u64, crc32c::crc32c(bytes))?, meta].concat();
         let temporary = format!("{name}.{}{TEMPORARY}", self.saves.fetch_add(1, Ordering::Relaxed));
@@ -59,6 +73,7 @@ impl<D: Directory> Snapshots<D> {
             let _ = self.directory.remove(&temporary);
             return Err(LogError::io_or_full("writing", &name, &self.directory, &error));
         }
+        self.set_size(key, Some(bytes.len() as u64));
         self.sync()
     }
 
@@ -79,7 +94,7 @@ impl<D: Directory> Snapshots<D> {
                 what: "it belongs to another group or node".into(),
             });
         }
-        self.largest.fetch_max(reader.data_len(), Ordering::Relaxed);
+        self.set_size(key, Some(reader.data_len()));
         let mut bytes = Vec::with_capacity(usize::try_from(reader.data_len()).unwrap_or(0));
         reader.read_to_end(&mut bytes).map_err(|error| LogError::io(READING, &name, &error))?;
         Ok(Some(bytes.into()))
@@ -91,6 +106,7 @@ impl<D: Directory> Snapshots<D> {
     /// [`LogError::Io`].
     pub fn remove(&self, key: u64) -> Result<(), LogError> {
         let name = file_name(key);
+        self.set_size(key, None);
         match self.directory.remove(&name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(LogError::io("removing", name, &error)),
@@ -104,6 +120,16 @@ impl<D: Directory> Snapshots<D> {
     /// [`LogError::Shortage`] or [`LogError::Io`].
     pub fn keys(&self) -> Result<Vec<u64>, LogError> {
         Ok(self.list()?.iter().filter_map(|name| key_of(name)).collect())
+    }
+
+    fn set_size(&self, key: u64, size: Option<u64>) {
+        let Sizes { by_key, ordered } = &mut *self.sizes.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(old) = by_key.remove(&key) {
+            ordered.remove(&(old, key));
+        }
+        by_key.extend(size.map(|size| (key, size)));
+        ordered.extend(size.map(|size| (size, key)));
+        self.largest.store(ordered.last().map_or(0, |(size, _)| *size), Ordering::Relaxed);
     }
 
     fn write(&self, name: &str, head: &[u8], bytes: &[u8]) -> io::Result<()> {

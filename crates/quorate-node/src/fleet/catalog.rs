@@ -22,8 +22,11 @@ use crate::types::member::NodeId;
 /// Maximum groups in a cluster. Each node holds the plans of all.
 pub(super) const GROUPS_MAX: usize = 1_000_000;
 
-/// The first line of a snapshot of the catalog.
-const SNAPSHOT_HEAD: &[u8] = b"quorate catalog 1\n";
+/// The newest version of the catalog. Version 2 adds [`Change::Renew`], and is written only after the first one.
+pub(super) const VERSION: u32 = 2;
+
+/// The first line of a snapshot of the catalog, in versions 1 and 2.
+const SNAPSHOT_HEADS: [&[u8]; 2] = [b"quorate catalog 1\n", b"quorate catalog 2\n"];
 
 /// This node's copy of the catalog.
 #[derive(Debug, Default)]
@@ -46,6 +49,9 @@ pub(crate) struct Plans {
     /// The index at which the catalog was restored or recovered. Older seats may have had a replica that is lost.
     pub(super) restored: u64,
     pub(super) groups: BTreeMap<GroupId, Arc<Plan>>,
+    /// Whether all members have confirmed that they read version 2. The head of a snapshot tells it.
+    #[serde(skip)]
+    pub(super) has_renewed: bool,
 }
 
 /// One group in the catalog.
@@ -56,7 +62,8 @@ pub(super) struct Plan {
     /// The log index of its placement.
     pub(super) revision: u64,
     pub(super) placement: Placement,
-    /// The replicas of the placement. During a move, also those that the group may still count on.
+    /// The replicas of the placement. During a move, also those that the group may still count on. If a node has several, the
+    /// last one is that of the placement.
     pub(super) seats: Vec<Seat>,
     pub(super) founders: Members,
     /// Whether the only founder gets its first state from the caller.
@@ -87,6 +94,12 @@ pub(crate) enum Change {
     Remove {
         group: GroupId,
         generation: u64,
+    },
+    /// The replica of this seat is damaged. The group moves to a new seat on the same node.
+    Renew {
+        group: GroupId,
+        node: NodeId,
+        since: u64,
     },
 }
 
@@ -139,7 +152,8 @@ impl Plans {
                 let plan = self.plan_mut(group)?;
                 if plan.revision == revision {
                     plan.is_moving = false;
-                    plan.seats.retain(|seat| plan.placement.nodes().any(|node| node == seat.node));
+                    let placed: Vec<_> = plan.placement.nodes().filter_map(|node| plan.seat(node)).collect();
+                    plan.seats.retain(|seat| placed.contains(seat));
                 }
                 Ok(plan.revision)
             }
@@ -148,6 +162,15 @@ impl Plans {
                     self.groups.remove(&group);
                 }
                 Ok(index)
+            }
+            Change::Renew { group, node, since } => {
+                self.has_renewed = true;
+                let plan = self.plan_mut(group)?;
+                if plan.is_placed(Seat { node, since }) {
+                    plan.seats.push(Seat { node, since: index });
+                    (plan.revision, plan.is_moving) = (index, true);
+                }
+                Ok(plan.revision)
             }
         }
     }
@@ -192,7 +215,12 @@ impl Plan {
     }
 
     pub(super) fn seat(&self, node: NodeId) -> Option<Seat> {
-        self.seats.iter().find(|seat| seat.node == node).copied()
+        self.seats.iter().rfind(|seat| seat.node == node).copied()
+    }
+
+    /// Whether a seat belongs to the placement, and is not one that the group is leaving.
+    pub(super) fn is_placed(&self, seat: Seat) -> bool {
+        self.seat(seat.node) == Some(seat) && self.placement.nodes().any(|node| node == seat.node)
     }
 
     pub(super) fn seats_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Seat> {
@@ -241,7 +269,8 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
         let (Change::Create { group, .. }
         | Change::Place { group, .. }
         | Change::Settle { group, .. }
-        | Change::Remove { group, .. }) = change;
+        | Change::Remove { group, .. }
+        | Change::Renew { group, .. }) = change;
         self.catalog.change(Some(group), |plans| plans.apply(index, change))
     }
 
@@ -263,16 +292,19 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
     }
 
     fn write_snapshot(plans: Plans, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(SNAPSHOT_HEAD)?;
+        let [first, second] = SNAPSHOT_HEADS;
+        out.write_all(if plans.has_renewed { second } else { first })?;
         Ok(serde_json::to_writer(out, &plans)?)
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
-        let json = bytes.strip_prefix(SNAPSHOT_HEAD);
-        let json = json.ok_or_else(|| invalid("it is no catalog of groups, or that of a later version"))?;
-        let read = serde_json::from_slice(json)?;
+        let [first, second] = SNAPSHOT_HEADS.map(|head| bytes.strip_prefix(head));
+        let json = first
+            .or(second)
+            .ok_or_else(|| invalid("it is no catalog of groups, or that of a later version"))?;
+        let read = Plans { has_renewed: second.is_some(), ..serde_json::from_slice(json)? };
         self.catalog.change(None, |plans| *plans = read);
         Ok(Self { catalog: self.catalog.clone(), groups: PhantomData })
     }
@@ -302,6 +334,18 @@ mod tests {
         assert_eq!(seats_after(plans, 14, settle(12)), [(2, 10), (3, 11)]);
         assert_eq!(plans.apply(15, place([2, 3])), Ok(12), "the same placement is no move");
         assert_eq!(seats_after(plans, 16, place([1, 2])), [(2, 10), (3, 11), (1, 16)]);
+    }
+
+    #[test]
+    fn a_damaged_seat_is_renewed_once_and_stays_until_the_group_has_left_it() {
+        let (plans, renew) = (&mut Plans::default(), |since| Change::Renew { group: 7, node: 2, since });
+        let create = Change::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
+        plans.apply(10, create).unwrap();
+        assert_eq!(seats_after(plans, 11, renew(10)), [(1, 10), (2, 10), (2, 11)]);
+        assert_eq!(seats_after(plans, 12, renew(10)), [(1, 10), (2, 10), (2, 11)]);
+        assert_eq!(seats_after(plans, 13, Change::Settle { group: 7, revision: 11 }), [(1, 10), (2, 11)]);
+        plans.apply(14, place([1, 3])).unwrap();
+        assert_eq!(seats_after(plans, 15, renew(11)), [(1, 10), (2, 11), (3, 14)], "it leaves anyway");
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::node::Node;
 use crate::state::command::{Command, Format};
 use crate::types::builder::Limits;
 use crate::types::error::{NotAccepted, ProposeError, ReadError, StopReason};
-use crate::types::member::NodeId;
+use crate::types::member::Uid;
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -157,8 +157,9 @@ impl Client {
     ) -> Result<Bytes, GroupError> {
         self.check(&command)?;
         let admitted = self.admit(group, command.payload.len())?;
-        let start = self.node.engine().replica().identity().incarnation();
-        let (node, number, floor) = (self.setup.node, admitted.number, admitted.floor);
+        let identity = self.node.engine().replica().identity();
+        let (node, start) = (session_of(identity.uid()), identity.incarnation());
+        let (number, floor) = (admitted.number, admitted.floor);
         let room = Vec::with_capacity(admitted.bytes + 32);
         let proposal = extend(room, &Proposal { node, start, number, floor, command }).into();
         let (call, mut plan) = (Call::Propose { proposal, frees_space }, self.plan(group, &patience).await?);
@@ -277,7 +278,7 @@ impl Client {
         call: &Call,
         patience: &mut Patience,
     ) -> Result<Outcome, GroupError> {
-        let mut to = plan.last_leader().or(plan.seat(self.setup.node)).unwrap_or_else(|| after(&plan, 0));
+        let mut to = plan.last_leader().or(plan.seat(self.setup.node)).unwrap_or_else(|| after(&plan, None));
         let (mut may_have_effect, mut was_redirected) = (false, false);
         let error = loop {
             if self.orders.is_closed() {
@@ -311,7 +312,7 @@ impl Client {
                 Some(_) if !has_time => break GroupError::NoLeader { group, waited: patience.waited() },
                 Some(current) => plan = current,
             }
-            to = leader.and_then(|leader| plan.seat(leader)).unwrap_or_else(|| after(&plan, to.node));
+            to = leader.and_then(|leader| plan.seat(leader)).unwrap_or_else(|| after(&plan, Some(to)));
         };
         Err(if may_have_effect { patience.unknown(group) } else { error })
     }
@@ -403,8 +404,17 @@ impl Patience {
     }
 }
 
-/// The seat to try after the one on `node`.
-fn after(plan: &Plan, node: NodeId) -> Seat {
-    let later = plan.seats.iter().skip_while(|seat| seat.node != node).nth(1);
+/// The seat to try after another one.
+fn after(plan: &Plan, tried: Option<Seat>) -> Seat {
+    let later = plan.seats.iter().skip_while(|seat| Some(**seat) != tried).nth(1);
     later.or(plan.seats.first()).copied().unwrap_or_default()
+}
+
+/// The session of a data directory in all groups.
+///
+/// It is not the node's id, because ids are free again after a recovery of the cluster. A group that has survived would take the commands
+/// of a new node 2 for copies of those of the old node 2, and repeat their responses without applying them. The highest bit keeps it
+/// apart from the ids that earlier versions used.
+fn session_of(directory: Uid) -> u64 {
+    (directory.0 ^ (directory.0 >> 64)) as u64 | 1 << 63
 }

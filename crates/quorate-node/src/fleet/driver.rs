@@ -4,11 +4,12 @@
 //! they write leaves together: one frame for each pipe, and one sync for the log. An idle replica is not touched.
 
 mod arrivals;
+mod damage;
 mod seats;
 mod status;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -21,16 +22,19 @@ use quorate_core::Time;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
+use self::seats::Watermark;
 pub(super) use self::seats::{Opened, Seed};
 use super::catalog::Catalog;
 use super::entry::{Key, Seat};
 use super::links::{Arrival, Asked, Links};
-use super::replica::{Reception, Replica};
+use super::machine::EXPIRY_INTERVAL;
+use super::replica::{CAMPAIGNS_MAX, Reception, Replica};
 use super::shared::{Caller, Done, Reader, Setup, Shared, Synced};
 use super::turns::{Gate, Line, Workers};
 use super::types::{FleetStatus, GroupId, GroupStatus, Illness};
 use super::wire::{Ask, Call, Outcome};
 use crate::engine::Engine;
+use crate::state::raft_types::KnownMembers;
 use crate::types::error::StopReason;
 
 /// Maximum orders, results of jobs and turns in a round, each. Beats wait for at most one round.
@@ -54,6 +58,10 @@ pub(super) enum Order {
         reader: Reader,
     },
     Seed(Box<Seed>),
+    /// The seats of the replicas that are damaged or lost. `None` until [`Order::CatalogIsCurrent`], if damage has taken the watermark.
+    Damaged(oneshot::Sender<Option<Vec<(GroupId, Seat)>>>),
+    /// This node's catalog has all changes from before its start.
+    CatalogIsCurrent,
     Status(oneshot::Sender<FleetStatus>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
     /// Whether a replica runs, and has the role that its placement gives it.
@@ -66,16 +74,22 @@ pub(super) struct Driver {
     replicas: BTreeMap<Key, Box<Replica>>,
     /// Seats of this node whose replica has failed, or is missing.
     absent: BTreeMap<Key, Absent>,
-    /// The seat of each group on this node, as of the catalog's last change.
-    seats: BTreeMap<GroupId, Key>,
-    /// The revision of the catalog that replicas were last created or deleted by.
-    watermark: u64,
+    /// The keys of both kinds, by group. A group has a second one while it moves to a new seat on the same node.
+    seats: BTreeSet<(GroupId, Key)>,
+    /// `None` if it was lost to damage.
+    watermark: Option<Watermark>,
+    /// Snapshots without a replica in the log, which may be all that damage has left of one.
+    orphans: Vec<Key>,
+    /// The members by which the hosts of seats were last found.
+    members: Arc<KnownMembers>,
+    has_local_link: bool,
     catalog: Arc<Catalog>,
     receptions: BTreeMap<Key, Reception>,
     shared: Shared,
     /// Entries whose time is not the replica's [`armed`](Replica::armed) one are void.
     deadlines: BinaryHeap<Reverse<(Time, Key)>>,
     next_beat: Time,
+    next_expiry: Time,
     /// Since when writes wait for the disk without any becoming durable.
     disk_waits_since: Option<Time>,
     disk_news: Arc<News>,
@@ -88,6 +102,9 @@ pub(super) struct Driver {
 struct Absent {
     group: GroupId,
     generation: u64,
+    seat: Seat,
+    /// Whether the log has a replica for it.
+    is_stored: bool,
     illness: Illness,
 }
 
@@ -132,22 +149,29 @@ impl Driver {
             unsynced: VecDeque::new(),
             building: Gate::new(setup.limits.snapshots),
             sending: Gate::new(setup.limits.snapshots),
+            campaigning: Gate::new(CAMPAIGNS_MAX),
             counters: Default::default(),
             is_stalled: false,
             is_leaving: false,
             setup,
             engine,
         };
+        let running = opened.replicas.iter().map(|(key, replica)| (replica.group, *key));
+        let seats = running.chain(opened.absent.iter().map(|(key, absent)| (absent.group, *key))).collect();
         Self {
             replicas: opened.replicas,
             absent: opened.absent,
-            seats: BTreeMap::new(),
+            seats,
             watermark: opened.watermark,
+            orphans: opened.orphans,
+            members: Arc::default(),
+            has_local_link: false,
             catalog,
             receptions: BTreeMap::new(),
             shared,
             deadlines: BinaryHeap::new(),
             next_beat: Time::ZERO,
+            next_expiry: Time::ZERO + EXPIRY_INTERVAL,
             disk_waits_since: None,
             disk_news,
             has_log_changed: true,
@@ -166,7 +190,10 @@ impl Driver {
                 life.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
             }
         }
+        let (site, replicas) = (self.shared.setup.site.clone(), std::mem::take(&mut self.replicas));
         let mut workers = self.into_workers();
+        // The runtime's thread may serve other nodes, or the application.
+        let _ = tokio::time::timeout(JOBS_STOP_MAX, site.blocking(move || drop(replicas))).await;
         let _ = tokio::time::timeout(JOBS_STOP_MAX, workers.finish()).await;
     }
 
@@ -238,9 +265,9 @@ impl Driver {
             let Some(key) = self.shared.ready.pop() else { break };
             self.turn(key);
         }
-        let Shared { setup, links, workers, ready, building, sending, unsynced, .. } = &mut self.shared;
-        building.call_next(ready);
-        sending.call_next(ready);
+        let Shared { setup, links, workers, ready, building, sending, campaigning, unsynced, .. } =
+            &mut self.shared;
+        [building, sending, campaigning].into_iter().for_each(|gate| gate.call_next(ready));
         setup.log.flush();
         links.flush();
         if !unsynced.is_empty() {
@@ -254,8 +281,8 @@ impl Driver {
     fn step<T>(&mut self, key: Key, step: impl FnOnce(&mut Replica, &mut Shared) -> T) -> Option<T> {
         let replica = self.replicas.get_mut(&key)?;
         let result = replica.step(&mut self.shared, step);
-        if let Some(cause) = replica.failure.take() {
-            self.stop_replica(key, cause);
+        if let Some(failure) = replica.failure.take() {
+            self.stop_replica(key, failure);
         }
         Some(result)
     }
@@ -268,10 +295,10 @@ impl Driver {
     /// Wakes each replica that `concerns` something. This takes time for each replica, so it is for rare events.
     fn wake_all(
         &mut self,
-        concerns: impl Fn(&Replica) -> bool,
+        concerns: impl Fn(&Replica, &Links) -> bool,
         mut step: impl FnMut(&mut Replica, &mut Shared),
     ) {
-        let concerned = self.replicas.iter().filter(|(_, replica)| concerns(replica));
+        let concerned = self.replicas.iter().filter(|(_, replica)| concerns(replica, &self.shared.links));
         for key in concerned.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.wake(key, &mut step);
         }
@@ -288,7 +315,7 @@ impl Driver {
     fn take_order(&mut self, order: Order) -> Result<(), quorate_log::LogError> {
         // Each caller may have given up.
         match order {
-            Order::Call { to, call, caller } if to.node != self.shared.setup.node => {
+            Order::Call { to, call, caller } if self.shared.links.host(to.node) != self.shared.setup.node => {
                 if self.shared.links.to(to.node).is_some() {
                     self.shared.links.ask(to, Ask::Call(call), Asked::Call(caller));
                 } else {
@@ -300,12 +327,14 @@ impl Driver {
             }
             Order::Call { caller, .. } => drop(caller.send(Outcome::NotLeader(None))),
             Order::Read { key, end, reader } => match self.absent.get(&key) {
-                Some(Absent { illness: Illness::Failed { cause }, .. }) => {
+                Some(Absent { illness: Illness::Failed { cause } | Illness::Damaged { cause }, .. }) => {
                     drop(reader.send(Err(cause.clone())))
                 }
                 _ => drop(self.wake(key, |replica, _| replica.add_reader(end, reader))),
             },
             Order::Seed(seed) => self.plant(*seed)?,
+            Order::Damaged(caller) => drop(caller.send(self.damaged())),
+            Order::CatalogIsCurrent => self.restore_watermark()?,
             Order::Status(caller) => drop(caller.send(self.status())),
             Order::GroupStatus(key, caller) => {
                 if let Some(status) = self.group_status(key) {
@@ -318,7 +347,10 @@ impl Driver {
             Order::Leave(caller) => {
                 let mut is_handing_over = false;
                 self.shared.is_leaving = true;
-                self.wake_all(Replica::leads, |replica, shared| is_handing_over |= replica.hand_over(shared));
+                self.wake_all(
+                    |replica, _| replica.leads(),
+                    |replica, shared| is_handing_over |= replica.hand_over(shared),
+                );
                 let _ = caller.send(is_handing_over);
             }
         }
@@ -326,9 +358,17 @@ impl Driver {
     }
 
     fn take_result(&mut self, key: Key, done: Done) {
+        if matches!(done, Done::Nothing) {
+            return;
+        }
+        if self.replicas.contains_key(&key) {
+            self.wake(key, |replica, shared| replica.finish(shared, done));
+            return;
+        }
         let has_written = matches!(done, Done::Built(_) | Done::Installed(_));
-        let is_there = self.wake(key, |replica, shared| replica.finish(shared, done)).is_some();
-        let is_removed = !is_there && !self.absent.contains_key(&key);
+        let is_removed = !self.absent.contains_key(&key);
+        // It may hold a frozen copy of the state.
+        self.shared.dispose(key, done);
         // If the removal is not durable yet, the file is deleted when it is.
         if is_removed && has_written && !self.shared.unsynced.iter().any(|(_, unsynced, _)| *unsynced == key)
         {
@@ -361,6 +401,7 @@ impl Driver {
         let (now, options) = (self.shared.now, &self.shared.setup.options);
         let (lease, stall_max) = (options.lease, options.election_timeout_max.saturating_mul(2));
         self.next_beat = now + options.heartbeat_interval;
+        self.follow_hosts();
         self.end_silent(lease);
         self.shared.counters.beats += self.shared.links.beat(now);
         let is_stalled = self.disk_waits_since.is_some_and(|since| now >= since + stall_max);
@@ -368,12 +409,17 @@ impl Driver {
             if is_stalled {
                 tracing::error!("the log of the groups hangs; other nodes may take over their leadership");
             }
-            self.wake_all(Replica::leads, |_, _| ());
+            self.wake_all(|replica, _| replica.leads(), |_, _| ());
         }
         if std::mem::take(&mut self.has_log_changed) {
             for key in self.shared.setup.log.pinning() {
                 self.wake(key, |replica, _| replica.compact());
             }
+            self.release_damaged_entry();
+        }
+        if now >= self.next_expiry {
+            self.next_expiry = now + EXPIRY_INTERVAL;
+            self.replicas.values().for_each(|replica| replica.expire_responses());
         }
     }
 }

@@ -13,6 +13,9 @@ use crate::types::member::NodeId;
 /// The version of labels, entries and snapshots of groups.
 pub(super) const FORMAT: u8 = 1;
 
+/// Takes the place of a vote, an entry or the watermark that was lost to damage. No version can decode it as such a value.
+pub(super) const DAMAGED: &[u8] = &[];
+
 pub(super) type LeaderId = quorate_core::ids::leader_id_adv::LeaderId<u64, Seat>;
 pub(super) type LogId = quorate_core::ids::LogId<LeaderId>;
 pub(super) type Vote = quorate_core::ids::Vote<LeaderId>;
@@ -110,8 +113,8 @@ impl Head {
 /// A command, and what is needed to apply it once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Proposal {
-    /// The node of the caller, and the number of that node's start.
-    pub(super) node: NodeId,
+    /// Names the data directory of the caller's node, and the number of its start. Earlier versions put the node's id here.
+    pub(super) node: u64,
     pub(super) start: u64,
     /// Grows with each request of that start.
     pub(super) number: u64,

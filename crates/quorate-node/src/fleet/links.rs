@@ -1,9 +1,7 @@
 //! The pipes to and from the other nodes, which all groups share, and the beats on them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::mem::take;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -12,21 +10,21 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::Time;
 use quorate_core::message::Ticket;
 use quorate_grpc::{Lane, Pipe};
-use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::entry::{Key, LogId, Seat, Vote, extend};
-use super::turns::Line;
-use super::wire::{Ask, Outcome, PROTOCOL, Request, Response};
+use super::entry::{Key, LogId, Seat, Vote};
+use super::framed::Framed;
+use super::turns::{Line, Window};
+use super::wire::{Ask, Outcome, Request, Response};
 use crate::engine::Engine;
 use crate::types::member::NodeId;
 
 /// Maximum bytes of entries in flight to one node, for all groups. The last request may exceed it.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
-/// Size at which a frame is sent before the turn ends.
-const FRAME_BYTES: usize = 256 << 10;
-/// Maximum frames that are taken from one pipe in a turn.
-const FRAMES_PER_TURN_MAX: usize = 4;
+/// Maximum heartbeats of single groups in flight to one node. They share their pipe with the beats, which must not wait long.
+const HEARTBEATS_IN_FLIGHT_MAX: u64 = 512;
+/// Leases after which a link ends whose beats are missing, although other frames arrive.
+const BEATS_LATE_LEASES_MAX: u32 = 4;
 /// Bytes of responses that may wait for a pipe before its requests are left unread.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
@@ -35,6 +33,8 @@ pub(super) type PipeId = u64;
 
 pub(super) struct Links {
     engine: Engine,
+    /// The removed nodes whose replicas run on a member, with that member.
+    pub(super) renamed: BTreeMap<NodeId, NodeId>,
     /// The nodes that this one sends requests to.
     outbound: BTreeMap<NodeId, Outbound>,
     inbound: BTreeMap<PipeId, Inbound>,
@@ -53,16 +53,23 @@ enum Outbound {
 
 /// The two pipes to another node. They end together, and all requests in flight with them.
 pub(super) struct Link {
+    /// Beats, and what must stay in order with them.
     control: Framed,
+    /// All other requests.
     bulk: Framed,
     /// When the beats without a response were sent, oldest first.
     beats: VecDeque<Time>,
     /// When the newest beat with a response was sent.
     pub(super) acked: Time,
-    pub(super) asked: BTreeMap<u64, Asked>,
-    in_flight_bytes: u64,
-    /// Replicas that wait for room in flight.
-    waiting: Line,
+    /// Beats sent since the last frame arrived.
+    silent_beats: u32,
+    /// Whether the node's disk was full at the last beat, and whether it has said so since.
+    is_full: bool,
+    is_told_full: bool,
+    asked: BTreeMap<u64, Asked>,
+    /// Bytes of entries, and heartbeats of single groups.
+    pub(super) entries: Window,
+    pub(super) heartbeats: Window,
 }
 
 /// A pipe from another node.
@@ -72,12 +79,9 @@ struct Inbound {
     pipe: Framed,
     /// When the last beat arrived, or the pipe.
     heard: Time,
-}
-
-/// A pipe, and the frame that is being written.
-struct Framed {
-    pipe: Pipe,
-    frame: Vec<u8>,
+    /// This node's own beats since then, and since the last frame.
+    late_beats: u32,
+    silent_beats: u32,
 }
 
 /// A request that waits for its answer.
@@ -120,8 +124,8 @@ pub(super) struct Asker {
 
 /// What comes from the network. A frame of `None` is the end of its pipe.
 pub(super) enum Arrival {
-    Dialed(NodeId, Option<Box<(Pipe, Pipe)>>),
-    Accepted(NodeId, Lane, Box<Pipe>),
+    Dialed(NodeId, Option<Box<Link>>),
+    Accepted(NodeId, Lane, Box<Framed>),
     Requests(PipeId, Option<Bytes>),
     Responses(NodeId, Option<Bytes>),
 }
@@ -131,6 +135,7 @@ impl Links {
         Self {
             accepted: engine.peers().accept_pipes(),
             engine,
+            renamed: BTreeMap::new(),
             outbound: BTreeMap::new(),
             inbound: BTreeMap::new(),
             dialing: FuturesUnordered::new(),
@@ -144,20 +149,24 @@ impl Links {
         for (&node, outbound) in &mut self.outbound {
             let Outbound::Up(link) = outbound else { continue };
             for pipe in [&mut link.control, &mut link.bulk] {
-                pipe.poll(cx, |frame| arrivals.push(Arrival::Responses(node, frame)));
+                if pipe.poll(cx, |frame| arrivals.push(Arrival::Responses(node, frame))) {
+                    link.silent_beats = 0;
+                }
             }
         }
         for (&id, inbound) in &mut self.inbound {
             // A pipe that is left out is polled again at the next beat.
-            if inbound.pipe.pipe.sender.queued_bytes() < RESPONSE_BYTES_MAX {
-                inbound.pipe.poll(cx, |frame| arrivals.push(Arrival::Requests(id, frame)));
+            if inbound.pipe.queued_bytes() < RESPONSE_BYTES_MAX
+                && inbound.pipe.poll(cx, |frame| arrivals.push(Arrival::Requests(id, frame)))
+            {
+                inbound.silent_beats = 0;
             }
         }
         while let Poll::Ready(Some(dialed)) = self.dialing.poll_next_unpin(cx) {
             arrivals.push(dialed);
         }
         while let Poll::Ready(Some((node, lane, pipe))) = self.accepted.poll_recv(cx) {
-            arrivals.push(Arrival::Accepted(node, lane, Box::new(pipe)));
+            arrivals.push(Arrival::Accepted(node, lane, Box::new(Framed::new(pipe))));
         }
     }
 
@@ -174,8 +183,14 @@ impl Links {
 
     // --- To other nodes.
 
-    /// The link to a node, if it is up. From the first call on, this node keeps trying to have one.
+    /// The node that runs the replicas that were placed on `node`.
+    pub(super) fn host(&self, node: NodeId) -> NodeId {
+        self.renamed.get(&node).copied().unwrap_or(node)
+    }
+
+    /// The link to the host of a node, if it is up. From the first call on, this node keeps trying to have one.
     pub(super) fn to(&mut self, node: NodeId) -> Option<&mut Link> {
+        let node = self.host(node);
         if !self.outbound.contains_key(&node) {
             self.dial(node);
         }
@@ -185,30 +200,41 @@ impl Links {
         }
     }
 
+    /// Whether the host of a node has said that its disk is full.
+    pub(super) fn is_full(&self, node: NodeId) -> bool {
+        matches!(self.outbound.get(&self.host(node)), Some(Outbound::Up(link)) if link.is_full)
+    }
+
     fn dial(&mut self, node: NodeId) {
-        let Some(member) = self.engine.replica().state().members().membership.get_node(&node).cloned() else {
+        let member = self.engine.replica().state().members().membership.get_node(&node).cloned();
+        let is_own = node == self.engine.replica().id();
+        // Without an earlier id, a second seat on this node is that of a damaged replica, which does not run.
+        let Some(member) = member.filter(|_| !is_own || self.renamed.values().any(|host| *host == node))
+        else {
             self.outbound.insert(node, Outbound::Down);
             return;
         };
         self.outbound.insert(node, Outbound::Dialing);
+        if is_own {
+            let ((control, control_end), (bulk, bulk_end)) = (Framed::local(), Framed::local());
+            let arrivals = [
+                Arrival::Accepted(node, Lane::Control, Box::new(control_end)),
+                Arrival::Accepted(node, Lane::Bulk, Box::new(bulk_end)),
+                Arrival::Dialed(node, Some(Box::new(Link::new(control, bulk)))),
+            ];
+            return arrivals.into_iter().for_each(|arrival| self.dialing.push(Box::pin(async { arrival })));
+        }
         let engine = self.engine.clone();
         self.dialing.push(Box::pin(async move {
             let open = |lane| engine.peers().open_pipe(node, &member, lane);
-            Arrival::Dialed(node, try_join(open(Lane::Control), open(Lane::Bulk)).await.ok().map(Box::new))
+            let pipes = try_join(open(Lane::Control), open(Lane::Bulk)).await.ok();
+            let link = pipes.map(|(control, bulk)| Link::new(Framed::new(control), Framed::new(bulk)));
+            Arrival::Dialed(node, link.map(Box::new))
         }));
     }
 
-    pub(super) fn dialed(&mut self, node: NodeId, pipes: Option<Box<(Pipe, Pipe)>>) {
-        let link = pipes.map(|pipes| Link {
-            control: Framed::new(pipes.0),
-            bulk: Framed::new(pipes.1),
-            beats: VecDeque::new(),
-            acked: Time::ZERO,
-            asked: BTreeMap::new(),
-            in_flight_bytes: 0,
-            waiting: Line::default(),
-        });
-        self.outbound.insert(node, link.map_or(Outbound::Down, |link| Outbound::Up(Box::new(link))));
+    pub(super) fn dialed(&mut self, node: NodeId, link: Option<Box<Link>>) {
+        self.outbound.insert(node, link.map_or(Outbound::Down, Outbound::Up));
     }
 
     /// Ends a link. Callers whose requests were in flight learn that these are lost.
@@ -216,17 +242,22 @@ impl Links {
         self.outbound.insert(node, Outbound::Down);
     }
 
+    /// Ends the link of this node to itself, if there is one, until a replica asks for it again.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.outbound.remove(&node);
+    }
+
     /// Sends a request, if the link is up. Returns its number.
     pub(super) fn ask(&mut self, to: Seat, ask: Ask, asked: Asked) -> Option<u64> {
         self.numbers += 1;
         let number = self.numbers;
         let link = self.to(to.node)?;
-        if let Asked::Raft { request: Sent::Append { bytes, .. }, .. } = &asked {
-            link.in_flight_bytes += bytes;
+        if let Some((window, amount)) = link.window_of(&asked) {
+            window.take(amount);
         }
         link.asked.insert(number, asked);
-        let is_long = matches!(ask, Ask::Append { .. } | Ask::Snapshot { .. } | Ask::Call(_));
-        let pipe = if is_long { &mut link.bulk } else { &mut link.control };
+        // Vote requests come by the thousand when a node dies. A beat behind them would cost the surviving leaders their leases.
+        let pipe = if matches!(ask, Ask::Heartbeat { .. }) { &mut link.control } else { &mut link.bulk };
         pipe.write(&Request::Ask { number, to: to.since, ask });
         self.messages_sent += 1;
         Some(number)
@@ -249,34 +280,53 @@ impl Links {
                 Outbound::Dialing => {}
                 Outbound::Up(link) => {
                     link.beats.push_back(now);
+                    link.silent_beats = link.silent_beats.saturating_add(1);
                     link.control.write(&Request::Beat);
                     beats += 1;
                 }
             }
+        }
+        for inbound in self.inbound.values_mut() {
+            inbound.silent_beats = inbound.silent_beats.saturating_add(1);
+            inbound.late_beats = inbound.late_beats.saturating_add(1);
         }
         down.into_iter().for_each(|node| self.dial(node));
         self.messages_sent += beats;
         beats
     }
 
-    /// The links and the pipes from other nodes on which beats have been missing for `patience`.
-    pub(super) fn silent(&self, now: Time, patience: Duration) -> (Vec<NodeId>, Vec<PipeId>) {
-        let is_late = |since: Time| now >= since + patience;
+    /// The links and the pipes from other nodes that have been silent for `beats_max` of this node's beats.
+    ///
+    /// When a link ends, each group that has its leader at one end needs a heartbeat of its own, or elects another leader. Under
+    /// overload, that adds the most work at the worst time. So a link that is only slow must last: any frame shows that its node is
+    /// alive. And silence is counted in beats, not in time, because this node may be the one that was not running. Leases are not
+    /// affected: they count only beats, by their time.
+    pub(super) fn silent(&self, beats_max: u32) -> (Vec<NodeId>, Vec<PipeId>) {
+        let is_dead = |silent: u32, late: u32| {
+            silent >= beats_max || late >= beats_max.saturating_mul(BEATS_LATE_LEASES_MAX)
+        };
         let links = self.outbound.iter().filter(|(_, outbound)| {
-            matches!(outbound, Outbound::Up(link) if link.beats.front().is_some_and(|sent| is_late(*sent)))
+            matches!(outbound, Outbound::Up(link) if is_dead(link.silent_beats, link.beats.len().try_into().unwrap_or(u32::MAX)))
         });
-        let pipes = self.inbound.iter().filter(|(_, pipe)| pipe.lane == Lane::Control && is_late(pipe.heard));
+        let silence_of =
+            |node| self.inbound.values().filter(|pipe| pipe.node == node).map(|pipe| pipe.silent_beats).min();
+        let pipes = self.inbound.iter().filter(|(_, pipe)| {
+            pipe.lane == Lane::Control
+                && pipe.late_beats >= beats_max
+                && is_dead(silence_of(pipe.node).unwrap_or(0), pipe.late_beats)
+        });
         (links.map(|(node, _)| *node).collect(), pipes.map(|(id, _)| *id).collect())
     }
 
     // --- From other nodes.
 
     /// Adds a pipe. Returns the one that it replaces, which the caller closes.
-    pub(super) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, pipe: Pipe) -> Option<PipeId> {
+    pub(super) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, pipe: Framed) -> Option<PipeId> {
         let mut earlier = self.inbound.iter().rev();
         let replaced = earlier.find(|(_, pipe)| pipe.node == node && pipe.lane == lane).map(|(id, _)| *id);
         self.numbers += 1;
-        self.inbound.insert(self.numbers, Inbound { node, lane, pipe: Framed::new(pipe), heard: now });
+        self.inbound
+            .insert(self.numbers, Inbound { node, lane, pipe, heard: now, late_beats: 0, silent_beats: 0 });
         replaced
     }
 
@@ -290,9 +340,12 @@ impl Links {
     }
 
     /// Notes a beat, and responds to it.
-    pub(super) fn hear_beat(&mut self, now: Time, pipe: PipeId) {
+    pub(super) fn hear_beat(&mut self, now: Time, pipe: PipeId, is_full: bool) {
         if let Some(inbound) = self.inbound.get_mut(&pipe) {
-            inbound.heard = now;
+            (inbound.heard, inbound.late_beats) = (now, 0);
+        }
+        if is_full {
+            self.respond(pipe, &Response::DISK_FULL);
         }
         self.respond(pipe, &Response::Beat);
     }
@@ -307,61 +360,46 @@ impl Links {
 }
 
 impl Link {
-    /// Whether a replica may send entries. If not, it gets a turn when there is room.
-    pub(super) fn has_room_for(&mut self, key: Key) -> bool {
-        let has_room = self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
-        if !has_room {
-            self.waiting.push(key);
+    fn new(control: Framed, bulk: Framed) -> Self {
+        Self {
+            control,
+            bulk,
+            beats: VecDeque::new(),
+            acked: Time::ZERO,
+            silent_beats: 0,
+            is_full: false,
+            is_told_full: false,
+            asked: BTreeMap::new(),
+            entries: Window::new(IN_FLIGHT_BYTES_MAX),
+            heartbeats: Window::new(HEARTBEATS_IN_FLIGHT_MAX),
         }
-        has_room
     }
 
     /// Removes the request that has got its answer.
     pub(super) fn answered(&mut self, number: u64, ready: &mut Line) -> Option<Asked> {
         let asked = self.asked.remove(&number)?;
-        if let Asked::Raft { request: Sent::Append { bytes, .. }, .. } = &asked {
-            self.in_flight_bytes -= bytes;
-            if self.in_flight_bytes <= IN_FLIGHT_BYTES_MAX / 2 {
-                self.waiting.pass(usize::MAX, ready);
-            }
+        if let Some((window, amount)) = self.window_of(&asked) {
+            window.release(amount, ready);
         }
         Some(asked)
     }
 
+    /// Notes a [`Response::DISK_FULL`]. It holds until a beat is answered without one before it.
+    pub(super) fn note_full(&mut self) {
+        self.is_told_full = true;
+    }
+
     pub(super) fn beat_answered(&mut self) {
         self.acked = self.beats.pop_front().unwrap_or(self.acked);
-    }
-}
-
-impl Framed {
-    fn new(pipe: Pipe) -> Self {
-        Self { pipe, frame: Vec::new() }
+        self.is_full = std::mem::take(&mut self.is_told_full);
     }
 
-    fn write(&mut self, message: &impl Serialize) {
-        if self.frame.is_empty() {
-            self.frame.reserve(256);
-            self.frame.push(PROTOCOL);
-        }
-        self.frame = extend(take(&mut self.frame), message);
-        if self.frame.len() >= FRAME_BYTES {
-            self.flush();
-        }
-    }
-
-    fn flush(&mut self) {
-        if !self.frame.is_empty() {
-            self.pipe.sender.send(take(&mut self.frame).into());
-        }
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>, mut take: impl FnMut(Option<Bytes>)) {
-        for _ in 0..FRAMES_PER_TURN_MAX {
-            match self.pipe.receiver.poll_next_unpin(cx) {
-                Poll::Ready(Some(frame)) => take(Some(frame)),
-                Poll::Ready(None) => return take(None),
-                Poll::Pending => return,
-            }
+    /// The window in which a request counts, and for how much.
+    fn window_of(&mut self, asked: &Asked) -> Option<(&mut Window, u64)> {
+        match asked {
+            Asked::Raft { request: Sent::Append { bytes, .. }, .. } => Some((&mut self.entries, *bytes)),
+            Asked::Raft { request: Sent::Heartbeat(_), .. } => Some((&mut self.heartbeats, 1)),
+            _ => None,
         }
     }
 }

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,10 +16,13 @@ use super::wire::Outcome;
 use crate::state::application::{Application, WriteSnapshot};
 use crate::state::command::{Reply, decode, decode_first, unpanicked};
 use crate::state::extras::At;
-use crate::types::member::NodeId;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Interval between the calls of [`Machine::expire_responses`], and the number of them for which an idle session keeps its responses.
+pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_CHECKS_MAX: u8 = 10;
 
 /// The state of an application, behind an interface of bytes and with its type.
 pub(super) type Typed = (Arc<dyn Application>, Arc<dyn Any + Send + Sync>);
@@ -44,16 +48,19 @@ pub(super) struct Position {
     /// The entry of the members; `None` for the founders.
     pub(super) members_at: Option<LogId>,
     pub(super) members: Members,
-    sessions: BTreeMap<NodeId, Session>,
+    sessions: BTreeMap<u64, Session>,
     is_sealed: bool,
 }
 
-/// The requests of one node.
+/// The requests from one data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Session {
     start: u64,
     floor: u64,
     outcomes: BTreeMap<u64, Outcome>,
+    /// Calls of [`Machine::expire_responses`] since its last request.
+    #[serde(skip)]
+    idle_checks: u8,
 }
 
 /// A view of the state that later commands do not change.
@@ -150,7 +157,7 @@ impl Machine {
             // Its caller is gone, and its outcome may be forgotten.
             return Ok(Outcome::Lost);
         }
-        session.floor = session.floor.max(proposal.floor);
+        (session.floor, session.idle_checks) = (session.floor.max(proposal.floor), 0);
         while let Some(oldest) = session.outcomes.first_entry()
             && *oldest.key() < session.floor
         {
@@ -173,6 +180,20 @@ impl Machine {
         };
         session.outcomes.insert(proposal.number, outcome.clone());
         Ok(outcome)
+    }
+
+    /// Drops the responses of sessions that were idle for [`IDLE_CHECKS_MAX`] calls of this. Does not block.
+    ///
+    /// The numbers of their requests stay, so a late copy still has no effect; only its outcome is unknown. So each replica may do this at
+    /// its own time, and the states stay equal, also beside replicas of earlier versions, which keep the responses.
+    pub(super) fn expire_responses(&self) {
+        let Ok(mut position) = self.position.try_lock() else { return };
+        for session in position.sessions.values_mut() {
+            session.idle_checks = session.idle_checks.saturating_add(1);
+            if session.idle_checks > IDLE_CHECKS_MAX {
+                session.outcomes.values_mut().for_each(|outcome| *outcome = Outcome::Lost);
+            }
+        }
     }
 
     pub(super) fn freeze(&self) -> Result<Frozen, String> {
@@ -289,6 +310,18 @@ mod tests {
             outcomes(&machine, &[add(3, (2, 1, 1), 1), add(4, (1, 2, 2), 1)]),
             [total(7), Outcome::Lost]
         );
+    }
+
+    #[test]
+    fn an_expired_response_is_dropped_and_its_command_is_not_applied_again() {
+        let machine = machine();
+        assert_eq!(outcomes(&machine, &[add(0, (1, 2, 1), 5)]), [total(5)]);
+        (0..IDLE_CHECKS_MAX).for_each(|_| machine.expire_responses());
+        assert_eq!(outcomes(&machine, &[add(1, (1, 2, 1), 5)]), [total(5)]);
+        (0..=IDLE_CHECKS_MAX).for_each(|_| machine.expire_responses());
+        // Request 1 was overtaken. A replica that has not expired anything applies it, so this one must too.
+        let later = outcomes(&machine, &[add(2, (1, 2, 1), 5), add(3, (1, 1, 1), 1)]);
+        assert_eq!(later, [Outcome::Lost, total(6)]);
     }
 
     #[test]

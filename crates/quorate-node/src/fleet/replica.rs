@@ -1,11 +1,14 @@
 //! One replica of a group: the protocol's value, and what waits for it. It has no task and no timer; the driver gives it turns.
 
+mod apply;
 mod calls;
+mod elections;
 mod list;
 mod messages;
 mod moves;
 mod open;
 mod snapshots;
+mod space;
 mod status;
 
 use std::collections::VecDeque;
@@ -19,14 +22,17 @@ use quorate_core::work::{Born, Event, Write};
 use quorate_core::{Read, Time};
 use quorate_log::LogError;
 
+pub(super) use self::elections::CAMPAIGNS_MAX;
+use self::elections::Elections;
 use self::list::{Listed, Peer};
 pub(super) use self::snapshots::Reception;
 use self::snapshots::Snapshots;
 use super::catalog::Plan;
 use super::entry::{Head, Key, Kind, LeaderId, LogId, Seat};
+use super::failure::Failure;
 use super::links::Asker;
 use super::machine::Machine;
-use super::shared::{APPEND_BYTES_MAX, Caller, Done, Reader, Shared, Synced};
+use super::shared::{Caller, Done, Reader, Shared, Synced};
 use super::types::GroupId;
 use super::wire::{Answer, Outcome};
 
@@ -56,7 +62,12 @@ pub(super) struct Replica {
     answers: VecDeque<(WriteSeq, Asker, Answer)>,
     /// Since when a job has the state machine.
     busy_since: Option<Time>,
+    /// When to repeat a job that a transient error has interrupted, and the last entry that it applies.
+    apply_again: Option<Box<(Time, LogId)>>,
     snapshots: Snapshots,
+    /// On a follower without space: the end of the leader's committed entries when this replica last refused entries.
+    refused_at: Option<u64>,
+    elections: Elections,
 
     /// On a leader: the other members.
     peers: Vec<Peer>,
@@ -76,7 +87,7 @@ pub(super) struct Replica {
     readers: Vec<(u64, Reader)>,
 
     /// Why the driver must stop this replica.
-    pub(super) failure: Option<String>,
+    pub(super) failure: Option<Failure>,
 }
 
 impl Replica {
@@ -116,7 +127,7 @@ impl Replica {
         self.follow_plan(shared);
         self.settle(shared);
         if let Err(error) = self.write(shared) {
-            self.fail(error.to_string());
+            self.fail(error);
             return None;
         }
         while self.answers.front().is_some_and(|(after, ..)| *after <= self.core.flushed_seq())
@@ -125,17 +136,19 @@ impl Replica {
             shared.answer(asker, answer);
         }
         self.send(shared);
+        self.release_campaign(shared.now);
         self.serve_reads(shared);
         self.work(shared);
         // A log that was read for a peer can be purged now.
         if self.core.ready().write {
             shared.ready.push(self.key());
         }
-        let deadline = if self.is_resting(shared) { None } else { self.core.deadline() };
+        let deadline = if self.is_resting(shared) { None } else { self.deadline() };
         // A leader without peers has no deadline of its own.
         let report =
             (self.leads() && self.has_business() && self.report_at > shared.now).then_some(self.report_at);
-        [deadline, report, self.founding.map(|(at, _)| at)].into_iter().flatten().min()
+        let retries = [self.apply_again.as_ref().map(|again| again.0), self.snapshots.retry_at(shared.now)];
+        [deadline, report, self.founding.map(|(at, _)| at)].into_iter().chain(retries).flatten().min()
     }
 
     fn run_timers(&mut self, shared: &mut Shared) {
@@ -156,11 +169,11 @@ impl Replica {
             }
         }
         // A listed follower learns from the driver when the beats end.
-        if self.listed.is_none() && self.core.deadline().is_some_and(|deadline| deadline <= now) {
+        if self.listed.is_none() && self.deadline().is_some_and(|deadline| deadline <= now) {
             self.core.timeout(now, site.random());
             // Until here, the next entries would have told the followers.
             self.core.pass_commit_on();
-            self.peers.iter_mut().for_each(|peer| peer.is_paused = false);
+            self.peers.iter_mut().for_each(|peer| _ = peer.paused_until.take_if(|until| *until <= now));
         }
         if self.peers.is_empty() {
             self.core.pass_commit_on();
@@ -189,8 +202,14 @@ impl Replica {
         // Thousands of groups elect at once, so only faults are logged by default.
         tracing::debug!(group = self.group, seat = %self.seat(), ?event);
         match event {
-            Event::Campaign { pre: false, .. } => shared.counters.elections += 1,
-            Event::Leading(_) => self.set_preference(),
+            Event::Campaign { pre: false, .. } => {
+                shared.counters.elections += 1;
+                self.back_off(shared);
+            }
+            Event::Leading(_) => {
+                self.end_campaign();
+                self.set_preference();
+            }
             Event::SteppedDown(_) => {
                 self.set_preference();
                 self.end_leadership(shared);
@@ -216,8 +235,8 @@ impl Replica {
             .for_each(|(_, it)| shared.tell(it, Outcome::NotLeader(None)));
     }
 
-    fn fail(&mut self, cause: String) {
-        self.failure.get_or_insert(cause);
+    fn fail(&mut self, failure: impl Into<Failure>) {
+        self.failure.get_or_insert(failure.into());
     }
 
     /// Ends a replica that has failed or is removed, and tells all that wait for it.
@@ -226,6 +245,8 @@ impl Replica {
         self.leave_list(shared);
         let askers = self.answers.iter().map(|(_, asker, _)| *asker);
         askers.chain(self.snapshots.sender).for_each(|asker| shared.answer(asker, Answer::Refused));
+        self.end_campaign();
+        shared.dispose(self.key(), self);
     }
 
     /// Stages the writes for the log. They are readable at once.
@@ -264,50 +285,21 @@ impl Replica {
         self.core.flushed(now, seq);
     }
 
-    /// Gives the state machine its next job, if it has none.
-    fn work(&mut self, shared: &mut Shared) {
-        if self.busy_since.is_some() {
-            return;
-        }
-        if self.install(shared) || self.freeze(shared) {
-            self.busy_since = Some(shared.now);
-        } else if let Some(apply) = self.core.next_apply() {
-            self.busy_since = Some(shared.now);
-            let (key, log, machine) = (self.key(), shared.setup.log.clone(), self.machine.clone());
-            shared.run(key, move || {
-                let (mut next, end, mut outcomes) = (apply.first, apply.last.index + 1, Vec::new());
-                while next < end {
-                    let entries =
-                        log.read(key, next..end, APPEND_BYTES_MAX).map_err(|error| error.to_string())?;
-                    if entries.is_empty() {
-                        return Err(format!("the log lacks the committed entry {next}"));
-                    }
-                    machine.apply(&entries, &mut outcomes)?;
-                    next += entries.len() as u64;
-                }
-                Ok(Done::Applied { last: apply.last, outcomes })
-            });
-        }
-    }
-
     /// Takes the result of a job.
     pub(super) fn finish(&mut self, shared: &mut Shared, done: Done) {
         match done {
-            Done::Applied { last, outcomes } => {
-                self.busy_since = None;
-                self.core.applied_to(last);
-                if self.snapshots.bytes > shared.setup.limits.group_bytes && !outcomes.is_empty() {
-                    // These commands may have brought the state below its quota.
-                    self.compact();
-                }
-                self.tell_proposers(shared, outcomes);
+            Done::Applied { last, outcomes, is_complete } => {
+                self.applied(shared, last, outcomes, is_complete)
+            }
+            Done::Unread { peer, ticket, first, failure } => {
+                self.unread(shared, (peer, ticket), first, failure)
             }
             Done::Read { peer, append, entries } => self.send_entries(shared, peer, &append, entries),
             Done::Frozen(frozen, place) => self.build(shared, *frozen, place),
             Done::Built(built) => self.built(shared, built),
             Done::Loaded { peer, sending } => self.send_part(shared, peer, sending),
             Done::Installed(bytes) => self.installed(shared, bytes),
-            Done::Failed(cause) => self.fail(cause),
+            Done::Failed(failure) => self.fail(failure),
             Done::Nothing => {}
         }
     }

@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::message::WriteSeq;
+use quorate_core::message::{Ticket, WriteSeq};
 use quorate_core::work::SendAppend;
 use quorate_core::{Options, Time};
 use quorate_log::shared::{Position, SharedLog};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::entry::{Key, LeaderId, LogId, Seat};
+use super::failure::Failure;
 use super::links::{Asker, Links, Sending};
 use super::machine::{Frozen, Machine, NewState};
 use super::turns::{Gate, Line, Workers};
@@ -19,6 +20,7 @@ use super::wire::{Answer, Outcome, Response};
 use crate::disk::groups::GroupSnapshots;
 use crate::engine::Engine;
 use crate::site::{Site, SiteDirectory};
+use crate::state::command::unpanicked;
 use crate::types::builder::Builder;
 use crate::types::member::NodeId;
 
@@ -27,6 +29,9 @@ pub(super) const APPEND_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum entries in one job for a state machine. Then other groups have their turn.
 const APPLY_ENTRIES_MAX: u64 = 256;
+
+/// Maximum wait before failed work is repeated, in election timeouts.
+const BACKOFF_TIMEOUTS_MAX: u32 = 4;
 
 /// What is needed to open replicas, on any thread.
 #[derive(Clone)]
@@ -54,6 +59,7 @@ pub(super) struct Shared {
     pub(super) unsynced: VecDeque<(Position, Key, Synced)>,
     pub(super) building: Gate,
     pub(super) sending: Gate,
+    pub(super) campaigning: Gate,
     pub(super) counters: Counters,
     /// The disk hangs. No group may keep its followers from electing another leader.
     pub(super) is_stalled: bool,
@@ -72,23 +78,39 @@ pub(super) enum Done {
     Applied {
         last: LogId,
         outcomes: Vec<(u64, Outcome)>,
+        /// False if a transient error has stopped the job before `last`.
+        is_complete: bool,
     },
     Read {
         peer: Seat,
         append: Box<SendAppend<LeaderId>>,
         entries: Vec<Bytes>,
     },
+    /// The entries from an index on, or with `None` the snapshot, could not be read for a peer.
+    Unread {
+        peer: Seat,
+        ticket: Ticket,
+        first: Option<u64>,
+        failure: Failure,
+    },
     Frozen(Box<Frozen>, OwnedSemaphorePermit),
-    /// The last entry of a snapshot and its size, or `None` if it could not be stored.
-    Built(Option<(LogId, u64)>),
+    /// The last entry of a snapshot and its size, or why it could not be stored.
+    Built(Result<(Option<LogId>, u64), Unstored>),
     Loaded {
         peer: Seat,
         sending: Box<Sending>,
     },
-    /// The size of a received snapshot, or `None` if it could not be stored.
-    Installed(Option<u64>),
-    Failed(String),
+    /// The size of a received snapshot, or why it could not be stored.
+    Installed(Result<u64, Unstored>),
+    Failed(Failure),
     Nothing,
+}
+
+/// Why a snapshot is not on the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unstored {
+    NoSpace,
+    Other,
 }
 
 /// Who waits for the outcome of a call.
@@ -99,6 +121,14 @@ pub(super) enum Caller {
 
 /// Receives the state of a replica, or why the replica has failed. Dropped if there is no such replica.
 pub(super) type Reader = oneshot::Sender<Result<Arc<Machine>, String>>;
+
+impl Setup {
+    /// The wait before work is repeated that has failed this often in a row before.
+    pub(super) fn backoff(&self, failures: u32) -> std::time::Duration {
+        let wait = self.options.heartbeat_interval.saturating_mul(2_u32.saturating_pow(failures) - 1);
+        wait.min(self.options.election_timeout_max.saturating_mul(BACKOFF_TIMEOUTS_MAX))
+    }
+}
 
 impl Shared {
     pub(super) fn answer(&mut self, asker: Asker, answer: Answer) {
@@ -114,8 +144,20 @@ impl Shared {
     }
 
     /// Runs blocking work for a replica. An error stops the replica.
-    pub(super) fn run(&mut self, key: Key, job: impl FnOnce() -> Result<Done, String> + Send + 'static) {
+    pub(super) fn run(&mut self, key: Key, job: impl FnOnce() -> Result<Done, Failure> + Send + 'static) {
         self.workers.push(move || (key, job().unwrap_or_else(Done::Failed)));
+    }
+
+    /// Drops a value on a worker's thread.
+    ///
+    /// A state with millions of allocations takes seconds to free. On the driver's task, that would delay the heartbeats of all groups.
+    pub(super) fn dispose(&mut self, key: Key, value: impl Send + 'static) {
+        self.run(key, move || {
+            if let Err(panic) = unpanicked(|| drop(value)) {
+                tracing::error!(panic, "the state of a group panicked while it was dropped");
+            }
+            Ok(Done::Nothing)
+        });
     }
 
     /// Deletes the snapshot of a replica that is gone. If that fails, the next start does it.

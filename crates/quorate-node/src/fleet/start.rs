@@ -1,15 +1,18 @@
 //! Starts the groups of a node that runs already.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::watch;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 
 use super::catalog::Catalog;
 use super::client::Client;
 use super::driver::{Driver, Opened};
+use super::failure::Failure;
 use super::machine::NewState;
 use super::shared::{Setup, options_of};
 use super::types::Limits;
@@ -42,9 +45,14 @@ pub(super) async fn start(
     .await?;
     let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
     let setup = Setup { node: builder.id, site: site.clone(), options, limits, new_state, log, snapshots };
-    let opening = setup.clone();
-    let opened = site.blocking(move || Opened::open(&opening).map(|opened| (opened, storage))).await;
-    let (opened, storage) = opened.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)?;
+    let opened = match open_replicas(&setup, builder.bind_timeout).await {
+        Ok(opened) => opened,
+        Err(cause) => {
+            // Closing the log waits for its last writes.
+            let _ = site.blocking(move || drop(storage)).await;
+            return Err(failed(cause));
+        }
+    };
 
     let ((orders, received), (is_down, down)) = (mpsc::channel(ORDERS_MAX), watch::channel(false));
     let life = engine.replica().life().clone();
@@ -59,4 +67,22 @@ pub(super) async fn start(
         is_down.send_replace(true);
     });
     Ok(Client { node, setup, catalog, orders, limits: builder.limits, in_flight: Default::default(), down })
+}
+
+/// Opens the replicas, and repeats that after a transient error until the `timeout`.
+async fn open_replicas(setup: &Setup, timeout: Duration) -> Result<Opened, String> {
+    let started = Instant::now();
+    loop {
+        let opening = setup.clone();
+        match setup.site.blocking(move || Opened::open(&opening)).await.map_err(|error| error.to_string())? {
+            Ok(opened) => return Ok(opened),
+            Err(Failure::Transient(cause)) if started.elapsed() < timeout => {
+                tracing::warn!(cause, "cannot open the replicas; trying again");
+                sleep(setup.options.election_timeout_min).await;
+            }
+            Err(Failure::Transient(cause) | Failure::Damage(cause) | Failure::Fatal(cause)) => {
+                return Err(cause);
+            }
+        }
+    }
 }

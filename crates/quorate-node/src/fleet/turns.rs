@@ -63,9 +63,47 @@ impl Gate {
         place
     }
 
+    /// Puts a replica behind those that wait, also if a place is free.
+    pub(super) fn queue(&mut self, key: Key) {
+        self.waiting.push(key);
+    }
+
     /// Gives a turn to as many waiting replicas as there are free places.
     pub(super) fn call_next(&mut self, ready: &mut Line) {
         self.waiting.pass(self.places.available_permits(), ready);
+    }
+}
+
+/// A limit on what all replicas have in flight on a link. The last request may exceed it.
+pub(super) struct Window {
+    in_flight: u64,
+    max: u64,
+    waiting: Line,
+}
+
+impl Window {
+    pub(super) fn new(max: u64) -> Self {
+        Self { in_flight: 0, max, waiting: Line::default() }
+    }
+
+    /// Whether a replica may send. If not, it gets a turn when there is room.
+    pub(super) fn has_room_for(&mut self, key: Key) -> bool {
+        let has_room = self.in_flight < self.max;
+        if !has_room {
+            self.waiting.push(key);
+        }
+        has_room
+    }
+
+    pub(super) fn take(&mut self, amount: u64) {
+        self.in_flight += amount;
+    }
+
+    pub(super) fn release(&mut self, amount: u64, ready: &mut Line) {
+        self.in_flight -= amount;
+        if self.in_flight <= self.max / 2 {
+            self.waiting.pass(usize::MAX, ready);
+        }
     }
 }
 

@@ -106,6 +106,11 @@ pub(super) enum Outcome {
     },
 }
 
+impl Response {
+    /// Precedes each [`Beat`](Self::Beat) of a node whose disk is full. No request has the number 0, so nodes of earlier versions ignore it.
+    pub(super) const DISK_FULL: Self = Self::Answer { number: 0, answer: Answer::NO_SPACE };
+}
+
 impl From<AppendReply<LeaderId>> for Answer {
     fn from(reply: AppendReply<LeaderId>) -> Self {
         match reply {
@@ -117,6 +122,9 @@ impl From<AppendReply<LeaderId>> for Answer {
 }
 
 impl Answer {
+    /// Entries or a snapshot do not fit on the disk. To nodes of earlier versions, this is like [`Refused`](Self::Refused).
+    pub(super) const NO_SPACE: Self = Self::Call(Outcome::NoSpace);
+
     /// The response to entries or a heartbeat, if this is one.
     pub(super) fn into_append_reply(self) -> Option<AppendReply<LeaderId>> {
         match self {

@@ -15,7 +15,7 @@ use self::plan::View;
 use crate::group::fitness::Fitness;
 use crate::group::hand_over::HandOver;
 use crate::group::leadership::{Asked, Attempts, Leadership};
-use crate::group::messages::{Changed, Peers};
+use crate::group::messages::{Changed, Miss, Peers};
 use crate::group::placements::Placements;
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
@@ -103,7 +103,13 @@ impl Changes {
         let (change, mut attempts) = (&change, Attempts::new(Asked::Change, within));
         let here = |within| self.change_here(change.clone(), within);
         let there = |id, member, within| async move {
-            self.peers.change((id, &member), change.clone(), within).await
+            match (self.peers.change((id, &member), change.clone(), within).await, change) {
+                // A leader of an earlier version cannot read a forced removal. It ignores the groups in an ordinary one.
+                (Err(Miss::Unknown(_)), &Change::ForceRemove { id: removed }) => {
+                    self.peers.change((id, &member), Change::Remove { id: removed }, within).await
+                }
+                (changed, _) => changed,
+            }
         };
         after(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
     }
@@ -128,15 +134,6 @@ impl Changes {
                 return changed;
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;
-        }
-    }
-
-    /// Removes a member, and leaves the groups of a fleet without its replicas.
-    pub(crate) async fn force_remove(&self, id: NodeId, within: Duration) -> Changed {
-        // A leader of an earlier version cannot read the forced removal. It ignores the groups in the ordinary one.
-        match self.change(Change::ForceRemove { id }, within).await {
-            Err(MembershipError::OutcomeUnknown(_)) => self.change(Change::Remove { id }, within).await,
-            changed => changed,
         }
     }
 

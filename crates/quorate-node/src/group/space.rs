@@ -140,7 +140,7 @@ impl SpaceKeeper {
             }
             (quorum.next, quorum.last) = (now + QUORUM_INTERVAL, metrics.last_log_index);
             let quorums = Quorums::of(metrics.membership_config.membership());
-            let is_full = is_full(&quorums, &self.space_of_voters(&metrics).await);
+            let is_full = quorums.lacks_space(&self.space_of_voters(&metrics).await);
             quorum.failed_checks = if is_full { quorum.failed_checks.saturating_add(1) } else { 0 };
         } else {
             quorum.failed_checks = 0;
@@ -165,12 +165,6 @@ impl SpaceKeeper {
     }
 }
 
-/// Whether the voters that respond could commit, but only with some that have no space.
-fn is_full(quorums: &Quorums, has_space: &BTreeMap<NodeId, bool>) -> bool {
-    quorums.can_commit(|id| has_space.contains_key(id))
-        && !quorums.can_commit(|id| has_space.get(id) == Some(&true))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -180,7 +174,7 @@ mod tests {
     #[test]
     fn a_full_disk_counts_if_the_others_that_respond_cannot_commit() {
         let quorums = Quorums::with([Rule::Majority([1, 2, 3].into())]);
-        let is_full = |answers: &[(NodeId, bool)]| is_full(&quorums, &answers.iter().copied().collect());
+        let is_full = |answers: &[(NodeId, bool)]| quorums.lacks_space(&answers.iter().copied().collect());
         assert!(is_full(&[(1, true), (2, false), (3, false)]));
         assert!(is_full(&[(1, true), (2, false)]), "3 is down");
         assert!(!is_full(&[(1, true), (2, true), (3, false)]));

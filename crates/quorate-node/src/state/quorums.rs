@@ -38,6 +38,11 @@ impl Quorums {
         self.0.is_quorum(Quorum::Write, has)
     }
 
+    /// See [`lacks_space`].
+    pub(crate) fn lacks_space(&self, has_space: &BTreeMap<NodeId, bool>) -> bool {
+        lacks_space(&self.0, |id| has_space.get(id).copied())
+    }
+
     /// The end of the log entries that a quorum for commits holds; `end` returns that of each voter.
     pub(crate) fn held(&self, end: impl Fn(&NodeId) -> u64) -> u64 {
         self.0.reached(end).unwrap_or(0)
@@ -47,6 +52,17 @@ impl Quorums {
     pub(crate) fn can_elect(&self, has: impl Fn(&NodeId) -> bool) -> bool {
         self.0.is_quorum(Quorum::Election, has)
     }
+}
+
+/// Whether the voters that respond could commit, but only with some that have no disk space. `has_space` is `None` for the others.
+///
+/// A leader then rejects commands that free no space. They would wait in its log, in front of the commands that do.
+pub(crate) fn lacks_space<N: quorate_core::ids::NodeId>(
+    membership: &Membership<N>,
+    has_space: impl Fn(&N) -> Option<bool>,
+) -> bool {
+    membership.is_quorum(Quorum::Write, |id| has_space(id).is_some())
+        && !membership.is_quorum(Quorum::Write, |id| has_space(id) == Some(true))
 }
 
 impl Settings {

@@ -1,12 +1,14 @@
 //! What the driver does with messages of other nodes, and with pipes that begin or end.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::Driver;
-use crate::fleet::entry::{Key, Seat, Vote};
+use crate::fleet::entry::{Key, Vote};
+use crate::fleet::hosts;
 use crate::fleet::links::{Arrival, Asked, Asker, PipeId};
 use crate::fleet::replica::Reception;
 use crate::fleet::wire::{Answer, Ask, Outcome, Request, Response, messages};
@@ -21,11 +23,12 @@ const RECEPTION_LEASES_MAX: u32 = 10;
 impl Driver {
     pub(super) fn take_arrival(&mut self, arrival: Arrival) {
         match arrival {
-            Arrival::Dialed(node, pipes) => {
-                let is_up = pipes.is_some();
-                self.shared.links.dialed(node, pipes);
+            Arrival::Dialed(node, link) => {
+                let is_up = link.is_some();
+                self.has_local_link |= node == self.shared.setup.node;
+                self.shared.links.dialed(node, link);
                 if is_up {
-                    self.wake_all(|replica| replica.may_ask(node), |_, _| ());
+                    self.wake_all(|replica, links| replica.may_ask(links, node), |_, _| ());
                 }
             }
             Arrival::Accepted(node, lane, pipe) => {
@@ -49,7 +52,9 @@ impl Driver {
 
     fn take_request(&mut self, pipe: PipeId, request: Request) {
         match request {
-            Request::Beat => self.shared.links.hear_beat(self.shared.now, pipe),
+            Request::Beat => {
+                self.shared.links.hear_beat(self.shared.now, pipe, !self.shared.setup.log.has_space())
+            }
             Request::Unlist { to, from } => {
                 self.wake(to, |replica, _| {
                     replica.is_listed_on(pipe, Some(from)).then(|| replica.lose_list())
@@ -73,8 +78,9 @@ impl Driver {
         match response {
             Response::Beat => link.beat_answered(),
             Response::Unlist { to, from } => {
-                self.wake(to, |replica, _| replica.note_unlisted(Seat { node, since: from }));
+                self.wake(to, |replica, shared| replica.note_unlisted(&shared.links, node, from));
             }
+            _ if response == Response::DISK_FULL => link.note_full(),
             Response::Answer { number, answer } => match link.answered(number, &mut self.shared.ready) {
                 Some(Asked::Raft { key, peer, request }) => {
                     self.wake(key, |replica, shared| {
@@ -105,6 +111,13 @@ impl Driver {
             earlier => earlier.filter(|it| (it.pipe, it.vote, it.bytes.len() as u64) == (pipe, vote, offset)),
         };
         let Some(mut reception) = reception else { return self.shared.answer(asker, Answer::Refused) };
+        // The size is known only at the end. Give up as soon as the parts so far do not fit.
+        let bytes = offset.saturating_add(part.len() as u64);
+        if self.replicas.get(&key).is_some_and(|replica| !replica.has_space_for_snapshot(&self.shared, bytes))
+        {
+            self.shared.dispose(key, reception);
+            return self.shared.answer(asker, Answer::NO_SPACE);
+        }
         reception.bytes.extend_from_slice(part);
         if is_last {
             self.wake(key, |replica, shared| replica.offer(shared, asker, reception));
@@ -114,26 +127,55 @@ impl Driver {
         }
     }
 
-    /// Ends the links and pipes on which beats are missing, and the snapshots whose parts are.
+    /// Ends the links and pipes that are silent, and the snapshots whose parts are missing.
     pub(super) fn end_silent(&mut self, lease: Duration) {
         let now = self.shared.now;
-        let (links, pipes) = self.shared.links.silent(now, lease);
+        let beats = lease.as_nanos().checked_div(self.shared.setup.options.heartbeat_interval.as_nanos());
+        let (links, pipes) =
+            self.shared.links.silent(beats.and_then(|beats| beats.try_into().ok()).unwrap_or(u32::MAX));
         links.into_iter().for_each(|node| self.end_link(node));
         pipes.into_iter().for_each(|pipe| self.end_pipe(pipe));
         self.receptions
             .retain(|_, reception| now < reception.heard + lease.saturating_mul(RECEPTION_LEASES_MAX));
     }
 
+    /// Learns which nodes have joined again under other ids, and drops the link of this node to itself when it has no use.
+    pub(super) fn follow_hosts(&mut self) {
+        let (own, members) = (self.shared.setup.node, self.shared.engine.replica().state().members());
+        if self.has_local_link && self.replicas.values().all(|replica| replica.seat().node == own) {
+            self.end_link(own);
+            self.shared.links.forget(own);
+            self.has_local_link = false;
+        }
+        if Arc::ptr_eq(&members, &self.members) {
+            return;
+        }
+        let renamed = hosts::renamed(&members);
+        self.members = members;
+        if renamed != self.shared.links.renamed {
+            // The lists and the requests in flight belong to the old hosts.
+            let moved = self.shared.links.renamed.keys().chain(renamed.keys()).copied();
+            let moved: Vec<_> =
+                moved.filter(|node| self.shared.links.renamed.get(node) != renamed.get(node)).collect();
+            moved.into_iter().for_each(|node| self.end_link(self.shared.links.host(node)));
+            self.shared.links.renamed = renamed;
+            self.wake_all(|_, _| true, |_, _| ());
+        }
+    }
+
     /// The replicas first hear the last beat, which they can only while the link exists. The same holds for a pipe.
     fn end_link(&mut self, node: NodeId) {
         if self.shared.links.to(node).is_some() {
-            self.wake_all(|replica| replica.may_ask(node), |replica, _| replica.lose_link(node));
+            self.wake_all(
+                |replica, links| replica.may_ask(links, node),
+                |replica, shared| replica.lose_link(&shared.links, node),
+            );
             self.shared.links.hang_up(node);
         }
     }
 
     fn end_pipe(&mut self, pipe: PipeId) {
-        self.wake_all(|replica| replica.is_listed_on(pipe, None), |replica, _| replica.lose_list());
+        self.wake_all(|replica, _| replica.is_listed_on(pipe, None), |replica, _| replica.lose_list());
         self.receptions.retain(|_, reception| reception.pipe != pipe);
         self.shared.links.close(pipe);
     }

@@ -3,16 +3,20 @@
 //! After a restart, the catalog is applied again from its last snapshot, and passes through old states. One of them may list a seat whose
 //! replica was deleted since, and which must not come back without its vote. So the log notes the revision by which it was last changed,
 //! and older ones are ignored.
+//!
+//! A replica is deleted only when its own seat has left the catalog, which happens after its group has committed a membership without it.
+//! The id of this node does not matter: it changes when a disk is [mounted late](crate::fleet::hosts).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::task::Context;
 
 use quorate_log::LogError;
 
 use super::{Absent, Driver};
 use crate::fleet::catalog::Plan;
-use crate::fleet::entry::{Key, Label, LogId, Seat, extend};
+use crate::fleet::entry::{DAMAGED, Key, Label, LogId, Seat, extend};
+use crate::fleet::failure::Failure;
+use crate::fleet::hosts;
 use crate::fleet::machine::Machine;
 use crate::fleet::replica::Replica;
 use crate::fleet::shared::{Setup, Synced};
@@ -23,7 +27,17 @@ use crate::state::command::decode;
 pub(in crate::fleet) struct Opened {
     pub(super) replicas: BTreeMap<Key, Box<Replica>>,
     pub(super) absent: BTreeMap<Key, Absent>,
-    pub(super) watermark: u64,
+    pub(super) watermark: Option<Watermark>,
+    pub(super) orphans: Vec<Key>,
+}
+
+/// The note of the shared log: what a seat without a replica means.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Watermark {
+    /// The revision of the catalog that replicas were last created or deleted by.
+    revision: u64,
+    /// The revision up to which damage may have taken replicas, or 0. Such a replica may have voted, so it is not created again.
+    lost: u64,
 }
 
 /// The first state of a group. Its snapshot is on the disk, with this last entry and size.
@@ -35,25 +49,48 @@ pub(in crate::fleet) struct Seed {
 
 impl Opened {
     /// Opens all replicas. One that fails does not keep the others from starting. Blocks.
-    pub(in crate::fleet) fn open(setup: &Setup) -> Result<Self, String> {
-        let watermark = setup.log.note().map_or(Ok(0), |note| decode(&note))?;
-        let mut opened = Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark };
+    pub(in crate::fleet) fn open(setup: &Setup) -> Result<Self, Failure> {
+        let watermark = Watermark::decode(setup.log.note().as_deref())?;
+        let mut opened =
+            Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark, orphans: Vec::new() };
         for stored in setup.log.groups() {
             let label =
                 Label::decode(&stored.label).map_err(|cause| format!("a replica cannot be read: {cause}"))?;
             match Replica::open(setup, &label, &stored) {
                 Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
-                Err(cause) => {
-                    drop(opened.absent.insert(stored.key, failed(label.group, label.generation, cause)))
+                Err(transient @ Failure::Transient(_)) => return Err(transient),
+                Err(failure) => {
+                    let absent = Absent::stopped((label.group, label.generation), label.seat, failure);
+                    opened.absent.insert(stored.key, absent);
                 }
             }
         }
-        for key in setup.snapshots.keys().map_err(|error| error.to_string())? {
-            if !opened.replicas.contains_key(&key) && !opened.absent.contains_key(&key) {
-                setup.snapshots.remove(key).map_err(|error| error.to_string())?;
+        let keys = setup.snapshots.keys()?.into_iter();
+        for key in keys.filter(|key| !opened.replicas.contains_key(key) && !opened.absent.contains_key(key)) {
+            match watermark {
+                Some(watermark) if key > watermark.lost => setup.snapshots.remove(key)?,
+                _ => opened.orphans.push(key),
             }
         }
         Ok(opened)
+    }
+}
+
+impl Watermark {
+    /// `None` if the note was lost to damage.
+    fn decode(note: Option<&[u8]>) -> Result<Option<Self>, String> {
+        let (revision, lost) = match note {
+            None => (0, 0),
+            Some(DAMAGED) => return Ok(None),
+            Some(note) => decode(note).map(|revision| (revision, 0)).or_else(|_| decode(note))?,
+        };
+        Ok(Some(Self { revision, lost }))
+    }
+
+    /// Earlier versions read it unless replicas were lost. They would create those again.
+    fn encode(self) -> Vec<u8> {
+        let note = extend(Vec::new(), &self.revision);
+        if self.lost == 0 { note } else { extend(note, &self.lost) }
     }
 }
 
@@ -62,63 +99,90 @@ impl Driver {
     pub(super) fn has_catalog_news(&self, cx: &Context<'_>) -> bool {
         let mut copy = self.catalog.lock();
         copy.driver.get_or_insert_with(|| cx.waker().clone());
-        copy.plans.revision >= self.watermark
+        self.watermark.is_some_and(|watermark| copy.plans.revision >= watermark.revision)
             && copy.changed.as_ref().is_none_or(|changed| !changed.is_empty())
     }
 
     pub(super) fn follow_catalog(&mut self) -> Result<(), LogError> {
         let mut copy = self.catalog.lock();
-        if copy.plans.revision < self.watermark {
+        let Some(watermark) = self.watermark.filter(|watermark| copy.plans.revision >= watermark.revision)
+        else {
             return Ok(());
-        }
+        };
         let groups = copy.changed.replace(Default::default()).unwrap_or_else(|| {
-            let here = self.replicas.iter().map(|(key, replica)| (replica.group, *key));
-            self.seats = here.chain(self.absent.iter().map(|(key, absent)| (absent.group, *key))).collect();
-            self.seats.keys().chain(copy.plans.groups.keys()).copied().collect()
+            self.seats.iter().map(|(group, _)| group).chain(copy.plans.groups.keys()).copied().collect()
         });
         let plans: Vec<_> =
             groups.into_iter().map(|group| (group, copy.plans.groups.get(&group).cloned())).collect();
-        let (revision, restored) = (copy.plans.revision, copy.plans.restored);
+        let (watermark, restored) =
+            (Watermark { revision: copy.plans.revision, ..watermark }, copy.plans.restored);
         drop(copy);
+        let (own, members) =
+            (self.shared.engine.replica().member().uid, self.shared.engine.replica().state().members());
+        let node = self.shared.setup.node;
+        let is_hosted =
+            |seat: &&Seat| seat.node == node || hosts::directory_of(&members, seat.node) == Some(own);
         for (group, plan) in plans {
-            let wanted = plan.as_ref().and_then(|plan| plan.seat(self.shared.setup.node));
-            let present = self.seats.get(&group).copied();
-            if present != wanted.map(|seat| seat.since) {
-                self.raise_watermark(revision)?;
-                present.into_iter().try_for_each(|key| self.delete(group, key))?;
+            let seats = plan.as_ref().map_or(&[][..], |plan| &plan.seats);
+            let present =
+                self.seats.range((group, 0)..=(group, Key::MAX)).filter_map(|(_, key)| self.seat_of(*key));
+            for seat in present.filter(|seat| !seats.contains(seat)).collect::<Vec<_>>() {
+                self.raise_watermark(watermark)?;
+                self.delete(group, seat.since)?;
             }
-            if let Some((plan, seat)) = plan.zip(wanted) {
-                if self.seats.insert(group, seat.since).is_none() {
-                    self.create(group, &plan, seat, restored)?;
+            let Some(plan) = &plan else { continue };
+            for &seat in seats.iter().filter(is_hosted) {
+                if self.seats.insert((group, seat.since)) {
+                    self.raise_watermark(watermark)?;
+                    self.create(plan, plan.label(group, seat), (restored, watermark.lost))?;
                 }
-                self.wake(seat.since, |replica, _| replica.set_plan(plan));
+            }
+            for key in
+                self.seats.range((group, 0)..=(group, Key::MAX)).map(|(_, key)| *key).collect::<Vec<_>>()
+            {
+                self.wake(key, |replica, _| replica.set_plan(plan.clone()));
             }
         }
+        for key in std::mem::take(&mut self.orphans).into_iter().filter(|key| !self.absent.contains_key(key))
+        {
+            self.shared.delete_snapshot(key);
+        }
         Ok(())
+    }
+
+    /// Takes the current catalog for the lost watermark. Any of its seats may have had a replica here.
+    pub(super) fn restore_watermark(&mut self) -> Result<(), LogError> {
+        if self.watermark.is_none() {
+            let revision = self.catalog.lock().plans.revision;
+            self.raise_watermark(Watermark { revision, lost: revision })?;
+        }
+        self.follow_catalog()
     }
 
     /// Staged before the change that it explains, so it is durable no later.
-    fn raise_watermark(&mut self, revision: u64) -> Result<(), LogError> {
-        if revision > self.watermark {
-            self.watermark = revision;
-            self.shared.setup.log.set_note(&extend(Vec::new(), &revision))?;
+    fn raise_watermark(&mut self, watermark: Watermark) -> Result<(), LogError> {
+        if self.watermark.replace(watermark) != Some(watermark) {
+            self.shared.setup.log.set_note(&watermark.encode())?;
         }
         Ok(())
     }
 
-    fn create(
-        &mut self,
-        group: GroupId,
-        plan: &Arc<Plan>,
-        seat: Seat,
-        restored: u64,
-    ) -> Result<(), LogError> {
-        let (label, setup) = (plan.label(group, seat), &self.shared.setup);
+    fn seat_of(&self, key: Key) -> Option<Seat> {
+        let running = self.replicas.get(&key).map(|replica| replica.seat());
+        running.or_else(|| self.absent.get(&key).map(|absent| absent.seat))
+    }
+
+    /// Creates an empty replica, unless its seat may have had one: before the catalog was `restored`, or before replicas were `lost`.
+    fn create(&mut self, plan: &Plan, label: Label, (restored, lost): (u64, u64)) -> Result<(), LogError> {
+        let (Label { group, seat, .. }, setup) = (label.clone(), &self.shared.setup);
         let founders = plan.founders.voters.first().into_iter().flatten();
         let is_founder = founders.clone().any(|founder| *founder == seat);
-        if seat.since < restored || plan.is_seeded && is_founder {
-            let absent = Absent { group, generation: plan.generation, illness: Illness::NoReplica };
-            self.absent.insert(seat.since, absent);
+        if seat.since < restored || seat.since <= lost || plan.is_seeded && is_founder {
+            let illness = match (restored..=lost).contains(&seat.since) {
+                true => Illness::Damaged { cause: "it was lost with a part of the shared log".to_owned() },
+                false => Illness::NoReplica,
+            };
+            self.absent.insert(seat.since, Absent::missing(&label, illness));
             return Ok(());
         }
         setup.log.create(seat.since, &label.encode())?;
@@ -132,7 +196,9 @@ impl Driver {
                 }
                 self.replicas.insert(seat.since, replica);
             }
-            Err(cause) => drop(self.absent.insert(seat.since, failed(group, plan.generation, cause))),
+            Err(cause) => drop(
+                self.absent.insert(seat.since, Absent::stopped((group, plan.generation), seat, cause.into())),
+            ),
         }
         Ok(())
     }
@@ -144,6 +210,7 @@ impl Driver {
         let is_awaited = self.absent.get(&key).is_some_and(|absent| absent.illness == Illness::NoReplica);
         let Some(plan) = self.catalog.plan(label.group).filter(|_| is_awaited) else {
             self.shared.delete_snapshot(key);
+            self.shared.dispose(key, machine);
             return Ok(());
         };
         let setup = &self.shared.setup;
@@ -158,28 +225,19 @@ impl Driver {
     }
 
     fn delete(&mut self, group: GroupId, key: Key) -> Result<(), LogError> {
-        self.seats.remove(&group);
-        self.receptions.remove(&key);
+        self.seats.remove(&(group, key));
+        if let Some(reception) = self.receptions.remove(&key) {
+            self.shared.dispose(key, reception);
+        }
         if let Some(replica) = self.replicas.remove(&key) {
             replica.end(&mut self.shared);
         }
-        if self.absent.remove(&key).is_none_or(|absent| absent.illness != Illness::NoReplica) {
+        if self.absent.remove(&key).is_none_or(|absent| absent.is_stored) {
             let position = self.shared.setup.log.remove(key)?;
             self.shared.unsynced.push_back((position, key, Synced::Removal));
+        } else {
+            self.shared.delete_snapshot(key);
         }
         Ok(())
     }
-
-    /// Stops a replica until the node restarts. Its data stays.
-    pub(super) fn stop_replica(&mut self, key: Key, cause: String) {
-        if let Some(replica) = self.replicas.remove(&key) {
-            self.absent.insert(key, failed(replica.group, replica.generation, cause));
-            replica.end(&mut self.shared);
-        }
-    }
-}
-
-fn failed(group: GroupId, generation: u64, cause: String) -> Absent {
-    tracing::error!(group, cause, "a replica has stopped; the other groups go on");
-    Absent { group, generation, illness: Illness::Failed { cause } }
 }

@@ -1,6 +1,7 @@
 //! The status of all replicas of a node, in one pass.
 
 use super::Driver;
+use crate::fleet::catalog;
 use crate::fleet::entry::Key;
 use crate::fleet::types::{Counters, FleetStatus, GroupStatus};
 
@@ -27,6 +28,7 @@ impl Driver {
             (self.catalog.lock().plans.groups.len(), self.shared.links.messages_sent);
         FleetStatus {
             groups,
+            catalog_version: catalog::VERSION,
             replicas: self.replicas.len() + self.absent.len(),
             pinning: log.pinning().into_iter().filter_map(group_of).take(NAMED_MAX).collect(),
             ill_count: ill.len(),

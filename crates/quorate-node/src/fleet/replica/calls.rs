@@ -15,9 +15,6 @@ pub(super) const WAITING_MAX: u64 = 8192;
 /// Maximum bytes that wait for the disk before leaders accept no more commands.
 const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
-/// Election timeouts between two handovers of a leader whose disk is full.
-const ESCAPE_TIMEOUTS: u32 = 4;
-
 impl Replica {
     pub(in crate::fleet) fn call(&mut self, shared: &mut Shared, call: Call, caller: Caller) {
         match call {
@@ -51,18 +48,8 @@ impl Replica {
         } else if bytes > max {
             Some(Outcome::OverQuota { bytes, max })
         } else {
-            (!log.has_space()).then(|| self.escape(shared))
+            self.space_refusal(shared)
         }
-    }
-
-    /// Lets another voter lead, whose disk may have space. If that one hands back, none has.
-    fn escape(&mut self, shared: &Shared) -> Outcome {
-        if shared.now < self.escape_at || !self.hand_over(shared) {
-            return Outcome::NoSpace;
-        }
-        self.escape_at =
-            shared.now + self.core.options().election_timeout_max.saturating_mul(ESCAPE_TIMEOUTS);
-        Outcome::NotLeader(None)
     }
 
     fn propose(&mut self, shared: &mut Shared, kind: Kind, proposal: &[u8], caller: Caller) {

@@ -15,7 +15,7 @@
 //! These let the others elect a new leader:
 //!
 //! 5. A leader leaves the list when it would send no heartbeat: it steps down, hands over, falls silent, fails, or its disk hangs.
-//! 6. The list ends with its pipe, and a pipe ends when beats are missing for a lease. That is before any election is due.
+//! 6. The list ends with its pipe, and a pipe ends when its node is silent for a lease. That is before any election is due.
 
 use quorate_core::Time;
 use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
@@ -23,7 +23,7 @@ use quorate_core::quorum::Quorum;
 
 use super::Replica;
 use crate::fleet::entry::{Key, Seat, Vote};
-use crate::fleet::links::PipeId;
+use crate::fleet::links::{Links, PipeId};
 use crate::fleet::shared::Shared;
 use crate::fleet::wire::Response;
 use crate::types::member::NodeId;
@@ -35,8 +35,11 @@ pub(super) struct Peer {
     pub(super) offered: Option<u64>,
     /// The heartbeat that beats repeat, with the time of the last one that was acknowledged.
     listed: Option<Ticket>,
-    /// The peer has refused entries. It gets none until the next heartbeat is due.
-    pub(super) is_paused: bool,
+    /// The peer has refused entries or a snapshot. It gets none until the first heartbeat after this time.
+    pub(super) paused_until: Option<Time>,
+    /// The last thing that it was sent did not fit on its disk, and how often in a row that has happened.
+    pub(super) lacks_space: bool,
+    pub(super) refusals: u32,
 }
 
 /// A follower's place on a list.
@@ -99,7 +102,14 @@ impl Replica {
         });
         for (&seat, _) in leader.peers() {
             if self.peer_at(seat).is_none() {
-                self.peers.push(Peer { seat, offered: None, listed: None, is_paused: false });
+                self.peers.push(Peer {
+                    seat,
+                    offered: None,
+                    listed: None,
+                    paused_until: None,
+                    lacks_space: false,
+                    refusals: 0,
+                });
             }
         }
     }
@@ -120,7 +130,7 @@ impl Replica {
         // A link that comes up gives all its groups a turn.
         let mut needs_no_heartbeat =
             |peer: &Peer| peer.is_listed() || shared.links.to(peer.seat.node).is_none();
-        self.peers.iter().all(|peer| !peer.is_paused && needs_no_heartbeat(peer))
+        self.peers.iter().all(|peer| peer.paused_until.is_none() && needs_no_heartbeat(peer))
             && members.is_quorum(Quorum::Write, |seat| seat == self.core.id() || is_listed(seat))
             && self.sends_heartbeats(shared)
             && !preferred.is_some_and(|seat| is_listed(&seat))
@@ -146,15 +156,18 @@ impl Replica {
         }
     }
 
-    pub(in crate::fleet) fn note_unlisted(&mut self, seat: Seat) {
-        if let Some(peer) = self.peer(seat) {
+    /// The follower with this key on the node `host` has left the list.
+    pub(in crate::fleet) fn note_unlisted(&mut self, links: &Links, host: NodeId, key: Key) {
+        let is_it = |peer: &&mut Peer| peer.seat.since == key && links.host(peer.seat.node) == host;
+        if let Some(peer) = self.peers.iter_mut().find(is_it) {
             peer.listed = None;
         }
     }
 
     /// The link to a node ends, and with it the list and all requests in flight. Rule 6.
-    pub(in crate::fleet) fn lose_link(&mut self, node: NodeId) {
-        for peer in self.peers.iter_mut().filter(|peer| peer.seat.node == node) {
+    pub(in crate::fleet) fn lose_link(&mut self, links: &Links, node: NodeId) {
+        self.stop_awaiting(|voter| links.host(voter.node) == node);
+        for peer in self.peers.iter_mut().filter(|peer| links.host(peer.seat.node) == node) {
             (peer.offered, peer.listed) = (None, None);
             self.core.stream_lost(&peer.seat, self.core.peer_ready(&peer.seat).session);
             self.core.heartbeats_lost(&peer.seat, true);
@@ -162,10 +175,10 @@ impl Replica {
     }
 
     /// Whether this replica may have requests for a node.
-    pub(in crate::fleet) fn may_ask(&self, node: NodeId) -> bool {
+    pub(in crate::fleet) fn may_ask(&self, links: &Links, node: NodeId) -> bool {
         let members = &self.core.effective_membership().membership;
         let mut seats = members.configs().iter().flatten().chain(members.learners());
-        self.listed.is_none() && seats.any(|seat| seat.node == node)
+        self.listed.is_none() && seats.any(|seat| links.host(seat.node) == node)
     }
 
     // --- The follower's end.
@@ -177,6 +190,7 @@ impl Replica {
             self.leave_list(shared);
         }
         self.listed = Some(Listed { pipe, vote, heard: shared.now });
+        self.end_campaign();
     }
 
     pub(super) fn leave_list(&mut self, shared: &mut Shared) {

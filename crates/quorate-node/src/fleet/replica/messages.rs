@@ -1,5 +1,7 @@
 //! The requests of the protocol: those that a replica sends, their answers, and those that it receives.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_core::log::next_index;
 use quorate_core::message::{
@@ -9,6 +11,7 @@ use quorate_core::work::{self, SendAppend};
 
 use super::Replica;
 use crate::fleet::entry::{Head, Kind, LeaderId, LogId, Placed, Seat, Vote};
+use crate::fleet::failure::Failure;
 use crate::fleet::links::{Asked, Asker, Sent};
 use crate::fleet::shared::{APPEND_BYTES_MAX, Caller, Done, Shared};
 use crate::fleet::wire::{Answer, Ask};
@@ -21,16 +24,11 @@ impl Replica {
 
     /// Sends the requests that are ready, and of the entries one request for each peer.
     pub(super) fn send(&mut self, shared: &mut Shared) {
-        if self.core.leading().is_none() && self.listed.is_none() {
-            let members = self.core.effective_membership().membership.clone();
-            for &voter in members.configs().iter().flatten() {
-                if voter != self.seat() && shared.links.to(voter.node).is_some() {
-                    self.send_ask(shared, voter);
-                }
-            }
-        }
+        self.campaign(shared);
         for at in 0..self.peers.len() {
-            let Some((peer, is_paused)) = self.peers.get(at).map(|peer| (peer.seat, peer.is_paused)) else {
+            let Some((peer, is_paused)) =
+                self.peers.get(at).map(|peer| (peer.seat, peer.paused_until.is_some()))
+            else {
                 break;
             };
             if shared.is_stalled || shared.links.to(peer.node).is_none() {
@@ -56,7 +54,7 @@ impl Replica {
         shared.links.ask(peer, ask, Asked::Raft { key: self.key(), peer, request })
     }
 
-    fn send_ask(&mut self, shared: &mut Shared, peer: Seat) {
+    pub(super) fn send_ask(&mut self, shared: &mut Shared, peer: Seat) {
         let (request, is_pre_vote) = match self.core.next_ask(&peer) {
             None => return,
             Some(work::Ask::PreVote(request)) => (request, true),
@@ -76,8 +74,14 @@ impl Replica {
     }
 
     fn send_heartbeat(&mut self, shared: &mut Shared, seat: Seat) {
+        let (key, is_coalesced) =
+            (self.key(), self.reads.is_empty() && self.peer(seat).is_some_and(|peer| peer.is_listed()));
+        if !is_coalesced && !shared.links.to(seat.node).is_some_and(|link| link.heartbeats.has_room_for(key))
+        {
+            return;
+        }
         let Some(heartbeat) = self.core.next_heartbeat(shared.now, &seat) else { return };
-        if self.reads.is_empty() && self.peer(seat).is_some_and(|peer| peer.is_listed()) {
+        if is_coalesced {
             self.core.heartbeats_lost(&seat, false);
             return;
         }
@@ -91,7 +95,7 @@ impl Replica {
 
     fn send_append(&mut self, shared: &mut Shared, peer: Seat) {
         let key = self.key();
-        if !shared.links.to(peer.node).is_some_and(|link| link.has_room_for(key)) {
+        if !shared.links.to(peer.node).is_some_and(|link| link.entries.has_room_for(key)) {
             return;
         }
         let Some(append) = self.core.next_append(shared.now, &peer) else { return };
@@ -106,12 +110,32 @@ impl Replica {
             Ok(None) => {
                 let (log, append) = (log.clone(), Box::new(append));
                 shared.run(key, move || {
-                    let entries =
-                        log.read(key, range, APPEND_BYTES_MAX).map_err(|error| error.to_string())?;
-                    Ok(Done::Read { peer, append, entries })
+                    let (ticket, first) = (append.ticket, Some(append.first));
+                    Ok(match log.read(key, range, APPEND_BYTES_MAX) {
+                        Ok(entries) => Done::Read { peer, append, entries },
+                        Err(error) => Done::Unread { peer, ticket, first, failure: error.into() },
+                    })
                 });
             }
-            Err(error) => self.fail(error.to_string()),
+            Err(error) => self.fail(error),
+        }
+    }
+
+    /// Handles entries from the index `first` on, or with `None` a snapshot, that could not be read for a peer.
+    pub(super) fn unread(
+        &mut self,
+        shared: &Shared,
+        (peer, ticket): (Seat, Ticket),
+        first: Option<u64>,
+        failure: Failure,
+    ) {
+        self.pause(shared, peer, &ticket, &Answer::Refused);
+        match failure {
+            Failure::Transient(cause) => {
+                tracing::debug!(group = self.group, cause, "cannot read for a peer; trying again")
+            }
+            Failure::Damage(cause) => self.repair(first, cause),
+            fatal @ Failure::Fatal(_) => self.fail(fatal),
         }
     }
 
@@ -147,6 +171,13 @@ impl Replica {
         answer: Answer,
     ) {
         let now = shared.now;
+        match &request {
+            Sent::Vote { .. } => self.stop_awaiting(|voter| *voter == peer),
+            // A probe without entries, or a part of a snapshot, says nothing about the peer's space.
+            Sent::Append { bytes: 1.., .. } if matches!(answer, Answer::Matched(_)) => self.note_stored(peer),
+            Sent::Snapshot(_) if matches!(answer, Answer::Installed(_)) => self.note_stored(peer),
+            _ => {}
+        }
         match (request, answer) {
             (Sent::Vote { vote: asked, is_pre_vote }, Answer::Vote { vote, is_granted, last }) => {
                 let reply = VoteReply { vote, granted: is_granted, last };
@@ -163,19 +194,31 @@ impl Replica {
                 }
                 self.core.heartbeat_answer(now, &peer, &ticket, answer.into_append_reply().as_ref());
             }
-            (Sent::Append { ticket, prev, .. }, answer) => match answer.into_append_reply() {
+            (Sent::Append { ticket, prev, .. }, answer) => match answer.clone().into_append_reply() {
                 Some(reply) => self.core.append_answer(now, &peer, &ticket, prev.as_ref(), &reply),
-                None => self.pause(peer, &ticket),
+                None => self.pause(shared, peer, &ticket, &answer),
             },
             (Sent::Snapshot(sending), answer) => self.part_answered(shared, peer, sending, &answer),
         }
     }
 
     /// Gives up the requests in flight to a peer, and waits before the next one.
-    pub(super) fn pause(&mut self, seat: Seat, ticket: &Ticket) {
+    ///
+    /// Space does not come back soon, and each attempt may send a whole snapshot. So the wait for it doubles.
+    pub(super) fn pause(&mut self, shared: &Shared, seat: Seat, ticket: &Ticket, answer: &Answer) {
         self.core.peer_lost(&seat, ticket);
+        let Some(peer) = self.peer(seat).filter(|peer| peer.paused_until.is_none()) else { return };
+        let mut wait = Duration::ZERO;
+        if *answer == Answer::NO_SPACE {
+            wait = shared.setup.backoff(peer.refusals);
+            (peer.lacks_space, peer.refusals) = (true, peer.refusals.saturating_add(1));
+        }
+        peer.paused_until = Some(shared.now + wait);
+    }
+
+    fn note_stored(&mut self, seat: Seat) {
         if let Some(peer) = self.peer(seat) {
-            peer.is_paused = true;
+            (peer.lacks_space, peer.refusals) = (false, 0);
         }
     }
 
@@ -216,8 +259,8 @@ impl Replica {
             Ask::Append { vote, prev, commit, entries } => {
                 match self.append(shared, vote, prev, commit, entries) {
                     // The leader matches answers to its requests by their order.
-                    Some(reply) => self.answers.push_back((reply.after, asker, reply.message.into())),
-                    None => shared.answer(asker, Answer::Refused),
+                    Ok(reply) => self.answers.push_back((reply.after, asker, reply.message.into())),
+                    Err(refusal) => shared.answer(asker, refusal),
                 }
             }
             Ask::Snapshot { .. } => shared.answer(asker, Answer::Refused),
@@ -242,7 +285,7 @@ impl Replica {
         }
     }
 
-    /// Takes a leader's entries. `None` if they cannot be read, or if there is no space for them.
+    /// Takes a leader's entries. Refuses them if they cannot be read, or if there is no space for them.
     fn append(
         &mut self,
         shared: &Shared,
@@ -250,21 +293,22 @@ impl Replica {
         prev: Option<LogId>,
         commit: Option<LogId>,
         entries: Vec<Bytes>,
-    ) -> Option<Reply<AppendReply<LeaderId>>> {
+    ) -> Result<Reply<AppendReply<LeaderId>>, Answer> {
         let first = next_index(prev.as_ref());
         let (mut ids, mut memberships, mut followed) = (EntryIds::empty(first), Vec::new(), Vec::new());
         let mut needs_space = false;
         for entry in &entries {
-            let (Head { id, kind }, _) = Head::of(entry).ok()?;
-            ids.push(id).ok()?;
+            let (Head { id, kind }, _) = Head::of(entry).map_err(|_| Answer::Refused)?;
+            ids.push(id).map_err(|_| Answer::Refused)?;
             needs_space |= kind == Kind::Command { frees_space: false };
             if let Kind::Members(members) = kind {
                 memberships.push(Placed::new(Some(id), members.membership()));
                 followed.push((Some(id), members.plan));
             }
         }
-        if needs_space && !shared.setup.log.has_space() {
-            return None;
+        let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
+        if needs_space && !self.has_space_for(shared, bytes, ids.end(), commit.as_ref()) {
+            return Err(Answer::NO_SPACE);
         }
         let appended =
             self.core.append(shared.now, &Append { vote, prev, entries: ids, memberships, commit });
@@ -273,6 +317,6 @@ impl Replica {
             self.unwritten.extend(entries.into_iter().skip(known));
             followed.into_iter().for_each(|(id, plan)| self.note_followed(id, plan));
         }
-        Some(appended.reply)
+        Ok(appended.reply)
     }
 }

@@ -11,7 +11,8 @@ use quorate_log::shared::StoredGroup;
 
 use super::Replica;
 use super::snapshots::Snapshots;
-use crate::fleet::entry::{Head, Kind, Label, LeaderId, LogId, Members, Placed, Vote, extend};
+use crate::fleet::entry::{DAMAGED, Head, Kind, Label, LeaderId, LogId, Members, Placed, Vote, extend};
+use crate::fleet::failure::Failure;
 use crate::fleet::machine::Machine;
 use crate::fleet::shared::{APPEND_BYTES_MAX, Setup};
 use crate::state::command::decode;
@@ -51,43 +52,50 @@ impl Replica {
         setup: &Setup,
         label: &Label,
         stored: &StoredGroup,
-    ) -> Result<Box<Self>, String> {
-        let text = |error: quorate_log::LogError| error.to_string();
+    ) -> Result<Box<Self>, Failure> {
+        if stored.vote.as_deref() == Some(DAMAGED) {
+            return Err(Failure::Damage("records of its log were lost".to_owned()));
+        }
         let machine = Machine::new(&setup.new_state, label.group, label.founders.clone())?;
         let mut found = Found { vote: stored.vote.as_deref().map(decode).transpose()?, ..Found::default() };
-        if let Some(snapshot) = setup.snapshots.load(stored.key).map_err(text)? {
+        let loaded = match setup.snapshots.load(stored.key) {
+            // The log still has all entries.
+            Err(error) if error.is_damage() && stored.purged.is_none() => None,
+            loaded => loaded?,
+        };
+        if let Some(snapshot) = loaded {
             machine.install(&snapshot)?;
             found.snapshot = machine.position().applied.map(|last| (last, snapshot.len() as u64));
         }
         let snapshot = found.snapshot.map(|(last, _)| last);
         let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
         if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
-            return Err("its snapshot is missing, or older than its log".to_owned());
+            return Err(Failure::Damage("its snapshot is missing, or older than its log".to_owned()));
         }
         let mut end = stored.end;
         if let Some(last) = snapshot.filter(|last| Some(*last) != purged) {
             // A snapshot can be durable before the log is: it was just installed, or its entries were applied while they were written.
             // Another entry in the place of its last one was not committed, and neither were those after it.
-            let entry =
-                setup.log.read(stored.key, last.index..stored.end.max(last.index), 0).map_err(text)?;
-            if entry.first().map(|entry| Head::of(entry)).transpose()?.is_none_or(|(head, _)| head.id != last)
-            {
-                setup.log.truncate(stored.key, last.index.min(stored.end)).map_err(text)?;
-                setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last)).map_err(text)?;
+            let entry = setup.log.read(stored.key, last.index..stored.end.max(last.index), 0)?;
+            if entry.first().map(|entry| head_of(entry)).transpose()?.is_none_or(|head| head.id != last) {
+                setup.log.truncate(stored.key, last.index.min(stored.end))?;
+                setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
                 (purged, end) = (Some(last), 0);
             }
         }
         let mut ids = EntryIds::empty(next_index(purged.as_ref()));
         let (covered, committed) = (next_index(snapshot.as_ref()), stored.committed);
         while ids.end() < end {
-            let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX).map_err(text)?;
+            let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX)?;
             if entries.is_empty() {
-                return Err(format!("its log lacks entry {}", ids.end()));
+                return Err(Failure::Damage(format!("its log lacks entry {}", ids.end())));
             }
             for entry in entries {
-                let (Head { id, kind }, _) = Head::of(&entry)?;
+                let Head { id, kind } = head_of(&entry)?;
                 if Some(id) <= purged || ids.push(id).is_err() {
-                    return Err(format!("entry {id} of its log does not follow the one before"));
+                    return Err(Failure::Damage(format!(
+                        "entry {id} of its log does not follow the one before"
+                    )));
                 }
                 match kind {
                     _ if id.index < covered => {}
@@ -141,7 +149,10 @@ impl Replica {
             unwritten: VecDeque::new(),
             answers: VecDeque::new(),
             busy_since: None,
+            apply_again: None,
             snapshots,
+            refused_at: None,
+            elections: Default::default(),
             peers: Vec::new(),
             listed: None,
             taking_over: None,
@@ -152,5 +163,12 @@ impl Replica {
             readers: Vec::new(),
             failure: None,
         })
+    }
+}
+
+fn head_of(entry: &[u8]) -> Result<Head, Failure> {
+    match entry {
+        DAMAGED => Err(Failure::Damage("an entry of its log was lost".to_owned())),
+        _ => Ok(Head::of(entry)?.0),
     }
 }

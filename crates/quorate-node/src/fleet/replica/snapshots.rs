@@ -3,13 +3,17 @@
 use bytes::Bytes;
 use quorate_core::log::next_index;
 use quorate_core::{Install, Time};
+use quorate_log::LogError;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Replica;
-use crate::fleet::entry::{LogId, Seat, Vote};
+use crate::disk::groups::GroupSnapshots;
+use crate::fleet::entry::{Key, LogId, Seat, Vote};
+use crate::fleet::failure::Failure;
 use crate::fleet::links::{Asker, PipeId, Sending, Sent};
 use crate::fleet::machine::{Frozen, Position};
-use crate::fleet::shared::{Done, Shared};
+use crate::fleet::shared::{Done, Shared, Unstored};
+use crate::fleet::types::GroupId;
 use crate::fleet::wire::{Answer, Ask};
 
 /// Size of the parts in which a snapshot is sent. One is in flight at a time, so entries of other groups wait little.
@@ -23,6 +27,10 @@ pub(super) struct Snapshots {
     is_writing: bool,
     /// The next one is to replace the whole log.
     is_compacting: bool,
+    /// Failed attempts to write one since the last success, when to make the next, and whether the last one lacked space.
+    failures: u32,
+    not_before: Time,
+    pub(super) lacks_space: bool,
     /// One that waits for its installation, and who sent it.
     received: Option<Vec<u8>>,
     pub(super) sender: Option<Asker>,
@@ -35,6 +43,13 @@ pub(in crate::fleet) struct Reception {
     pub(in crate::fleet) bytes: Vec<u8>,
     /// When its last part arrived.
     pub(in crate::fleet) heard: Time,
+}
+
+impl Snapshots {
+    /// When a snapshot that has failed is written again.
+    pub(super) fn retry_at(&self, now: Time) -> Option<Time> {
+        (self.not_before > now).then_some(self.not_before)
+    }
 }
 
 impl Replica {
@@ -50,9 +65,35 @@ impl Replica {
         }
     }
 
+    /// Handles damage in the log from the index `first` on, or with `None` in the snapshot.
+    ///
+    /// The state in memory is intact. A new snapshot of it replaces the old one, and the entries that it has applied.
+    pub(in crate::fleet) fn repair(&mut self, first: Option<u64>, cause: String) {
+        if first.is_some_and(|first| first >= next_index(self.core.applied())) {
+            return self.fail(Failure::Damage(cause));
+        }
+        if !self.snapshots.is_compacting {
+            tracing::error!(
+                group = self.group,
+                cause,
+                "stored data of a replica is damaged; writing it again from its state"
+            );
+        }
+        // A peer that needs these entries cannot get them anyway.
+        self.core.purge(first.unwrap_or(0));
+        self.snapshots.is_compacting = true;
+        self.core.snapshot_now();
+    }
+
+    /// Whether the disk has space for a snapshot of this size, and for the entries of all groups afterwards.
+    pub(in crate::fleet) fn has_space_for_snapshot(&self, shared: &Shared, bytes: u64) -> bool {
+        shared.setup.log.has_space_for_snapshot(bytes, self.snapshots.bytes)
+    }
+
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
     pub(super) fn freeze(&mut self, shared: &mut Shared) -> bool {
-        let place = self.core.ready().build.then(|| shared.building.enter(self.key())).flatten();
+        let is_due = self.core.ready().build && shared.now >= self.snapshots.not_before;
+        let place = is_due.then(|| shared.building.enter(self.key())).flatten();
         let Some(place) = place.filter(|_| self.core.next_build()) else { return false };
         let machine = self.machine.clone();
         self.snapshots.is_writing = true;
@@ -66,24 +107,28 @@ impl Replica {
         let (group, key, snapshots) = (self.group, self.key(), shared.setup.snapshots.clone());
         shared.run(key, move || {
             let last = frozen.applied();
-            let saved = frozen.snapshot().and_then(|bytes| {
-                snapshots.save(key, &bytes).map(|()| bytes.len() as u64).map_err(|error| error.to_string())
+            let written = frozen.snapshot().map_err(|error| {
+                tracing::warn!(group, error, "no snapshot; the log is kept");
+                Unstored::Other
             });
+            let saved = written.and_then(|bytes| save(&snapshots, (group, key), &bytes));
             drop(place);
-            let saved =
-                saved.inspect_err(|error| tracing::warn!(group, %error, "no snapshot; the log is kept"));
-            Ok(Done::Built(last.zip(saved.ok())))
+            Ok(Done::Built(saved.map(|bytes| (last, bytes))))
         });
     }
 
-    pub(super) fn built(&mut self, shared: &mut Shared, built: Option<(LogId, u64)>) {
-        self.snapshots.is_writing = false;
-        self.core.built(built.map(|(last, _)| last));
-        let is_compacting = std::mem::take(&mut self.snapshots.is_compacting);
-        let Some((last, bytes)) = built else { return };
+    pub(super) fn built(&mut self, shared: &mut Shared, built: Result<(Option<LogId>, u64), Unstored>) {
+        let snapshots = &mut self.snapshots;
+        (snapshots.is_writing, snapshots.lacks_space) = (false, built == Err(Unstored::NoSpace));
+        self.core.built(built.ok().and_then(|(last, _)| last));
+        let Ok((last, bytes)) = built else {
+            snapshots.failures = snapshots.failures.saturating_add(1);
+            snapshots.not_before = shared.now + shared.setup.backoff(snapshots.failures);
+            return self.core.snapshot_now();
+        };
         shared.counters.snapshots_built += 1;
-        self.snapshots.bytes = bytes;
-        if is_compacting {
+        (snapshots.bytes, snapshots.failures) = (bytes, 0);
+        if let Some(last) = last.filter(|_| std::mem::take(&mut snapshots.is_compacting)) {
             self.core.purge_unneeded(last.index);
         }
     }
@@ -100,9 +145,15 @@ impl Replica {
         let Some(work) = self.core.next_snapshot(shared.now, &peer) else { return };
         let session = self.core.peer_ready(&peer).session;
         shared.run(key, move || {
-            let rest =
-                snapshots.load(key).map_err(|error| error.to_string())?.ok_or("its snapshot is missing")?;
-            let (ticket, vote, last) = (work.ticket, work.vote, Position::of(&rest)?.0.applied);
+            let (ticket, vote) = (work.ticket, work.vote);
+            let loaded = snapshots.load(key).map_err(Failure::from);
+            let rest = match loaded
+                .and_then(|bytes| bytes.ok_or(Failure::Damage("its snapshot is missing".to_owned())))
+            {
+                Ok(bytes) => bytes,
+                Err(failure) => return Ok(Done::Unread { peer, ticket, first: None, failure }),
+            };
+            let last = Position::of(&rest)?.0.applied;
             let sending =
                 Box::new(Sending { ticket, session, vote, last, offset: 0, rest, place: Some(place) });
             Ok(Done::Loaded { peer, sending })
@@ -136,7 +187,10 @@ impl Replica {
             Answer::Installed(vote) if sending.rest.is_empty() => {
                 self.core.snapshot_answer(shared.now, &peer, &sending.ticket, sending.last.as_ref(), vote);
             }
-            _ => self.pause(peer, &sending.ticket),
+            _ => {
+                self.pause(shared, peer, &sending.ticket, answer);
+                shared.dispose(self.key(), sending.rest);
+            }
         }
     }
 
@@ -169,18 +223,18 @@ impl Replica {
         let (group, key) = (self.group, self.key());
         let (snapshots, machine) = (shared.setup.snapshots.clone(), self.machine.clone());
         shared.run(key, move || {
-            if let Err(error) = snapshots.save(key, &bytes) {
-                tracing::warn!(group, %error, "cannot store the leader's snapshot; it will be sent again");
-                return Ok(Done::Installed(None));
+            let saved = save(&snapshots, (group, key), &bytes);
+            if saved.is_ok() {
+                machine.install(&bytes)?;
             }
-            machine.install(&bytes).map(|()| Done::Installed(Some(bytes.len() as u64)))
+            Ok(Done::Installed(saved))
         });
         true
     }
 
-    pub(super) fn installed(&mut self, shared: &mut Shared, bytes: Option<u64>) {
+    pub(super) fn installed(&mut self, shared: &mut Shared, bytes: Result<u64, Unstored>) {
         self.busy_since = None;
-        let reply = bytes.and_then(|_| self.core.installed());
+        let reply = bytes.ok().and_then(|_| self.core.installed());
         self.core.install_failed();
         self.snapshots.bytes = bytes.unwrap_or(self.snapshots.bytes);
         shared.counters.snapshots_installed += u64::from(reply.is_some());
@@ -189,8 +243,17 @@ impl Replica {
             (Some(asker), Some(reply)) => {
                 self.answer_after(shared, reply.after, asker, Answer::Installed(reply.message));
             }
+            (Some(asker), None) if bytes == Err(Unstored::NoSpace) => shared.answer(asker, Answer::NO_SPACE),
             (Some(asker), None) => shared.answer(asker, Answer::Refused),
             (None, _) => {}
         }
     }
+}
+
+/// Stores the snapshot of a replica, and returns its size. Blocks.
+fn save(snapshots: &GroupSnapshots, (group, key): (GroupId, Key), bytes: &[u8]) -> Result<u64, Unstored> {
+    snapshots.save(key, bytes).map(|()| bytes.len() as u64).map_err(|error| {
+        tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
+        if matches!(error, LogError::NoSpace { .. }) { Unstored::NoSpace } else { Unstored::Other }
+    })
 }

@@ -16,7 +16,7 @@ impl Replica {
             let has_quorum = self.core.lease_is_valid(shared.now);
             status.leading += 1;
             status.leading_without_quorum += usize::from(!has_quorum);
-            status.under_replicated += usize::from(has_quorum && self.member_away(shared.now).is_some());
+            status.under_replicated += usize::from(has_quorum && self.lacks_copy(shared.now));
         }
         status.without_leader += usize::from(self.leader(shared.now).is_none());
         status.moving += usize::from(self.is_moving());
@@ -47,7 +47,7 @@ impl Replica {
         self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
 
-    fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
+    pub(super) fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
         time.is_some_and(|time| now < time + self.core.options().lease)
     }
 
@@ -63,6 +63,8 @@ impl Replica {
             Some(Illness::NoLeader)
         } else if self.snapshots.bytes > shared.setup.limits.group_bytes {
             Some(Illness::OverQuota)
+        } else if let Some(node) = self.node_without_space(shared) {
+            Some(Illness::NoSpace { node })
         } else if entries >= WAITING_MAX / 2
             || self.busy_since.is_some() && !self.is_recent(now, self.busy_since)
         {
@@ -70,6 +72,10 @@ impl Replica {
         } else {
             self.member_away(now).map(|node| Illness::MemberAway { node })
         }
+    }
+
+    fn lacks_copy(&self, now: Time) -> bool {
+        self.member_away(now).is_some() || self.peers.iter().any(|peer| peer.lacks_space)
     }
 
     /// On a leader: a member that does not respond.

@@ -1,0 +1,41 @@
+//! Why a replica could not do a piece of work, and so what happens next. The log's errors are sorted as for a single node.
+
+use quorate_log::LogError;
+
+use super::types::Illness;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// File descriptors, memory or disk space ran out. The work is repeated.
+    Transient(String),
+    /// Stored data is damaged or missing. The replica writes it again from its state in memory, or is replaced by a new replica.
+    Damage(String),
+    /// A new replica would fail in the same way, for example because the state machine panics. The replica stops, and keeps its data.
+    Fatal(String),
+}
+
+impl Failure {
+    /// What is wrong with a replica that has stopped for this reason.
+    pub(super) fn into_illness(self) -> Illness {
+        match self {
+            Self::Damage(cause) => Illness::Damaged { cause },
+            Self::Transient(cause) | Self::Fatal(cause) => Illness::Failed { cause },
+        }
+    }
+}
+
+impl From<LogError> for Failure {
+    fn from(error: LogError) -> Self {
+        match error.to_string() {
+            cause if error.is_passing() => Self::Transient(cause),
+            cause if error.is_damage() => Self::Damage(cause),
+            cause => Self::Fatal(cause),
+        }
+    }
+}
+
+impl From<String> for Failure {
+    fn from(cause: String) -> Self {
+        Self::Fatal(cause)
+    }
+}

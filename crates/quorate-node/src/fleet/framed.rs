@@ -1,0 +1,92 @@
+//! One end of a pipe, which collects the messages of a round into one frame.
+
+use std::mem::take;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use quorate_grpc::Pipe;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use super::entry::extend;
+use super::wire::PROTOCOL;
+
+/// Size at which a frame is sent before the turn ends.
+const FRAME_BYTES: usize = 256 << 10;
+/// Maximum frames that are taken from one pipe in a turn.
+const FRAMES_PER_TURN_MAX: usize = 4;
+
+pub(super) struct Framed {
+    end: End,
+    /// The frame that is being written.
+    frame: Vec<u8>,
+}
+
+enum End {
+    Remote(Pipe),
+    /// Between two replicas of one group on the same node; see [`hosts`](super::hosts). The windows of the link limit the queues.
+    Local(mpsc::UnboundedSender<Bytes>, mpsc::UnboundedReceiver<Bytes>),
+}
+
+impl Framed {
+    pub(super) fn new(pipe: Pipe) -> Self {
+        Self { end: End::Remote(pipe), frame: Vec::new() }
+    }
+
+    /// Both ends of a pipe within this node.
+    pub(super) fn local() -> (Self, Self) {
+        let ((requests, requested), (responses, responded)) =
+            (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let end = |sender, receiver| Self { end: End::Local(sender, receiver), frame: Vec::new() };
+        (end(requests, responded), end(responses, requested))
+    }
+
+    /// Bytes that the connection has not taken yet.
+    pub(super) fn queued_bytes(&self) -> usize {
+        match &self.end {
+            End::Remote(pipe) => pipe.sender.queued_bytes(),
+            End::Local(..) => 0,
+        }
+    }
+
+    pub(super) fn write(&mut self, message: &impl Serialize) {
+        if self.frame.is_empty() {
+            self.frame.reserve(256);
+            self.frame.push(PROTOCOL);
+        }
+        self.frame = extend(take(&mut self.frame), message);
+        if self.frame.len() >= FRAME_BYTES {
+            self.flush();
+        }
+    }
+
+    pub(super) fn flush(&mut self) {
+        if self.frame.is_empty() {
+            return;
+        }
+        let frame = take(&mut self.frame).into();
+        match &self.end {
+            End::Remote(pipe) => pipe.sender.send(frame),
+            // The receiver shows when the other end is gone.
+            End::Local(sender, _) => drop(sender.send(frame)),
+        }
+    }
+
+    /// Passes on the frames that have arrived, and `None` at the end of the pipe. Returns whether there was any.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, mut take: impl FnMut(Option<Bytes>)) -> bool {
+        for count in 0..FRAMES_PER_TURN_MAX {
+            let polled = match &mut self.end {
+                End::Remote(pipe) => pipe.receiver.poll_next_unpin(cx),
+                End::Local(_, receiver) => receiver.poll_recv(cx),
+            };
+            let Poll::Ready(frame) = polled else { return count > 0 };
+            let has_ended = frame.is_none();
+            take(frame);
+            if has_ended {
+                break;
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,82 @@
+//! Replaces the damaged replicas of a node by new ones, without an operator.
+//!
+//! A damaged replica may have lost a vote or an entry that it has acknowledged, so it never takes part again. Its node asks the catalog
+//! for a new seat, and the group moves there like to any other node: the new replica catches up as a learner, and replaces the old one in
+//! a joint configuration. That needs a quorum of the other voters. The damaged data is deleted only afterwards, with its seat.
+
+use futures_util::{StreamExt as _, stream};
+use tokio::time::sleep;
+
+use super::Fleet;
+use super::catalog::{self, Change};
+use super::driver::Order;
+use super::entry::Seat;
+use super::types::GroupId;
+use crate::types::member::NodeId;
+
+/// Maximum changes of the catalog in flight.
+const RENEWALS_IN_FLIGHT_MAX: usize = 64;
+
+impl Fleet<()> {
+    /// Looks for damaged replicas once in an election timeout, until the node stops.
+    pub(super) fn repair_replicas(&self) {
+        let interval = self.client.setup.options.election_timeout_max;
+        let fleet = self.with_timeout(interval).downgrade();
+        self.engine().replica().life().spawn(async move {
+            let mut reported = None;
+            while let Some(fleet) = fleet.upgrade() {
+                let blocking = fleet.renew_seats().await.err();
+                if let Some(node) = blocking.filter(|_| blocking != reported) {
+                    tracing::warn!(node, "damaged replicas wait for a member to confirm that it can repair them; start it with this version, or remove it");
+                }
+                reported = blocking;
+                drop(fleet);
+                sleep(interval).await;
+            }
+        });
+    }
+
+    /// Asks for a new seat for each damaged replica. Fails with a member that may be unable to read that change.
+    async fn renew_seats(&self) -> Result<(), NodeId> {
+        let client = &self.client;
+        let mut damaged = client.order(Order::Damaged).await;
+        if damaged == Some(None) && self.read_catalog().await.is_ok() {
+            // If the driver has ended, so has the next order.
+            drop(client.orders.send(Order::CatalogIsCurrent).await);
+            damaged = client.order(Order::Damaged).await;
+        }
+        let mut damaged = damaged.flatten().unwrap_or_default();
+        // A sole replica has nothing to be rebuilt from.
+        let needs_seat = |(group, seat): &(GroupId, Seat)| {
+            self.catalog().plan(*group).is_some_and(|plan| plan.is_placed(*seat) && plan.seats.len() > 1)
+        };
+        damaged.retain(needs_seat);
+        if damaged.is_empty() {
+            return Ok(());
+        }
+        self.check_readers().await?;
+        let renew = |(group, Seat { node, since })| async move {
+            let change = Change::Renew { group, node, since };
+            match client.change(&change, &client.patience(self.timeout)).await {
+                Ok(_) => tracing::warn!(group, "rebuilding a damaged replica from the other copies"),
+                Err(error) => {
+                    tracing::debug!(group, %error, "no new seat for a damaged replica; trying again")
+                }
+            }
+        };
+        stream::iter(damaged).for_each_concurrent(RENEWALS_IN_FLIGHT_MAX, renew).await;
+        Ok(())
+    }
+
+    /// Checks that all members read version 2 of the catalog. One that does not would stop at the first renewal.
+    async fn check_readers(&self) -> Result<(), NodeId> {
+        if self.catalog().lock().plans.has_renewed {
+            return Ok(());
+        }
+        let (survey, members) = (self.survey().await, self.engine().replica().state().members());
+        let reads = |node: &NodeId| {
+            survey.nodes.get(node).is_some_and(|status| status.catalog_version >= catalog::VERSION)
+        };
+        members.membership.nodes().map(|(node, _)| *node).find(|node| !reads(node)).map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,89 @@
+//! The jobs of a replica's state machine. It has one at a time, on a worker's thread.
+
+use quorate_core::log::next_index;
+
+use super::Replica;
+use crate::fleet::entry::{Key, LogId};
+use crate::fleet::failure::Failure;
+use crate::fleet::machine::Machine;
+use crate::fleet::shared::{APPEND_BYTES_MAX, Done, Shared};
+use crate::fleet::wire::Outcome;
+use crate::site::SiteDirectory;
+
+impl Replica {
+    /// Gives the state machine its next job, if it has none.
+    pub(super) fn work(&mut self, shared: &mut Shared) {
+        if let Some(again) = self.apply_again.take_if(|again| again.0 <= shared.now) {
+            self.apply(shared, again.1);
+        }
+        if self.busy_since.is_some() {
+            return;
+        }
+        if self.install(shared) || self.freeze(shared) {
+            self.busy_since = Some(shared.now);
+        } else if let Some(apply) = self.core.next_apply() {
+            self.busy_since = Some(shared.now);
+            self.apply(shared, apply.last);
+        }
+    }
+
+    fn apply(&self, shared: &mut Shared, last: LogId) {
+        let (key, log, machine) = (self.key(), shared.setup.log.clone(), self.machine.clone());
+        shared.run(key, move || {
+            let mut outcomes = Vec::new();
+            match apply_up_to(&log, key, &machine, last.index, &mut outcomes) {
+                Ok(()) => Ok(Done::Applied { last, outcomes, is_complete: true }),
+                Err(Failure::Transient(cause)) => {
+                    tracing::debug!(cause, "cannot read the entries to apply; trying again");
+                    Ok(Done::Applied { last, outcomes, is_complete: false })
+                }
+                Err(failure) => Err(failure),
+            }
+        });
+    }
+
+    pub(super) fn applied(
+        &mut self,
+        shared: &mut Shared,
+        last: LogId,
+        outcomes: Vec<(u64, Outcome)>,
+        is_complete: bool,
+    ) {
+        if is_complete {
+            self.busy_since = None;
+            self.core.applied_to(last);
+        } else {
+            self.apply_again = Some(Box::new((shared.now + self.core.options().heartbeat_interval, last)));
+        }
+        if self.snapshots.bytes > shared.setup.limits.group_bytes && !outcomes.is_empty() {
+            // These commands may have brought the state below its quota.
+            self.compact();
+        }
+        self.tell_proposers(shared, outcomes);
+    }
+
+    /// Drops the stored responses that no caller has asked for since several calls of this. See [`Machine::expire_responses`].
+    pub(in crate::fleet) fn expire_responses(&self) {
+        self.machine.expire_responses();
+    }
+}
+
+/// Applies the entries that the state lacks, up to the index `last`. Blocks.
+fn apply_up_to(
+    log: &quorate_log::shared::SharedLog<SiteDirectory>,
+    key: Key,
+    machine: &Machine,
+    last: u64,
+    outcomes: &mut Vec<(u64, Outcome)>,
+) -> Result<(), Failure> {
+    let mut next = next_index(machine.position().applied.as_ref());
+    while next <= last {
+        let entries = log.read(key, next..last.saturating_add(1), APPEND_BYTES_MAX)?;
+        if entries.is_empty() {
+            return Err(Failure::Damage(format!("its log lacks the committed entry {next}")));
+        }
+        machine.apply(&entries, outcomes)?;
+        next += entries.len() as u64;
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! Full disks, transient errors and damage harm no more of a fleet than they must, and leave a way out.
+
+use std::time::Duration;
+
+use quorate_log::Directory as _;
+use quorate_node::fleet::{Fleet, GroupError, GroupSnapshot, Illness, Limits, Placement};
+use quorate_node::testing::World;
+use quorate_node::{Builder, NodeId};
+
+use crate::common::fleet::{
+    Lines, eventually, fails, fleets, fleets_with, hasty, ill, lines, no_replica, replica, start, write,
+};
+use crate::common::{Place, world};
+
+fn short_log(builder: Builder) -> Builder {
+    builder.snapshot_every(4).snapshot_keep(0)
+}
+
+/// Flips a bit of `text` in a file of a node with this extension. The node's directory must be a disk of its own.
+fn damage(place: &Place, node: NodeId, extension: &str, text: &str) {
+    let disk = world::machine().disk(place.dir(node));
+    let find = |name: String| {
+        let at = disk.contents(&name)?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
+        name.ends_with(extension).then_some((name, at))
+    };
+    let (name, at) = disk.list().unwrap().into_iter().find_map(find).unwrap();
+    disk.rot(&name, at as u64, |byte| byte ^ 1);
+}
+
+/// Waits until a node has this many replicas, and all are healthy and idle.
+async fn until_healthy(fleet: &Fleet<Lines>, replicas: usize) {
+    let status = async || fleet.status().await.unwrap();
+    eventually(status, |it| (it.replicas, it.resting, it.ill_count + it.moving) == (replicas, replicas, 0))
+        .await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_whose_followers_are_full_can_still_be_emptied_moved_and_removed() {
+    let place = Place::new();
+    for id in [2, 3] {
+        world::machine().mount(place.dir(id)).unwrap();
+    }
+    let [one, _two, _three] = &fleets(&place).await;
+    for group in [1, 4] {
+        one.create(group, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+        write(one, group, "a").await;
+        replica(one, group, |status| status.leader == Some(1)).await;
+    }
+    for id in [2, 3] {
+        world::machine().disk(place.dir(id)).set_capacity(Some(0));
+    }
+    // The leader accepts commands until it learns of the full disks. None of them may get stuck.
+    let propose = async || one.group(1).propose("b".to_owned()).await;
+    let refused = eventually(propose, Result::is_err).await;
+    assert_eq!(refused, Err(GroupError::NoSpace { group: 1 }));
+    ill(one, 1, |illness| matches!(illness, Illness::NoSpace { node: 2 | 3 })).await;
+    fails!(one.group(4).propose("b".to_owned()), GroupError::NoSpace { group: 4 });
+
+    assert_eq!(write(one, 1, "clear").await, 0);
+    one.remove(4).await.unwrap();
+    one.place(1, Placement::voters([1])).await.unwrap();
+    assert_eq!(write(one, 1, "c").await, 1);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_snapshot_that_does_not_fit_harms_only_its_group() {
+    // The smaller one fits once, and would leave no space for its successor.
+    for megabytes in [30, 14] {
+        let place = Place::new();
+        world::machine().mount(place.dir(2)).unwrap();
+        world::machine().disk(place.dir(2)).set_capacity(Some(32 << 20));
+        let [one, two] = fleets(&place).await;
+        one.create(1, Placement::voters([2])).await.unwrap();
+        let large = GroupSnapshot::of(&Lines(vec!["x".repeat(1 << 20); megabytes])).unwrap();
+        one.create_from(2, Placement::voters([1]), large).await.unwrap();
+
+        fails!(hasty(&one).place(2, Placement::voters([1, 2])), GroupError::Timeout { .. });
+        ill(&one, 2, |illness| *illness == Illness::NoSpace { node: 2 }).await;
+        assert_eq!(write(&two, 1, "a").await, 1);
+        assert_eq!(write(&one, 2, "a").await, megabytes + 1);
+        one.place(2, Placement::voters([1])).await.unwrap();
+        no_replica(&two, 2).await;
+        assert_eq!(write(&two, 1, "b").await, 2);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn the_space_for_a_large_snapshot_is_free_again_when_its_group_is_gone() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1)).unwrap();
+    world::machine().disk(place.dir(1)).set_capacity(Some(32 << 20));
+    let [one] = fleets(&place).await;
+    one.create(1, Placement::voters([1])).await.unwrap();
+    let large = |megabytes| GroupSnapshot::of(&Lines(vec!["x".repeat(1 << 20); megabytes])).unwrap();
+    fails!(one.create_from(2, Placement::voters([1]), large(33)), GroupError::Invalid { .. });
+    assert_eq!(write(&one, 1, "a").await, 1);
+    one.create_from(2, Placement::voters([1]), large(22)).await.unwrap();
+    one.remove(2).await.unwrap();
+    _ = eventually(async || one.group(1).propose("b".to_owned()).await, Result::is_ok).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_second_without_file_descriptors_stops_no_replica() {
+    let place = Place::new();
+    // With a disk of its own, the shortage hits only the files of the groups.
+    world::machine().mount(place.dir(1).join("groups")).unwrap();
+    let [one, two, three] = fleets_with(&place, Limits::default(), short_log).await;
+    for group in 0..20 {
+        one.create(group, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    }
+    eventually(async || one.status().await.unwrap(), |status| status.leading == 20).await;
+    three.shutdown().await;
+    for (group, line) in (0..20).flat_map(|group| (0..8).map(move |line| (group, line))) {
+        write(&two, group, line).await;
+    }
+    let disk = world::machine().disk(place.dir(1).join("groups"));
+    disk.set_out_of_descriptors(true);
+    let three = start(short_log(place.builder(3))).await;
+    World::pass(Duration::from_secs(1)).await;
+    disk.set_out_of_descriptors(false);
+    for group in 0..20 {
+        assert_eq!(lines(&three, group).await.len(), 8);
+    }
+    until_healthy(&one, 20).await;
+    assert_eq!(one.status().await.unwrap().leading, 20);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_leader_writes_a_damaged_snapshot_again_from_its_state() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1)).unwrap();
+    let [one, two] = fleets_with(&place, Limits::default(), short_log).await;
+    one.create(1, Placement::voters([1])).await.unwrap();
+    for line in ["in the snapshot", "b", "c", "d"] {
+        write(&one, 1, line).await;
+    }
+    replica(&one, 1, |status| status.snapshot_bytes > 0).await;
+    damage(&place, 1, ".snap", "in the snapshot");
+    one.place(1, Placement::voters([2])).await.unwrap();
+    assert_eq!(lines(&two, 1).await, ["in the snapshot", "b", "c", "d"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_damaged_replica_is_rebuilt_from_the_other_copies() {
+    for (extension, text) in
+        [(".snap", "in the snapshot"), (".seg", "in the snapshot"), (".seg", "in the log")]
+    {
+        let place = Place::new();
+        world::machine().mount(place.dir(3)).unwrap();
+        let [one, two, three] = fleets_with(&place, Limits::default(), short_log).await;
+        one.create(1, Placement::voters([1, 2, 3])).await.unwrap();
+        one.create(2, Placement::voters([3])).await.unwrap();
+        write(&one, 2, "the only copy").await;
+        for line in ["in the snapshot", "b", "c", "d", "in the log"] {
+            write(&three, 1, line).await;
+        }
+        replica(&three, 1, |status| status.snapshot_bytes > 0).await;
+        assert_eq!(lines(&three, 1).await.len(), 5);
+        three.shutdown().await;
+        damage(&place, 3, extension, text);
+
+        let three = start(short_log(place.builder(3))).await;
+        _ = eventually(async || three.node().ready(Duration::from_secs(1)).await, Result::is_ok).await;
+        two.abort().await;
+        assert_eq!(write(&three, 1, "later").await, 6, "the new replica counts for the quorum");
+        assert_eq!(lines(&three, 2).await, ["the only copy"]);
+        let _two = start(short_log(place.builder(2))).await;
+        until_healthy(&three, 2).await;
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_damaged_entry_never_stops_the_collection_of_the_log() {
+    // A replica that has stopped cannot take a snapshot to get rid of the entry.
+    for has_stopped in [false, true] {
+        let place = Place::new();
+        world::machine().mount(place.dir(1)).unwrap();
+        let mut limits = Limits::default();
+        limits.log_bytes = 256 << 10;
+        let [one] = fleets_with(&place, limits, |builder| builder).await;
+        for group in [1, 2] {
+            one.create(group, Placement::voters([1])).await.unwrap();
+        }
+        write(&one, 1, "rarely read").await;
+        if has_stopped {
+            assert!(hasty(&one).group(1).propose("panic".to_owned()).await.is_err());
+        }
+        // The next start has nothing in its cache.
+        one.shutdown().await;
+        let one = Fleet::start_with(place.builder(1), limits, |_| Lines::default()).await.unwrap();
+        write(&one, 2, "the start has read the log").await;
+        damage(&place, 1, ".seg", "rarely read");
+        for _ in 0..100 {
+            write(&one, 2, "x".repeat(20 << 10)).await;
+            write(&one, 2, "clear").await;
+        }
+        eventually(async || one.status().await.unwrap().log_bytes, |bytes| *bytes <= 2 * limits.log_bytes)
+            .await;
+        if has_stopped {
+            ill(&one, 1, |illness| matches!(illness, Illness::Damaged { .. })).await;
+        } else {
+            one.shutdown().await;
+            assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["rarely read"]);
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! The groups of a fleet keep their copies while members leave, are replaced, lose their disks, or get them back.
+
+use std::time::Duration;
+
+use quorate_node::fleet::{self, Fleet, GroupId, Placement};
+use quorate_node::site::{Site, fs};
+use quorate_node::testing::World;
+use quorate_node::{
+    Builder, MemberKind, MembershipError, Node, NodeId, NotReady, StateMachine, StopReason, id_on_machine,
+};
+
+use crate::common::fleet::{Lines, eventually, fails, fleets, hasty, lines, replica, start, write};
+use crate::common::{DEADLINE, Place, within, world};
+
+/// What `serve --machine N --join ALL` does.
+fn on_machine(place: &Place, machine: u64) -> Builder {
+    let dir = place.dir(machine);
+    let builder = Node::builder(id_on_machine(machine, &dir), dir, place.addr(machine));
+    (1..=3).fold(builder.request_timeout(Duration::from_secs(5)), |builder, at| builder.join(place.addr(at)))
+}
+
+async fn three_machines(place: &Place) -> Vec<Fleet<Lines>> {
+    let first = Node::builder(id_on_machine(1, place.dir(1)), place.dir(1), place.addr(1));
+    let mut all = vec![start(first.bootstrap()).await];
+    for machine in [2, 3] {
+        all.push(start(on_machine(place, machine)).await);
+    }
+    until_three_voters(&all[2]).await;
+    all
+}
+
+fn id(fleet: &Fleet<Lines>) -> NodeId {
+    fleet.node().status().id
+}
+
+async fn until_three_voters(fleet: &Fleet<Lines>) {
+    let voters = async || {
+        let listed = fleet.node().fetch_members().await.ok().filter(|listed| !listed.joint)?;
+        listed
+            .members
+            .iter()
+            .map(|it| (it.kind == MemberKind::Voter).then_some(it.id))
+            .collect::<Option<Vec<_>>>()
+    };
+    eventually(voters, |ids| ids.as_ref().is_some_and(|ids| ids.len() == 3 && ids.contains(&id(fleet))))
+        .await;
+}
+
+async fn until_ready<S: StateMachine>(fleet: &Fleet<S>) {
+    _ = eventually(async || fleet.node().ready(Duration::from_secs(1)).await, Result::is_ok).await;
+}
+
+/// Boots once without the disk, and then again with it. No byte of the disk is lost.
+async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fleet<Lines> {
+    running.shutdown().await;
+    let (dir, disk) = (place.dir(machine), place.path("unmounted"));
+    fs::rename(&dir, &disk).unwrap();
+    let stand_in = start(on_machine(place, machine)).await;
+    until_three_voters(&stand_in).await;
+    stand_in.shutdown().await;
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&disk, &dir).unwrap();
+    if let Ok(old) = Fleet::start(on_machine(place, machine), |_| Lines::default()).await {
+        assert!(matches!(within(old.stopped()).await, StopReason::Replaced { .. }));
+    }
+    let back = start(on_machine(place, machine)).await;
+    until_three_voters(&back).await;
+    until_ready(&back).await;
+    back
+}
+
+async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {
+    fleet.create(group, Placement::voters(voters)).await.unwrap();
+    write(fleet, group, "acknowledged").await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_disk_that_was_mounted_late_keeps_its_groups_even_their_only_copies() {
+    let place = Place::new();
+    let mut all = three_machines(&place).await;
+    for voters in 1..=3 {
+        create(&all[0], voters as u64, all.iter().map(id).take(voters)).await;
+    }
+    for at in [2, 1, 0, 0] {
+        all[at] = mount_late(&place, at as u64 + 1, &all[at]).await;
+    }
+    for voters in 1..=3 {
+        let (group, placement) = (voters as u64, Placement::voters(all.iter().map(id).take(voters)));
+        replica(&all[0], group, |status| !status.is_moving && status.voters == placement.voters).await;
+        assert_eq!(lines(&all[0], group).await, ["acknowledged"]);
+    }
+    eventually(async || all[0].status().await.unwrap(), |status| (status.replicas, status.resting) == (3, 3))
+        .await;
+    assert_eq!(all[0].recover(place.path("survivors")).await.unwrap(), fleet::Restored::default());
+}
+
+#[tokio::test(crate = "world")]
+async fn machines_lose_their_disks_one_after_the_other_as_soon_as_each_is_ready() {
+    let place = Place::new();
+    let mut all = three_machines(&place).await;
+    for group in 0..10 {
+        create(&all[0], group, all.iter().map(id)).await;
+    }
+    for machine in 1..=3 {
+        all[machine as usize - 1].abort().await;
+        fs::remove_dir_all(place.dir(machine)).unwrap();
+        all[machine as usize - 1] = start(on_machine(&place, machine)).await;
+        until_ready(&all[machine as usize - 1]).await;
+    }
+    for group in 0..10 {
+        assert_eq!(lines(&all[0], group).await, ["acknowledged"]);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_removal_moves_the_replicas_first_or_names_the_groups() {
+    let place = Place::new();
+    let [one, two, _three, _four] = fleets(&place).await;
+    create(&one, 1, [4]).await;
+    create(&one, 2, [1, 2, 4]).await;
+    within(one.node().remove(4)).await.unwrap();
+    assert_eq!(lines(&one, 2).await, ["acknowledged"]);
+    assert_eq!(write(&one, 1, "later").await, 2);
+    assert_eq!(one.placement(2), Some(Placement::voters([1, 2, 3])));
+
+    let placed = one.fetch_groups().await.unwrap();
+    let error = fails!(two.node().remove(3), MembershipError::HasReplicas { id: 3, is_moving: false, .. });
+    assert!(error.to_string().contains("node 3 holds replicas of group 2; no other member"), "{error}");
+    fails!(two.node().set_voters([1, 2].into()), MembershipError::HasReplicas { id: 3, .. });
+    assert_eq!(one.fetch_groups().await.unwrap(), placed);
+    within(two.node().force_remove(3)).await.unwrap();
+    assert_eq!(write(&one, 2, "later").await, 2);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_node_that_is_down_with_the_only_copy_of_a_group_stays_a_member() {
+    let place = Place::new();
+    let [one, _two, three, _four] = fleets(&place).await;
+    create(&one, 7, [3]).await;
+    three.abort().await;
+    let node = one.node().with_timeout(Duration::from_secs(5));
+    fails!(node.remove(3), MembershipError::HasReplicas { id: 3, count: 1, is_moving: true, .. });
+    fails!(node.replace(3, 4), MembershipError::HasReplicas { id: 3, count: 1, is_moving: true, .. });
+    let _three = start(place.builder(3)).await;
+    within(one.node().remove(3)).await.unwrap();
+    assert_eq!(write(&one, 7, "later").await, 2);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_successor_gets_the_replicas_also_after_a_forced_removal() {
+    let place = Place::new();
+    let [one, _two, three, four] = fleets(&place).await;
+    one.create(7, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
+    write(&one, 7, "acknowledged").await;
+    three.abort().await;
+    within(one.node().force_remove(3)).await.unwrap();
+    within(one.node().replace(3, 4)).await.unwrap();
+    replica(&four, 7, |status| status.leader == Some(4) && !status.is_moving).await;
+    assert_eq!(lines(&four, 7).await, ["acknowledged"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_node_is_ready_once_its_replicas_have_loaded_and_caught_up() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 1, [2, 3]).await;
+    create(&one, 2, [1, 2, 3]).await;
+    two.abort().await;
+    three.abort().await;
+    let three = start(place.builder(3)).await;
+    let ready = async || three.node().ready(Duration::from_secs(5)).await;
+    _ = eventually(ready, |ready| *ready == Err(NotReady::Groups { count: 1, groups: vec![1] })).await;
+    let two = start(place.builder(2)).await;
+    until_ready(&three).await;
+
+    // A state that cannot be loaded stops a rollout at its first node.
+    two.shutdown().await;
+    let new_state = |group| if group == 2 { panic!("asked to panic") } else { Lines::default() };
+    let two = Fleet::start(place.builder(2), new_state).await.unwrap();
+    assert_eq!(two.node().ready(DEADLINE / 2).await, Err(NotReady::Groups { count: 1, groups: vec![2] }));
+
+    // A group that fails later does not take the node from the clients of the others.
+    assert!(hasty(&one).group(1).propose("panic".to_owned()).await.is_err());
+    World::pass(Duration::from_secs(5)).await;
+    assert_eq!(ready().await, Ok(()));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_node_whose_id_is_used_again_after_a_recovery_has_a_session_of_its_own() {
+    for restarts in [false, true] {
+        let place = Place::new();
+        let [one, mut two, three] = fleets(&place).await;
+        one.create(7, Placement::voters([1])).await.unwrap();
+        if restarts {
+            two.shutdown().await;
+            two = start(place.builder(2)).await;
+        }
+        write(&two, 7, "from the old node 2").await;
+        for fleet in [three, two, one] {
+            fleet.abort().await;
+        }
+        let dir = place.dir(1);
+        Site::default().blocking(move || fleet::recover::<Lines>(dir, &[], 0)).await.unwrap().unwrap();
+        let one = start(place.builder(1)).await;
+        fs::remove_dir_all(place.dir(2)).unwrap();
+        let two = start(place.builder(2).join(place.addr(1))).await;
+        one.recover(place.path("survivors")).await.unwrap();
+        assert_eq!(write(&two, 7, "from the new node 2").await, 2);
+        assert_eq!(lines(&one, 7).await, ["from the old node 2", "from the new node 2"]);
+    }
+}
