@@ -4,11 +4,9 @@
 //! interrupted, and would be cut. The copy shows that the log was longer.
 
 use crate::files::{Directory, StoredFile};
-use crate::format::{Kind, RECORD_HEADER, Record, take_u64};
+use crate::format::{Kind, RECORD_HEADER, Record};
 
-const NAME: &str = "end";
-/// Position of the offset in a record's header.
-const OFFSET: usize = 16;
+pub(crate) const NAME: &str = "end";
 
 /// The copy, open for writing if it exists.
 pub(crate) struct EndFile<D: Directory> {
@@ -24,7 +22,7 @@ impl<D: Directory> EndFile<D> {
         let durable = file.as_ref().and_then(|file| {
             let mut bytes = [0; RECORD_HEADER];
             file.read_at(&mut bytes, 0).ok()?;
-            let offset = take_u64(&mut bytes.get(OFFSET..)?)?;
+            let offset = Record::stated_offset(&bytes)?;
             Record::decode(&bytes, seed, offset).filter(|mark| mark.kind == Kind::Mark)
         });
         (Self { directory: directory.clone(), file }, durable.map_or(0, |mark| mark.durable))

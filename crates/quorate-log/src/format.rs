@@ -91,6 +91,11 @@ impl Record {
         bytes
     }
 
+    /// The offset that a header states, without any check; `None` if `bytes` are too few for a header.
+    pub(crate) fn stated_offset(bytes: &[u8]) -> Option<u64> {
+        take_u64(&mut bytes.get(16..RECORD_HEADER)?)
+    }
+
     /// Decodes the header of a record that starts at `offset` in the log; `None` if there is none.
     pub(crate) fn decode(bytes: &[u8], seed: u32, offset: u64) -> Option<Self> {
         let mut rest = bytes.get(..RECORD_HEADER)?;

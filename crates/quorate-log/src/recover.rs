@@ -94,10 +94,7 @@ pub(crate) fn open_with<D: Directory>(
     options: Options,
     mut visitor: Option<&mut dyn Visitor>,
 ) -> Result<Opened<D>, LogError> {
-    let lock = directory.lock().map_err(|failure| match failure {
-        LockFailure::Held { pid } => LogError::DataDirLocked { directory: directory.location(), pid },
-        LockFailure::Io(error) => LogError::io("locking", directory.location(), &error),
-    })?;
+    let lock = lock(&directory)?;
     let mut options = options;
     options.segment_bytes = options.segment_bytes.clamp(SEGMENT_MIN, SEGMENT_MAX);
 
@@ -133,6 +130,13 @@ pub(crate) fn open_with<D: Directory>(
     let shared = Arc::new(Shared::new(directory, options, seed, state));
     let writer = Writer::new(Arc::clone(&shared), active, position, (votes, end), lock);
     Ok(Opened { log: Log { shared }, writer, report })
+}
+
+pub(crate) fn lock<D: Directory>(directory: &D) -> Result<D::Lock, LogError> {
+    directory.lock().map_err(|failure| match failure {
+        LockFailure::Held { pid } => LogError::DataDirLocked { directory: directory.location(), pid },
+        LockFailure::Io(error) => LogError::io("locking", directory.location(), &error),
+    })
 }
 
 fn say<D: Directory>(directory: &D, report: &OpenReport) {
@@ -396,14 +400,11 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             let what = format!("{what}, but the log was durable up to offset {durable}");
             return Err(LogError::corrupt(name, position, what));
         }
-        // A segment is created and synced at its full length, so a crash never leaves a shorter one. A short file does
-        // no harm if zeroes show that the log had ended before.
-        let blank = tear.dirty_end <= position && tear.file_end > position;
-        if tear.file_end < header.file_len && !marked && !blank {
+        if tear.is_shortened(position, header.file_len, marked) {
             let what = format!("the file is shorter than the {} bytes it was made with", header.file_len);
             return Err(LogError::corrupt(name, position, what));
         }
-        if tear.followed && !tear.lost_sector {
+        if tear.skips_records() {
             let what = "no intact record, but intact ones after it, which no crash causes";
             return Err(LogError::corrupt(name, position, what));
         }

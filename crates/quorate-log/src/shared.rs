@@ -42,6 +42,10 @@
 //! file of one more segment, which other programs cannot take. Votes, purges and removals use that rest, and the files of collected
 //! segments. If that runs out too, they wait in memory until the disk has space.
 //!
+//! # Damage
+//!
+//! [`open`] refuses a damaged log. [`open_or_salvage`] keeps what is still readable, and marks the groups that may have lost a record.
+//!
 //! # Memory
 //!
 //! A group takes about 300 bytes, and 12 more for each entry. Recent records of all groups share [`Options::cache_bytes`].
@@ -51,6 +55,7 @@ mod group;
 mod read;
 mod record;
 mod replay;
+mod salvage;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,6 +72,7 @@ use self::group::Group;
 pub use self::record::FORMAT_VERSION;
 use self::record::{Change, ENTRY_MAX, Place, stage};
 use self::replay::Replay;
+pub use self::salvage::{Salvage, create_incomplete, open_or_salvage};
 pub use self::snapshots::Snapshots;
 use crate::error::LogError;
 use crate::files::Directory;

@@ -28,6 +28,22 @@ pub(crate) struct Tear {
     pub(crate) file_end: u64,
 }
 
+impl Tear {
+    /// Whether the file has lost its end, which may have held records. The arguments are those of [`examine`].
+    ///
+    /// A segment is created and synced at its full length, so a crash never leaves a shorter one. A short file does no harm if a mark
+    /// or zeroes show that the log had ended before.
+    pub(crate) fn is_shortened(&self, position: u64, file_len: u64, marked: bool) -> bool {
+        let blank = self.dirty_end <= position && self.file_end > position;
+        self.file_end < file_len && !marked && !blank
+    }
+
+    /// Whether intact records follow although no write was lost, which no crash causes.
+    pub(crate) fn skips_records(&self) -> bool {
+        self.followed && !self.lost_sector
+    }
+}
+
 /// Examines the file from `position`, where there is no good record, to its end.
 ///
 /// `marked`: there is a mark at `position`, which the next record would have replaced. `durable`: largest offset that

@@ -9,7 +9,7 @@ use crate::format::{FILE_HEADER, decode_block, encode_block, take_u32, take_u64,
 use crate::segment::TEMPORARY;
 
 const MAGIC: [u8; 8] = *b"QRTVOTE\n";
-const NAMES: [&str; 2] = ["vote.0", "vote.1"];
+pub(crate) const NAMES: [&str; 2] = ["vote.0", "vote.1"];
 /// Maximum size of a vote, in bytes.
 pub(crate) const VOTE_MAX: usize = 2048;
 
@@ -145,7 +145,7 @@ impl StoredVote {
         encode_block(MAGIC, &body)
     }
 
-    fn decode(name: &str, block: &[u8]) -> Result<Self, LogError> {
+    pub(crate) fn decode(name: &str, block: &[u8]) -> Result<Self, LogError> {
         let (mut body, _) = decode_block(name, MAGIC, block)?;
         let mut read = || {
             let log_id = take_u128(&mut body)?;

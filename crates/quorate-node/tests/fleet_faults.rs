@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_log::Directory as _;
 use quorate_node::fleet::{Fleet, GroupError, Illness, Limits, Placement};
 use quorate_node::site::fs;
 use quorate_node::testing::World;
@@ -181,7 +182,7 @@ async fn a_node_that_comes_back_at_another_address_serves_its_groups() {
 
 /// A replica that began again without its log and its vote could undo a commit.
 #[tokio::test(crate = "world")]
-async fn a_node_does_not_start_without_the_folder_of_its_groups() {
+async fn a_node_does_not_start_with_an_empty_folder_for_its_groups() {
     let place = Place::new();
     let [one] = fleets(&place).await;
     one.create(1, Placement::voters([1])).await.unwrap();
@@ -191,16 +192,38 @@ async fn a_node_does_not_start_without_the_folder_of_its_groups() {
     let (folder, away) = (place.dir(1).join("groups"), place.path("away"));
     fs::rename(&folder, &away).unwrap();
     // An empty folder is what a disk that is not mounted leaves.
-    for _ in ["missing", "empty"] {
-        for _attempt in 0..2 {
-            let started = Fleet::start(place.builder(1), |_| Lines::default());
-            fails!(started, StartError::Storage { cause } if cause.contains("groups holds no log"));
-        }
-        fs::create_dir_all(&folder).unwrap();
+    fs::create_dir_all(&folder).unwrap();
+    for _attempt in 0..2 {
+        let started = Fleet::start(place.builder(1), |_| Lines::default());
+        fails!(started, StartError::Storage { cause } if cause.contains("groups holds no log"));
     }
     fs::remove_dir_all(&folder).unwrap();
     fs::rename(&away, &folder).unwrap();
     assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["a"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_member_with_one_damaged_byte_in_its_shared_log_starts() {
+    let place = Place::new();
+    world::machine().mount(place.dir(3)).unwrap();
+    let [one, _two, three] = fleets_with(&place, Limits::default(), short_log).await;
+    one.create(1, Placement::voters([1, 2, 3])).await.unwrap();
+    write(&one, 1, "purged long ago").await;
+    for line in 0..20 {
+        write(&three, 1, line).await;
+    }
+    World::pass(Duration::from_secs(1)).await;
+    three.shutdown().await;
+
+    let disk = world::machine().disk(place.dir(3));
+    let find = |name: String| {
+        let at = disk.contents(&name)?.windows(15).position(|bytes| bytes == b"purged long ago")?;
+        name.ends_with(".seg").then_some((name, at))
+    };
+    let (name, at) = disk.list().unwrap().into_iter().find_map(find).unwrap();
+    disk.rot(&name, at as u64, |byte| byte ^ 1);
+    let started = within(Fleet::start(short_log(place.builder(3)), |_| Lines::default())).await;
+    assert!(started.is_ok(), "{}", started.unwrap_err());
 }
 
 #[tokio::test(crate = "world")]

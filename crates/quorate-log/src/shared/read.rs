@@ -86,7 +86,7 @@ fn neighbours(first: Place, places: &[Place], written: u64) -> (&[Place], u64) {
 }
 
 /// The entry in the record that begins `bytes`, if it is intact and has this log offset.
-fn checked(bytes: &[u8], seed: u32, offset: u64) -> Option<&[u8]> {
+pub(super) fn checked(bytes: &[u8], seed: u32, offset: u64) -> Option<&[u8]> {
     let record = Record::decode(bytes, seed, offset)?;
     let payload = bytes.get(RECORD_HEADER..)?.get(..record.payload_len as usize)?;
     payload.get(PREFIX..).filter(|_| crc32c::crc32c(payload) == record.payload_crc)

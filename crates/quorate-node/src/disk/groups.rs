@@ -1,24 +1,30 @@
 //! The folder `groups` of a data directory: the shared log and the snapshots of the replicas of a fleet.
 //!
 //! The log holds the vote of each replica. A replica that started without it could vote twice in a term. So the file `fleet` in the data
-//! directory records how often the log was opened. A folder that is missing, empty, an older copy, or that of another data directory is
-//! refused, and nothing is repaired: the node must be replaced. Repair and recovery of the node's own log leave the folder as it is.
+//! directory records how often the log was opened, and [`parts`] records that there was one. A folder that is empty, a link without a
+//! target, an older copy, or that of another data directory is refused: the right disk may be mounted later.
+//!
+//! A damaged log is [salvaged](shared::open_or_salvage), which gives the empty vote to each replica that may have lost a record, and
+//! empties the note if replicas may be missing. If there is no folder at all, nothing can be mounted there, and a log with only that
+//! empty note takes its place. The driver of the fleet repairs the replicas.
+//!
+//! Repair and recovery of the node's own log leave the folder as it is.
 
 use std::io;
 use std::path::Path;
 
-use quorate_log::shared::{self, Opened, Options, Owner, SharedLog};
+use quorate_log::shared::{self, Opened, Options, Owner, Salvage, SharedLog};
 use quorate_log::{Directory as _, LogError};
 
 use crate::disk::log::{refusal, unwritten};
-use crate::disk::parts::GROUPS;
-use crate::site::files::{read_small, replace_file_in_place, with_checksum, without_checksum};
+use crate::disk::parts::{self, GROUPS};
+use crate::site::files::{create_whole, read_small, replace_file_in_place, with_checksum, without_checksum};
 use crate::site::{SiteDirectory, fs};
 use crate::types::error::StartError;
 use crate::types::member::Uid;
 
 /// The file that holds the number of openings of the shared log.
-const OPENINGS_FILE: &str = "fleet";
+pub(crate) const OPENINGS_FILE: &str = "fleet";
 
 /// The snapshots of the groups.
 pub(crate) type GroupSnapshots = shared::Snapshots<SiteDirectory>;
@@ -35,8 +41,13 @@ impl GroupStorage {
     pub(crate) fn open(data_dir: &Path, owner: Uid, log_bytes_max: u64) -> Result<Self, StartError> {
         let (folder, openings) = (data_dir.join(GROUPS), openings(data_dir)?);
         let failed = |error: io::Error| StartError::io("open", &folder, &error);
-        let used = segment_bytes(&folder).map_err(failed)?;
-        if openings > 0 && used == 0 {
+        let owner = Owner { id: owner.0, openings };
+        if openings > 0 && fs::symlink_metadata(&folder).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
+        {
+            replace_removed(&folder, owner, log_bytes_max)?;
+        }
+        let used = log_bytes(&folder).map_err(failed)?;
+        if openings > 0 && used.is_none() {
             // Create nothing here: a disk may be mounted later.
             let what = "holds no log, and there was one (is its disk mounted?)".to_owned();
             return Err(refusal(
@@ -45,13 +56,21 @@ impl GroupStorage {
             ));
         }
         let directory = SiteDirectory::open(&folder).map_err(|error| unwritten(&folder, &error))?;
-        // A small disk needs small segments.
-        let space = directory.free().unwrap_or(u64::MAX).saturating_add(used);
-        let mut options = Options::with_limit(log_bytes_max.min(space));
-        options.bytes_max = log_bytes_max;
-
-        let opened = shared::open(directory.clone(), Owner { id: owner.0, openings }, options);
-        let Opened { log, snapshots, writer, owner, .. } = opened.map_err(|error| refusal(error, &folder))?;
+        let options = options(&directory, used.unwrap_or(0), log_bytes_max);
+        let opened = shared::open_or_salvage(directory.clone(), owner, options);
+        let (Opened { log, snapshots, writer, owner, .. }, salvage) =
+            opened.map_err(|error| refusal(error, &folder))?;
+        if let Some(Salvage { cause, damaged, is_incomplete, .. }) = salvage {
+            // The error ends with advice for a log that is refused.
+            let cause = cause.to_string();
+            tracing::error!(
+                dir = %folder.display(),
+                cause = cause.rsplit_once("; ").map_or(&*cause, |(cause, _)| cause),
+                damaged_replicas = damaged.len(),
+                may_lack_replicas = is_incomplete,
+                "the log of the groups was damaged, and is salvaged; damaged and lost replicas will be fetched again from the other members"
+            );
+        }
         let text = with_checksum(&format!("{}\n", owner.openings));
         match replace_file_in_place(data_dir, OPENINGS_FILE, text.as_bytes()) {
             Err(error) if openings == 0 => return Err(unwritten(data_dir, &error)),
@@ -60,8 +79,30 @@ impl GroupStorage {
             }
             Ok(()) => {}
         }
+        if let Err(error) = parts::note_groups(data_dir) {
+            tracing::warn!(dir = %data_dir.display(), %error, "cannot note that the node has groups");
+        }
         Ok(Self { log, snapshots, _runner: directory.run(writer).map_err(failed)? })
     }
+}
+
+/// The options of a log that takes `used` bytes. A small disk needs small segments.
+fn options(directory: &SiteDirectory, used: u64, log_bytes_max: u64) -> Options {
+    let space = directory.free().unwrap_or(u64::MAX).saturating_add(used);
+    let mut options = Options::with_limit(log_bytes_max.min(space));
+    options.bytes_max = log_bytes_max;
+    options
+}
+
+/// Creates the folder again, atomically, with a log that says that replicas are lost.
+fn replace_removed(folder: &Path, owner: Owner, log_bytes_max: u64) -> Result<(), StartError> {
+    create_whole(folder, |new| {
+        let directory = SiteDirectory::open(new).map_err(|error| unwritten(folder, &error))?;
+        let options = options(&directory, 0, log_bytes_max);
+        shared::create_incomplete(directory, owner, options).map_err(|error| refusal(error, folder))
+    })?;
+    tracing::error!(dir = %folder.display(), "the folder of the groups was removed; its replicas will be fetched again from the other members");
+    Ok(())
 }
 
 /// How often the shared log is known to have been opened. A damaged file still shows that there was a log.
@@ -72,19 +113,20 @@ fn openings(data_dir: &Path) -> Result<u64, StartError> {
             let text = String::from_utf8_lossy(&bytes);
             Ok(without_checksum(&text).and_then(|number| number.trim().parse().ok()).unwrap_or(1))
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => parts::had_groups(data_dir).map(u64::from),
         Err(error) => Err(StartError::io("read", &file, &error)),
     }
 }
 
-/// Size of the segments in a folder, which need not exist.
-fn segment_bytes(folder: &Path) -> io::Result<u64> {
-    let entries = match fs::list(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+/// Size of the files of the log in a folder, which need not exist; `None` if there are none. Counts the files of a salvage too.
+fn log_bytes(folder: &Path) -> io::Result<Option<u64>> {
+    let mut entries = match fs::list(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         entries => entries?,
     };
-    let segments = entries.iter().filter(|entry| entry.name().ends_with(".seg"));
-    segments.map(|entry| Ok(fs::metadata(&entry.path)?.len)).sum()
+    entries.retain(|entry| entry.name().ends_with(".seg") || entry.name().starts_with("vote."));
+    let bytes = entries.iter().map(|entry| Ok(fs::metadata(&entry.path)?.len)).sum::<io::Result<u64>>()?;
+    Ok((!entries.is_empty()).then_some(bytes))
 }
 
 #[cfg(test)]
@@ -109,9 +151,11 @@ mod tests {
             open("/data", 1).unwrap().log.create(7, b"").unwrap();
             open("/data", 1).unwrap();
             fs::rename("/data/groups", "/away").unwrap();
-            assert!(refusal().contains("/data/groups holds no log"));
             fs::create_dir("/data/groups").unwrap();
-            assert!(refusal().contains("holds no log") && fs::list("/data/groups").unwrap().is_empty());
+            assert!(
+                refusal().contains("/data/groups holds no log")
+                    && fs::list("/data/groups").unwrap().is_empty()
+            );
             for (from, cause) in [("/other/groups", "another owner"), ("/old/groups", "an older copy")] {
                 fs::rename(from, "/data/groups").unwrap();
                 assert!(refusal().contains(cause), "{}", refusal());
@@ -125,6 +169,60 @@ mod tests {
                 "the groups lack an identity"
             );
         });
+    }
+
+    #[test]
+    fn a_damaged_log_is_salvaged_on_a_disk_of_its_own() {
+        let world = World::new(1);
+        let machine = world.machine([127, 0, 0, 1]);
+        world.block_on(async {
+            machine.mount("/data/groups").unwrap();
+            let storage = open("/data", 1).unwrap();
+            for (key, vote) in [(7, b"damaged"), (8, b"is kept")] {
+                storage.log.create(key, b"").and_then(|_| storage.log.save_vote(key, vote)).unwrap();
+            }
+            drop(storage);
+            let disk = machine.disk("/data/groups");
+            let name = disk.list().unwrap().into_iter().find(|name| name.ends_with(".seg")).unwrap();
+            let at = disk.contents(&name).unwrap().windows(7).position(|bytes| bytes == b"damaged").unwrap();
+            disk.rot(&name, at as u64, |byte| byte ^ 1);
+            for _ in 0..2 {
+                let log = open("/data", 1).unwrap().log;
+                let votes: Vec<_> = log.groups().into_iter().map(|group| group.vote.unwrap()).collect();
+                assert_eq!((votes, log.note()), (vec!["".into(), "is kept".into()], None));
+            }
+        });
+    }
+
+    /// Opens the groups as the start of a node does, and returns their note.
+    fn start(dir: &Path) -> Result<Option<bytes::Bytes>, StartError> {
+        parts::mark(dir, &parts::Owner { node: 1, directory: Uid(1), start: 1 }).unwrap();
+        Ok(GroupStorage::open(dir, Uid(1), 0)?.log.note())
+    }
+
+    #[test]
+    fn a_removed_folder_is_replaced_by_a_log_with_the_empty_note() {
+        for is_file_removed in [false, true] {
+            let place = tempfile::tempdir().unwrap();
+            let (dir, folder) = (place.path(), place.path().join(GROUPS));
+            [parts::LOG, parts::SNAPSHOTS].iter().for_each(|part| fs::create_dir(dir.join(part)).unwrap());
+            // The first start crashed before it came to the groups.
+            parts::mark(dir, &parts::Owner { node: 1, directory: Uid(1), start: 1 }).unwrap();
+            assert_eq!(start(dir).unwrap(), None);
+            remove_all(&folder).unwrap();
+            if is_file_removed {
+                fs::remove_file(dir.join(OPENINGS_FILE)).unwrap();
+            }
+            std::os::unix::fs::symlink(dir.join("not mounted"), &folder).unwrap();
+            assert!(start(dir).unwrap_err().to_string().contains("holds no log"));
+            fs::remove_file(&folder).unwrap();
+            // A crash interrupted the first attempt.
+            let unfinished = SiteDirectory::open(dir.join("groups.unfinished")).unwrap();
+            drop(shared::open(unfinished, Owner { id: 1, openings: 0 }, Options::with_limit(0)).unwrap());
+            for _ in 0..2 {
+                assert_eq!(start(dir).unwrap(), Some("".into()));
+            }
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::disk::groups::OPENINGS_FILE;
 use crate::disk::repair;
 use crate::disk::states::{self, STATE};
 use crate::site::files::{read_small, remove_file, replace_file, sync};
@@ -70,6 +71,9 @@ struct Found {
     /// Whether there was a state on disk.
     #[serde(default)]
     state: bool,
+    /// Whether any start so far has had the folder of the groups.
+    #[serde(default)]
+    groups: bool,
 }
 
 /// Checks that the folders of a directory are there, and are its own. Changes nothing. `last` is the last start that the
@@ -163,7 +167,19 @@ pub(crate) fn mark(dir: &Path, owner: &Owner) -> io::Result<()> {
     let state = states::exists(dir)?;
     // A state on disk replaces the snapshots.
     let snapshots = !state && holds_snapshot(dir).map_err(io::Error::other)?;
-    write(dir, FOUND_FILE, &Found { start: owner.start, log: owner.start, snapshots, state })
+    let groups = had_groups(dir).map_err(io::Error::other)? || fs::exists(dir.join(OPENINGS_FILE));
+    write(dir, FOUND_FILE, &Found { start: owner.start, log: owner.start, snapshots, state, groups })
+}
+
+/// Whether a directory is known to have had the folder of the groups.
+pub(crate) fn had_groups(dir: &Path) -> Result<bool, StartError> {
+    Ok(read::<Found>(&dir.join(FOUND_FILE))?.is_some_and(|found| found.groups))
+}
+
+/// Notes that there is a folder of the groups, whose log is durable.
+pub(crate) fn note_groups(dir: &Path) -> io::Result<()> {
+    let found = read::<Found>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?.filter(|found| !found.groups);
+    found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &Found { groups: true, ..found }))
 }
 
 /// Notes that there is no snapshot any more.

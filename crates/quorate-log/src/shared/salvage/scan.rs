@@ -1,0 +1,346 @@
+//! Reads every intact record of a damaged shared log, and changes nothing.
+//!
+//! After a damaged header, the scan searches for the next record. That is safe, because the checksum of a header covers the id of the
+//! log and the offset of the record. The changes of all groups are numbered consecutively, as entries of the underlying log. So a jump
+//! of that number shows each loss before the last readable change, also that of whole segments. A loss after it is told from a torn
+//! write by the rules of [`crate::recover`].
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::groups::SalvagedGroups;
+use crate::disk::is_shortage;
+use crate::end::EndFile;
+use crate::error::{LogError, READING};
+use crate::files::{Directory, StoredFile};
+use crate::format::{
+    ALIGN, FILE_HEADER, FORMAT_VERSION, Kind, RECORD_HEADER, Record, SegmentHeader, record_size, seed_of,
+};
+use crate::recover::{SEGMENT_MAX, Visitor as _};
+use crate::segment::{SegmentReader, parse_segment_name};
+use crate::shared::record::{Change, PREFIX, Place};
+use crate::shared::replay::Replay;
+use crate::shared::{Owner, read};
+use crate::tear::examine;
+use crate::vote::{self, StoredVote};
+
+/// Size of the parts in which a failed read is repeated, in bytes. The operating system reads no less than a page.
+const PAGE: u64 = 4096;
+/// Stands in for each unreadable byte. Zeroes would look like a sector that was never written.
+const UNREADABLE: u8 = 0xff;
+/// Upper bound of the other records directly before and after one change. They are purges of the underlying log, without payload. A
+/// change causes at most one, and a new segment repeats it.
+const PURGES_MAX: u64 = 8;
+
+/// The files of a damaged log.
+pub(super) struct DamagedLog<D: Directory> {
+    directory: D,
+    /// The owner of the new log.
+    pub(super) owner: Owner,
+    /// Whether a vote file has confirmed the owner, and that this is no older copy.
+    has_head: bool,
+    seed: u32,
+    /// By log offset. A [`Place`] names a segment by its position in this list.
+    segments: Vec<Segment>,
+    /// Whether the segment with the highest number is among them.
+    has_newest: bool,
+    /// The segment of the last call of [`entry`](Self::entry).
+    cached: Option<(usize, PatchedFile<D::File>)>,
+}
+
+struct Segment {
+    name: String,
+    /// Log offset of its first record.
+    start: u64,
+    /// The size with which it was created; the largest possible one if its header is damaged.
+    file_len: u64,
+}
+
+/// Gets each record with an intact header, its payload if that is intact too, and the number of its segment and its position there.
+type Visit<'a> = dyn FnMut(&Record, Option<&[u8]>, (usize, u64)) -> Result<(), LogError> + 'a;
+
+/// Progress of a pass over all records, in log offsets.
+#[derive(Default)]
+struct Progress {
+    /// End of the last change, and of the other records that follow it without a gap.
+    read: u64,
+    /// The log is known to have been durable up to here.
+    durable: u64,
+}
+
+impl<D: Directory> DamagedLog<D> {
+    /// Finds the segments. Refuses the logs that [`crate::shared::open`] refuses for their owner or their format.
+    pub(super) fn open(directory: &D, owner: Owner) -> Result<Self, LogError> {
+        let names =
+            directory.list().map_err(|error| LogError::io("listing", directory.location(), &error))?;
+        let mut headers = Vec::new();
+        for name in names.iter().filter(|name| parse_segment_name(name).is_some()) {
+            let header = decode_block(&PatchedFile::open(directory, name)?, name, SegmentHeader::decode)?;
+            headers.push((name, header.map(|(header, _)| header)));
+        }
+        let ids: Vec<u128> = headers.iter().filter_map(|(_, header)| Some(header.as_ref()?.log_id)).collect();
+        let stored = read_votes(directory, &names)?;
+        let stored = stored.into_iter().max_by_key(|copy| (ids.contains(&copy.log_id), copy.sequence));
+        let mut replay = Replay::new(directory.location(), owner);
+        if let Some(stored) = &stored {
+            replay.vote(stored.vote.as_deref())?;
+        }
+        let log_id = stored.as_ref().map(|stored| stored.log_id).or(ids.last().copied()).unwrap_or(0);
+        let mut log = Self {
+            directory: directory.clone(),
+            owner: replay.finish()?.1,
+            has_head: stored.is_some_and(|stored| stored.vote.is_some()),
+            seed: seed_of(log_id),
+            segments: Vec::new(),
+            has_newest: false,
+            cached: None,
+        };
+        for (name, header) in headers {
+            let found = match header.filter(|header| header.log_id == log_id) {
+                Some(header) => Some((header.start, header.file_len.min(SEGMENT_MAX))),
+                None => log.find_start(name)?.map(|start| (start, SEGMENT_MAX)),
+            };
+            log.has_newest = found.is_some();
+            log.segments.extend(found.map(|(start, file_len)| Segment {
+                name: name.clone(),
+                start,
+                file_len,
+            }));
+        }
+        log.segments.sort_by_key(|segment| segment.start);
+        Ok(log)
+    }
+
+    /// Passes the changes and the losses to `groups`, oldest first.
+    pub(super) fn replay(&self, groups: &mut SalvagedGroups) -> Result<(), LogError> {
+        // Collected segments may still exist, but nothing in them is needed. So damage in them marks no group.
+        let mut next = 0;
+        self.walk(&mut |record, _, _| {
+            if record.kind == Kind::Purge {
+                next = record.index.saturating_add(1).max(next);
+            }
+            Ok(())
+        })?;
+        let mut end = None;
+        let has_end = self.walk(&mut |record, payload, (segment, position)| {
+            if record.kind != Kind::Entry || record.index < next {
+                return Ok(());
+            }
+            if record.index > next {
+                let bytes = end.and_then(|end| record.offset.checked_sub(end));
+                groups.lose_records(may_truncate(record.index - next, bytes));
+            }
+            (next, end) = (record.index.saturating_add(1), record.offset.checked_add(record.size()));
+            match payload.map(|payload| (Change::decode(payload), payload)) {
+                Some((Some(change), payload)) => {
+                    groups.apply(record.term, change, Place::new(segment as u64, position, payload))
+                }
+                Some((None, _)) if !self.has_head => {
+                    let (directory, what) = (self.directory.location(), "holds another kind of log".into());
+                    return Err(LogError::WrongLog { directory, what });
+                }
+                _ => groups.lose_payload(record),
+            }
+            Ok(())
+        })?;
+        // Without the head, this may be an older copy of the log. Its entries were those of the groups at that time.
+        if !has_end || !self.has_head {
+            groups.lose_records(!has_end);
+        }
+        Ok(())
+    }
+
+    /// Reads an entry that [`replay`](Self::replay) has found.
+    pub(super) fn entry(&mut self, place: Place) -> Result<Vec<u8>, LogError> {
+        let (number, position) =
+            (place.segment(self.segments.len() as u64) as usize, u64::from(place.position));
+        let Some(Segment { name, start, .. }) = self.segments.get(number) else {
+            return Err(LogError::corrupt(self.directory.location(), 0, "an entry has no segment"));
+        };
+        let file = match self.cached.take().filter(|(cached, _)| *cached == number) {
+            Some((_, file)) => file,
+            None => PatchedFile::open(&self.directory, name)?,
+        };
+        let mut bytes = vec![0; place.size() as usize];
+        file.read_at(&mut bytes, position).map_err(|error| LogError::io(READING, name, &error))?;
+        self.cached = Some((number, file));
+        let offset = start.saturating_add(position.saturating_sub(FILE_HEADER as u64));
+        let entry = read::checked(&bytes, self.seed, offset).map(<[u8]>::to_vec);
+        entry.ok_or_else(|| LogError::corrupt(name, position, "an entry was damaged during the salvage"))
+    }
+
+    /// Derives the log offset of a segment with a damaged header from its first intact record.
+    fn find_start(&self, name: &str) -> Result<Option<u64>, LogError> {
+        let file = PatchedFile::open(&self.directory, name)?;
+        let mut reader = SegmentReader::new(&file, name, self.seed, 0);
+        for position in (FILE_HEADER as u64..SEGMENT_MAX).step_by(ALIGN) {
+            let bytes = reader.bytes(position, RECORD_HEADER)?;
+            let Some(offset) = Record::stated_offset(bytes) else { break };
+            if let Some(start) = offset.checked_sub(position - FILE_HEADER as u64)
+                && Record::decode(bytes, self.seed, offset).is_some()
+            {
+                return Ok(Some(start));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Visits all records, except a torn tail. Returns whether no acknowledged change can be missing after the last visited one.
+    fn walk(&self, visit: &mut Visit<'_>) -> Result<bool, LogError> {
+        let mut progress = Progress { read: 0, durable: EndFile::open(&self.directory, self.seed).1 };
+        let mut has_end = false;
+        for (number, segment) in self.segments.iter().enumerate() {
+            progress.durable = progress.durable.max(segment.start);
+            has_end = self.walk_segment(number, segment, &mut progress, visit)?;
+        }
+        Ok(has_end && self.has_newest)
+    }
+
+    /// Returns whether the log ends in this segment, directly after the records that were read.
+    fn walk_segment(
+        &self,
+        number: usize,
+        Segment { name, start, file_len }: &Segment,
+        progress: &mut Progress,
+        visit: &mut Visit<'_>,
+    ) -> Result<bool, LogError> {
+        let file = PatchedFile::open(&self.directory, name)?;
+        let mut reader = SegmentReader::new(&file, name, self.seed, *start);
+        let (is_last, mut position) = (number + 1 == self.segments.len(), FILE_HEADER as u64);
+        loop {
+            let (record, offset) = (reader.record(position)?, reader.offset_of(position));
+            progress.durable = progress.durable.max(record.map_or(0, |record| record.durable));
+            let is_marked = record.is_some_and(|record| record.kind == Kind::Mark);
+            let record = record.filter(|_| !is_marked);
+            let is_intact = match &record {
+                Some(record) if record.kind == Kind::Seal => return Ok(false),
+                Some(record) => reader.payload(position, record)?.is_some(),
+                None => false,
+            };
+            if is_last && !is_intact && progress.durable <= offset {
+                let tear = examine(&mut reader, position, *file_len, is_marked, progress.durable)?;
+                progress.durable = progress.durable.max(tear.durable);
+                let is_hidden = file.unreadable_end.load(Ordering::Relaxed) > position && !is_marked;
+                let is_damage = tear.is_shortened(position, *file_len, is_marked) || tear.skips_records();
+                if progress.durable <= offset && !is_hidden && !is_damage {
+                    return Ok(progress.read == offset);
+                }
+            }
+            let Some(record) = record else {
+                let Some(next) = find_record(&mut reader, position, *file_len)? else { return Ok(false) };
+                position = next;
+                continue;
+            };
+            if record.kind == Kind::Entry || offset == progress.read {
+                progress.read = offset.saturating_add(record.size());
+            }
+            visit(&record, reader.payload(position, &record)?, (number, position))?;
+            position = position.saturating_add(record.size());
+        }
+    }
+}
+
+/// The position of the first intact header after `position`.
+fn find_record<F: StoredFile>(
+    reader: &mut SegmentReader<'_, F>,
+    position: u64,
+    file_len: u64,
+) -> Result<Option<u64>, LogError> {
+    for position in (position..file_len).step_by(ALIGN).skip(1) {
+        let Some(offset) = Record::stated_offset(reader.bytes(position, RECORD_HEADER)?) else { break };
+        if offset == reader.offset_of(position) && reader.record(position)?.is_some() {
+            return Ok(Some(position));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether `count` lost changes in a gap of this size may include a truncation.
+fn may_truncate(count: u64, bytes: Option<u64>) -> bool {
+    let mut sizes = (0..=PURGES_MAX).map(|purges| record_size(PREFIX) + purges * record_size(0));
+    count > 1 || bytes.is_none_or(|bytes| sizes.any(|size| size == bytes))
+}
+
+/// The intact copies of the vote. It is an error if there is none, and a later attempt may read one.
+fn read_votes<D: Directory>(directory: &D, names: &[String]) -> Result<Vec<StoredVote>, LogError> {
+    let (mut copies, mut unreadable) = (Vec::new(), None);
+    for name in names.iter().filter(|name| vote::NAMES.contains(&name.as_str())) {
+        let file = PatchedFile::open(directory, name)?;
+        copies.extend(decode_block(&file, name, StoredVote::decode)?);
+        if file.unreadable_end.into_inner() > 0 {
+            unreadable = Some(LogError::io(READING, name, &io::Error::other("input/output error")));
+        }
+    }
+    unreadable.filter(|_| copies.is_empty()).map_or(Ok(copies), Err)
+}
+
+/// Decodes the header block of a file; `None` if it is damaged.
+fn decode_block<T>(
+    file: &impl StoredFile,
+    name: &str,
+    decode: fn(&str, &[u8]) -> Result<T, LogError>,
+) -> Result<Option<T>, LogError> {
+    let mut block = vec![0; FILE_HEADER];
+    let len = file.read_at(&mut block, 0).map_err(|error| LogError::io(READING, name, &error))?;
+    block.truncate(len);
+    match decode(name, &block) {
+        Err(LogError::Corrupt { .. }) => Ok(None),
+        Err(error @ LogError::FormatTooNew { .. }) => {
+            // The checksum covers the version. If it holds with our version, no newer release has written the block.
+            block.splice(8..12, FORMAT_VERSION.to_le_bytes());
+            decode(name, &block).map(Some).map_err(|_| error)
+        }
+        decoded => decoded.map(Some),
+    }
+}
+
+/// A read-only file whose unreadable pages read as [`UNREADABLE`].
+struct PatchedFile<F> {
+    file: F,
+    /// End of the last such page so far.
+    unreadable_end: AtomicU64,
+}
+
+impl<F: StoredFile> PatchedFile<F> {
+    fn open(directory: &impl Directory<File = F>, name: &str) -> Result<Self, LogError> {
+        let file = directory.open(name).map_err(|error| LogError::io("opening", name, &error))?;
+        Ok(Self { file, unreadable_end: AtomicU64::new(0) })
+    }
+}
+
+impl<F: StoredFile> StoredFile for PatchedFile<F> {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        match self.file.read_at(buf, offset) {
+            Err(error) if !is_shortage(&error) => {}
+            read => return read,
+        }
+        let end = offset.saturating_add(buf.len() as u64).min(self.size()?).max(offset);
+        let mut at = offset;
+        while at < end {
+            let next = (at / PAGE + 1).saturating_mul(PAGE).min(end);
+            let page = buf.get_mut((at - offset) as usize..(next - offset) as usize).unwrap_or_default();
+            match self.file.read_at(page, at) {
+                Ok(_) => {}
+                Err(error) if is_shortage(&error) => return Err(error),
+                Err(_) => {
+                    page.fill(UNREADABLE);
+                    self.unreadable_end.fetch_max(next, Ordering::Relaxed);
+                }
+            }
+            at = next;
+        }
+        Ok((end - offset) as usize)
+    }
+
+    fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
+    }
+}
