@@ -390,7 +390,9 @@ impl Patience {
 
     /// Waits before the next attempt. Returns whether there is time for it.
     pub(super) async fn pause(&mut self) -> bool {
-        sleep_until(self.part(self.pause).deadline).await;
+        // An attempt without the time for a response would turn a certain refusal into an unknown outcome.
+        let is_last = self.left() < self.pause + self.pause / 2;
+        sleep_until(if is_last { self.deadline } else { self.part(self.pause).deadline }).await;
         self.pause = self.pause.saturating_mul(2).min(self.pause_max);
         !self.left().is_zero()
     }

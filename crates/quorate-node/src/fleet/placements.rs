@@ -21,6 +21,12 @@ pub(super) struct CatalogPlacements {
 }
 
 impl Placements for CatalogPlacements {
+    fn nodes(&self) -> BTreeSet<NodeId> {
+        let mut nodes = BTreeSet::new();
+        self.catalog.lock().plans.groups.values().for_each(|plan| nodes.extend(plan.placement.nodes()));
+        nodes
+    }
+
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<GroupId> {
         let groups = &self.catalog.lock().plans.groups;
         let held = groups.iter().filter(|(_, plan)| plan.seats.iter().any(|seat| nodes.contains(&seat.node)));

@@ -10,6 +10,9 @@ use crate::types::member::NodeId;
 
 /// The placements of a fleet's groups, as this node's copy of the catalog has them. Groups are named by their ids, in ascending order.
 pub(crate) trait Placements: Send + Sync {
+    /// The nodes that any group is placed on. They need not be members.
+    fn nodes(&self) -> BTreeSet<NodeId>;
+
     /// The groups that may still count on a replica on one of these nodes.
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<u64>;
 

@@ -67,11 +67,23 @@ impl Changes {
         id: NodeId,
         mut from: BTreeSet<NodeId>,
     ) -> Result<(), Refused> {
-        // A learner is never displaced: it stays a member until an operator removes it.
-        let learners = view.nodes.keys().filter(|old| !view.voters().contains(old));
-        let earlier = learners.filter(|old| view.is_displaced(**old, id)).chain(view.tombstones.keys());
-        from.extend(earlier.filter(|old| is_same_machine(**old, id)));
-        let Some(placements) = self.placements().filter(|_| !from.is_empty()) else { return Ok(()) };
+        let Some(placements) = self.placements() else { return Ok(()) };
+        // Only nodes with `id_on_machine` have earlier ones.
+        if is_same_machine(id, id) {
+            // A learner is never displaced: it stays a member until an operator removes it.
+            let is_gone = |old| {
+                !view.nodes.contains_key(&old) || !view.voters().contains(&old) && view.is_displaced(old, id)
+            };
+            from.extend(
+                placements
+                    .nodes()
+                    .into_iter()
+                    .filter(|old| is_same_machine(*old, id) && *old != id && is_gone(*old)),
+            );
+        }
+        if from.is_empty() {
+            return Ok(());
+        }
         self.write_moves(placements.drain(&Drain { from, successor: Some(id), ..Drain::default() }).moves)
             .await
     }
