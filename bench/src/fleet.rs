@@ -64,6 +64,11 @@ impl Nodes for Fleets {
         self.on(node).status().await.unwrap().leading as u64
     }
 
+    async fn changes(&self, node: u64) -> Option<(u64, u64)> {
+        let counters = self.on(node).status().await.unwrap().counters;
+        Some((counters.elections, counters.step_downs))
+    }
+
     async fn abort(&self, node: u64) {
         self.on(node).abort().await;
     }

@@ -36,6 +36,11 @@ pub trait Nodes: Send + Sync + 'static {
     /// Number of groups that a node leads.
     async fn leading(&self, node: u64) -> u64;
 
+    /// The elections that a node has started and the leaderships that it has lost, if it counts them.
+    async fn changes(&self, _node: u64) -> Option<(u64, u64)> {
+        None
+    }
+
     /// Stops a node without a handover.
     async fn abort(&self, node: u64);
 }
@@ -108,13 +113,19 @@ async fn writes(nodes: &Arc<impl Nodes>, groups: u64, time: Duration) {
 async fn failover(nodes: &impl Nodes, groups: u64) {
     create(nodes, groups).await;
     print("the node that dies leads", nodes.leading(1).await as f64, 0, "groups");
-    let begun = Instant::now();
+    let changes =
+        async || nodes.changes(2).await.zip(nodes.changes(3).await).map(|(a, b)| (a.0 + b.0, a.1 + b.1));
+    let (before, begun) = (changes().await, Instant::now());
     let led_again = async {
         all_lead(nodes, &[2, 3], groups).await;
         begun.elapsed()
     };
     let ((), time) = future::join(nodes.abort(1), led_again).await;
     print("every group leads again after", time.as_secs_f64(), 2, "s");
+    if let Some((before, after)) = before.zip(changes().await) {
+        print("the other nodes have started", (after.0 - before.0) as f64, 0, "elections");
+        print("the other nodes have lost", (after.1 - before.1) as f64, 0, "leaderships");
+    }
 }
 
 /// Creates the groups, and lets them come to rest.

@@ -211,6 +211,7 @@ impl Replica {
                 self.set_preference();
             }
             Event::SteppedDown(_) => {
+                shared.counters.step_downs += 1;
                 self.set_preference();
                 self.end_leadership(shared);
             }

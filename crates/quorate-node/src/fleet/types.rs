@@ -161,6 +161,8 @@ pub struct Counters {
     pub proposals: u64,
     /// Elections that it started.
     pub elections: u64,
+    /// Leaderships that it lost or handed over.
+    pub step_downs: u64,
     /// Heartbeats that it sent for all groups together.
     pub beats: u64,
     /// Heartbeats that it sent for single groups.
