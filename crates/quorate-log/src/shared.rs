@@ -227,6 +227,11 @@ impl<D: Directory> SharedLog<D> {
         self.table().groups.iter().map(|(key, group)| group.stored(*key)).collect()
     }
 
+    /// One group, if it exists.
+    pub fn group(&self, key: u64) -> Option<StoredGroup> {
+        self.table().groups.get(&key).map(|group| group.stored(key))
+    }
+
     /// The value last passed to [`set_note`](Self::set_note).
     pub fn note(&self) -> Option<Bytes> {
         self.table().note.as_ref().map(|(note, _)| note.clone())

@@ -52,6 +52,13 @@ async fn until_ready<S: StateMachine>(fleet: &Fleet<S>) {
 
 /// Boots once without the disk, and then again with it. No byte of the disk is lost.
 async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fleet<Lines> {
+    let back = rejoin_late(place, machine, running).await;
+    until_ready(&back).await;
+    back
+}
+
+/// The same, without waiting for the groups.
+async fn rejoin_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fleet<Lines> {
     running.shutdown().await;
     let (dir, disk) = (place.dir(machine), place.path("unmounted"));
     fs::rename(&dir, &disk).unwrap();
@@ -65,7 +72,6 @@ async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Flee
     }
     let back = start(on_machine(place, machine)).await;
     until_three_voters(&back).await;
-    until_ready(&back).await;
     back
 }
 
@@ -92,6 +98,19 @@ async fn a_disk_that_was_mounted_late_keeps_its_groups_even_their_only_copies() 
     eventually(async || all[0].status().await.unwrap(), |status| (status.replicas, status.resting) == (3, 3))
         .await;
     assert_eq!(all[0].recover(place.path("survivors")).await.unwrap(), fleet::Restored::default());
+}
+
+#[tokio::test(crate = "world")]
+async fn a_survivor_under_an_earlier_id_is_recovered() {
+    let place = Place::new();
+    let all = three_machines(&place).await;
+    let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
+    create(&all[0], 7, [id(&all[2]), 4]).await;
+    lost.abort().await;
+    all[0].node().force_remove(4).await.unwrap();
+    let back = rejoin_late(&place, 3, &all[2]).await;
+    assert_eq!(all[0].recover(place.path("survivors")).await.unwrap().created, 1);
+    assert_eq!(write(&back, 7, "later").await, 2);
 }
 
 #[tokio::test(crate = "world")]

@@ -11,6 +11,7 @@ mod damage;
 mod edges;
 mod feed;
 mod fleet;
+mod fleet_backup;
 mod fleet_disks;
 mod fleet_faults;
 mod fleet_limits;

@@ -209,7 +209,7 @@ async fn groups_are_recovered_only_when_their_majority_is_removed() {
     assert_eq!(a.recover(place.path("early")).await.unwrap(), Default::default());
 
     for id in [4, 5] {
-        repeat(async || a.node().remove(id).await, Result::is_ok).await.unwrap();
+        repeat(async || a.node().force_remove(id).await, Result::is_ok).await.unwrap();
     }
     // An attempt to move a group away does not keep it from being recovered.
     assert!(a.place(4, Placement::voters([1, 2, 3])).await.is_err());

@@ -12,7 +12,7 @@ use quorate_log::{LogError, SnapshotExport, SnapshotReader, StoredFile as _, sna
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::disk::group_backup::{has_groups, verify};
+use crate::disk::group_backup::{Verified, has_groups, verify};
 use crate::site::SiteDirectory;
 use crate::site::files::{sync_parent, unfinished_name};
 use crate::site::fs::{self, File, OpenOptions};
@@ -41,6 +41,25 @@ pub struct BackupInfo {
     pub members: BTreeMap<NodeId, String>,
     /// The size of the file in bytes.
     pub bytes: u64,
+}
+
+/// A backup of many groups that may lack some of them, from [`BackupFile::finish_partial`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PartialBackup {
+    /// The file. If groups are missing, its name ends with [`SUFFIX`](Self::SUFFIX).
+    pub file: PathBuf,
+    /// What it holds.
+    pub info: BackupInfo,
+    /// All groups that it lacks, in ascending order. If there is none, the file is an ordinary backup.
+    pub missing: Vec<u64>,
+    /// Why groups are missing, as in [`BackupError::Incomplete`].
+    pub cause: Option<String>,
+}
+
+impl PartialBackup {
+    /// What is appended to the name of a backup that lacks groups. So it never replaces a complete one.
+    pub const SUFFIX: &str = ".partial";
 }
 
 /// The metadata of a backup file.
@@ -84,10 +103,10 @@ pub enum BackupError {
     /// The node belongs to a [fleet](crate::fleet). Its own state only lists the groups.
     #[error("cannot take a backup: this node's own state holds no data of its groups; use Fleet::backup")]
     HasGroups,
-    /// A backup of many groups was given up.
+    /// A backup of many groups lacks some of them, or was given up.
     #[error("the backup is incomplete: {cause}")]
     Incomplete {
-        /// Which group is missing, and why.
+        /// Which groups are missing, and why.
         cause: String,
     },
     /// A part of a backup of many groups was not restored. Others may have been; restore the same file again.
@@ -185,14 +204,18 @@ impl BackupInfo {
     ///
     /// # Errors
     ///
-    /// [`BackupError::Damaged`] or [`BackupError::Io`].
+    /// [`BackupError::Damaged`] or [`BackupError::Io`]. [`BackupError::Incomplete`] for a [partial backup](PartialBackup).
     pub fn read(file: impl AsRef<Path>) -> Result<Self, BackupError> {
         Self::of_file(file.as_ref(), open_file(file.as_ref())?)
     }
 
     /// Verifies a backup of one state, or of many groups.
     fn of_file(path: &Path, file: File) -> Result<Self, BackupError> {
-        Ok(if has_groups(&file) { verify(path, file)?.0 } else { describe(path, file)?.2 })
+        if !has_groups(&file) {
+            return Ok(describe(path, file)?.2);
+        }
+        let Verified { info, cause, .. } = verify(path, file)?;
+        cause.map_or(Ok(info), |cause| Err(BackupError::Incomplete { cause }))
     }
 }
 
@@ -282,15 +305,39 @@ impl BackupFile {
     /// # Errors
     ///
     /// [`BackupError::Damaged`] if bytes are missing or wrong, or [`BackupError::Io`]. An older file is unchanged.
-    pub fn finish(mut self) -> Result<BackupInfo, BackupError> {
-        let io = |error: io::Error| BackupError::io("write", &self.path, &error);
-        self.file.sync_all().map_err(io)?;
-        // On a network share (SMB), a locked file can only be read where it was opened.
-        let info = BackupInfo::of_file(&self.unfinished, File::clone(&self.file))?;
-        fs::rename(&self.unfinished, &self.path).map_err(io)?;
+    pub fn finish(self) -> Result<BackupInfo, BackupError> {
+        let info = BackupInfo::of_file(&self.unfinished, self.synced()?)?;
+        let path = self.path.clone();
+        self.rename(&path).map(|()| info)
+    }
+
+    /// As [`finish`](Self::finish), but accepts a [partial backup](crate::fleet::Fleet::partial_backup). If groups are missing, the name
+    /// gets [a suffix](PartialBackup::SUFFIX), and the file with the plain name is unchanged.
+    ///
+    /// # Errors
+    ///
+    /// As for [`finish`](Self::finish), also if this is no backup of many groups.
+    pub fn finish_partial(self) -> Result<PartialBackup, BackupError> {
+        let Verified { info, missing, cause, .. } = verify(&self.unfinished, self.synced()?)?;
+        let mut file = self.path.clone();
+        if !missing.is_empty() {
+            file.as_mut_os_string().push(PartialBackup::SUFFIX);
+            file = target(&file).map_err(|error| BackupError::io("write", &file, &error))?;
+        }
+        self.rename(&file).map(|()| PartialBackup { file, info, missing, cause })
+    }
+
+    /// Makes the file durable, and returns it for reading. On a network share (SMB), a locked file can only be read where it was opened.
+    fn synced(&self) -> Result<File, BackupError> {
+        self.file.sync_all().map_err(|error| BackupError::io("write", &self.path, &error))?;
+        Ok(File::clone(&self.file))
+    }
+
+    fn rename(mut self, path: &Path) -> Result<(), BackupError> {
+        let io = |error: io::Error| BackupError::io("write", path, &error);
+        fs::rename(&self.unfinished, path).map_err(io)?;
         self.is_complete = true;
-        sync_parent(&self.path).map_err(|error| BackupError::io("write", &self.path, &error))?;
-        Ok(info)
+        sync_parent(path).map_err(io)
     }
 }
 

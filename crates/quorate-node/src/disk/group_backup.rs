@@ -8,10 +8,13 @@
 //! | | the description: a [`Record`] in JSON |
 //! | | the data: the annex after the head, the state after a group |
 //! | 4 | crc32c of the file up to here, without earlier checksums. So records cannot be lost or swapped unnoticed |
+//!
+//! A partial backup ends with [`Record::Failed`] and [`Record::Partial`]. Earlier versions stop at the first of these, and report the
+//! file as incomplete, with its cause.
 
-use std::collections::BTreeMap;
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use quorate_log::StoredFile as _;
@@ -26,6 +29,10 @@ use crate::types::member::{ClusterId, NodeId};
 const MAGIC: [u8; 16] = *b"quorate: groups\n";
 const VERSION: u32 = 1;
 
+/// Maximum missing groups that an error names, and maximum ones among them whose cause it gives.
+const NAMED_MAX: usize = 100;
+const CAUSES_MAX: usize = 3;
+
 /// The description of a record. `G` describes a group.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -35,6 +42,11 @@ pub(crate) enum Record<G> {
     End(End),
     /// Why the backup was given up. It is in the file, so that the receiver of a stream learns it.
     Failed(String),
+    /// The end of a partial backup: the number of its groups, and the ids of the others.
+    Partial {
+        groups: u64,
+        missing: Vec<u64>,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -52,6 +64,28 @@ pub(crate) struct End {
     pub(crate) groups: u64,
     /// The groups without a quorum that had no survivor.
     pub(crate) lost: Vec<u64>,
+    /// The groups without a quorum whose removal had begun.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) sealed: Vec<u64>,
+    /// The recovered groups whose survivor has a damaged log, or an entry that cannot be applied.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) truncated: Vec<u64>,
+}
+
+/// The groups that a backup lacks.
+#[derive(Default)]
+pub(crate) struct Missing {
+    pub(crate) groups: BTreeSet<u64>,
+    causes: Vec<String>,
+}
+
+/// What a verified file holds.
+pub(crate) struct Verified {
+    pub(crate) info: BackupInfo,
+    pub(crate) end: End,
+    /// The groups that a partial backup lacks, and why.
+    pub(crate) missing: Vec<u64>,
+    pub(crate) cause: Option<String>,
 }
 
 /// Produces the bytes around the data of records.
@@ -69,6 +103,22 @@ pub(crate) struct Decoder {
     size: u64,
     offset: u64,
     checksum: u32,
+}
+
+impl Missing {
+    pub(crate) fn add(&mut self, group: u64, cause: &str) {
+        if self.groups.insert(group) && self.causes.len() < CAUSES_MAX {
+            self.causes.push(format!("group {group}: {cause}"));
+        }
+    }
+}
+
+impl fmt::Display for Missing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named: Vec<_> = self.groups.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+        let (count, more) = (self.groups.len(), if self.groups.len() > NAMED_MAX { ", …" } else { "" });
+        write!(f, "missing groups: {count} ({}{more}); {}", named.join(", "), self.causes.join("; "))
+    }
 }
 
 impl Encoder {
@@ -107,23 +157,24 @@ pub(crate) fn has_groups(file: &File) -> bool {
     fill(file, &mut magic, 0).is_ok() && magic == MAGIC
 }
 
-/// Reads a whole file, and returns what it holds. Blocks.
-pub(crate) fn verify(path: &Path, file: File) -> Result<(BackupInfo, End), BackupError> {
+/// Reads a whole file, which may be a partial backup, and returns what it holds. Blocks.
+pub(crate) fn verify(path: &Path, file: File) -> Result<Verified, BackupError> {
     let (mut decoder, Head { cluster_id, index, members, .. }, _) = Decoder::open(path, file)?;
-    let mut groups = 0_u64;
+    let info = BackupInfo { cluster_id: Some(cluster_id), index, members, bytes: decoder.size };
+    let (mut count, mut cause) = (0_u64, None);
     loop {
-        match decoder.next::<IgnoredAny>()?.0 {
-            Record::Group(_) => groups = groups.saturating_add(1),
-            Record::End(end) if end.groups == groups && decoder.offset == decoder.size => {
-                return Ok((
-                    BackupInfo { cluster_id: Some(cluster_id), index, members, bytes: decoder.size },
-                    end,
-                ));
+        let (record, _) = decoder.next::<IgnoredAny>()?;
+        match (record, decoder.offset == decoder.size, cause.is_some()) {
+            (Record::Group(_), _, false) => count = count.saturating_add(1),
+            (Record::End(end), true, false) if end.groups == count => {
+                return Ok(Verified { info, end, missing: Vec::new(), cause });
             }
-            Record::Failed(cause) => return Err(BackupError::Incomplete { cause }),
-            Record::Head(_) | Record::End(_) => {
-                return Err(decoder.damaged("it has parts that do not belong to it"));
+            (Record::Failed(cause), true, false) => return Err(BackupError::Incomplete { cause }),
+            (Record::Failed(found), false, false) => cause = Some(found),
+            (Record::Partial { groups, missing }, true, true) if groups == count && !missing.is_empty() => {
+                return Ok(Verified { info, end: End { groups, ..End::default() }, missing, cause });
             }
+            _ => return Err(decoder.damaged("it has parts that do not belong to it")),
         }
     }
 }

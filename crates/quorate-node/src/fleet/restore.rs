@@ -13,9 +13,10 @@ use super::Fleet;
 use super::backup::{SavedGroup, blocking, store};
 use super::catalog::{CatalogMachine, Plan};
 use super::error::GroupError;
-use super::types::{GroupId, GroupSnapshot, GroupStatus, Illness, Placement};
-use crate::disk::backup::{BackupError, open_file};
-use crate::disk::group_backup::{Decoder, Record, verify};
+use super::survey::Backoff;
+use super::types::{GroupId, GroupSnapshot, Illness, Placement};
+use crate::disk::backup::{BackupError, BackupFile, open_file};
+use crate::disk::group_backup::{Decoder, End, Record, Verified, verify};
 use crate::disk::replace::Recovered;
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
@@ -40,6 +41,12 @@ pub struct Restored {
     pub existing: u64,
     /// Groups that have no surviving replica. [Abandon](Fleet::abandon) them, and restore a backup.
     pub lost: Vec<GroupId>,
+    /// Groups that the file lacks, because it is a [partial backup](Fleet::partial_backup). Restore them from another one.
+    pub missing: Vec<GroupId>,
+    /// Recovered groups whose survivor has a damaged log, or an entry that cannot be applied. The entries from there on are lost.
+    pub truncated: Vec<GroupId>,
+    /// Groups that lost their quorum during their [removal](Fleet::remove), and are not recovered. [Abandon](Fleet::abandon) them.
+    pub sealed: Vec<GroupId>,
 }
 
 /// Where a file comes from. Not a stable API.
@@ -58,7 +65,8 @@ pub struct SavedGroups {
     pub origin: Origin,
     pub count: u64,
     pub annex: Bytes,
-    lost: Vec<GroupId>,
+    /// The groups that the file names.
+    named: Restored,
     decoder: Decoder,
 }
 
@@ -71,6 +79,7 @@ impl<S: StateMachine> Fleet<S> {
     /// cluster has one.
     ///
     /// No state is overwritten. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
+    /// Of a [partial backup](Self::partial_backup), the result names the [missing](Restored::missing) groups.
     ///
     /// # Errors
     ///
@@ -91,11 +100,14 @@ impl<S: StateMachine> Fleet<S> {
         Ok(restored)
     }
 
-    /// Replaces the groups that have lost a majority of their voters by new ones, with the state of their newest surviving replica.
-    /// **Commands that this replica has not applied are lost, even acknowledged ones.**
+    /// Replaces the groups that have lost a majority of their voters by new ones. Each continues from the surviving replica with the
+    /// newest log, with all entries that this has on its disk, committed or not. **Commands that reached no survivor are lost, even
+    /// acknowledged ones.** A damaged replica counts up to its first entry that cannot be read or applied.
     ///
-    /// First [remove](crate::Node::remove) the lost nodes from the cluster, and let their successors join. Groups that only wait
-    /// for a member are not touched. If the cluster itself has lost its quorum, begin with [`fleet::recover`](super::recover).
+    /// First [remove](crate::Node::force_remove) the lost nodes from the cluster, and let their successors join. A voter is lost if no
+    /// member has its data directory, or if its replica is damaged or gone. Groups that wait for a member that is down, or for the restart
+    /// of a failed replica, are not touched. The nodes with survivors must run this version or a later one. If the cluster itself has lost
+    /// its quorum, begin with [`fleet::recover`](super::recover).
     ///
     /// The states are written to `file` before any group is changed. If that exists after an error or a crash, continue with
     /// [`restore`](Self::restore). The new groups are placed as described there.
@@ -106,7 +118,7 @@ impl<S: StateMachine> Fleet<S> {
     pub async fn recover(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
         let file = file.into();
         SavedGroups::refuse_existing(file.clone()).await?;
-        store(self.untyped().salvage().await?, file.clone()).await?;
+        store(self.untyped().salvage().await?, file.clone(), BackupFile::finish).await?;
         self.restore(file).await
     }
 }
@@ -170,14 +182,22 @@ impl Fleet<()> {
     async fn gives_way(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<bool, String> {
         let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
         if origin.is_stale && is_ours && plan.generation == saved.generation {
-            return Ok(self.survivors(id, plan).await?.is_some());
+            return Ok(self.survivors(id, plan, &Backoff::default()).await?.is_some());
         }
         // The node that was to create it may have crashed before it had stored the state.
         if is_unfinished(plan) {
-            let is_empty = |replica: &GroupStatus| {
-                replica.last_index.is_none() && !matches!(replica.illness, Some(Illness::Failed { .. }))
-            };
-            return Ok(self.replicas_of(id, plan).await?.values().all(is_empty));
+            for node in self.hosts(plan) {
+                let replica = self.replica_on(node, id).await.map_err(|error| {
+                    format!("node {node}: {error}; start it, or remove it with `member remove --force`")
+                })?;
+                // A replica that does not run reports no entries, and may have some.
+                if replica.last_index.is_some()
+                    || !matches!(replica.illness, Some(Illness::NoReplica | Illness::NoLeader) | None)
+                {
+                    return Ok(false);
+                }
+            }
+            return Ok(true);
         }
         if is_ours || plan.is_seeded {
             return Ok(false);
@@ -187,7 +207,7 @@ impl Fleet<()> {
 }
 
 /// Whether a group is created from a state, and has not reached its first placement.
-fn is_unfinished(plan: &Plan) -> bool {
+pub(super) fn is_unfinished(plan: &Plan) -> bool {
     plan.is_seeded && plan.is_moving && plan.revision == plan.generation
 }
 
@@ -211,10 +231,12 @@ impl SavedGroups {
     pub async fn open(path: PathBuf) -> Result<Self, BackupError> {
         blocking(move || {
             let file = open_file(&path)?;
-            let (_, end) = verify(&path, file.clone())?;
+            let Verified { end: End { groups, lost, sealed, truncated }, missing, .. } =
+                verify(&path, file.clone())?;
             let (decoder, head, annex) = Decoder::open(&path, file)?;
             let origin = Origin { cluster_id: head.cluster_id, is_stale: head.is_stale };
-            Ok(Self { origin, count: end.groups, annex, lost: end.lost, decoder })
+            let named = Restored { lost, missing, truncated, sealed, ..Restored::default() };
+            Ok(Self { origin, count: groups, annex, named, decoder })
         })
         .await
     }
@@ -233,7 +255,7 @@ impl SavedGroups {
         self,
         restore: impl Fn(SavedGroup, Bytes) -> F,
     ) -> Result<Restored, E> {
-        let (mut decoder, mut total) = (self.decoder, Restored { lost: self.lost, ..Restored::default() });
+        let (mut decoder, mut total) = (self.decoder, self.named);
         let mut is_read = false;
         while !is_read {
             let groups;

@@ -3,7 +3,8 @@
 //! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. That
 //! keeps a large state from filling the buffers of a slow link.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +14,14 @@ use quorate_grpc::Pipe;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::catalog::Plan;
+use super::entry::Seat;
 use super::error::GroupError;
+use super::hosts::host_of;
+use super::rebuild::Rebuilt;
+use super::survivors::SeatReport;
 use super::types::{FleetStatus, GroupId, GroupSnapshot, GroupStatus, Placement};
 use super::{Fleet, WeakFleet};
 use crate::group::messages::Purpose;
@@ -34,6 +40,8 @@ const ANSWERS_MAX: usize = 64;
 pub(super) const STATES_MAX: usize = 4;
 /// Maximum groups that a survey names.
 const NAMED_MAX: usize = 100;
+/// The pause of questions to a node that did not respond, as a multiple of the time that the failed question took.
+const BACKOFF_FACTOR: u32 = 10;
 
 /// The groups as all members see them. Its size does not depend on their number.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,20 +70,44 @@ pub struct GroupSurvey {
     pub replicas: BTreeMap<NodeId, Result<GroupStatus, String>>,
 }
 
+/// A node of an earlier version ignores unknown fields, and ends the pipe after an unknown variant.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Question {
     Status,
     Replica(GroupId),
-    State { group: GroupId, is_stale: bool },
+    /// Only earlier versions ask for a stale state, and name no generation.
+    State {
+        group: GroupId,
+        is_stale: bool,
+        generation: Option<u64>,
+    },
+    Seat {
+        group: GroupId,
+        seat: Seat,
+    },
+    Rebuilt {
+        group: GroupId,
+        seat: Seat,
+    },
 }
 
 /// What precedes the pieces of a state.
 #[derive(Serialize, Deserialize)]
-struct StateHead {
-    index: u64,
+struct StateHead<T> {
+    #[serde(flatten)]
+    about: T,
     size: usize,
 }
+
+#[derive(Serialize, Deserialize)]
+struct Applied {
+    index: u64,
+}
+
+/// The nodes that did not respond, with the end of their pause. Without it, one dead node would cost a timeout for each of its groups.
+#[derive(Default)]
+pub(super) struct Backoff(Mutex<BTreeMap<NodeId, (Instant, String)>>);
 
 /// Why a node gave no answer.
 #[derive(Debug, thiserror::Error)]
@@ -95,9 +127,10 @@ impl<S: StateMachine> Fleet<S> {
             Some((node, timeout(STATUS_WITHIN, fleet.status_on(node)).await.ok()?.ok()?))
         });
         let nodes: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+        let is_seen =
+            |seat: &Seat| host_of(&members, seat.node).is_some_and(|host| nodes.contains_key(&host));
         let plans = &self.catalog().lock().plans.groups;
-        let unseen =
-            plans.iter().filter(|(_, plan)| plan.seats.iter().all(|seat| !nodes.contains_key(&seat.node)));
+        let unseen = plans.iter().filter(|(_, plan)| !plan.seats.iter().any(is_seen));
         let unseen = unseen.map(|(id, _)| *id);
         let (unseen_count, unseen) = (unseen.clone().count(), unseen.take(NAMED_MAX).collect());
         FleetSurvey { groups: plans.len(), nodes, unseen_count, unseen }
@@ -111,9 +144,11 @@ impl<S: StateMachine> Fleet<S> {
     pub async fn survey_group(&self, id: GroupId) -> Result<GroupSurvey, GroupError> {
         let (fleet, plan) =
             (&self.untyped(), self.catalog().plan(id).ok_or(GroupError::NotFound { group: id })?);
-        let asked = plan.seats.iter().map(|seat| async move {
-            let status = timeout(STATUS_WITHIN, fleet.replica_on(seat.node, id)).await.unwrap_or_else(late);
-            (seat.node, status.map_err(|error| error.to_string()))
+        let nodes: BTreeSet<_> =
+            plan.seats.iter().map(|seat| fleet.host_of(seat.node).unwrap_or(seat.node)).collect();
+        let asked = nodes.into_iter().map(|node| async move {
+            let status = timeout(STATUS_WITHIN, fleet.replica_on(node, id)).await.unwrap_or_else(late);
+            (node, status.map_err(|error| error.to_string()))
         });
         let replicas = join_all(asked).await.into_iter().collect();
         Ok(GroupSurvey { placement: plan.placement.clone(), is_moving: plan.is_moving, replicas })
@@ -121,6 +156,16 @@ impl<S: StateMachine> Fleet<S> {
 }
 
 impl Fleet<()> {
+    /// The member that has the data directory of a node now.
+    pub(super) fn host_of(&self, node: NodeId) -> Option<NodeId> {
+        host_of(&self.engine().replica().state().members(), node)
+    }
+
+    /// The members that host a seat of a group.
+    pub(super) fn hosts(&self, plan: &Plan) -> BTreeSet<NodeId> {
+        plan.seats.iter().filter_map(|seat| self.host_of(seat.node)).collect()
+    }
+
     async fn status_on(&self, node: NodeId) -> Result<FleetStatus, Silence> {
         if node == self.engine().replica().id() {
             return Ok(self.status().await?);
@@ -135,29 +180,75 @@ impl Fleet<()> {
         Ok(self.ask(node, Question::Replica(group)).await?.0)
     }
 
-    /// The state of the replica on a node.
+    pub(super) async fn seat_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<SeatReport, Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.seat_here(group, seat).await?);
+        }
+        Ok(self.ask(node, Question::Seat { group, seat }).await?.0)
+    }
+
+    /// The state that a node builds from all that it stores for a seat.
+    pub(super) async fn rebuilt_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<(Rebuilt, Bytes), Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.rebuilt_here(group, seat).await?);
+        }
+        self.fetch(node, Question::Rebuilt { group, seat }).await
+    }
+
+    /// The current state of one generation of a group, from the replica on a node.
     pub(super) async fn state_on(
         &self,
         node: NodeId,
         group: GroupId,
-        is_stale: bool,
+        generation: u64,
     ) -> Result<GroupSnapshot, Silence> {
-        if node == self.engine().replica().id() {
-            return Ok(self.state_here(group, is_stale).await?);
+        let (is_stale, generation) = (false, Some(generation));
+        let (Applied { index }, state) = if node == self.engine().replica().id() {
+            self.state_here(group, is_stale, generation).await?
+        } else {
+            self.fetch(node, Question::State { group, is_stale, generation }).await?
+        };
+        Ok(GroupSnapshot { index, state })
+    }
+
+    async fn state_here(
+        &self,
+        id: GroupId,
+        is_stale: bool,
+        generation: Option<u64>,
+    ) -> Result<(Applied, Bytes), GroupError> {
+        let group = self.group(id);
+        let snapshot = if is_stale { group.snapshot_stale().await } else { group.snapshot().await }?;
+        // A read of a sealed group continues with the next group of that id.
+        if generation.is_some_and(|generation| self.plan_of(id, generation).is_none()) {
+            return Err(GroupError::NotFound { group: id });
         }
-        let (StateHead { index, size }, mut pipe) =
-            self.ask(node, Question::State { group, is_stale }).await?;
+        Ok((Applied { index: snapshot.index }, snapshot.state))
+    }
+
+    /// Asks a question whose answer is followed by a state.
+    async fn fetch<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        question: Question,
+    ) -> Result<(T, Bytes), Silence> {
+        let (StateHead { about, size }, mut pipe) = self.ask(node, question).await?;
         let mut state = Vec::new();
         while state.len() < size {
             state.extend_from_slice(&receive(&mut pipe).await?);
             pipe.sender.send(Bytes::new());
         }
-        Ok(GroupSnapshot { index, state: state.into() })
-    }
-
-    async fn state_here(&self, group: GroupId, is_stale: bool) -> Result<GroupSnapshot, GroupError> {
-        let group = self.group(group);
-        if is_stale { group.snapshot_stale().await } else { group.snapshot().await }
+        Ok((about, state.into()))
     }
 
     async fn ask<T: DeserializeOwned>(&self, node: NodeId, question: Question) -> Result<(T, Pipe), Silence> {
@@ -193,21 +284,61 @@ impl Fleet<()> {
     }
 }
 
+impl Backoff {
+    pub(super) fn is_paused(&self, node: NodeId) -> bool {
+        self.pause(node).is_some()
+    }
+
+    /// Awaits the answer of a node. During its pause, repeats its last failure instead.
+    pub(super) async fn ask<T>(
+        &self,
+        node: NodeId,
+        answer: impl Future<Output = Result<T, Silence>>,
+    ) -> Result<T, Silence> {
+        if let Some(cause) = self.pause(node) {
+            return Err(Silence::Unreachable(cause));
+        }
+        let (began, answer) = (Instant::now(), answer.await);
+        if let Err(Silence::Unreachable(cause)) = &answer {
+            let pause = began.elapsed().min(SILENCE_MAX).saturating_mul(BACKOFF_FACTOR);
+            self.lock().insert(node, (Instant::now() + pause, cause.clone()));
+        }
+        answer
+    }
+
+    fn pause(&self, node: NodeId) -> Option<String> {
+        self.lock().get(&node).filter(|(end, _)| Instant::now() < *end).map(|(_, cause)| cause.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, String)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: Pipe) -> Result<(), Silence> {
     let question = serde_json::from_slice(&receive(&mut pipe).await?).map_err(unreachable)?;
     let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
-    let (group, is_stale) = match question {
-        Question::Status => return send(&pipe, &fleet.status().await),
-        Question::Replica(group) => return send(&pipe, &fleet.group(group).status().await),
-        Question::State { group, is_stale } => (group, is_stale),
+    let _place = match question {
+        Question::Status | Question::Replica(_) => None,
+        _ => Some(states.acquire().await),
     };
-    let _place = states.acquire().await;
-    let snapshot = fleet.state_here(group, is_stale).await;
-    send(
-        &pipe,
-        &snapshot.as_ref().map(|snapshot| StateHead { index: snapshot.index, size: snapshot.state.len() }),
-    )?;
-    for (number, piece) in pieces(snapshot?.state).enumerate() {
+    match question {
+        Question::Status => send(&pipe, &fleet.status().await),
+        Question::Replica(group) => send(&pipe, &fleet.group(group).status().await),
+        Question::Seat { group, seat } => send(&pipe, &fleet.seat_here(group, seat).await),
+        Question::Rebuilt { group, seat } => send_state(pipe, fleet.rebuilt_here(group, seat).await).await,
+        Question::State { group, is_stale, generation } => {
+            send_state(pipe, fleet.state_here(group, is_stale, generation).await).await
+        }
+    }
+}
+
+async fn send_state<T: Serialize>(
+    mut pipe: Pipe,
+    state: Result<(T, Bytes), GroupError>,
+) -> Result<(), Silence> {
+    send(&pipe, &state.as_ref().map(|(about, state)| StateHead { about, size: state.len() }))?;
+    for (number, piece) in pieces(state?.1).enumerate() {
         if number >= PIECES_MAX {
             receive(&mut pipe).await?;
         }

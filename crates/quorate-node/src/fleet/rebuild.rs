@@ -1,0 +1,181 @@
+//! Builds the state of a replica from its snapshot and all its entries in the shared log, for a recovery. The replica need not run.
+//!
+//! Entries that are not known to be committed count too: the lost leader may have acknowledged them. Nothing on the disk is changed.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::log::next_index;
+use quorate_log::LogError;
+use quorate_log::shared::StoredGroup;
+use serde::{Deserialize, Serialize};
+
+use super::entry::{Head, Key, Kind, LogId, Members};
+use super::machine::{Machine, Position};
+use super::shared::{APPEND_BYTES_MAX, Setup};
+use super::types::GroupId;
+
+/// Maximum attempts to read a replica whose log is purged during the read.
+const ATTEMPTS_MAX: usize = 4;
+
+/// One replica on this node. All methods block.
+pub(super) struct StoredReplica {
+    pub(super) setup: Setup,
+    pub(super) group: GroupId,
+    pub(super) key: Key,
+    pub(super) founders: Members,
+    /// Its state in memory, if it runs. That replaces a damaged snapshot, and damaged entries that it has applied.
+    pub(super) running: Option<Arc<Machine>>,
+}
+
+/// How far a replica can be read.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct LogEnd {
+    /// The last entry that follows the snapshot without a gap. `None` if there is no state to recover.
+    pub(super) last: Option<LogId>,
+    /// The newest membership up to that entry.
+    pub(super) members: Members,
+    /// Whether the replica is known to have stored nothing after that entry.
+    pub(super) is_whole: bool,
+}
+
+/// What a rebuilt state holds.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Rebuilt {
+    pub(super) last: Option<LogId>,
+    /// Whether it has all entries of the replica.
+    pub(super) is_whole: bool,
+    /// Whether the removal of the group had begun.
+    pub(super) is_sealed: bool,
+}
+
+impl StoredReplica {
+    pub(super) fn log_end(&self) -> Result<LogEnd, String> {
+        self.read_stable(|stored| Ok(self.best_start(stored)?.1))
+    }
+
+    /// The application's state after the last entry that can be read and applied.
+    pub(super) fn rebuild(&self) -> Result<(Rebuilt, Bytes), String> {
+        self.read_stable(|stored| {
+            let (snapshot, log_end) = self.best_start(stored)?;
+            let mut end = next_index(log_end.last.as_ref());
+            loop {
+                let machine = Machine::new(&self.setup.new_state, self.group, self.founders.clone())?;
+                snapshot.as_deref().map_or(Ok(()), |snapshot| machine.install(snapshot))?;
+                let mut failure = None;
+                let first = next_index(machine.position().applied.as_ref());
+                self.each_entry(first, end, |entry| {
+                    failure = machine.apply(std::slice::from_ref(entry), &mut Vec::new()).err();
+                    failure.is_none()
+                })?;
+                let last = machine.position().applied;
+                if let Some(cause) = failure {
+                    // A panic leaves the state half changed. So build it again, and stop before this entry.
+                    tracing::warn!(group = self.group, cause, "the recovered state ends before this entry");
+                    end = next_index(last.as_ref());
+                    continue;
+                }
+                let is_whole = log_end.is_whole && last == log_end.last;
+                let rebuilt = Rebuilt { last, is_whole, is_sealed: machine.is_sealed() };
+                return Ok((rebuilt, machine.freeze()?.export()?.state));
+            }
+        })
+    }
+
+    /// Repeats a read if the running replica has purged entries during it. They would look like the end of the log.
+    fn read_stable<T>(&self, read: impl Fn(&StoredGroup) -> Result<T, String>) -> Result<T, String> {
+        let stored = || self.setup.log.group(self.key).unwrap_or_default();
+        for _ in 0..ATTEMPTS_MAX {
+            let before = stored();
+            let result = read(&before);
+            if stored().first == before.first {
+                return result;
+            }
+        }
+        Err("its log keeps changing; try again".to_owned())
+    }
+
+    /// The snapshot from which the most entries can be reached, and the end of these.
+    fn best_start(&self, stored: &StoredGroup) -> Result<(Option<Bytes>, LogEnd), String> {
+        let file = self.readable(self.setup.snapshots.load(self.key))?.flatten();
+        let file = file.filter(|snapshot| Position::of(snapshot).is_ok());
+        let of_file = self.scan(stored, file.as_deref())?;
+        let running = self.running.as_ref().filter(|_| !of_file.is_whole);
+        if let Some(snapshot) = running.and_then(|machine| machine.freeze().ok()?.snapshot().ok()) {
+            let of_memory = self.scan(stored, Some(&snapshot))?;
+            if of_memory.last > of_file.last {
+                return Ok((Some(snapshot.into()), of_memory));
+            }
+        }
+        Ok((file, of_file))
+    }
+
+    /// Follows the log from a snapshot, or from its beginning.
+    fn scan(&self, stored: &StoredGroup, snapshot: Option<&[u8]>) -> Result<LogEnd, String> {
+        let position = snapshot.map(Position::of).transpose()?.map(|(position, _)| position);
+        let (mut last, mut members) =
+            position.map_or((None, self.founders.clone()), |position| (position.applied, position.members));
+        // A snapshot of the leader can be durable before the log is truncated. Entries that follow another entry in the place of its
+        // last one were never committed. If that entry is unreadable, only a successor from the same leader is known to fit.
+        let mut is_linked = true;
+        if let Some(covered) = last.filter(|last| (stored.first..stored.end).contains(&last.index)) {
+            let mut found = None;
+            self.each_entry(covered.index, covered.index.saturating_add(1), |entry| {
+                found = Head::of(entry).ok().map(|(head, _)| head.id);
+                true
+            })?;
+            if found.is_some_and(|found| found != covered) {
+                return Ok(LogEnd { last, members, is_whole: true });
+            }
+            is_linked = found.is_some();
+        }
+        self.each_entry(next_index(last.as_ref()), stored.end, |entry| {
+            let Ok((Head { id, kind }, _)) = Head::of(entry) else { return false };
+            let fits = |last: LogId| id.leader_id == last.leader_id || is_linked && id > last;
+            if id.index != next_index(last.as_ref()) || !last.is_none_or(fits) {
+                return false;
+            }
+            if let Kind::Members(newer) = kind {
+                members = newer;
+            }
+            (last, is_linked) = (Some(id), true);
+            true
+        })?;
+        // Damage to the shared log may have taken the last entries, or the whole replica. An empty vote marks the former.
+        let has_lost_records = stored.label.is_empty() || stored.vote.as_ref().is_some_and(Bytes::is_empty);
+        Ok(LogEnd { last, members, is_whole: !has_lost_records && next_index(last.as_ref()) >= stored.end })
+    }
+
+    /// Visits the entries from `next` to before `end`, until one is absent or damaged, or `visit` returns false.
+    fn each_entry(
+        &self,
+        mut next: u64,
+        end: u64,
+        mut visit: impl FnMut(&Bytes) -> bool,
+    ) -> Result<(), String> {
+        let mut bytes_max = APPEND_BYTES_MAX;
+        while next < end {
+            match self.readable(self.setup.log.read(self.key, next..end, bytes_max))? {
+                // One damaged entry fails the whole batch. Read those before it one by one.
+                None if bytes_max > 0 => bytes_max = 0,
+                Some(entries) if !entries.is_empty() && entries.iter().all(&mut visit) => {
+                    next = next.saturating_add(entries.len() as u64);
+                }
+                _ => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` for damaged data. Other errors fail the recovery, because the next attempt may read more.
+    fn readable<T>(&self, read: Result<T, LogError>) -> Result<Option<T>, String> {
+        match read {
+            Ok(read) => Ok(Some(read)),
+            Err(error) if error.is_damage() => {
+                tracing::warn!(group = self.group, %error, "a part of a surviving replica cannot be read");
+                Ok(None)
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Finds the groups that have lost their quorum permanently, and the newest state of each.
+//!
+//! A replica is lost if no member has its data directory, or if its data is damaged or gone. One whose node is down, or that has stopped
+//! until a restart, could return and continue the old group. So a group is recovered only if no election can ever succeed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use serde::{Deserialize, Serialize};
+
+use super::Fleet;
+use super::backup::{SavedGroup, Writer};
+use super::catalog::Plan;
+use super::driver::Order;
+use super::entry::Seat;
+use super::error::GroupError;
+use super::rebuild::{LogEnd, Rebuilt, StoredReplica};
+use super::restore::is_unfinished;
+use super::survey::{Backoff, STATES_MAX, Silence};
+use super::types::{GroupId, Illness};
+use super::wire::Call;
+use crate::disk::group_backup::End;
+use crate::types::member::NodeId;
+
+/// Maximum attempts to examine a group whose seats change.
+const ATTEMPTS_MAX: usize = 3;
+
+/// What the host of a seat reports about its replica.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SeatReport {
+    /// Whether the replica runs, or may run again.
+    may_vote: bool,
+    log: LogEnd,
+}
+
+/// A replica of a group without a quorum that has a state.
+pub(super) struct SurvivingReplica {
+    host: NodeId,
+    seat: Seat,
+    log: LogEnd,
+}
+
+/// The result for one group.
+enum Salvage {
+    /// It has a quorum, or may get one.
+    Intact,
+    Lost,
+    State(Rebuilt, Bytes),
+}
+
+impl Fleet<()> {
+    /// Writes the newest state of each group that has lost its quorum. This node's catalog must be up to date.
+    pub(super) async fn write_survivors(&self, writer: &mut Writer) -> Result<End, String> {
+        let (mut end, backoff) = (End::default(), &Backoff::default());
+        let salvaged =
+            stream::iter(self.plans_after(0)).map(|(group, plan): (GroupId, Arc<Plan>)| async move {
+                (group, self.salvage_group(group, &plan, backoff).await, plan)
+            });
+        let mut salvaged = salvaged.buffered(STATES_MAX);
+        while let Some((id, salvage, plan)) = salvaged.next().await {
+            match salvage.map_err(|cause| format!("the state of group {id} cannot be read: {cause}"))? {
+                Salvage::Intact => {}
+                Salvage::Lost => end.lost.push(id),
+                Salvage::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
+                Salvage::State(Rebuilt { last, is_whole, .. }, state) => {
+                    let (generation, placement) = (plan.generation, plan.placement.clone());
+                    let index = last.map_or(0, |last| last.index);
+                    writer.write_group(SavedGroup { id, generation, placement, index }, state).await?;
+                    end.groups = end.groups.saturating_add(1);
+                    end.truncated.extend((!is_whole).then_some(id));
+                }
+            }
+        }
+        Ok(end)
+    }
+
+    async fn salvage_group(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> Result<Salvage, String> {
+        let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Salvage::Intact) };
+        let mut best: Option<(Rebuilt, Bytes)> = None;
+        // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
+        for SurvivingReplica { host, seat, log } in survivors {
+            let reached = best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
+            if reached >= log.last {
+                break;
+            }
+            let rebuilt = self.rebuilt_on(host, group, seat).await;
+            let (mut rebuilt, state) = rebuilt.map_err(|error| format!("node {host}: {error}"))?;
+            rebuilt.is_whole &= best.as_ref().is_none_or(|(newer, _)| newer.is_whole);
+            if best.is_none() || rebuilt.last > reached {
+                best = Some((rebuilt, state));
+            }
+        }
+        Ok(best.map_or(Salvage::Lost, |(rebuilt, state)| Salvage::State(rebuilt, state)))
+    }
+
+    /// If a group has lost its quorum permanently, returns the replicas that have a state, the newest first.
+    pub(super) async fn survivors(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        backoff: &Backoff,
+    ) -> Result<Option<Vec<SurvivingReplica>>, String> {
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(plan) = self.plan_of(group, plan.generation) else { return Ok(None) };
+            let survivors = self.examine(group, &plan, backoff).await;
+            if matches!(survivors, Ok(None)) {
+                return survivors;
+            }
+            // A healthy group may have moved to seats that were not asked, and would look as if these were lost.
+            self.read_catalog().await.map_err(|error| error.to_string())?;
+            if self.plan_of(group, plan.generation).is_some_and(|now| now.seats == plan.seats) {
+                return survivors;
+            }
+        }
+        Err("it keeps moving; try again".to_owned())
+    }
+
+    async fn examine(
+        &self,
+        group: GroupId,
+        plan: &Arc<Plan>,
+        backoff: &Backoff,
+    ) -> Result<Option<Vec<SurvivingReplica>>, String> {
+        // This is cheap, settles almost all groups, and is understood by nodes of earlier versions.
+        let (mut responding, mut has_leader) = (BTreeSet::new(), false);
+        for host in self.hosts(plan) {
+            if let Ok(status) = backoff.ask(host, self.replica_on(host, group)).await {
+                responding.insert(host);
+                has_leader |= status.leader.is_some();
+            }
+        }
+        // A status names the leader for a lease after its quorum is gone.
+        let (read, lease) = (Call::ReadIndex { by_lease: false }, self.client.setup.options.lease);
+        if has_leader
+            && self.client.call(group, plan.clone(), &read, &mut self.client.patience(lease)).await.is_ok()
+        {
+            return Ok(None);
+        }
+        let (mut reports, mut silent, mut survivors) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
+            match backoff.ask(host, self.seat_on(host, group, seat)).await {
+                Ok(report) => {
+                    let log = report.log.clone();
+                    survivors.extend(log.last.is_some().then_some(SurvivingReplica { host, seat, log }));
+                    reports.insert(seat, report);
+                }
+                Err(Silence::Refused(error)) => return Err(format!("node {host}: {error}")),
+                Err(error) if responding.contains(&host) => {
+                    return Err(format!(
+                        "node {host} does not report its log ({error}); if it runs an earlier version, upgrade it"
+                    ));
+                }
+                Err(error) => drop(silent.insert(seat, (host, error))),
+            }
+        }
+        if reports.values().any(|report| may_win(report, &reports, |seat| silent.contains_key(seat))) {
+            return Ok(None);
+        }
+        survivors.sort_by_key(|survivor| Reverse((survivor.log.last, survivor.log.is_whole)));
+        // A member that is down may have the newest log, and a membership that no other replica knows.
+        let Some((host, error)) = silent.values().next() else { return Ok(Some(survivors)) };
+        let voters = match survivors.first() {
+            Some(newest) => newest.log.members.voters.clone(),
+            None => vec![plan.seats_of(&plan.placement.voters)],
+        };
+        let may_vote =
+            |seat: &Seat| reports.get(seat).map_or(silent.contains_key(seat), |report| report.may_vote);
+        if is_quorum(&voters, may_vote) {
+            return Ok(None);
+        }
+        Err(format!("node {host}: {error}; start it, or remove it with `member remove --force`"))
+    }
+
+    /// Reports on a replica that this node hosts.
+    pub(super) async fn seat_here(&self, group: GroupId, seat: Seat) -> Result<SeatReport, GroupError> {
+        let (plan, stored) = self.stored_replica(group, seat).await?;
+        let status = self.client.order(|caller| Order::GroupStatus(seat.since, caller)).await;
+        if self.client.orders.is_closed() {
+            return Err(self.client.stopped());
+        }
+        let restored = self.catalog().lock().plans.restored;
+        let may_vote = match status.as_ref().map(|status| &status.illness) {
+            // `create_from` may be about to store the first state.
+            Some(Some(Illness::NoReplica)) => is_unfinished(&plan) && seat.since >= restored,
+            Some(Some(Illness::Damaged { .. })) => false,
+            Some(_) => true,
+            // The driver has not opened or created it yet.
+            None => seat.node == stored.setup.node || stored.setup.log.group(seat.since).is_some(),
+        };
+        let log = self.on_blocking_thread(group, move || stored.log_end()).await?;
+        Ok(SeatReport { may_vote, log })
+    }
+
+    /// Builds the state of a replica that this node hosts.
+    pub(super) async fn rebuilt_here(
+        &self,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<(Rebuilt, Bytes), GroupError> {
+        let (_, stored) = self.stored_replica(group, seat).await?;
+        self.on_blocking_thread(group, move || stored.rebuild()).await
+    }
+
+    async fn stored_replica(
+        &self,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<(Arc<Plan>, StoredReplica), GroupError> {
+        let plan = self.client.fresh_plan(group, &self.client.patience(self.timeout)).await?;
+        if !plan.seats.contains(&seat) {
+            return Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() });
+        }
+        let (setup, key, founders) = (self.client.setup.clone(), seat.since, plan.founders.clone());
+        let running =
+            self.client.order(|reader| Order::Read { key, end: 0, reader }).await.and_then(Result::ok);
+        Ok((plan, StoredReplica { setup, group, key, founders, running }))
+    }
+
+    async fn on_blocking_thread<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce() -> Result<T, String> + Send + 'static,
+    ) -> Result<T, GroupError> {
+        let done = self.client.setup.site.blocking(work).await;
+        done.unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(|cause| GroupError::Failed { group, cause })
+    }
+}
+
+/// Whether a replica can win an election if all that may vote return: a voter grants its vote unless its own log is newer (section
+/// 3.6.1). Where a log is not known to its end, the vote counts as granted.
+fn may_win(
+    candidate: &SeatReport,
+    reports: &BTreeMap<Seat, SeatReport>,
+    is_silent: impl Fn(&Seat) -> bool,
+) -> bool {
+    let grants = |voter: &SeatReport| {
+        voter.may_vote && (voter.log.last <= candidate.log.last || !candidate.log.is_whole)
+    };
+    candidate.may_vote
+        && is_quorum(&candidate.log.members.voters, |seat| reports.get(seat).map_or(is_silent(seat), grants))
+}
+
+/// In a joint configuration, the old and the new voters each need a majority.
+fn is_quorum(voters: &[BTreeSet<Seat>], counts: impl Fn(&Seat) -> bool) -> bool {
+    voters.iter().all(|voters| voters.iter().filter(|seat| counts(seat)).count() > voters.len() / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::entry::{LeaderId, LogId, Members};
+    use super::*;
+
+    fn seat(node: NodeId) -> Seat {
+        Seat { node, since: 1 }
+    }
+
+    /// Whether one of the replicas can be elected. Each has a node, a last index and the voters that it knows.
+    fn has_winner(replicas: &[(NodeId, u64, &[&[NodeId]])], silent: &[NodeId]) -> bool {
+        let report = |(node, index, voters): &(NodeId, u64, &[&[NodeId]])| {
+            let voters = voters.iter().map(|nodes| nodes.iter().copied().map(seat).collect()).collect();
+            let last = Some(LogId::new(LeaderId { term: 1, node_id: seat(1) }, *index));
+            let log = LogEnd { last, members: Members { voters, ..Members::default() }, is_whole: true };
+            (seat(*node), SeatReport { may_vote: true, log })
+        };
+        let reports: BTreeMap<_, _> = replicas.iter().map(report).collect();
+        reports.values().any(|report| may_win(report, &reports, |seat| silent.contains(&seat.node)))
+    }
+
+    #[test]
+    fn a_quorum_may_return_only_if_a_replica_can_win_with_the_voters_that_it_knows() {
+        let (old, joint): (&[&[NodeId]], &[&[NodeId]]) = (&[&[1, 2, 3]], &[&[1, 2, 3], &[1, 4, 5]]);
+        assert!(has_winner(&[(2, 7, old), (3, 5, old)], &[]));
+        assert!(!has_winner(&[(2, 7, old), (4, 7, old), (5, 7, old)], &[]), "learners do not vote");
+        assert!(has_winner(&[(2, 7, old)], &[3]), "a member that is down may return");
+        assert!(!has_winner(&[(2, 8, joint), (3, 7, old)], &[]), "node 2 rejects the shorter log");
+        assert!(has_winner(&[(2, 8, joint), (3, 7, old), (4, 7, old)], &[5]));
+    }
+}

@@ -1,0 +1,340 @@
+//! Backups of groups while data moves or groups are ill, and what a recovery keeps.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use quorate_node::fleet::{Fleet, GroupId, GroupSnapshot, Illness, Limits, Placement};
+use quorate_node::site::fs;
+use quorate_node::testing::World;
+use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
+use tokio::time::Instant;
+
+use crate::common::fleet::{Lines, fleets, fleets_with, hasty, ill, lines, replica, start, write};
+use crate::common::{Place, repeat, world};
+
+async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: &[NodeId]) {
+    fleet.create(group, Placement::voters(voters.iter().copied())).await.unwrap();
+    write(fleet, group, group).await;
+}
+
+/// Takes a backup whose receiver stalls after the state of `first`, while `change` runs. By then, no later group is read.
+async fn backup_around(
+    fleet: &Fleet<Lines>,
+    place: &Place,
+    first: GroupId,
+    change: impl Future<Output = ()>,
+) -> Result<PathBuf, BackupError> {
+    let (mut stream, mut bytes) = (fleet.backup().await.unwrap(), Vec::new());
+    while !String::from_utf8_lossy(&bytes).contains(&format!("{{\"group\":{{\"id\":{first},")) {
+        bytes.extend(stream.next().await.unwrap());
+    }
+    World::pass(Duration::from_millis(100)).await;
+    change.await;
+    bytes.extend(stream.collect::<Vec<_>>().await.concat());
+    let mut file = BackupFile::create(place.path("backup")).unwrap();
+    file.write_all(&bytes).unwrap();
+    file.finish().map(|_| place.path("backup"))
+}
+
+/// A new cluster with the groups of a backup.
+async fn restored(file: PathBuf) -> Fleet<Lines> {
+    let [fleet] = fleets(&Place::new()).await;
+    fleet.restore(file).await.unwrap();
+    fleet
+}
+
+fn cause_of<T: std::fmt::Debug>(result: Result<T, BackupError>) -> String {
+    match result {
+        Err(BackupError::Incomplete { cause }) => cause,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn remove_lost(fleet: &Fleet<Lines>, nodes: &[NodeId]) {
+    for node in nodes {
+        repeat(async || fleet.node().force_remove(*node).await, Result::is_ok).await.unwrap();
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_holds_the_data_that_a_split_hands_over() {
+    // The new group has the smaller id.
+    let (old, new) = (9, 1);
+    for stalls_after in [2, old, new] {
+        let place = Place::new();
+        let [fleet] = fleets(&place).await;
+        for group in 2..=old {
+            create(&fleet, group, &[1]).await;
+        }
+        fleet.create(new, Placement::voters([1])).await.unwrap();
+        let split = async {
+            write(&fleet, new, old).await;
+            write(&fleet, old, "clear").await;
+        };
+        let other = restored(backup_around(&fleet, &place, stalls_after, split).await.unwrap()).await;
+        let found = [lines(&other, old).await, lines(&other, new).await].concat();
+        assert!(!found.is_empty(), "the line is in neither group after a stall at {stalls_after}");
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_that_is_created_from_a_state_during_the_backup_is_awaited() {
+    let place = Place::new();
+    let [fleet] = fleets(&place).await;
+    create(&fleet, 1, &[1]).await;
+    world::machine().set_sync_time(place.dir(1).join("groups"), Duration::from_millis(300));
+    let state = GroupSnapshot::of(&Lines(vec!["moved".to_owned()])).unwrap();
+    let backup = async {
+        ill(&fleet, 2, |illness| *illness == Illness::NoReplica).await;
+        fleet.backup_to(place.path("backup")).await.unwrap();
+    };
+    tokio::join!(fleet.create_from(2, Placement::voters([1]), state), backup).0.unwrap();
+    assert_eq!(lines(&restored(place.path("backup")).await, 2).await, ["moved"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_removal_during_a_backup_fails_it_only_if_data_may_be_lost() {
+    let place = Place::new();
+    let [fleet] = fleets(&place).await;
+    for group in 1..=5 {
+        create(&fleet, group, &[1]).await;
+    }
+    let merge = async |source: GroupId, target: GroupId| {
+        write(&fleet, target, source).await;
+        fleet.remove(source).await.unwrap();
+    };
+    let other = restored(backup_around(&fleet, &place, 1, merge(4, 5)).await.unwrap()).await;
+    assert_eq!((other.groups(), lines(&other, 5).await), (vec![1, 2, 3, 5], vec!["5".into(), "4".into()]));
+
+    let cause = cause_of(backup_around(&fleet, &place, 1, merge(5, 1)).await);
+    assert!(cause.contains("group 5: it was removed during the backup, and group 1"), "{cause}");
+
+    let renew = async |group: GroupId| {
+        fleet.remove(group).await.unwrap();
+        create(&fleet, group, &[1]).await;
+        write(&fleet, group, "new").await;
+    };
+    let other = restored(backup_around(&fleet, &place, 1, renew(3)).await.unwrap()).await;
+    assert_eq!(lines(&other, 3).await, ["3", "new"]);
+    let cause = cause_of(backup_around(&fleet, &place, 1, renew(1)).await);
+    assert!(cause.contains("group 1: it was removed and created again"), "{cause}");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_ends_during_steady_creation() {
+    let place = Place::new();
+    let [fleet] = fleets(&place).await;
+    let creation = async {
+        for group in 1.. {
+            create(&fleet, group, &[1]).await;
+        }
+    };
+    let backups = async {
+        for _ in 0..5 {
+            World::pass(Duration::from_millis(53)).await;
+            fleet.backup_to(place.path("backup")).await.unwrap();
+        }
+    };
+    tokio::select! { biased; () = creation => {}, () = backups => {} }
+    assert!(restored(place.path("backup")).await.groups().len() > 5);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_fails_if_a_chain_of_splits_stays_ahead_of_it() {
+    let place = Place::new();
+    let [fleet] = fleets(&place).await;
+    create(&fleet, 0, &[1]).await;
+    let (mut stream, mut file) =
+        (fleet.backup().await.unwrap(), BackupFile::create(place.path("b")).unwrap());
+    let mut newest = 0;
+    while let Some(piece) = stream.next().await {
+        file.write_all(&piece).unwrap();
+        if piece.windows(8).any(|part| part == b"{\"group\"") {
+            newest += 1;
+            create(&fleet, newest, &[1]).await;
+        }
+    }
+    let cause = cause_of(file.finish());
+    assert!(cause.contains(&format!("group {newest}: groups are created faster")), "{cause}");
+}
+
+#[tokio::test(crate = "world")]
+async fn all_unreadable_groups_are_named_after_one_timeout_and_the_others_are_saved() {
+    let place = Place::new();
+    let [a, _b, c] = fleets(&place).await;
+    let voters: [&[NodeId]; 4] = [&[1, 2, 3], &[2, 3], &[2, 3, 1], &[3]];
+    join_all((0..60).map(|group| create(&a, group, voters[group as usize % 4]))).await;
+    let file = place.path("backup");
+    let complete = a.partial_backup_to(&file).await.unwrap();
+    assert_eq!((&complete.file, complete.missing.len()), (&file, 0));
+    hasty(&a).group(0).propose("panic".to_owned()).await.unwrap_err();
+    c.abort().await;
+
+    let (timeout, began) = (Duration::from_secs(5), Instant::now());
+    let cause = cause_of(a.with_timeout(timeout).backup_to(&file).await);
+    assert!(began.elapsed() < timeout * 4, "{:?} of virtual time", began.elapsed());
+    let missing: Vec<GroupId> = (0..60).filter(|group| group % 2 == 1 || *group == 0).collect();
+    let named = missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    assert!(cause.starts_with(&format!("missing groups: 31 ({named}); group ")), "{cause}");
+
+    let partial = a.with_timeout(timeout).partial_backup_to(&file).await.unwrap();
+    assert_eq!((&partial.file, &partial.missing), (&place.path("backup.partial"), &missing));
+    assert_eq!(BackupInfo::read(&file), Ok(complete.info));
+    assert!(cause_of(BackupInfo::read(&partial.file)).contains(&named));
+    let [other] = fleets(&Place::new()).await;
+    let restored = other.restore(&partial.file).await.unwrap();
+    assert_eq!((restored.created, restored.missing), (29, missing));
+    assert_eq!(lines(&other, 58).await, ["58"]);
+}
+
+/// Group 7 has the voters 1, 4 and 5. Node 1 leads, and has stored `last` when the others are lost.
+async fn lose_quorum_before(place: &Place, last: impl AsyncFnOnce(&Fleet<Lines>)) -> [Fleet<Lines>; 3] {
+    let [a, b, c, d, e] = fleets(place).await;
+    a.create(7, Placement::voters([1, 4, 5]).preferring(1)).await.unwrap();
+    write(&a, 7, "applied").await;
+    replica(&a, 7, |status| status.leader == Some(1)).await;
+    tokio::join!(d.abort(), e.abort());
+    last(&hasty(&a)).await;
+    remove_lost(&a, &[4, 5]).await;
+    [a, b, c]
+}
+
+async fn propose_all(fleet: &Fleet<Lines>, commands: &[&str]) {
+    let group = fleet.group(7);
+    let proposed = join_all(commands.iter().map(|line| group.propose((*line).to_owned()))).await;
+    assert!(proposed.iter().all(Result::is_err));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_keeps_the_entries_that_the_survivor_has_not_applied() {
+    let place = Place::new();
+    let [_a, b, _c] = lose_quorum_before(&place, async |a| propose_all(a, &["stored"]).await).await;
+    let recovered = b.recover(place.path("survivors")).await.unwrap();
+    assert_eq!((recovered.created, recovered.truncated), (1, vec![]));
+    assert_eq!(lines(&b, 7).await, ["applied", "stored"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_stops_before_an_entry_that_cannot_be_applied() {
+    let place = Place::new();
+    let last = async |a: &Fleet<Lines>| propose_all(a, &["stored", "panic", "later"]).await;
+    let [a, _b, _c] = lose_quorum_before(&place, last).await;
+    assert_eq!(a.recover(place.path("survivors")).await.unwrap().truncated, [7]);
+    assert_eq!(lines(&a, 7).await, ["applied", "stored"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_whose_removal_had_begun_is_named_and_not_recovered() {
+    let place = Place::new();
+    let [a, _b, _c] = lose_quorum_before(&place, async |a| drop(a.remove(7).await.unwrap_err())).await;
+    let recovered = a.recover(place.path("survivors")).await.unwrap();
+    assert_eq!((recovered.created, recovered.sealed), (0, vec![7]));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_failed_replica_is_recovered_only_without_a_quorum_that_could_restart() {
+    let place = Place::new();
+    let [a, b, c] = fleets(&place).await;
+    for (group, voters) in [(1, &[1, 2, 3][..]), (2, &[2, 3])] {
+        create(&a, group, voters).await;
+    }
+    a.place(2, Placement::voters([2, 3]).preferring(2)).await.unwrap();
+    replica(&b, 2, |status| status.leader == Some(2)).await;
+    for group in [1, 2] {
+        hasty(&a).group(group).propose("panic".to_owned()).await.unwrap_err();
+    }
+    ill(&b, 2, |illness| matches!(illness, Illness::Failed { .. })).await;
+    c.abort().await;
+    assert_eq!(a.recover(place.path("early")).await.unwrap(), Default::default());
+    remove_lost(&a, &[3]).await;
+    let recovered = a.recover(place.path("survivors")).await.unwrap();
+    assert_eq!((recovered.created, recovered.truncated), (1, vec![2]));
+    assert_eq!(lines(&a, 2).await, ["2"]);
+}
+
+/// Flips a bit in each snapshot of a group on a node.
+fn damage_snapshots(place: &Place, node: NodeId) {
+    let files = fs::list(place.dir(node).join("groups")).unwrap();
+    let snapshots: Vec<_> = files.iter().filter(|file| file.name().ends_with(".snap")).collect();
+    assert!(!snapshots.is_empty());
+    for file in snapshots {
+        let mut bytes = fs::read(&file.path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(&file.path, &bytes).unwrap();
+    }
+}
+
+/// Three nodes with the group 7, whose log is purged, and its lines.
+async fn with_snapshots(place: &Place, voters: &[NodeId]) -> ([Fleet<Lines>; 3], Vec<String>) {
+    let all =
+        fleets_with(place, Limits::default(), |builder| builder.snapshot_every(10).snapshot_keep(0)).await;
+    create(&all[0], 7, voters).await;
+    for line in 0..14 {
+        write(&all[0], 7, line).await;
+    }
+    World::pass(Duration::from_secs(1)).await;
+    let written = lines(&all[0], 7).await;
+    (all, written)
+}
+
+#[tokio::test(crate = "world")]
+async fn the_state_of_a_running_survivor_replaces_its_damaged_snapshot() {
+    let place = Place::new();
+    let ([a, _b, c], written) = with_snapshots(&place, &[1, 3]).await;
+    c.abort().await;
+    remove_lost(&a, &[3]).await;
+    damage_snapshots(&place, 1);
+    assert_eq!(a.recover(place.path("survivors")).await.unwrap().truncated, [0; 0]);
+    assert_eq!(lines(&a, 7).await, written);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_whose_majority_is_damaged_is_recovered_without_a_removal() {
+    let place = Place::new();
+    let ([a, b, c], written) = with_snapshots(&place, &[1, 2, 3]).await;
+    tokio::join!(b.abort(), c.abort());
+    [2, 3].into_iter().for_each(|node| damage_snapshots(&place, node));
+    let (b, _c) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
+    World::pass(Duration::from_secs(10)).await;
+    assert_eq!(b.recover(place.path("survivors")).await.unwrap().created, 1);
+    assert_eq!(lines(&a, 7).await, written);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_survivor_with_a_damaged_log_is_recovered_up_to_the_damage() {
+    // With one damaged entry, and with nothing but the snapshot.
+    for has_log in [true, false] {
+        let place = Place::new();
+        let ([a, b, c], written) = with_snapshots(&place, &[1, 3]).await;
+        for line in ["unreadable", "after it"] {
+            write(&a, 7, line).await;
+        }
+        c.abort().await;
+        remove_lost(&a, &[3]).await;
+        a.shutdown().await;
+        for file in fs::list(place.dir(1).join("groups")).unwrap() {
+            if !file.name().ends_with(".seg") {
+                continue;
+            }
+            let mut bytes = fs::read(&file.path).unwrap();
+            match bytes.windows(10).position(|part| part == b"unreadable") {
+                Some(at) if has_log => bytes[at] ^= 1,
+                Some(at) => bytes[..at].fill(0xff),
+                None => continue,
+            }
+            fs::write(&file.path, &bytes).unwrap();
+        }
+        let _a = start(place.builder(1)).await;
+        World::pass(Duration::from_secs(10)).await;
+        let recovered = b.recover(place.path("survivors")).await.unwrap();
+        assert_eq!((recovered.created, recovered.truncated), (1, vec![7]), "{has_log}");
+        let kept = lines(&b, 7).await;
+        assert!(
+            if has_log { kept == written } else { kept.len() > 5 && written.starts_with(&kept) },
+            "{kept:?}"
+        );
+    }
+}
