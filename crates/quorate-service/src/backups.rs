@@ -1,4 +1,7 @@
 //! Scheduled backups: `serve --backup-every 1h --backup-keep 24 --backup-to DIR`.
+//!
+//! If groups of a fleet cannot be read, the backup counts as failed, but the others are kept in a partial file. Partial files never
+//! displace complete ones, and go when the next complete one is written.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -10,13 +13,13 @@ use std::{fmt, fs, io};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::fleet::Fleet;
-use quorate_node::{Backup, BackupError, BackupFile, BackupInfo, ClusterId, Node, ReadError};
+use quorate_node::{Backup, BackupError, BackupFile, BackupInfo, ClusterId, Node, PartialBackup, ReadError};
 use tokio::time::{Instant, sleep};
 
 use crate::application::Hosted;
 use crate::config::Schedule;
 
-/// Maximum pause after a failed backup, before the next attempt.
+/// Maximum pause after a failed backup, before the next attempt. It doubles with each partial one, up to the interval.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Pause between two checks whether the node belongs to a cluster.
@@ -118,6 +121,7 @@ impl Backups {
             node.note_backup(age);
         }
         let mut due = age.map_or(Duration::ZERO, |age| schedule.every.saturating_sub(age));
+        let mut retry = RETRY_MAX;
         loop {
             sleep(due).await;
             due = schedule.every;
@@ -127,6 +131,7 @@ impl Backups {
             };
             match taken {
                 Ok((file, info)) => {
+                    retry = RETRY_MAX;
                     self.succeeded(SystemTime::now(), Duration::ZERO);
                     node.note_backup(Duration::ZERO);
                     tracing::info!(file = %file.display(), index = info.index, bytes = info.bytes, "took a backup");
@@ -134,7 +139,10 @@ impl Backups {
                 // The node has joined, and has no data yet.
                 Err(BackupError::NotTaken(ReadError::Uninitialized)) => due = due.min(RETRY_MAX),
                 Err(error) => {
-                    due = due.min(RETRY_MAX);
+                    due = due.min(retry);
+                    // Such an attempt has copied all other groups, which is too much work for each minute of a long outage.
+                    let is_incomplete = matches!(error, BackupError::Incomplete { .. });
+                    retry = if is_incomplete { retry.saturating_mul(2) } else { RETRY_MAX };
                     self.failures.fetch_add(1, Ordering::Relaxed);
                     if let Some(progress) = self.progress().as_mut() {
                         progress.failure = Some(error.to_string());
@@ -173,14 +181,20 @@ async fn take_of_groups(
     schedule: &Schedule,
 ) -> Result<(PathBuf, BackupInfo), BackupError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let name = Name { cluster: short(cluster), index: u64::try_from(now.as_millis()).unwrap_or(u64::MAX) };
+    let name = Name {
+        cluster: short(cluster),
+        index: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+        is_partial: false,
+    };
     let (dir, file) = (schedule.to.clone(), schedule.to.join(name.to_string()));
     let created =
         TokioRuntime::spawn_blocking(move || fs::create_dir_all(dir)).await.map_err(io::Error::other);
     created.and_then(|created| created).map_err(|error| BackupError::io("create", &schedule.to, &error))?;
-    let (info, schedule) = (fleet.backup_to(&file).await?, schedule.clone());
+    let PartialBackup { file, info, cause, .. } = fleet.partial_backup_to(file).await?;
+    let (name, schedule) = (Name { is_partial: cause.is_some(), ..name }, schedule.clone());
     drop(TokioRuntime::spawn_blocking(move || tidy(&name, &schedule)).await);
-    Ok((file, info))
+    let Some(cause) = cause else { return Ok((file, info)) };
+    Err(BackupError::Incomplete { cause: format!("{cause}; {} holds the other groups", file.display()) })
 }
 
 /// Writes a backup to the directory, and then removes the oldest ones of the same cluster beyond the number to keep.
@@ -188,7 +202,7 @@ fn store(backup: Backup, schedule: &Schedule) -> Result<(PathBuf, BackupInfo), B
     let dir = &schedule.to;
     fs::create_dir_all(dir).map_err(|error| BackupError::io("create", dir, &error))?;
     let BackupInfo { cluster_id, index, .. } = backup.info();
-    let name = Name { cluster: cluster_id.map(short).unwrap_or_default(), index: *index };
+    let name = Name { cluster: cluster_id.map(short).unwrap_or_default(), index: *index, is_partial: false };
     let file = dir.join(name.to_string());
     let info = backup.write_to(&file)?;
     tidy(&name, schedule);
@@ -210,8 +224,11 @@ fn remove_old(newest: &Name, schedule: &Schedule) -> io::Result<()> {
     let mut older = backups_in(&schedule.to)?;
     older.retain(|(name, _)| name.cluster == newest.cluster && name.index < newest.index);
     older.sort_by_key(|(name, _)| name.index);
-    let surplus = older.len().saturating_sub(schedule.keep.saturating_sub(1));
-    for (_, path) in older.iter().take(surplus) {
+    let (same_kind, other_kind): (Vec<_>, Vec<_>) =
+        older.into_iter().partition(|(name, _)| name.is_partial == newest.is_partial);
+    let surplus = same_kind.len().saturating_sub(schedule.keep.saturating_sub(1));
+    let superseded = other_kind.iter().filter(|(name, _)| name.is_partial);
+    for (_, path) in same_kind.iter().take(surplus).chain(superseded) {
         fs::remove_file(path)?;
     }
     for entry in fs::read_dir(&schedule.to)? {
@@ -238,9 +255,12 @@ fn backups_in(dir: &Path) -> io::Result<Vec<(Name, PathBuf)>> {
     Ok(found)
 }
 
-/// When the newest backup of a cluster was written.
+/// When the newest complete backup of a cluster was written.
 fn newest_in(dir: &Path, cluster: ClusterId) -> Option<SystemTime> {
-    let backups = backups_in(dir).ok()?.into_iter().filter(|(name, _)| name.cluster == short(cluster));
+    let backups = backups_in(dir)
+        .ok()?
+        .into_iter()
+        .filter(|(name, _)| name.cluster == short(cluster) && !name.is_partial);
     backups.filter_map(|(_, path)| fs::metadata(path).ok()?.modified().ok()).max()
 }
 
@@ -256,11 +276,14 @@ struct Name {
     cluster: String,
     /// The log index up to which the backup holds all commands. Within a cluster, a greater one holds more.
     index: u64,
+    /// Whether it lacks groups, which a suffix shows.
+    is_partial: bool,
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "backup-{}-{:020}.snap", self.cluster, self.index)
+        let suffix = if self.is_partial { PartialBackup::SUFFIX } else { "" };
+        write!(f, "backup-{}-{:020}.snap{suffix}", self.cluster, self.index)
     }
 }
 
@@ -268,9 +291,17 @@ impl FromStr for Name {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let parts = text.strip_prefix("backup-").and_then(|rest| rest.strip_suffix(".snap")?.split_once('-'));
+        let plain = text.strip_suffix(PartialBackup::SUFFIX);
+        let parts = plain
+            .unwrap_or(text)
+            .strip_prefix("backup-")
+            .and_then(|rest| rest.strip_suffix(".snap")?.split_once('-'));
         let (cluster, index) = parts.ok_or(())?;
-        let name = Self { cluster: cluster.to_owned(), index: index.parse().map_err(|_| ())? };
+        let name = Self {
+            cluster: cluster.to_owned(),
+            index: index.parse().map_err(|_| ())?,
+            is_partial: plain.is_some(),
+        };
         if cluster.len() == CLUSTER_DIGITS && name.to_string() == text { Ok(name) } else { Err(()) }
     }
 }
@@ -285,12 +316,12 @@ mod tests {
     const OURS: &str = "0a1b2c3d";
 
     /// The names in a directory after a backup up to `index` was written, if two backups are kept.
-    fn kept(present: &[&str], index: u64) -> BTreeSet<String> {
+    fn kept(present: &[&str], index: u64, is_partial: bool) -> BTreeSet<String> {
         let dir = tempfile::tempdir().unwrap();
         // The files have the same age, or the wrong one.
         present.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
         let schedule = Schedule { every: Duration::from_secs(1), keep: 2, to: dir.path().to_owned() };
-        let newest = Name { cluster: OURS.to_owned(), index };
+        let newest = Name { cluster: OURS.to_owned(), index, is_partial };
         fs::write(dir.path().join(newest.to_string()), "").unwrap();
         remove_old(&newest, &schedule).unwrap();
         let entries = fs::read_dir(dir.path()).unwrap();
@@ -298,7 +329,7 @@ mod tests {
     }
 
     fn name(cluster: &str, index: u64) -> String {
-        Name { cluster: cluster.to_owned(), index }.to_string()
+        Name { cluster: cluster.to_owned(), index, is_partial: false }.to_string()
     }
 
     #[test]
@@ -308,7 +339,17 @@ mod tests {
         let unfinished = format!("{}{UNFINISHED}", name(OURS, 7));
         let present: Vec<&str> = own.iter().chain(&others).chain([&unfinished]).map(String::as_str).collect();
         let expected = others.iter().cloned().chain([name(OURS, 11), name(OURS, 12), name(OURS, 5000)]);
-        assert_eq!(kept(&present, 12), expected.collect());
+        assert_eq!(kept(&present, 12, false), expected.collect());
+    }
+
+    #[test]
+    fn partial_backups_displace_only_each_other_and_go_with_a_complete_one() {
+        let (complete, partial) =
+            (|index| name(OURS, index), |index| format!("{}.partial", name(OURS, index)));
+        let present = [complete(1), complete(2), partial(3), partial(4)];
+        let present = present.each_ref().map(String::as_str);
+        assert_eq!(kept(&present, 5, true), [complete(1), complete(2), partial(4), partial(5)].into());
+        assert_eq!(kept(&present, 5, false), [complete(2), complete(5)].into());
     }
 
     #[tokio::test]

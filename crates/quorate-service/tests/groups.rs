@@ -53,7 +53,10 @@ struct Member(Process, String);
 
 impl Member {
     async fn serve(dir: &Path, id: u64, options: &str) -> Self {
-        let line = format!("serve --id {id} --data {}/{id} {ANY_PORTS} {options}", dir.display());
+        Self::start(&format!("serve --id {id} --data {}/{id} {ANY_PORTS} {options}", dir.display())).await
+    }
+
+    async fn start(line: &str) -> Self {
         let mut process = Process::start(service(), line.trim_end());
         let address = process.address().await;
         Self(process, address)
@@ -100,7 +103,13 @@ async fn groups_are_shown_moved_saved_and_restored() {
     let token = Client::<()>::new([a.1.clone()], LONG).create_token(TokenRole::Admin, "").await.unwrap();
     let token = token.reveal().to_owned();
     std::fs::write(folder.path().join("token"), &token).unwrap();
-    for request in ["GET /v1/groups", "GET /v1/admin/survivors", "POST /v1/admin/restore-group", "POST /1"] {
+    for request in [
+        "GET /v1/groups",
+        "GET /v1/admin/survivors",
+        "GET /v1/admin/partial-backup",
+        "POST /v1/admin/restore-group",
+        "POST /1",
+    ] {
         assert_eq!(a.curl(request, "1").await.0, 401, "{request}");
     }
     a.says(&format!("backup --to {dir}/backup --token-file {dir}/token"), 0, "holds all groups").await;
@@ -121,6 +130,39 @@ async fn groups_are_shown_moved_saved_and_restored() {
     }
     c.says(&format!("group show 1 --token-file {dir}/token"), 0, "1,000,000,0").await;
     c.0.terminate().await;
+}
+
+#[tokio::test]
+async fn a_partial_backup_holds_the_groups_that_can_be_read() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().display();
+    // A backup waits one request timeout for a missing group, so this node keeps the default.
+    let a =
+        Member::start(&format!("serve --id 1 --data {dir}/1 --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0"))
+            .await;
+    let b = Member::serve(folder.path(), 2, "").await;
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    for id in [1, 2] {
+        assert_eq!(a.curl(&format!("PUT /{id}"), "").await.0, 200);
+    }
+    a.says("group move 1 --voters 2", 0, "voters 2").await;
+    b.0.terminate().await;
+    let line = format!("backup --to {dir}/backup");
+    let partial = format!("{line} --partial");
+    let complete = format!("{line}-of-all");
+    tokio::join!(
+        a.says(&complete, 1, "missing groups: 1 (1)"),
+        a.says(&partial, 1, "backup.partial is a partial")
+    );
+    assert!(!folder.path().join("backup").exists());
+
+    a.says("group remove 2", 0, "removed").await;
+    a.says(&format!("group restore --from {dir}/backup.partial"), 1, "partial backup lacks: 1 (1)").await;
+    assert_eq!(a.curl("POST /2", "1").await, (200, "1".to_owned()));
+    a.says("group remove 1 --abandon", 0, "removed").await;
+    a.says(&partial, 0, "backup holds all groups").await;
+    a.0.terminate().await;
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::show::quoted;
-use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
+use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId, PartialBackup};
 use serde_json::json;
 
 use crate::application::Application;
@@ -28,6 +28,9 @@ pub struct BackupArgs {
     /// File for the backup, or - for standard output; an existing file is replaced when the new one is complete
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
+    /// If groups cannot be read, save the others as FILE.partial, name the missing ones, and exit with 1
+    #[arg(long, hide = true)]
+    partial: bool,
 }
 
 #[derive(Debug, Args)]
@@ -48,27 +51,54 @@ pub struct RestoreArgs {
 
 pub async fn backup(global: &Global, application: &dyn Application, args: BackupArgs) -> Result<(), Failure> {
     let failed = |error: io::Error| unwritable(&args.to, &error);
-    let (info, is_stdout) = match Place::of(&args.to).map_err(failed)? {
-        Place::Regular(path) => (download(global, &path).await?, false),
+    let is_partial = args.partial && application.has_groups();
+    // Returns the file that was written, and what it lacks.
+    let take = async |path: PathBuf| {
+        if !is_partial {
+            let info = download(global, &path).await.map_err(|error| match application.has_groups() {
+                true => error.with_note("if groups are missing, `backup --partial` saves the others"),
+                false => error,
+            })?;
+            return Ok::<_, Failure>((path, info, None));
+        }
+        let backup =
+            download_from(global, "/v1/admin/partial-backup", &path, BackupFile::finish_partial).await?;
+        let PartialBackup { file, info, missing, cause, .. } = backup;
+        Ok((file, info, cause.map(|cause| (missing, cause))))
+    };
+    let (file, info, lacks, is_stdout) = match Place::of(&args.to).map_err(failed)? {
+        Place::Regular(path) => {
+            let (file, info, lacks) = take(path).await?;
+            (if lacks.is_some() { file } else { args.to.clone() }, info, lacks, false)
+        }
         Place::Stream { file, .. } if file.is_terminal() => {
             let message =
                 "a backup is not text, and would garble this terminal: give a file with --to, or use a pipe";
             return Err(Failure::new(Exit::Usage, "backup", message));
         }
         Place::Stream { mut file, is_stdout } => {
-            // The reader of a pipe gets a complete and verified backup, or nothing.
+            // The reader of a pipe gets a whole and verified file, or nothing.
             let dir = temporary()?;
-            let path = dir.path().join("backup");
-            let info = download(global, &path).await?;
+            let (path, info, lacks) = take(dir.path().join("backup")).await?;
             io::copy(&mut File::open(&path)?, &mut file).map_err(failed)?;
-            (info, is_stdout)
+            (args.to.clone(), info, lacks, is_stdout)
         }
     };
+    let name = if is_stdout { "the backup".into() } else { file.to_string_lossy() };
+    if let Some((missing, cause)) = lacks {
+        if global.json {
+            output::about(
+                is_stdout,
+                &json!({ "file": name, "backup": info, "missing": missing }).to_string(),
+            )?;
+        }
+        let error = format!("{name} is a partial backup, and holds all other groups; {cause}");
+        return Err(Failure::new(Exit::Failed, "groups_missing", error));
+    }
     let text = if global.json {
         serde_json::to_string(&info).map_err(Failure::other)?
     } else {
         let (index, bytes) = (info.index, output::thousands(info.bytes));
-        let name = if is_stdout { "the backup".into() } else { args.to.to_string_lossy() };
         match application.has_groups() {
             true => format!("{name} holds all groups, each consistent by itself ({bytes} bytes)"),
             false => format!("{name} holds everything up to index {index} ({bytes} bytes)"),
@@ -79,11 +109,16 @@ pub async fn backup(global: &Global, application: &dyn Application, args: Backup
 
 /// Writes a backup to a file. If a server fails, another one of `--server` does the work.
 pub async fn download(global: &Global, to: &Path) -> Result<BackupInfo, Failure> {
-    download_from(global, "/v1/backup", to).await
+    download_from(global, "/v1/backup", to, BackupFile::finish).await
 }
 
-/// The same from any route that sends a backup.
-pub(super) async fn download_from(global: &Global, route: &str, to: &Path) -> Result<BackupInfo, Failure> {
+/// The same from any route that sends a backup, with the function that ends the file.
+pub(super) async fn download_from<T>(
+    global: &Global,
+    route: &str,
+    to: &Path,
+    finish: fn(BackupFile) -> Result<T, BackupError>,
+) -> Result<T, Failure> {
     let client = global.client(TIMEOUT);
     let (mut attempts, mut line) = (global.server.len(), ProgressLine::new(global));
     loop {
@@ -102,7 +137,7 @@ pub(super) async fn download_from(global: &Global, route: &str, to: &Path) -> Re
                 }
                 Ok(None) => {
                     line.step("verifying the backup");
-                    return Ok(file.finish()?);
+                    return Ok(finish(file)?);
                 }
                 Err(error) if attempts == 0 => return Err(error.into()),
                 Err(_) => break,

@@ -9,10 +9,10 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use clap::Subcommand;
-use quorate_node::NodeId;
 use quorate_node::fleet::{
     FleetStatus, GroupId, GroupStatus, GroupSurvey, Origin, Placement, Restored, SavedGroup, SavedGroups,
 };
+use quorate_node::{BackupFile, NodeId};
 
 use crate::api::Done;
 use crate::cli::admin::{OTHERS_TIMEOUT, TIMEOUT, done, this_node};
@@ -69,7 +69,7 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "ID")]
         ids: Vec<GroupId>,
     },
-    /// Continue the groups that lost their quorum with removed members, from their newest surviving replicas; writes may be lost
+    /// Continue the groups whose majority is removed or damaged, from the newest surviving logs; writes that reached no survivor are lost
     Recover {
         /// New file for the states of these replicas; after an interruption, continue with `group restore --from FILE`
         #[arg(long, value_name = "FILE")]
@@ -99,7 +99,7 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Fa
         GroupCommand::Restore { from, ids } => restore(global, from, ids.into_iter().collect()).await,
         GroupCommand::Recover { to } => {
             SavedGroups::refuse_existing(to.clone()).await?;
-            backup::download_from(global, "/v1/admin/survivors", &to).await?;
+            backup::download_from(global, "/v1/admin/survivors", &to, BackupFile::finish).await?;
             restore(global, to, BTreeSet::new()).await
         }
     }
@@ -197,15 +197,21 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
             format!("the file lacks the groups {}", list(&missing)),
         ));
     }
-    if restored.lost.is_empty() {
-        return Ok(());
+    if !restored.lost.is_empty() {
+        let error = format!(
+            "groups without a surviving replica: {}; use `group remove --abandon` for each, and restore them from a backup",
+            named(&restored.lost)
+        );
+        return Err(Failure::new(Exit::Failed, "groups_lost", error));
     }
-    let error = format!(
-        "groups without a surviving replica: {} ({}); use `group remove --abandon` for each, and restore them from a backup",
-        restored.lost.len(),
-        list(restored.lost.iter().take(NAMED_MAX))
-    );
-    Err(Failure::new(Exit::Failed, "groups_lost", error))
+    if ids.is_empty() && !restored.missing.is_empty() {
+        let error = format!(
+            "groups that this partial backup lacks: {}; restore them from another backup",
+            named(&restored.missing)
+        );
+        return Err(Failure::new(Exit::Failed, "groups_missing", error));
+    }
+    Ok(())
 }
 
 /// Sends one group, in pieces if it is large.
@@ -238,9 +244,21 @@ fn report(restored: &Restored, origin: Origin, has_tokens: Option<bool>) -> Vec<
         let count = thousands(restored.shrunk);
         lines.push(format!("groups with fewer voters than before: {count}; add nodes, and use `group move`"));
     }
+    if !restored.truncated.is_empty() {
+        let groups = named(&restored.truncated);
+        lines.push(format!(
+            "groups that lose their log from an entry that cannot be read or applied: {groups}"
+        ));
+    }
+    if !restored.sealed.is_empty() {
+        let groups = named(&restored.sealed);
+        lines.push(format!(
+            "groups whose removal had begun: {groups}; finish it with `group remove --abandon`"
+        ));
+    }
     if origin.is_stale && restored.created == 0 && restored.existing == 0 {
         lines.push(
-            "a group is recovered only after its lost nodes are removed with `member remove`".to_owned(),
+            "a group is recovered only if a majority of its voters is damaged, or removed with `member remove --force`".to_owned(),
         );
     }
     lines.extend(has_tokens.map(|has_tokens| match has_tokens {
@@ -256,6 +274,11 @@ fn placed(placement: &Placement) -> String {
         text = format!("{text} and the learners {}", list(&placement.learners));
     }
     placement.preferred.map_or_else(|| text.clone(), |node| format!("{text}; node {node} should lead"))
+}
+
+/// The number of groups, and the first of their ids.
+fn named(groups: &[GroupId]) -> String {
+    format!("{} ({})", groups.len(), list(groups.iter().take(NAMED_MAX)))
 }
 
 fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {

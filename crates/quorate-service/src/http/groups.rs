@@ -51,6 +51,7 @@ pub(super) fn routes(app: &App) -> Router<App> {
         .route("/v1/groups/{id}", get(one))
         .route("/v1/admin/move-group", post(place))
         .route("/v1/admin/remove-group", post(remove))
+        .route("/v1/admin/partial-backup", get(partial_backup))
         .route("/v1/admin/survivors", get(survivors))
         .route("/v1/admin/upload-state", post(upload))
         .route("/v1/admin/restore-group", post(restore))
@@ -91,6 +92,11 @@ async fn remove(
         fleet.remove(id).await?
     }
     Ok(DONE)
+}
+
+/// Sends a backup that can be restored although groups are missing.
+async fn partial_backup(_: Admin, Extension(fleet): Extension<Fleet<()>>) -> Result<Response, ApiError> {
+    send_file(fleet.partial_backup().await)
 }
 
 /// Sends the states of the groups that have lost their quorum, in the format of a backup.

@@ -126,6 +126,7 @@ impl<S: StateMachine> Service<S> {
             .about(about.unwrap_or_else(|| "A replicated service".into()))
             .mut_subcommand("serve", hide("state"))
             .mut_subcommand("restore", |restore| hide("state")(restore).hide(self.has_groups()))
+            .mut_subcommand("backup", |backup| backup.mut_arg("partial", |it| it.hide(!self.has_groups())))
             .mut_subcommand("token", |token| token.mut_subcommand("create", hide("prefix")))
     }
 
