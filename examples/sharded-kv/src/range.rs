@@ -75,6 +75,8 @@ pub(crate) enum Response {
     },
     /// Nothing was done: a split has to bring this part to its new group first.
     Splitting(Part),
+    /// Nothing was done: this range lacks pairs that the range before it has dropped. They were restored from different backups.
+    Incomplete,
 }
 
 impl StateMachine for Range {
@@ -103,9 +105,14 @@ impl StateMachine for Range {
         Response::Done
     }
 
-    /// A range that is over its quota can still be split.
+    /// A range that is over its quota can still be split. `Adopt` adds data and `Get` adds a log entry, so they must leave the reserve
+    /// of a full disk to the others.
     fn frees_space(command: &Command) -> bool {
-        !matches!(command, Command::Set { value: Some(_), .. })
+        match command {
+            Command::Set { value, .. } => value.is_none(),
+            Command::NewGroup | Command::Cut { .. } | Command::Release { .. } => true,
+            Command::Get { .. } | Command::Adopt(_) => false,
+        }
     }
 }
 
@@ -120,6 +127,9 @@ impl Range {
 
     /// `None` if this range serves the key.
     fn redirect(&self, key: &str) -> Option<Response> {
+        if self.start.is_none() {
+            return Some(Response::Incomplete);
+        }
         match self.later.range(..=key.to_owned()).next_back() {
             Some((start, &group)) => Some(Response::Elsewhere { start: start.clone(), group }),
             None => self.leaving.as_ref().filter(|leaving| *leaving.start <= *key).map(Part::next),

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_node::fleet::{Fleet, GroupError, GroupId};
+use quorate_node::fleet::{Fleet, GroupError, GroupId, Placement};
 
 use crate::range::{Command, FIRST, Part, Range, Response, Starts};
 
@@ -32,6 +32,8 @@ impl Store {
 
     /// Makes a key the start of a range, and returns the group of that range. Safe to repeat, and to drop at any point.
     pub(crate) async fn split(&self, key: &str) -> Result<GroupId, GroupError> {
+        // Without a quorum of the catalog, the new group cannot be created, and `Cut` would freeze keys until it returns.
+        self.fleet.fetch_groups().await?;
         let Response::Group(to) = self.fleet.group(FIRST).propose(Command::NewGroup).await? else {
             return Err(GroupError::Invalid { cause: "the first group returned no id".to_owned() });
         };
@@ -54,6 +56,11 @@ impl Store {
             match response? {
                 Response::Elsewhere { start, group } => _ = self.known().insert(start, group),
                 Response::Splitting(part) => self.hand_over(id, part).await?,
+                Response::Incomplete => {
+                    let cause =
+                        format!("group {id} lacks pairs of a split; restore all ranges from one backup");
+                    return Err(GroupError::Invalid { cause });
+                }
                 response => return Ok((id, response)),
             }
         }
@@ -64,13 +71,28 @@ impl Store {
         let (to, upto) = (part.to, part.pairs.keys().next_back().cloned());
         if self.fleet.placement(to).is_none() {
             let placement = self.fleet.placement(from).ok_or(GroupError::NotFound { group: from })?;
-            match self.fleet.create(to, placement).await {
+            match self.fleet.create(to, self.on_members(placement)).await {
                 Ok(_) | Err(GroupError::Exists { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
         self.fleet.group(to).propose(Command::Adopt(part)).await?;
         self.fleet.group(from).propose(Command::Release { to, upto }).await.map(drop)
+    }
+
+    /// Replaces the nodes that were removed from the cluster by other members. A placement with such a node is refused.
+    fn on_members(&self, mut placement: Placement) -> Placement {
+        let members: Vec<_> = self.fleet.node().members().members.iter().map(|member| member.id).collect();
+        let count = placement.voters.len();
+        placement.voters.retain(|node| members.contains(node));
+        for &node in &members {
+            if placement.voters.len() < count {
+                placement.voters.insert(node);
+            }
+        }
+        placement.learners.retain(|node| members.contains(node) && !placement.voters.contains(node));
+        placement.preferred.take_if(|node| !placement.voters.contains(node));
+        placement
     }
 
     fn known(&self) -> MutexGuard<'_, Starts> {

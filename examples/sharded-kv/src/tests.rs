@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_node::Node;
 use quorate_node::fleet::{Fleet, Placement};
+use quorate_node::site::fs;
 use quorate_node::testing::World;
+use quorate_node::{Node, StateMachine as _};
 use tokio::time::timeout;
 
 use crate::range::{Command, FIRST, PART_PAIRS_MAX, Range, Response};
@@ -49,6 +50,55 @@ fn a_split_may_be_dropped_at_any_point() {
             }
         }
     });
+}
+
+#[test]
+fn a_restored_cluster_completes_a_split_from_any_point() {
+    with_store(async |store| {
+        let keys: Vec<_> = (0..PART_PAIRS_MAX + 20).map(|number| format!("{number:03}")).collect();
+        fill(&store, &keys).await;
+        let mut split = std::pin::pin!(store.split("005"));
+        for step in 1.. {
+            let is_complete = polled(1, split.as_mut()).await;
+            store.fleet.backup_to("/backup").await.unwrap();
+            let builder = Node::builder(1, "/restored", "127.0.0.1:7501").bootstrap();
+            let fleet = Fleet::start(builder, Range::new).await.unwrap();
+            fleet.restore("/backup").await.unwrap();
+            check(&Store::new(fleet.clone()), &keys).await;
+            fleet.shutdown().await;
+            fs::remove_dir_all("/restored").unwrap();
+            if is_complete {
+                return assert!(step > 5, "a split has more steps");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_range_splits_although_its_placement_names_a_removed_node() {
+    with_store(async |store| {
+        let builder = Node::builder(2, "/other", "127.0.0.1:7501").join_as_learner("127.0.0.1:7500");
+        let other = Fleet::start(builder, Range::new).await.unwrap();
+        store.fleet.place(FIRST, Placement::voters([1]).with_learners([2])).await.unwrap();
+        other.abort().await;
+        store.fleet.node().force_remove(2).await.unwrap();
+        let keys = ["a", "b"].map(str::to_owned);
+        fill(&store, &keys).await;
+        let group = store.split("b").await.unwrap();
+        assert_eq!(store.fleet.placement(group), Some(Placement::voters([1])));
+        check(&store, &keys).await;
+    });
+}
+
+#[test]
+fn a_range_without_its_pairs_serves_no_key_and_adopting_them_needs_space() {
+    let (mut old, mut new, key) = (Range::new(FIRST), Range::new(7), || "a".to_owned());
+    let Response::Splitting(part) = old.apply(1, Command::Cut { key: key(), to: 7 }) else { panic!() };
+    assert!(matches!(new.get("a"), Response::Incomplete));
+    let adopt = Command::Adopt(part);
+    assert!(!Range::frees_space(&adopt) && !Range::frees_space(&Command::Get { key: key() }));
+    new.apply(1, adopt);
+    assert!(matches!(new.get("a"), Response::Value(None)));
 }
 
 /// Drops a future after it was polled this often. Returns whether it is complete.
