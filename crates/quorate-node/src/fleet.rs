@@ -96,7 +96,6 @@ use crate::state::application::State;
 use crate::state::state_machine::StateMachine;
 use crate::types::builder::Builder;
 use crate::types::error::{ConfigError, StartError, StopReason};
-use crate::types::member::NodeId;
 
 /// Indexes that a group skips when it continues the state of another one. That one may have gone on after the snapshot.
 const INDEX_GAP: u64 = 1_000_000_000;
@@ -380,13 +379,12 @@ impl<S: StateMachine> Fleet<S> {
         if let Some(cause) = placement.flaw() {
             return Err(GroupError::Invalid { cause });
         }
-        let is_stranger = |node: &NodeId| {
-            self.node().engine().replica().state().members().membership.get_node(node).is_none()
+        // A node that lags could otherwise place a group on a member that is removed already.
+        self.client.refresh(patience).await?;
+        let members = self.engine().replica().state().members();
+        let Some(node) = placement.nodes().find(|node| members.membership.get_node(node).is_none()) else {
+            return Ok(());
         };
-        if placement.nodes().any(|node| is_stranger(&node)) {
-            self.client.refresh(patience).await?;
-        }
-        let Some(node) = placement.nodes().find(is_stranger) else { return Ok(()) };
         Err(GroupError::Invalid {
             cause: format!("node {node} is no member of the cluster; let it join first"),
         })

@@ -2,8 +2,11 @@
 //!
 //! A round takes what has arrived from callers, pipes, workers and the disk, and then gives a turn to the replicas that it concerns. What
 //! they write leaves together: one frame for each pipe, and one sync for the log. An idle replica is not touched.
+//!
+//! Heartbeats are sent and handled in each round. All other work has a [budget](budget), so they never wait long.
 
 mod arrivals;
+mod budget;
 mod damage;
 mod seats;
 mod status;
@@ -22,6 +25,8 @@ use quorate_core::Time;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
+use self::arrivals::Deferred;
+use self::budget::Budget;
 use self::seats::Watermark;
 pub(super) use self::seats::{Opened, Seed};
 use super::catalog::Catalog;
@@ -37,8 +42,8 @@ use crate::engine::Engine;
 use crate::state::raft_types::KnownMembers;
 use crate::types::error::StopReason;
 
-/// Maximum orders, results of jobs and turns in a round, each. Beats wait for at most one round.
-const ROUND_MAX: usize = 256;
+/// Maximum messages in the backlog, above which no pipe is read. Only nodes of earlier versions send that many on their control pipes.
+const BACKLOG_MAX: usize = 1 << 16;
 
 /// Maximum time for which running jobs delay the stop of the node.
 const JOBS_STOP_MAX: Duration = Duration::from_secs(5);
@@ -86,6 +91,9 @@ pub(super) struct Driver {
     catalog: Arc<Catalog>,
     receptions: BTreeMap<Key, Reception>,
     shared: Shared,
+    budget: Budget,
+    /// Messages that have arrived, and wait for the budget of a later round.
+    backlog: VecDeque<Deferred>,
     /// Entries whose time is not the replica's [`armed`](Replica::armed) one are void.
     deadlines: BinaryHeap<Reverse<(Time, Key)>>,
     next_beat: Time,
@@ -169,6 +177,8 @@ impl Driver {
             catalog,
             receptions: BTreeMap::new(),
             shared,
+            budget: Budget::default(),
+            backlog: VecDeque::new(),
             deadlines: BinaryHeap::new(),
             next_beat: Time::ZERO,
             next_expiry: Time::ZERO + EXPIRY_INTERVAL,
@@ -215,28 +225,39 @@ impl Driver {
             if alarm.is_elapsed() || next < alarm.deadline() {
                 alarm.as_mut().reset(next);
             }
-            if !self.shared.ready.is_empty() {
+            if self.has_work_left() {
                 tokio::task::yield_now().await;
             }
+            let time = self.origin.elapsed().saturating_sub(self.shared.now.0);
+            self.budget.adapt(time, self.shared.setup.options.heartbeat_interval);
         }
     }
 
     fn gather(&mut self, cx: &mut Context<'_>, inputs: &mut Inputs, alarm: Pin<&mut Sleep>) -> Poll<()> {
         let is_due = alarm.poll(cx).is_ready();
-        self.shared.links.poll(cx, &mut inputs.arrivals);
-        self.shared.workers.poll(cx, &mut inputs.results, ROUND_MAX);
-        let _ = self.orders.poll_recv_many(cx, &mut inputs.orders, ROUND_MAX);
+        if self.backlog.len() < BACKLOG_MAX {
+            // Unread frames hold their sender back.
+            self.shared.links.poll(cx, self.backlog.len() < self.budget.steps(), &mut inputs.arrivals);
+        }
+        self.shared.workers.poll(cx, &mut inputs.results, self.budget.steps());
+        let _ = self.orders.poll_recv_many(cx, &mut inputs.orders, self.budget.steps());
         self.disk_news.waker.register(cx.waker());
         inputs.has_disk_news = self.disk_news.is_raised.swap(false, Ordering::AcqRel);
         inputs.has_catalog_news = self.has_catalog_news(cx);
         let has_arrived =
             !(inputs.orders.is_empty() && inputs.arrivals.is_empty() && inputs.results.is_empty());
         let has_news = inputs.has_disk_news || inputs.has_catalog_news;
-        if is_due || has_arrived || has_news || !self.shared.ready.is_empty() {
+        if is_due || has_arrived || has_news || self.has_work_left() {
             Poll::Ready(())
         } else {
             Poll::Pending
         }
+    }
+
+    fn has_work_left(&self) -> bool {
+        !self.shared.ready.is_empty()
+            || !self.backlog.is_empty()
+            || self.disk_news.is_raised.load(Ordering::Acquire)
     }
 
     /// Returns when the next round is due at the latest.
@@ -248,6 +269,7 @@ impl Driver {
             self.note_durable()?;
         }
         inputs.arrivals.drain(..).for_each(|arrival| self.take_arrival(arrival));
+        self.take_backlog();
         inputs.results.drain(..).for_each(|(key, done)| self.take_result(key, done));
         inputs.orders.drain(..).try_for_each(|order| self.take_order(order))?;
         let now = self.shared.now;
@@ -261,7 +283,7 @@ impl Driver {
                 self.shared.ready.push(key);
             }
         }
-        for _ in 0..ROUND_MAX {
+        for _ in 0..self.budget.steps() {
             let Some(key) = self.shared.ready.pop() else { break };
             self.turn(key);
         }
@@ -292,15 +314,14 @@ impl Driver {
         self.step(key, step).inspect(|_| self.shared.ready.push(key))
     }
 
-    /// Wakes each replica that `concerns` something. This takes time for each replica, so it is for rare events.
-    fn wake_all(
-        &mut self,
-        concerns: impl Fn(&Replica, &Links) -> bool,
-        mut step: impl FnMut(&mut Replica, &mut Shared),
-    ) {
-        let concerned = self.replicas.iter().filter(|(_, replica)| concerns(replica, &self.shared.links));
-        for key in concerned.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.wake(key, &mut step);
+    /// Gives a turn to each replica for which `mark` returns true.
+    ///
+    /// This visits all replicas in one round, which beats wait for. So `mark` only notes an event, and the replica's next step handles it.
+    fn wake_all(&mut self, mut mark: impl FnMut(&mut Replica, &Links) -> bool) {
+        for (key, replica) in &mut self.replicas {
+            if mark(replica, &self.shared.links) {
+                self.shared.ready.push(*key);
+            }
         }
     }
 
@@ -347,10 +368,11 @@ impl Driver {
             Order::Leave(caller) => {
                 let mut is_handing_over = false;
                 self.shared.is_leaving = true;
-                self.wake_all(
-                    |replica, _| replica.leads(),
-                    |replica, shared| is_handing_over |= replica.hand_over(shared),
-                );
+                let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
+                for key in leaders.map(|(key, _)| *key).collect::<Vec<_>>() {
+                    is_handing_over |=
+                        self.wake(key, |replica, shared| replica.hand_over(shared)) == Some(true);
+                }
                 let _ = caller.send(is_handing_over);
             }
         }
@@ -377,11 +399,14 @@ impl Driver {
     }
 
     fn note_durable(&mut self) -> Result<(), quorate_log::LogError> {
-        let (durable, before) = (self.shared.setup.log.durable()?, self.shared.unsynced.len());
+        let durable = self.shared.setup.log.durable()?;
         self.has_log_changed = true;
-        while self.shared.unsynced.front().is_some_and(|(position, ..)| *position <= durable)
-            && let Some((_, key, synced)) = self.shared.unsynced.pop_front()
-        {
+        let count = self.shared.unsynced.partition_point(|(position, ..)| *position <= durable);
+        if count > self.budget.steps() {
+            self.disk_news.is_raised.store(true, Ordering::Release);
+        }
+        for _ in 0..count.min(self.budget.steps()) {
+            let Some((_, key, synced)) = self.shared.unsynced.pop_front() else { break };
             match synced {
                 Synced::Write(seq) => {
                     self.wake(key, |replica, shared| replica.flushed(shared.now, seq));
@@ -389,8 +414,8 @@ impl Driver {
                 Synced::Removal => self.shared.delete_snapshot(key),
             }
         }
-        if self.shared.unsynced.len() < before {
-            self.shared.counters.syncs += 1;
+        if count > 0 {
+            self.shared.counters.syncs += u64::from(count <= self.budget.steps());
             self.disk_waits_since = None;
         }
         Ok(())
@@ -409,11 +434,14 @@ impl Driver {
             if is_stalled {
                 tracing::error!("the log of the groups hangs; other nodes may take over their leadership");
             }
-            self.wake_all(|replica, _| replica.leads(), |_, _| ());
+            self.wake_all(|replica, _| replica.leads());
         }
         if std::mem::take(&mut self.has_log_changed) {
             for key in self.shared.setup.log.pinning() {
-                self.wake(key, |replica, _| replica.compact());
+                if let Some(replica) = self.replicas.get_mut(&key) {
+                    replica.compact();
+                    self.shared.ready.push(key);
+                }
             }
             self.release_damaged_entry();
         }

@@ -1,6 +1,7 @@
 //! The pipes to and from the other nodes, which all groups share, and the beats on them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::once;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -144,11 +145,11 @@ impl Links {
         }
     }
 
-    /// Adds what has arrived. Frames come first: they belong to the pipes that are open now.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, arrivals: &mut Vec<Arrival>) {
+    /// Adds what has arrived, on bulk pipes only if `reads_bulk`. Frames come first: they belong to the pipes that are open now.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, reads_bulk: bool, arrivals: &mut Vec<Arrival>) {
         for (&node, outbound) in &mut self.outbound {
             let Outbound::Up(link) = outbound else { continue };
-            for pipe in [&mut link.control, &mut link.bulk] {
+            for pipe in once(&mut link.control).chain(reads_bulk.then_some(&mut link.bulk)) {
                 if pipe.poll(cx, |frame| arrivals.push(Arrival::Responses(node, frame))) {
                     link.silent_beats = 0;
                 }
@@ -156,7 +157,8 @@ impl Links {
         }
         for (&id, inbound) in &mut self.inbound {
             // A pipe that is left out is polled again at the next beat.
-            if inbound.pipe.queued_bytes() < RESPONSE_BYTES_MAX
+            if (reads_bulk || inbound.lane == Lane::Control)
+                && inbound.pipe.queued_bytes() < RESPONSE_BYTES_MAX
                 && inbound.pipe.poll(cx, |frame| arrivals.push(Arrival::Requests(id, frame)))
             {
                 inbound.silent_beats = 0;

@@ -106,9 +106,22 @@ pub(super) enum Outcome {
     },
 }
 
+impl Request {
+    /// Whether it is a beat, or changes what beats stand for. These are handled in their order, and before all other requests.
+    pub(super) fn is_heartbeat(&self) -> bool {
+        matches!(self, Self::Beat | Self::Unlist { .. } | Self::Ask { ask: Ask::Heartbeat { .. }, .. })
+    }
+}
+
 impl Response {
     /// Precedes each [`Beat`](Self::Beat) of a node whose disk is full. No request has the number 0, so nodes of earlier versions ignore it.
     pub(super) const DISK_FULL: Self = Self::Answer { number: 0, answer: Answer::NO_SPACE };
+
+    /// As [`Request::is_heartbeat`].
+    pub(super) fn is_heartbeat(&self) -> bool {
+        matches!(self, Self::Beat | Self::Unlist { .. } | Self::Answer { answer: Answer::Listed, .. })
+            || *self == Self::DISK_FULL
+    }
 }
 
 impl From<AppendReply<LeaderId>> for Answer {

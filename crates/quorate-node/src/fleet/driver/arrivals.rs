@@ -20,6 +20,12 @@ const RECEPTIONS_PER_SENDING: usize = 2;
 /// Leases after which a snapshot is given up whose next part does not arrive. Its sender may have lost its leadership.
 const RECEPTION_LEASES_MAX: u32 = 10;
 
+/// A message that heartbeats may overtake.
+pub(super) enum Deferred {
+    Request(PipeId, Request),
+    Response(NodeId, Response),
+}
+
 impl Driver {
     pub(super) fn take_arrival(&mut self, arrival: Arrival) {
         match arrival {
@@ -28,7 +34,7 @@ impl Driver {
                 self.has_local_link |= node == self.shared.setup.node;
                 self.shared.links.dialed(node, link);
                 if is_up {
-                    self.wake_all(|replica, links| replica.may_ask(links, node), |_, _| ());
+                    self.wake_all(|replica, links| replica.may_ask(links, node));
                 }
             }
             Arrival::Accepted(node, lane, pipe) => {
@@ -37,16 +43,33 @@ impl Driver {
             }
             // An earlier frame of this round has ended the pipe.
             Arrival::Requests(pipe, _) if self.shared.links.heard(pipe).is_none() => {}
-            Arrival::Requests(pipe, frame) => match read(frame) {
-                Some(requests) => requests.into_iter().for_each(|request| self.take_request(pipe, request)),
+            Arrival::Requests(pipe, frame) => match read::<Request>(frame) {
+                Some(requests) => requests.into_iter().for_each(|request| match request.is_heartbeat() {
+                    true => self.take_request(pipe, request),
+                    false => self.backlog.push_back(Deferred::Request(pipe, request)),
+                }),
                 None => self.end_pipe(pipe),
             },
-            Arrival::Responses(node, frame) => match read(frame) {
-                Some(responses) => {
-                    responses.into_iter().for_each(|response| self.take_response(node, response))
-                }
+            Arrival::Responses(node, frame) => match read::<Response>(frame) {
+                Some(responses) => responses.into_iter().for_each(|response| match response.is_heartbeat() {
+                    true => self.take_response(node, response),
+                    false => self.backlog.push_back(Deferred::Response(node, response)),
+                }),
                 None => self.end_link(node),
             },
+        }
+    }
+
+    /// Handles as many of the waiting messages as the budget allows.
+    pub(super) fn take_backlog(&mut self) {
+        for _ in 0..self.budget.steps() {
+            match self.backlog.pop_front() {
+                Some(Deferred::Request(pipe, _)) if self.shared.links.heard(pipe).is_none() => {}
+                Some(Deferred::Request(pipe, request)) => self.take_request(pipe, request),
+                // No request of a later link has the number of one whose link has ended.
+                Some(Deferred::Response(node, response)) => self.take_response(node, response),
+                None => break,
+            }
         }
     }
 
@@ -56,9 +79,7 @@ impl Driver {
                 self.shared.links.hear_beat(self.shared.now, pipe, !self.shared.setup.log.has_space())
             }
             Request::Unlist { to, from } => {
-                self.wake(to, |replica, _| {
-                    replica.is_listed_on(pipe, Some(from)).then(|| replica.lose_list())
-                });
+                self.wake(to, |replica, _| replica.lose_list(pipe, from));
             }
             Request::Ask { number, to, ask } => {
                 let asker = Asker { pipe, number };
@@ -159,23 +180,21 @@ impl Driver {
                 moved.filter(|node| self.shared.links.renamed.get(node) != renamed.get(node)).collect();
             moved.into_iter().for_each(|node| self.end_link(self.shared.links.host(node)));
             self.shared.links.renamed = renamed;
-            self.wake_all(|_, _| true, |_, _| ());
+            self.wake_all(|_, _| true);
         }
     }
 
-    /// The replicas first hear the last beat, which they can only while the link exists. The same holds for a pipe.
     fn end_link(&mut self, node: NodeId) {
         if self.shared.links.to(node).is_some() {
-            self.wake_all(
-                |replica, links| replica.may_ask(links, node),
-                |replica, shared| replica.lose_link(&shared.links, node),
-            );
+            self.wake_all(|replica, links| replica.lose_link(links, node));
             self.shared.links.hang_up(node);
         }
     }
 
     fn end_pipe(&mut self, pipe: PipeId) {
-        self.wake_all(|replica, _| replica.is_listed_on(pipe, None), |replica, _| replica.lose_list());
+        if let Some(heard) = self.shared.links.heard(pipe) {
+            self.wake_all(|replica, _| replica.lose_pipe(pipe, heard));
+        }
         self.receptions.retain(|_, reception| reception.pipe != pipe);
         self.shared.links.close(pipe);
     }

@@ -35,6 +35,8 @@ pub(super) struct Peer {
     pub(super) offered: Option<u64>,
     /// The heartbeat that beats repeat, with the time of the last one that was acknowledged.
     listed: Option<Ticket>,
+    /// Its link has ended since the last step.
+    has_lost_link: bool,
     /// The peer has refused entries or a snapshot. It gets none until the first heartbeat after this time.
     pub(super) paused_until: Option<Time>,
     /// The last thing that it was sent did not fit on its disk, and how often in a row that has happened.
@@ -48,6 +50,8 @@ pub(super) struct Listed {
     vote: Vote,
     /// The last beat that the replica has heard.
     heard: Time,
+    /// The last beat of the pipe, if that has ended.
+    last_beat: Option<Time>,
 }
 
 impl Peer {
@@ -65,17 +69,23 @@ impl Peer {
 }
 
 impl Replica {
-    /// Lets the protocol hear the last beat, or the last response to one. Rules 1, 3 and 4.
+    /// Lets the protocol hear the last beat, or the last response to one, and then that their pipe has ended. Rules 1, 3, 4 and 6.
     pub(super) fn hear_beats(&mut self, shared: &mut Shared) {
         if let Some(listed) = &mut self.listed
-            && let Some(heard) = shared.links.heard(listed.pipe).filter(|heard| *heard > listed.heard)
+            && let Some(heard) = listed.last_beat.or_else(|| shared.links.heard(listed.pipe))
+            && heard > listed.heard
         {
             listed.heard = heard;
             let (entries, memberships) = (EntryIds::empty(0), Vec::new());
             self.core
                 .append(heard, &Append { vote: listed.vote, prev: None, entries, memberships, commit: None });
         }
+        self.listed.take_if(|listed| listed.last_beat.is_some());
         for peer in &mut self.peers {
+            if std::mem::take(&mut peer.has_lost_link) {
+                self.core.stream_lost(&peer.seat, self.core.peer_ready(&peer.seat).session);
+                self.core.heartbeats_lost(&peer.seat, true);
+            }
             if let Some(ticket) = &mut peer.listed
                 && let Some(link) = shared.links.to(peer.seat.node)
                 && link.acked > ticket.sent()
@@ -106,6 +116,7 @@ impl Replica {
                     seat,
                     offered: None,
                     listed: None,
+                    has_lost_link: false,
                     paused_until: None,
                     lacks_space: false,
                     refusals: 0,
@@ -164,14 +175,14 @@ impl Replica {
         }
     }
 
-    /// The link to a node ends, and with it the list and all requests in flight. Rule 6.
-    pub(in crate::fleet) fn lose_link(&mut self, links: &Links, node: NodeId) {
+    /// The link to a node ends, and with it the list and all requests in flight. Rule 6. Returns whether that concerns this replica;
+    /// its next step then tells the protocol.
+    pub(in crate::fleet) fn lose_link(&mut self, links: &Links, node: NodeId) -> bool {
         self.stop_awaiting(|voter| links.host(voter.node) == node);
         for peer in self.peers.iter_mut().filter(|peer| links.host(peer.seat.node) == node) {
-            (peer.offered, peer.listed) = (None, None);
-            self.core.stream_lost(&peer.seat, self.core.peer_ready(&peer.seat).session);
-            self.core.heartbeats_lost(&peer.seat, true);
+            (peer.offered, peer.listed, peer.has_lost_link) = (None, None, true);
         }
+        self.may_ask(links, node)
     }
 
     /// Whether this replica may have requests for a node.
@@ -189,7 +200,7 @@ impl Replica {
         if self.listed.as_ref().is_some_and(|listed| (listed.pipe, listed.vote) != (pipe, vote)) {
             self.leave_list(shared);
         }
-        self.listed = Some(Listed { pipe, vote, heard: shared.now });
+        self.listed = Some(Listed { pipe, vote, heard: shared.now, last_beat: None });
         self.end_campaign();
     }
 
@@ -201,15 +212,14 @@ impl Replica {
         }
     }
 
-    /// Whether this follower is on the list of a pipe, and if `leader` is given, for that one.
-    pub(in crate::fleet) fn is_listed_on(&self, pipe: PipeId, leader: Option<Key>) -> bool {
-        self.listed.as_ref().is_some_and(|listed| {
-            listed.pipe == pipe && leader.is_none_or(|key| key == listed.vote.leader_id.node_id.since)
-        })
+    /// The leader with this key has taken the group off the list of a pipe.
+    pub(in crate::fleet) fn lose_list(&mut self, pipe: PipeId, leader: Key) {
+        self.listed.take_if(|listed| (listed.pipe, listed.vote.leader_id.node_id.since) == (pipe, leader));
     }
 
-    /// The leader has taken the group off the list, or the pipe ends.
-    pub(in crate::fleet) fn lose_list(&mut self) {
-        self.listed = None;
+    /// A pipe ends, whose last beat arrived at `heard`. Returns whether this follower is on its list; its next step then leaves it.
+    pub(in crate::fleet) fn lose_pipe(&mut self, pipe: PipeId, heard: Time) -> bool {
+        let listed = self.listed.as_mut().filter(|listed| listed.pipe == pipe);
+        listed.map(|listed| listed.last_beat = Some(heard)).is_some()
     }
 }
