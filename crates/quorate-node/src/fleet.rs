@@ -221,7 +221,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// As for [`create`](Self::create) and [`place`](Self::place). If this node fails before it has stored the state, or the call is
+    /// As for [`create`](Self::create) and [`place`](Self::place), and [`GroupError::NoSpace`] if the state does not fit on this node. If this node fails before it has stored the state, or the call is
     /// dropped, the group is left with [`Illness::NoReplica`]: [abandon](Self::abandon) it, and create it again.
     pub async fn create_from(
         &self,
@@ -231,6 +231,9 @@ impl<S: StateMachine> Fleet<S> {
     ) -> Result<Group<S>, GroupError> {
         let (client, mut patience) = (&self.client, self.client.patience(self.timeout));
         self.check(&placement, &patience).await?;
+        if !client.setup.log.has_space_for_snapshot(snapshot.state.len() as u64, 0) {
+            return Err(GroupError::NoSpace { group: id });
+        }
         let (setup, node) = (client.setup.clone(), client.setup.node);
         let loaded = client.setup.site.blocking(move || Self::load(&setup.new_state, id, &snapshot)).await;
         let (machine, index) = loaded

@@ -16,15 +16,23 @@ fn short_log(builder: Builder) -> Builder {
     builder.snapshot_every(4).snapshot_keep(0)
 }
 
-/// Flips a bit of `text` in a file of a node with this extension. The node's directory must be a disk of its own.
-fn damage(place: &Place, node: NodeId, extension: &str, text: &str) {
+fn large(megabytes: usize) -> GroupSnapshot {
+    GroupSnapshot::of(&Lines(vec!["x".repeat(1 << 20); megabytes])).unwrap()
+}
+
+/// The file of a node with this extension that holds `text`, and its position. The node's directory must be a disk of its own.
+fn find(place: &Place, node: NodeId, extension: &str, text: &str) -> (String, u64) {
     let disk = world::machine().disk(place.dir(node));
     let find = |name: String| {
         let at = disk.contents(&name)?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
-        name.ends_with(extension).then_some((name, at))
+        Some((name, at as u64))
     };
-    let (name, at) = disk.list().unwrap().into_iter().find_map(find).unwrap();
-    disk.rot(&name, at as u64, |byte| byte ^ 1);
+    disk.list().unwrap().into_iter().filter(|name| name.ends_with(extension)).find_map(find).unwrap()
+}
+
+fn damage(place: &Place, node: NodeId, extension: &str, text: &str) {
+    let (name, at) = find(place, node, extension, text);
+    world::machine().disk(place.dir(node)).rot(&name, at, |byte| byte ^ 1);
 }
 
 /// Waits until a node has this many replicas, and all are healthy and idle.
@@ -71,8 +79,7 @@ async fn a_snapshot_that_does_not_fit_harms_only_its_group() {
         world::machine().disk(place.dir(2)).set_capacity(Some(32 << 20));
         let [one, two] = fleets(&place).await;
         one.create(1, Placement::voters([2])).await.unwrap();
-        let large = GroupSnapshot::of(&Lines(vec!["x".repeat(1 << 20); megabytes])).unwrap();
-        one.create_from(2, Placement::voters([1]), large).await.unwrap();
+        one.create_from(2, Placement::voters([1]), large(megabytes)).await.unwrap();
 
         fails!(hasty(&one).place(2, Placement::voters([1, 2])), GroupError::Timeout { .. });
         ill(&one, 2, |illness| *illness == Illness::NoSpace { node: 2 }).await;
@@ -85,18 +92,70 @@ async fn a_snapshot_that_does_not_fit_harms_only_its_group() {
 }
 
 #[tokio::test(crate = "world")]
-async fn the_space_for_a_large_snapshot_is_free_again_when_its_group_is_gone() {
+async fn the_space_for_a_large_snapshot_is_free_again_when_its_group_is_emptied_or_removed() {
+    for is_removed in [false, true] {
+        let place = Place::new();
+        world::machine().mount(place.dir(1)).unwrap();
+        let disk = world::machine().disk(place.dir(1));
+        disk.set_capacity(Some(32 << 20));
+        let [one] = fleets(&place).await;
+        one.create(1, Placement::voters([1])).await.unwrap();
+        fails!(one.create_from(2, Placement::voters([1]), large(14)), GroupError::NoSpace { group: 2 });
+        one.create_from(2, Placement::voters([1]), large(6)).await.unwrap();
+        write(&one, 1, "a").await;
+        // Other files take a part of the disk.
+        disk.set_capacity(Some((32 << 20) - disk.free().unwrap() + (7 << 20)));
+        let propose = async || one.group(1).propose("b".to_owned()).await;
+        _ = eventually(propose, Result::is_err).await;
+        if is_removed {
+            one.remove(2).await.unwrap();
+        } else {
+            write(&one, 2, "clear").await;
+        }
+        _ = eventually(propose, Result::is_ok).await;
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_damaged_replica_is_rebuilt_on_a_disk_that_has_space_for_one_more_copy() {
     let place = Place::new();
-    world::machine().mount(place.dir(1)).unwrap();
-    world::machine().disk(place.dir(1)).set_capacity(Some(32 << 20));
-    let [one] = fleets(&place).await;
-    one.create(1, Placement::voters([1])).await.unwrap();
-    let large = |megabytes| GroupSnapshot::of(&Lines(vec!["x".repeat(1 << 20); megabytes])).unwrap();
-    fails!(one.create_from(2, Placement::voters([1]), large(33)), GroupError::Invalid { .. });
-    assert_eq!(write(&one, 1, "a").await, 1);
-    one.create_from(2, Placement::voters([1]), large(22)).await.unwrap();
-    one.remove(2).await.unwrap();
-    _ = eventually(async || one.group(1).propose("b".to_owned()).await, Result::is_ok).await;
+    world::machine().mount(place.dir(3)).unwrap();
+    world::machine().disk(place.dir(3)).set_capacity(Some(32 << 20));
+    let [one, _two, three] = fleets(&place).await;
+    one.create_from(1, Placement::voters([1, 2, 3]), large(9)).await.unwrap();
+    assert_eq!(lines(&three, 1).await.len(), 9);
+    three.shutdown().await;
+    damage(&place, 3, ".snap", "xxxxxxxx");
+    let three = start(place.builder(3)).await;
+    until_healthy(&three, 1).await;
+    assert_eq!(lines(&three, 1).await.len(), 9);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_replica_that_was_unreadable_for_one_start_hands_over_to_its_successor() {
+    let place = Place::new();
+    world::machine().mount(place.dir(2)).unwrap();
+    let [one, two, _three] = fleets_with(&place, Limits::default(), short_log).await;
+    one.create(1, Placement::voters([1, 2]).preferring(2)).await.unwrap();
+    for line in ["in the snapshot", "b", "c", "d", "e"] {
+        write(&one, 1, line).await;
+    }
+    replica(&two, 1, |status| status.snapshot_bytes > 0 && status.applied == status.last_index).await;
+    // The other voter lacks the last entry, so only the old replica can lead.
+    one.abort().await;
+    assert!(hasty(&two).group(1).propose("f".to_owned()).await.is_err());
+    two.abort().await;
+    let one = start(short_log(place.builder(1))).await;
+    let (disk, (name, _)) =
+        (world::machine().disk(place.dir(2)), find(&place, 2, ".snap", "in the snapshot"));
+    disk.fail_reads(&name, 0..1, u64::MAX);
+    let two = start(short_log(place.builder(2))).await;
+    replica(&one, 1, |status| status.is_moving).await;
+    two.shutdown().await;
+    disk.heal();
+    let two = start(short_log(place.builder(2))).await;
+    until_healthy(&two, 1).await;
+    assert_eq!(lines(&two, 1).await[..5], ["in the snapshot", "b", "c", "d", "e"]);
 }
 
 #[tokio::test(crate = "world")]
@@ -172,7 +231,7 @@ async fn a_damaged_replica_is_rebuilt_from_the_other_copies() {
 #[tokio::test(crate = "world")]
 async fn a_damaged_entry_never_stops_the_collection_of_the_log() {
     // A replica that has stopped cannot take a snapshot to get rid of the entry.
-    for has_stopped in [false, true] {
+    for (has_stopped, is_damaged) in [(false, true), (true, true), (true, false)] {
         let place = Place::new();
         world::machine().mount(place.dir(1)).unwrap();
         let mut limits = Limits::default();
@@ -189,18 +248,67 @@ async fn a_damaged_entry_never_stops_the_collection_of_the_log() {
         one.shutdown().await;
         let one = Fleet::start_with(place.builder(1), limits, |_| Lines::default()).await.unwrap();
         write(&one, 2, "the start has read the log").await;
-        damage(&place, 1, ".seg", "rarely read");
+        if is_damaged {
+            damage(&place, 1, ".seg", "rarely read");
+        } else {
+            let (name, at) = find(&place, 1, ".seg", "rarely read");
+            world::machine().disk(place.dir(1)).fail_reads(&name, at..at + 1, 3);
+        }
         for _ in 0..100 {
             write(&one, 2, "x".repeat(20 << 10)).await;
             write(&one, 2, "clear").await;
         }
         eventually(async || one.status().await.unwrap().log_bytes, |bytes| *bytes <= 2 * limits.log_bytes)
             .await;
-        if has_stopped {
+        if !is_damaged {
+            // The entry has survived the failed reads, so the next start gets as far as the command that panics.
+            one.shutdown().await;
+            ill(&start(place.builder(1)).await, 1, |illness| matches!(illness, Illness::Failed { .. })).await;
+        } else if has_stopped {
             ill(&one, 1, |illness| matches!(illness, Illness::Damaged { .. })).await;
         } else {
             one.shutdown().await;
             assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["rarely read"]);
         }
     }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_replica_that_waits_for_its_repair_gives_no_empty_snapshot_and_is_recovered() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1)).unwrap();
+    let [one, _two, _three] = fleets_with(&place, Limits::default(), short_log).await;
+    one.create(1, Placement::voters([1, 2]).preferring(1)).await.unwrap();
+    for line in ["in the snapshot", "b", "c", "d", "in the log"] {
+        write(&one, 1, line).await;
+    }
+    World::pass(Duration::from_secs(1)).await;
+    one.abort().await;
+    damage(&place, 1, ".snap", "in the snapshot");
+    let one = start(short_log(place.builder(1))).await;
+    replica(&one, 1, |status| status.is_moving && status.illness == Some(Illness::NoLeader)).await;
+    fails!(one.group(1).snapshot_stale(), GroupError::Failed { group: 1, .. });
+    assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
+    assert_eq!(lines(&one, 1).await, ["in the snapshot", "b", "c", "d", "in the log"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_full_follower_that_lags_catches_up_when_its_group_needs_it() {
+    let place = Place::new();
+    world::machine().mount(place.dir(2).join("groups")).unwrap();
+    let [one, two, three] = fleets(&place).await;
+    one.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    write(&one, 1, "a").await;
+    // The rest of the current segment is the reserve.
+    world::machine().disk(place.dir(2).join("groups")).set_capacity(Some(0));
+    write(&one, 1, "clear").await;
+    World::pass(Duration::from_secs(3)).await;
+    for _ in 0..8 {
+        write(&one, 1, "x".repeat(300 << 10)).await;
+    }
+    World::pass(Duration::from_secs(10)).await;
+    assert!(two.group(1).status().await.unwrap().log_bytes < 300 << 10, "the reserve is not needed yet");
+    three.abort().await;
+    assert_eq!(write(&one, 1, "clear").await, 0);
+    one.place(1, Placement::voters([1])).await.unwrap();
 }

@@ -312,7 +312,10 @@ impl Client {
                 Some(_) if !has_time => break GroupError::NoLeader { group, waited: patience.waited() },
                 Some(current) => plan = current,
             }
-            to = leader.and_then(|leader| plan.seat(leader)).unwrap_or_else(|| after(&plan, Some(to)));
+            // A node has two seats while it replaces a replica, and either may lead.
+            let named =
+                plan.seats.iter().filter(|seat| Some(seat.node) == leader).max_by_key(|seat| **seat != to);
+            to = named.copied().unwrap_or_else(|| after(&plan, Some(to)));
         };
         Err(if may_have_effect { patience.unknown(group) } else { error })
     }

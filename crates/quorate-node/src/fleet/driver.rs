@@ -31,6 +31,7 @@ use self::seats::Watermark;
 pub(super) use self::seats::{Opened, Seed};
 use super::catalog::Catalog;
 use super::entry::{Key, Seat};
+use super::failure::Failure;
 use super::links::{Arrival, Asked, Links};
 use super::machine::EXPIRY_INTERVAL;
 use super::replica::{CAMPAIGNS_MAX, Reception, Replica};
@@ -88,6 +89,8 @@ pub(super) struct Driver {
     /// The members by which the hosts of seats were last found.
     members: Arc<KnownMembers>,
     has_local_link: bool,
+    /// Key and index of the last entry that the collector could not read, and since when.
+    unreadable: Option<((Key, u64), Time)>,
     catalog: Arc<Catalog>,
     receptions: BTreeMap<Key, Reception>,
     shared: Shared,
@@ -174,6 +177,7 @@ impl Driver {
             orphans: opened.orphans,
             members: Arc::default(),
             has_local_link: false,
+            unreadable: None,
             catalog,
             receptions: BTreeMap::new(),
             shared,
@@ -386,6 +390,9 @@ impl Driver {
         if self.replicas.contains_key(&key) {
             self.wake(key, |replica, shared| replica.finish(shared, done));
             return;
+        }
+        if let (Done::Failed(Failure::Damage(cause)), Some(absent)) = (&done, self.absent.get_mut(&key)) {
+            absent.illness = Illness::Damaged { cause: cause.clone() };
         }
         let has_written = matches!(done, Done::Built(_) | Done::Installed(_));
         let is_removed = !self.absent.contains_key(&key);

@@ -43,8 +43,10 @@ pub enum GroupError {
     /// The command exceeds [the limit](crate::Builder::command_bytes_max).
     #[error("not accepted: the command takes {size} bytes, the limit is {max}; split it")]
     TooLarge { size: usize, max: usize },
-    /// The leader's disk is full.
-    #[error("not accepted: the disk of the leader of group {group} is full; make space, or move groups away")]
+    /// The disk of the leader is full, or those of so many voters that nothing can be committed.
+    #[error(
+        "not accepted: too few voters of group {group} have disk space for it; make space, delete data, or move groups away"
+    )]
     NoSpace { group: GroupId },
     /// The state exceeds [its quota](super::Limits::group_bytes).
     #[error("not accepted: group {group} holds {bytes} bytes, its quota is {max}; delete data, or split it")]

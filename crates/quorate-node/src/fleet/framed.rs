@@ -25,7 +25,7 @@ pub(super) struct Framed {
 
 enum End {
     Remote(Pipe),
-    /// Between two replicas of one group on the same node; see [`hosts`](super::hosts). The windows of the link limit the queues.
+    /// Between two replicas of one group on the same node, while the group moves from one to the other. The windows of the link limit the queues.
     Local(mpsc::UnboundedSender<Bytes>, mpsc::UnboundedReceiver<Bytes>),
 }
 

@@ -93,11 +93,18 @@ impl<S: StateMachine> Group<S> {
     ///
     /// # Errors
     ///
-    /// As for [`read_stale`](Self::read_stale).
+    /// As for [`read_stale`](Self::read_stale). [`GroupError::Failed`] if the replica has joined the group later, and is still empty.
     pub async fn snapshot_stale(&self) -> Result<GroupSnapshot, GroupError> {
         let mut patience = self.patience();
+        let (plan, key) = self.client.seat(self.id, &patience).await?;
         let machine = self.client.read_stale(self.id, &mut patience).await?;
-        self.export(machine, &patience).await
+        let snapshot = self.export(machine, &patience).await?;
+        // A caller would take this for the state of the group, and abandon the replicas that have it.
+        if snapshot.index == 0 && key != plan.generation {
+            let cause = "it is new, and has not received the state of its group".to_owned();
+            return Err(GroupError::Failed { group: self.id, cause });
+        }
+        Ok(snapshot)
     }
 
     /// The status of the replica on this node.

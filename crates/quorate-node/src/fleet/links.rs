@@ -208,16 +208,12 @@ impl Links {
     }
 
     fn dial(&mut self, node: NodeId) {
-        let member = self.engine.replica().state().members().membership.get_node(&node).cloned();
-        let is_own = node == self.engine.replica().id();
-        // Without an earlier id, a second seat on this node is that of a damaged replica, which does not run.
-        let Some(member) = member.filter(|_| !is_own || self.renamed.values().any(|host| *host == node))
-        else {
+        let Some(member) = self.engine.replica().state().members().membership.get_node(&node).cloned() else {
             self.outbound.insert(node, Outbound::Down);
             return;
         };
         self.outbound.insert(node, Outbound::Dialing);
-        if is_own {
+        if node == self.engine.replica().id() {
             let ((control, control_end), (bulk, bulk_end)) = (Framed::local(), Framed::local());
             let arrivals = [
                 Arrival::Accepted(node, Lane::Control, Box::new(control_end)),

@@ -134,8 +134,10 @@ impl Driver {
         let Some(mut reception) = reception else { return self.shared.answer(asker, Answer::Refused) };
         // The size is known only at the end. Give up as soon as the parts so far do not fit.
         let bytes = offset.saturating_add(part.len() as u64);
-        if self.replicas.get(&key).is_some_and(|replica| !replica.has_space_for_snapshot(&self.shared, bytes))
-        {
+        let fits =
+            self.replicas.get(&key).is_none_or(|replica| replica.has_space_for_snapshot(&self.shared, bytes));
+        // A damaged replica gives its space back only after its successor has taken its place.
+        if !fits && !self.replaces_damaged(key) {
             self.shared.dispose(key, reception);
             return self.shared.answer(asker, Answer::NO_SPACE);
         }
@@ -163,7 +165,8 @@ impl Driver {
     /// Learns which nodes have joined again under other ids, and drops the link of this node to itself when it has no use.
     pub(super) fn follow_hosts(&mut self) {
         let (own, members) = (self.shared.setup.node, self.shared.engine.replica().state().members());
-        if self.has_local_link && self.replicas.values().all(|replica| replica.seat().node == own) {
+        let groups = || self.seats.iter().map(|(group, _)| group);
+        if self.has_local_link && groups().zip(groups().skip(1)).all(|(group, next)| group != next) {
             self.end_link(own);
             self.shared.links.forget(own);
             self.has_local_link = false;

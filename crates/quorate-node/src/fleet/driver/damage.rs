@@ -1,9 +1,17 @@
 //! What the driver does with replicas that fail, and with damage in the shared log.
 
+use std::time::Duration;
+
+use quorate_log::LogError;
+
 use super::{Absent, Driver};
 use crate::fleet::entry::{DAMAGED, Key, Label, Seat};
 use crate::fleet::failure::Failure;
+use crate::fleet::shared::Done;
 use crate::fleet::types::{GroupId, Illness};
+
+/// Time for which the reads of an entry must fail before it counts as lost, unless its checksum shows that.
+const READ_FAILS_MAX: Duration = Duration::from_secs(60);
 
 impl Driver {
     /// Stops a replica until the node restarts. Its data stays.
@@ -22,16 +30,34 @@ impl Driver {
     }
 
     /// Lets the collector pass an entry that it cannot read. Otherwise the log of all groups would grow until the disk is full.
+    ///
+    /// A replica that has applied the entry takes a snapshot. Any other one may be the last copy, so it loses only this entry, and only if
+    /// the entry is damaged beyond doubt: a read that fails may succeed later.
     pub(super) fn release_damaged_entry(&mut self) {
         let Some((key, index)) = self.shared.setup.log.damaged() else { return };
         let cause = format!("entry {index} of its log cannot be read");
-        self.wake(key, |replica, _| replica.repair(Some(index), cause.clone()));
-        // A replica that does not run takes no snapshot. It may be the last copy, so it keeps its other entries.
-        if let Some(absent) = self.absent.get_mut(&key) {
-            absent.illness = Illness::Damaged { cause };
-            // An error means that the log has failed, which stops the node.
-            let _ = self.shared.setup.log.overwrite(key, index, DAMAGED);
+        if self.replicas.get(&key).is_some_and(|replica| replica.has_applied(index)) {
+            self.wake(key, |replica, _| replica.repair(Some(index), cause));
+            return;
         }
+        let now = self.shared.now;
+        let since =
+            self.unreadable.filter(|(entry, _)| *entry == (key, index)).map_or(now, |(_, since)| since);
+        self.unreadable = Some(((key, index), since));
+        let (log, is_overdue) = (self.shared.setup.log.clone(), now >= since + READ_FAILS_MAX);
+        self.shared.run(key, move || match log.read(key, index..index.saturating_add(1), 0) {
+            Err(error) if matches!(error, LogError::Corrupt { .. }) || error.is_damage() && is_overdue => {
+                log.overwrite(key, index, DAMAGED)?;
+                Err(Failure::Damage(cause))
+            }
+            _ => Ok(Done::Nothing),
+        });
+    }
+
+    /// Whether this node holds a damaged replica of the same group as the replica `key`, which that one replaces.
+    pub(super) fn replaces_damaged(&self, key: Key) -> bool {
+        let Some(group) = self.replicas.get(&key).map(|replica| replica.group) else { return false };
+        self.seats.range((group, 0)..(group, key)).any(|(_, older)| self.absent.contains_key(older))
     }
 }
 

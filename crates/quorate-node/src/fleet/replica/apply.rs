@@ -55,11 +55,18 @@ impl Replica {
         } else {
             self.apply_again = Some(Box::new((shared.now + self.core.options().heartbeat_interval, last)));
         }
-        if self.snapshots.bytes > shared.setup.limits.group_bytes && !outcomes.is_empty() {
-            // These commands may have brought the state below its quota.
+        let is_over_quota = self.snapshots.bytes > shared.setup.limits.group_bytes;
+        if !outcomes.is_empty()
+            && (is_over_quota || self.snapshots.bytes > 0 && !shared.setup.log.has_space())
+        {
+            // These commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
             self.compact();
         }
         self.tell_proposers(shared, outcomes);
+    }
+
+    pub(in crate::fleet) fn has_applied(&self, index: u64) -> bool {
+        index < next_index(self.core.applied())
     }
 
     /// Drops the stored responses that no caller has asked for since several calls of this. See [`Machine::expire_responses`].

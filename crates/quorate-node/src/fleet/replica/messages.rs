@@ -147,6 +147,9 @@ impl Replica {
         entries: Vec<Bytes>,
     ) {
         let SendAppend { ticket, vote, prev, first, commit, .. } = *append;
+        // A follower without space uses its reserve only for entries that it takes to be uncommitted. If the group waits for this one,
+        // it needs all entries that it lacks.
+        let commit = if self.is_blocked_by_space(shared) { commit.min(prev) } else { commit };
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
         if !self.core.sent(&peer, &ticket, first + entries.len() as u64, bytes) {
             return;

@@ -155,7 +155,9 @@ impl Replica {
             leader.peers().filter(|(seat, _)| members.is_voter(seat) && self.is_ready(shared, **seat));
         // Among equals, the groups spread over the nodes.
         let spread = |seat: &Seat| (seat.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let best = ready.max_by_key(|(seat, progress)| (next_index(progress.matched()), spread(seat)));
+        let best = ready.max_by_key(|(seat, progress)| {
+            (!shared.links.is_full(seat.node), next_index(progress.matched()), spread(seat))
+        });
         let Some((&heir, _)) = best else { return false };
         self.core.transfer(shared.now, heir);
         true

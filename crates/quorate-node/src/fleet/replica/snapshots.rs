@@ -69,7 +69,7 @@ impl Replica {
     ///
     /// The state in memory is intact. A new snapshot of it replaces the old one, and the entries that it has applied.
     pub(in crate::fleet) fn repair(&mut self, first: Option<u64>, cause: String) {
-        if first.is_some_and(|first| first >= next_index(self.core.applied())) {
+        if first.is_some_and(|first| !self.has_applied(first)) {
             return self.fail(Failure::Damage(cause));
         }
         if !self.snapshots.is_compacting {

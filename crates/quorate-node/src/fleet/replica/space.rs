@@ -55,6 +55,13 @@ impl Replica {
         is_blocking && shared.setup.log.has_reserve_for(bytes)
     }
 
+    /// Whether a leader has entries that it cannot commit without a follower that has refused entries for lack of space.
+    pub(super) fn is_blocked_by_space(&self, shared: &Shared) -> bool {
+        self.peers.iter().any(|peer| peer.lacks_space)
+            && self.core.committed() < self.core.log().last()
+            && self.quorum_lacks_space(shared)
+    }
+
     /// The log of a group whose snapshot does not fit is never purged. If it grew, it would fill the disk for all groups.
     fn has_space(&self, shared: &Shared) -> bool {
         !self.snapshots.lacks_space && shared.setup.log.has_space()
