@@ -64,7 +64,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         name: "upgrade",
-        about: "upgrade a cluster from an older build of the server; see `upgrade --help`",
+        about: "upgrade a server cluster and a fleet from an older build; see `upgrade --help`",
         run: upgrade::run,
     },
     Command {

@@ -1,7 +1,7 @@
-//! `cargo xtask upgrade`: upgrades a cluster from an older build of the server, node by node, and back.
+//! `cargo xtask upgrade`: upgrades a cluster from an older build, node by node, and back.
 //!
-//! Builds the server of an older revision, and runs the test `processes/upgrade.rs` of `quorate-server` with it and the
-//! current one.
+//! Builds the server and the example `sharded-kv` of an older revision, and runs the upgrade tests of both with the older and the
+//! current programs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,14 +9,40 @@ use std::path::{Path, PathBuf};
 use crate::repo::{git, top};
 
 const HELP: &str = "Usage: cargo xtask upgrade [--from REVISION] [--allow-missing]\n\n\
-    Builds the server of REVISION, and upgrades a cluster of three from it to the current one, node by node, and back.\n\n\
+    Builds the server and sharded-kv of REVISION, and upgrades a cluster of each to the current code, node by node, and back.\n\n\
     \x20 --from REVISION   a commit or tag (default: the newest release)\n\
     \x20 --allow-missing   succeed without a test if the clone does not have the revision\n";
 
 /// The newest commit that counts as a release, until there is a tag.
-const RELEASED: &str = "2526ff8";
+const RELEASED: &str = "acaaaa0";
 
-/// Runs the test with the older server.
+/// A program whose clusters are upgraded.
+struct Program {
+    name: &'static str,
+    /// The folder of its crate. Older revisions may lack it.
+    folder: &'static str,
+    /// The test program with its upgrade test.
+    test: &'static str,
+    /// The variable in which that test gets the path of the older build.
+    variable: &'static str,
+}
+
+const PROGRAMS: [Program; 2] = [
+    Program {
+        name: "quorate",
+        folder: "crates/quorate-server",
+        test: "processes",
+        variable: "QUORATE_OLDER_SERVER",
+    },
+    Program {
+        name: "sharded-kv",
+        folder: "examples/sharded-kv",
+        test: "sharded_processes",
+        variable: "QUORATE_OLDER_FLEET",
+    },
+];
+
+/// Runs the tests with the older programs.
 pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
     let (mut from, mut allow_missing) = (None, false);
     let mut rest = arguments.iter();
@@ -38,11 +64,20 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
             Err(format!("{missing}, or pass --allow-missing"))
         };
     };
-    let server = build(commit.trim_end())?;
-    crate::print(&format!("upgrade: from {from}, {}\n", server.display()))?;
+    let commit = commit.trim_end();
+    let exists =
+        |program: &&Program| git(&["cat-file", "-e", &format!("{commit}:{}", program.folder)]).is_ok();
+    let programs: Vec<_> = PROGRAMS.iter().filter(exists).collect();
+    if programs.is_empty() {
+        return Err(format!("revision {from} has no server; give a later one"));
+    }
     let mut test = crate::cargo("test", Path::new(&top()?))?;
-    test.args(["--workspace", "--test", "processes", "a_cluster_is_upgraded"]);
-    let status = test.env("QUORATE_OLDER_SERVER", server).status();
+    test.args(["--workspace", "a_cluster_is_upgraded"]);
+    for (program, older) in programs.iter().zip(build(commit, &programs)?) {
+        crate::print(&format!("upgrade: from {from}, {}\n", older.display()))?;
+        test.args(["--test", program.test]).env(program.variable, older);
+    }
+    let status = test.status();
     status.map(|status| status.success()).map_err(|error| format!("cannot run cargo: {error}"))
 }
 
@@ -52,12 +87,13 @@ fn newest_release() -> Option<String> {
     Some(tag.trim_end().to_owned())
 }
 
-/// Builds the server of a commit, unless that was done before. Returns its path.
-fn build(commit: &str) -> Result<PathBuf, String> {
+/// Builds the programs of a commit, unless that was done before. Returns their paths.
+fn build(commit: &str, programs: &[&Program]) -> Result<Vec<PathBuf>, String> {
     let folder = crate::target()?.join("upgrade");
-    let server = folder.join(format!("quorate-{commit}"));
-    if server.is_file() {
-        return Ok(server);
+    let copies: Vec<_> =
+        programs.iter().map(|program| folder.join(format!("{}-{commit}", program.name))).collect();
+    if copies.iter().all(|copy| copy.is_file()) {
+        return Ok(copies);
     }
     let source = folder.join("source");
     if source.exists() {
@@ -72,14 +108,17 @@ fn build(commit: &str) -> Result<PathBuf, String> {
     fs::copy(Path::new(&top()?).join("Cargo.lock"), source.join("Cargo.lock"))
         .map_err(|error| format!("cannot copy Cargo.lock: {error}"))?;
     let profile = "profile.dev.package.\"*\".debug=false";
-    let options = ["--workspace", "--bin", "quorate", "--config", profile];
-    let built = crate::cargo("build", &source)?.args(options).status();
+    let names = programs.iter().flat_map(|program| ["--bin", program.name]);
+    let built =
+        crate::cargo("build", &source)?.args(["--workspace", "--config", profile]).args(names).status();
     if !built.is_ok_and(|status| status.success()) {
-        return Err(format!("cannot build the server of {commit}"));
+        return Err(format!("cannot build the programs of {commit}"));
     }
-    fs::copy(crate::target()?.join("debug/quorate"), &server)
-        .map_err(|error| format!("cannot copy the server to {}: {error}", server.display()))?;
-    Ok(server)
+    for (program, copy) in programs.iter().zip(&copies) {
+        fs::copy(crate::target()?.join("debug").join(program.name), copy)
+            .map_err(|error| format!("cannot copy {} to {}: {error}", program.name, copy.display()))?;
+    }
+    Ok(copies)
 }
 
 /// Adds the commit to the version of all crates. So cargo keeps them apart from the current ones in the same folder for

@@ -196,6 +196,7 @@ mod tests {
     fn command_lines_of_releases_work() {
         accepts_all_of(include_str!("../tests/golden/commands-0.1.txt"));
         accepts_all_of(include_str!("../tests/golden/commands-2526ff8.txt"));
+        accepts_all_of(include_str!("../tests/golden/commands-acaaaa0.txt"));
     }
 
     fn accepts_all_of(release: &str) {

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::OpenOptions;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
@@ -16,7 +17,14 @@ pub(crate) const NODES: [usize; 4] = [1, 2, 3, 4];
 /// Only a test that has failed waits so long for one request.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 
+/// The program that is tested.
+pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_sharded-kv");
+/// The access token of the golden data. Clusters without tokens ignore it.
+const TOKEN: &str = "the-admin-token-of-the-golden-files";
+
 pub(crate) struct Cluster {
+    /// The program that the next start of a node runs.
+    pub(crate) program: RefCell<PathBuf>,
     dir: TempDir,
     /// Two for each node. They do not listen: the system gives their ports to no other test, but a node can use them.
     ports: Vec<TcpSocket>,
@@ -26,32 +34,52 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts nodes 1 to 3.
-    pub(crate) async fn new() -> Self {
+    /// Starts nodes 1 to 3 with this program.
+    pub(crate) async fn new(program: &Path) -> Self {
+        let this = Self::stopped();
+        this.program.replace(program.to_owned());
+        (1..=3).for_each(|id| this.start(id));
+        for line in ["init", "member promote 2", "member promote 3"] {
+            this.run(&line.split(' ').collect::<Vec<_>>()).await;
+        }
+        this
+    }
+
+    /// Reserves the ports and a folder, and starts no node.
+    pub(crate) fn stopped() -> Self {
         let hold = |_| {
             let socket = TcpSocket::new_v4().unwrap();
             socket.set_reuseaddr(true).unwrap();
             socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
             socket
         };
-        let this = Self {
+        Self {
+            program: RefCell::new(PROGRAM.into()),
             dir: TempDir::new().unwrap(),
             ports: (0..2 * NODES.len()).map(hold).collect(),
             processes: RefCell::default(),
             http: Client::builder().no_proxy().build().unwrap(),
             requests: Cell::new(0),
-        };
-        (1..=3).for_each(|id| this.start(id));
-        for line in ["init", "member promote 2", "member promote 3"] {
-            until(async |_| {
-                let mut command = Command::new(env!("CARGO_BIN_EXE_sharded-kv"));
-                let output =
-                    command.args(line.split(' ')).args(["--server", &this.address(0)]).output().unwrap();
-                if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
-            })
-            .await;
         }
-        this
+    }
+
+    /// Repeats a command against node 1 until it succeeds, and returns its output.
+    pub(crate) async fn run(&self, arguments: &[&str]) -> String {
+        until(async |_| {
+            let mut command = Command::new(PROGRAM);
+            command.args(arguments).args(["--server", &self.address(0)]).env("QUORATE_TOKEN", TOKEN);
+            let output = command.output().unwrap();
+            if output.status.success() {
+                Ok(String::from_utf8(output.stdout).unwrap())
+            } else {
+                Err(format!("{output:?}"))
+            }
+        })
+        .await
+    }
+
+    pub(crate) fn data(&self, id: usize) -> PathBuf {
+        self.dir.path().join(id.to_string())
     }
 
     fn address(&self, port: usize) -> String {
@@ -62,14 +90,14 @@ impl Cluster {
     pub(crate) fn start(&self, id: usize) {
         let log = self.dir.path().join(format!("{id}.log"));
         let log = OpenOptions::new().create(true).append(true).open(log).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sharded-kv"));
+        let mut command = Command::new(&*self.program.borrow());
         command
             .args(["serve", "--id", &id.to_string(), "--snapshot-every", "50", "--snapshot-keep", "10"])
             .args(["--listen", &self.address(id - 1), "--peer-listen", &self.address(id + 3)])
             .args(["--join", &[4, 5, 6].map(|port| self.address(port)).join(",")])
             .args((id == 4).then_some("--learner"))
             .arg("--data")
-            .arg(self.dir.path().join(id.to_string()))
+            .arg(self.data(id))
             .stdout(log.try_clone().unwrap())
             .stderr(log);
         self.processes.borrow_mut()[id - 1].get_or_insert_with(|| command.spawn().unwrap());
@@ -81,6 +109,16 @@ impl Cluster {
             _ = process.kill();
             _ = process.wait();
         }
+    }
+
+    /// Stops a node in order, and waits for its end.
+    pub(crate) async fn terminate(&self, id: usize) {
+        self.signal(id, Signal::TERM);
+        let process = RefCell::new(self.processes.borrow_mut()[id - 1].take().unwrap());
+        let exit =
+            until(async |_| process.borrow_mut().try_wait().unwrap().ok_or(format!("node {id} still runs")))
+                .await;
+        assert!(exit.success(), "node {id}: {exit}");
     }
 
     pub(crate) fn signal(&self, id: usize, signal: Signal) {
@@ -99,7 +137,8 @@ impl Cluster {
         assert_eq!(exit.ok_or(format!("node {id} is down"))?, None, "node {id} has ended by itself");
         let (method, path) = request.split_once(' ').unwrap();
         let url = format!("http://{}{path}", self.address(id - 1));
-        let sent = self.http.request(method.parse::<Method>().unwrap(), url).timeout(limit);
+        let sent =
+            self.http.request(method.parse::<Method>().unwrap(), url).bearer_auth(TOKEN).timeout(limit);
         let sent = sent.header("content-type", "application/json").body(body.to_owned()).send();
         let failed = |error: reqwest::Error| format!("{request} on node {id}: {error:?}");
         let response = sent.await.map_err(failed)?;

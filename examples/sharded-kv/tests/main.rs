@@ -4,8 +4,10 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 mod cluster;
+mod upgrade;
 
 use std::cell::{Cell, RefCell};
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -15,7 +17,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::cluster::{Cluster, NODES, until};
+use crate::cluster::{Cluster, NODES, PROGRAM, until};
 
 const WRITERS: u64 = 4;
 /// Keys begin with a number below this one.
@@ -61,11 +63,7 @@ async fn no_write_is_lost() {
             (Change::Split(7500), Fault::Kill(4), 10),
         ],
     };
-    let run =
-        Run { cluster: Cluster::new().await, acknowledged: RefCell::default(), is_over: Cell::new(false) };
-    run.cluster
-        .send_or("POST /create", r#"{"voters": [1, 2, 3], "preferred": 1}"#, Some("group_exists"))
-        .await;
+    let run = Run::start(Path::new(PROGRAM)).await;
     let operator = async {
         run.writes(20).await;
         if let Some(groups) = number("RANGES") {
@@ -77,16 +75,8 @@ async fn no_write_is_lost() {
             join(run.change(change, step), run.fault(fault, delay_ms)).await;
             run.writes(20).await;
         }
-        run.is_over.set(true);
     };
-    join(operator, join_all((0..WRITERS).map(|writer| run.write(writer)))).await;
-
-    run.fault(Fault::KillAll, 0).await;
-    let keys = run.acknowledged.take();
-    stream::iter(&keys).for_each_concurrent(16, |key| run.check(key)).await;
-    run.wait_for(&NODES, "ill_count", 0).await;
-    run.wait_for(&NODES, "moving", 0).await;
-    println!("all {} acknowledged writes are there", keys.len());
+    run.write_during(operator).await;
 }
 
 fn draw(mut random: Random, steps: u64) -> Vec<(Change, Fault, u64)> {
@@ -102,6 +92,31 @@ fn draw(mut random: Random, steps: u64) -> Vec<(Change, Fault, u64)> {
 }
 
 impl Run {
+    /// Starts three nodes with this program, and creates the first range.
+    async fn start(program: &Path) -> Self {
+        let cluster = Cluster::new(program).await;
+        cluster
+            .send_or("POST /create", r#"{"voters": [1, 2, 3], "preferred": 1}"#, Some("group_exists"))
+            .await;
+        Self { cluster, acknowledged: RefCell::default(), is_over: Cell::new(false) }
+    }
+
+    /// Writes until the operator is done. Then kills and restarts all nodes, and reads each acknowledged write.
+    async fn write_during(&self, operator: impl Future<Output = ()>) {
+        let operator = async {
+            operator.await;
+            self.is_over.set(true);
+        };
+        join(operator, join_all((0..WRITERS).map(|writer| self.write(writer)))).await;
+
+        self.fault(Fault::KillAll, 0).await;
+        let keys = self.acknowledged.take();
+        stream::iter(&keys).for_each_concurrent(16, |key| self.check(key)).await;
+        self.wait_for(&NODES, "ill_count", 0).await;
+        self.wait_for(&NODES, "moving", 0).await;
+        println!("all {} acknowledged writes are there", keys.len());
+    }
+
     /// Writes new keys, each with itself as its value. Reads each one back at once, mostly on another node.
     async fn write(&self, writer: u64) {
         let (mut random, mut ticks) = (Random::new(writer), interval(Duration::from_millis(20)));

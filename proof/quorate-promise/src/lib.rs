@@ -2,6 +2,6 @@
 //! current crates.
 //!
 //! `tests/v0_1` was written for version 0.1. It has one program for each way to use Quorate: `library`, `node` and `client`.
-//! `tests/at_2526ff8` has programs for what that commit added.
+//! `tests/at_2526ff8` and `tests/at_acaaaa0` have programs for what these commits added.
 //! **Never edit these programs.** If one does not compile or fails, a change to the crates has broken the promise of
 //! `CONTRIBUTING.md`. A later release gets a folder of its own, and a line in `tests/main.rs`.

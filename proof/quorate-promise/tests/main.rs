@@ -2,5 +2,7 @@
 
 #[path = "at_2526ff8/main.rs"]
 mod at_2526ff8;
+#[path = "at_acaaaa0/main.rs"]
+mod at_acaaaa0;
 #[path = "v0_1/main.rs"]
 mod v0_1;

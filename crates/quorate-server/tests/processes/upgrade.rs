@@ -250,8 +250,8 @@ fn of_2526ff8(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-2526ff8").join(name)
 }
 
-/// Writes the access token of that cluster to a file, and returns its name.
-fn token_of_2526ff8(dir: &Path) -> String {
+/// Writes the access token of the golden clusters to a file, and returns its name.
+fn golden_token(dir: &Path) -> String {
     let file = dir.join("token");
     fs::write(&file, "the-admin-token-of-the-golden-files").unwrap();
     file.to_str().unwrap().to_owned()
@@ -262,7 +262,7 @@ fn token_of_2526ff8(dir: &Path) -> String {
 #[tokio::test]
 async fn the_data_of_2526ff8_is_read() {
     let dir = tempfile::tempdir().unwrap();
-    let token = token_of_2526ff8(dir.path());
+    let token = golden_token(dir.path());
     let ask =
         async |server: &Server, args: &[&str]| server.ok(&[args, &["--token-file", &token]].concat()).await;
     let mut servers = [1, 2, 3].map(|id| Server::new(id, dir.path().join(id.to_string())));
@@ -303,7 +303,7 @@ async fn the_data_of_2526ff8_is_read() {
 #[tokio::test]
 async fn the_backup_and_the_dump_of_2526ff8_are_read() {
     let dir = tempfile::tempdir().unwrap();
-    let token = token_of_2526ff8(dir.path());
+    let token = golden_token(dir.path());
     let [backup, dump] = ["backup", "dump"].map(|name| of_2526ff8(name).to_str().unwrap().to_owned());
     let expected = fs::read_to_string(&dump).unwrap();
     assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, expected.as_bytes());
@@ -323,6 +323,98 @@ async fn the_backup_and_the_dump_of_2526ff8_are_read() {
         text.lines().map(pair).collect::<Vec<_>>()
     };
     assert_eq!(pairs(&cluster.servers[0].ok(&["dump"]).await), pairs(&expected));
+}
+
+/// What commit acaaaa0 wrote: the directories of a cluster that was killed, and a backup of the same state. Its wall clocks were 100
+/// years ahead, so that its leases never expire in a test.
+fn of_acaaaa0(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-acaaaa0").join(name)
+}
+
+/// Checks the state of that cluster. The same commands ran twice: for `early/` before the snapshots, and for `late/` after them.
+/// They also wrote keys that must be gone: deleted by a transaction or by prefix, expired, or revoked with their lease.
+async fn has_the_state_of_acaaaa0(server: &Server, token: &str) {
+    const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+    let client = server.client().with_token(&Secret::read(Path::new(token)).unwrap());
+    let page = client.range(&RangeQuery::default(), Consistency::Linearizable).await.unwrap();
+    let found = page.entries.into_iter().map(|pair| (pair.key, pair.value.text.unwrap(), pair.revision));
+    let mut expected = Vec::new();
+    for (part, lease) in [("early", 6), ("late", 17)] {
+        let pairs =
+            [("b", "4", 6), ("leased", "2", 4), ("lock", "holder", 2), ("once", "5", 10), ("timed", "3", 4)];
+        expected.extend(
+            pairs.map(|(key, value, later)| (format!("{part}/{key}"), value.to_owned(), lease + later)),
+        );
+        let held = client.lease(lease).await.unwrap().unwrap();
+        assert_eq!(
+            (held.ttl_ms, held.keys),
+            (YEAR_MS, vec![format!("{part}/leased"), format!("{part}/lock")])
+        );
+        // A node that had lost the cluster time would count from its own clock, and report a century.
+        assert!(held.remaining_ms <= YEAR_MS, "{}", held.remaining_ms);
+        assert!(client.lease(lease + 1).await.unwrap().is_none());
+        assert!(client.try_lock(&format!("{part}/lock"), b"other", HOUR).await.unwrap().is_none());
+    }
+    assert_eq!(found.collect::<Vec<_>>(), expected);
+    // A dump leaves out the keys that expire.
+    let dump = server.ok(&["dump", "--token-file", token]).await;
+    let permanent: Vec<_> =
+        dump.lines().map(|line| serde_json::from_str::<Pair>(line).unwrap().key).collect();
+    assert_eq!(permanent, ["early/b", "early/once", "late/b", "late/once"]);
+}
+
+/// Node 1 has its state on disk, and node 2 in memory.
+#[tokio::test]
+async fn the_data_of_acaaaa0_is_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = golden_token(dir.path());
+    let secret = Secret::read(Path::new(&token)).unwrap();
+    let mut servers = [1, 2].map(|id| Server::new(id, dir.path().join(id.to_string())));
+    let members = servers.each_ref().map(|server| server.peer_addr.clone()).join(",");
+    for server in &mut servers {
+        copy_golden(&of_acaaaa0(&format!("node-{}", server.id)), &server.data);
+        server.flags = vec!["--join".to_owned(), members.clone()];
+    }
+    // The second start reads what the first one has changed.
+    for is_last in [false, true] {
+        servers.iter_mut().for_each(Server::start);
+        for server in &servers {
+            has_the_state_of_acaaaa0(server, &token).await;
+            server.ok(&["snapshot", "--token-file", &token]).await;
+        }
+        // The sessions still have the responses to these requests.
+        for (part, id, revision) in [("early", "0-1-6", 16), ("late", "1-1-17", 27)] {
+            let url = format!("http://{}/v1/kv/{part}/once", servers[0].client_addr);
+            let request = reqwest::Client::builder().no_proxy().build().unwrap().put(url).body("5");
+            let request = request
+                .bearer_auth(secret.reveal())
+                .header("quorate-request", format!("9f3a01bc22de8d01-{id}"));
+            let response = request.send().await.unwrap().text().await.unwrap();
+            assert!(response.contains(&format!("\"revision\":{revision},")), "{response}");
+        }
+        if is_last {
+            assert!(servers[0].client().with_token(&secret).revoke_lease(6).await.unwrap());
+            for server in &servers {
+                server.fails(4, &["get", "early/lock", "--token-file", &token]).await;
+            }
+        }
+        for server in &mut servers {
+            assert_eq!(server.terminate().await, Some(0));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_backup_of_acaaaa0_is_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let (token, backup) = (golden_token(dir.path()), of_acaaaa0("backup"));
+    for state in ["memory", "disk"] {
+        let mut server = Server::new(1, dir.path().join(state));
+        let data = server.data.to_str().unwrap();
+        server.ok(&["restore", "--from", backup.to_str().unwrap(), "--data", data, "--state", state]).await;
+        server.start();
+        has_the_state_of_acaaaa0(&server, &token).await;
+    }
 }
 
 /// Starts a node on a copy of the directory, and checks everything that [`write_data`] wrote.

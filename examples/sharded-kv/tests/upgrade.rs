@@ -1,0 +1,159 @@
+//! Fleets of older versions: their data directories, backups and command lines, and clusters that are upgraded node by node.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, DEADLINE, NODES, PROGRAM, until};
+use crate::{Change, Run};
+
+/// The program of an older version; `cargo xtask upgrade` builds and sets it. Without it, the cluster is restarted node by node with
+/// the same program.
+const OLDER: &str = "QUORATE_OLDER_FLEET";
+
+/// Offset of the file size in the header of a log segment.
+const SEGMENT_SIZE_AT: usize = 64;
+
+/// The first letter of the keys of each range that commit acaaaa0 wrote, with its group. Group 13, from `z` on, was removed.
+const RANGES: [(char, u64); 3] = [('a', 0), ('h', 21), ('p', 17)];
+
+/// After each restart, a range splits and another one moves, so both builds exchange changes of the catalog, entries and snapshots.
+#[tokio::test]
+async fn a_cluster_is_upgraded_node_by_node_and_back() {
+    let older = std::env::var_os(OLDER).map(PathBuf::from);
+    let run = Run::start(older.as_deref().unwrap_or(Path::new(PROGRAM))).await;
+    let operator = async {
+        run.cluster.start(4);
+        run.change(Change::Split(5000), 0).await;
+        let restarts = [Path::new(PROGRAM)]
+            .into_iter()
+            .chain(older.as_deref())
+            .flat_map(|program| NODES.map(|id| (program, id)));
+        for (step, (program, id)) in restarts.enumerate() {
+            println!("node {id} restarts with {}", program.display());
+            run.cluster.terminate(id).await;
+            run.writes(30).await;
+            run.cluster.program.replace(program.to_owned());
+            run.cluster.start(id);
+            until(async |_| run.cluster.ask(id, "GET /readyz", "", DEADLINE).await).await;
+            run.change(Change::Split(5500 + 500 * step as u64), step).await;
+            run.change(Change::Move { range: 5000, without: id % NODES.len() + 1, leader: id }, step).await;
+            run.wait_for(&NODES, "ill_count", 0).await;
+        }
+    };
+    run.write_during(operator).await;
+}
+
+/// Four nodes were killed. The catalog and each group have a snapshot with sessions, and later entries in the log. Group 21 was moving
+/// to node 4, which was down. The cluster has an access token.
+#[tokio::test]
+async fn the_data_of_acaaaa0_is_read() {
+    let cluster = Cluster::stopped();
+    for id in NODES {
+        copy_golden(&golden(&format!("data-acaaaa0/node-{id}")), &cluster.data(id));
+    }
+    // The second start reads what the first one has changed.
+    for start in ["first", "second"] {
+        NODES.into_iter().for_each(|id| cluster.start(id));
+        has_the_keys_of_acaaaa0(&cluster, 18).await;
+        let placements = [
+            json!({"voters": [1, 2, 3], "learners": [], "preferred": 1}),
+            json!({"voters": [2, 3, 4], "learners": [], "preferred": 2}),
+            json!({"voters": [3], "learners": [4], "preferred": null}),
+        ];
+        for ((letter, id), placement) in RANGES.into_iter().zip(placements) {
+            assert_eq!(settled_placement(&cluster, id).await, placement);
+            // A stored session must not take the command of a restarted node for a repeat.
+            for node in NODES {
+                let (request, value) = (format!("PUT /kv/{letter}-new"), format!("{start} on {node}"));
+                until(async |_| cluster.ask(node, &request, &value, DEADLINE).await).await;
+                assert_eq!(cluster.send(&format!("GET /kv/{letter}-new"), "").await, value);
+            }
+        }
+        NODES.into_iter().for_each(|id| cluster.kill(id));
+    }
+}
+
+/// The backup of that cluster, from before its last writes and the move of group 21.
+#[tokio::test]
+async fn the_backup_of_acaaaa0_is_read() {
+    let cluster = Cluster::new(Path::new(PROGRAM)).await;
+    cluster.start(4);
+    cluster.run(&["member", "promote", "4"]).await;
+    cluster.run(&["group", "restore", "--from", golden("data-acaaaa0/backup").to_str().unwrap()]).await;
+    has_the_keys_of_acaaaa0(&cluster, 15).await;
+    assert_eq!(settled_placement(&cluster, 21).await["voters"], json!([1, 2, 3]));
+    assert_eq!(
+        settled_placement(&cluster, 17).await,
+        json!({"voters": [3], "learners": [4], "preferred": null})
+    );
+}
+
+/// The file lists the arguments of the command `group`, which the server does not have. It is never edited.
+#[test]
+fn command_lines_of_acaaaa0_work() {
+    let released = fs::read_to_string(golden("commands-acaaaa0.txt")).unwrap();
+    for line in released.lines() {
+        let (path, argument) = line.split_once(": ").unwrap();
+        let help = Command::new(PROGRAM).args(path.split(' ').skip(1)).arg("-h").output().unwrap().stdout;
+        let help = String::from_utf8(help).unwrap();
+        let argument = argument.trim_start_matches(char::is_numeric).trim_end_matches(" needed");
+        assert!(help.contains(argument), "`{path}` has no argument `{argument}` any more");
+        let usage = help.lines().find(|line| line.starts_with("Usage:")).unwrap();
+        let is_released = |option: &str| {
+            released
+                .lines()
+                .any(|line| line.starts_with(&format!("{path}: {option} ")) && line.ends_with(" needed"))
+        };
+        assert!(usage.split(' ').filter(|word| word.starts_with("--")).all(is_released), "{usage}");
+    }
+}
+
+fn golden(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
+}
+
+/// Copies a golden directory, and appends the zeroes that its log segments leave out.
+fn copy_golden(golden: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(golden).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            copy_golden(&from, &to);
+            continue;
+        }
+        let bytes = fs::read(&from).unwrap();
+        fs::write(&to, &bytes).unwrap();
+        if to.extension().is_some_and(|kind| kind == "seg") {
+            let size = bytes[SEGMENT_SIZE_AT..][..8].try_into().map(u64::from_le_bytes).unwrap();
+            fs::File::options().write(true).open(&to).unwrap().set_len(size).unwrap();
+        }
+    }
+}
+
+/// Each range has the keys with the numbers below `end`. Those with the number 0 were deleted.
+async fn has_the_keys_of_acaaaa0(cluster: &Cluster, end: u64) {
+    for (letter, group) in RANGES {
+        assert_eq!(cluster.send(&format!("GET /range/{letter}"), "").await, group.to_string());
+        for number in 0..=end {
+            let found = cluster.send_or(&format!("GET /kv/{letter}{number}"), "", Some("no_key")).await;
+            assert_eq!(found, (1..end).contains(&number).then(|| format!("value of {letter}{number}")));
+        }
+    }
+    assert_eq!(cluster.send_or("GET /kv/z", "", Some("no_group")).await, None);
+    let tokens: Value =
+        serde_json::from_str(&cluster.send("POST /v1/admin/list-tokens", "{}").await).unwrap();
+    assert_eq!(tokens["tokens"][0]["role"], "admin", "{tokens}");
+}
+
+/// Waits until a group has reached its placement, and returns it.
+async fn settled_placement(cluster: &Cluster, id: u64) -> Value {
+    until(async |_| {
+        let group: Value =
+            serde_json::from_str(&cluster.send(&format!("GET /v1/groups/{id}"), "").await).unwrap();
+        if group["is_moving"] == false { Ok(group["placement"].clone()) } else { Err(group.to_string()) }
+    })
+    .await
+}
