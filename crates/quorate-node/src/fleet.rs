@@ -48,6 +48,7 @@ mod framed;
 #[cfg(test)]
 mod golden_tests;
 mod group;
+mod health;
 mod hosts;
 mod links;
 mod machine;

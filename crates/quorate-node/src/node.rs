@@ -428,6 +428,9 @@ impl<S: StateMachine> Node<S> {
 
     /// Says in sentences which losses of nodes and zones the present voters survive.
     ///
+    /// In a fleet, it first names the groups that may not survive the loss of one node. Only the leader counts silent members as lost;
+    /// [`Fleet::explain_quorum`](crate::fleet::Fleet::explain_quorum) does so on any node.
+    ///
     /// Tries all combinations of up to 16 voters, so call it where blocking is allowed.
     pub fn explain_quorum(&self) -> Vec<String> {
         quorum::explained(&self.engine)

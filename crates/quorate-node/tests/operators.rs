@@ -65,7 +65,6 @@ async fn any_node_finds_the_ill_groups_of_the_cluster() {
 
     c.abort().await;
     until(|| has_alarm(&b)).await;
-    assert!(!has_alarm(&a));
     let survey = a.survey().await;
     let ill: Vec<_> = survey.nodes[&2].ill.iter().map(|group| (group.id, group.illness.clone())).collect();
     assert_eq!((ill, survey.unseen), (vec![(2, Some(Illness::NoLeader))], vec![3]));
@@ -86,6 +85,51 @@ async fn any_node_finds_the_ill_groups_of_the_cluster() {
 
     let _c = start(place.builder(3)).await;
     until(|| !has_alarm(&b)).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn groups_that_lack_a_quorum_or_a_copy_are_counted_and_explained() {
+    let place = Place::new();
+    let [a, b, c] = cluster(&place, [1, 2, 3]).await;
+    let explained = async |fleet: &Fleet<Words>| fleet.explain_quorum().await.join("\n");
+    create(&a, 1, &[1, 2, 3]).await;
+    World::pass(Duration::from_secs(11)).await;
+    let text = explained(&b).await;
+    assert!(text.starts_with("Each group survives the loss of any one node."), "{text}");
+    assert!(text.contains("The catalog survives the loss of any one node."), "{text}");
+
+    create(&a, 2, &[3]).await;
+    for text in [explained(&b).await, b.node().explain_quorum().join("\n")] {
+        assert!(
+            text.contains("The loss of one node can stop group 2:") && !text.contains("ach group survives"),
+            "{text}"
+        );
+    }
+
+    c.abort().await;
+    World::pass(Duration::from_secs(20)).await;
+    let survey = b.survey().await;
+    assert_eq!((survey.without_quorum(), survey.under_replicated()), (1, 1));
+    let counts = "groups without a quorum: 1 of 2; groups that lack a copy: 1 of 2";
+    assert!(a.node().status().alarms.iter().any(|alarm| alarm.text.starts_with(counts)));
+    let metrics = a.prometheus().await + &b.prometheus().await;
+    assert!(metrics.contains("\nquorate_groups_under_replicated 1\n"), "{metrics}");
+    let names_both = |text: String| {
+        assert!(text.contains("left for group 2:") && text.contains("can stop group 1:"), "{text}");
+    };
+    names_both(explained(&b).await);
+    names_both(a.node().explain_quorum().join("\n"));
+    // A removed node is lost for each member, and not only for the leader.
+    a.node().force_remove(3).await.unwrap();
+    World::pass(Duration::from_secs(1)).await;
+    names_both(b.node().explain_quorum().join("\n"));
+
+    // No replica of group 2 runs, so only the leader of the catalog can raise its alarm.
+    a.remove(1).await.unwrap();
+    World::pass(Duration::from_secs(20)).await;
+    assert!(has_alarm(&a) && !has_alarm(&b));
+    a.abandon(2).await.unwrap();
+    until(|| !has_alarm(&a)).await;
 }
 
 #[tokio::test(crate = "world")]

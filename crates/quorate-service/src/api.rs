@@ -31,6 +31,9 @@ pub const INDEX_HEADER: &str = "quorate-index";
 /// them first: a request on a connection that the node is closing fails.
 pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(620);
 
+/// Error code: the replicas of a member are moving away, and it stays a member until they have arrived.
+pub(crate) const REPLICAS_MOVING: &str = "replicas_moving";
+
 /// Status of a node, and the members of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusReply {
@@ -75,6 +78,16 @@ pub struct NewMember {
 pub struct MemberId {
     /// Node id.
     pub id: NodeId,
+}
+
+/// Request to remove a member.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemoveRequest {
+    pub(crate) id: NodeId,
+    /// Removes the member although groups have replicas on it. Sent only if set, because earlier versions reject the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) force: bool,
 }
 
 /// Request to replace a member with a new node.

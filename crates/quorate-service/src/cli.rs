@@ -157,7 +157,7 @@ impl Command {
             Self::Init => admin::init(global).await,
             Self::Join(args) => admin::join(global, args).await,
             Self::Status(args) => status::run(global, &*application, args).await,
-            Self::Member(command) => admin::member(global, command).await,
+            Self::Member(command) => admin::member(global, application.has_groups(), command).await,
             Self::TransferLeader(args) => admin::transfer_leader(global, args).await,
             Self::Snapshot => admin::snapshot(global).await,
             Self::Backup(args) => backup::backup(global, &*application, args).await,

@@ -18,6 +18,12 @@ pub(crate) const PIECE_BYTES: usize = 1024 * 1024;
 pub struct GroupsReply {
     /// Groups of the cluster.
     pub groups: usize,
+    /// Groups that cannot commit, including those without a running replica.
+    #[serde(default)]
+    pub without_quorum: usize,
+    /// Groups that have a quorum, and lack a copy.
+    #[serde(default)]
+    pub under_replicated: usize,
     /// The totals of each member that responded. Their lists of ill groups are empty.
     pub nodes: BTreeMap<NodeId, FleetStatus>,
     /// Up to 100 ill groups of the whole cluster, worst first.
@@ -84,8 +90,19 @@ pub(crate) struct RestoreTokens {
     pub(crate) annex: String,
 }
 
+impl GroupsReply {
+    /// The counts that are not zero, as phrases.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let counts = [("without a quorum", self.without_quorum), ("that lack a copy", self.under_replicated)];
+        let found = counts.into_iter().filter(|(_, count)| *count > 0);
+        found.map(|(what, count)| format!("groups {what}: {count} of {}", self.groups)).collect()
+    }
+}
+
 impl From<FleetSurvey> for GroupsReply {
-    fn from(FleetSurvey { groups, mut nodes, unseen_count, unseen, .. }: FleetSurvey) -> Self {
+    fn from(survey: FleetSurvey) -> Self {
+        let (without_quorum, under_replicated) = (survey.without_quorum(), survey.under_replicated());
+        let FleetSurvey { groups, mut nodes, unseen_count, unseen, .. } = survey;
         let mut has_more = unseen_count > unseen.len();
         // No illness is the worst: no replica responds.
         let mut ill: BTreeMap<_, Vec<NodeId>> =
@@ -101,6 +118,6 @@ impl From<FleetSurvey> for GroupsReply {
             let unseen = || "no node with a replica responds; start one".to_owned();
             IllGroup { id, nodes, text: illness.map_or_else(unseen, |illness| illness.to_string()) }
         });
-        Self { groups, nodes, ill: ill.collect(), has_more }
+        Self { groups, without_quorum, under_replicated, nodes, ill: ill.collect(), has_more }
     }
 }

@@ -179,10 +179,14 @@ async fn ill_groups_are_named_and_those_without_a_quorum_are_recovered() {
     a.says("group move 1 --voters 1,2", 0, "voters 1, 2").await;
     a.says("group move 2 --voters 2", 0, "voters 2").await;
     b.0.terminate().await;
-    a.says("member remove 2", 0, "no longer").await;
+    a.says("member remove 2 --force", 0, "no longer").await;
     // The leader takes a moment to notice.
     within(async { while !a.run("status").await.1.contains("group 1 on node 1: no leader") {} }).await;
     a.says("status --check", 1, "group 2: no node with a replica responds").await;
+    a.says("status --check", 1, "the check failed: groups without a quorum: 2 of 2").await;
+    a.says("status", 0, "\ngroups without a quorum: 2 of 2\nthe catalog of the groups can commit").await;
+    a.says("member explain", 0, "Too few voters are left for 2 groups (1, 2)").await;
+    assert!(a.curl("GET /v1/groups", "").await.1.contains(r#""without_quorum":2,"under_replicated":0"#));
 
     a.says(&format!("group recover --to {dir}/survivors"), 1, "groups recovered: 1").await;
     assert_eq!(a.curl("POST /1", "1").await, (200, "6".to_owned()));
@@ -190,4 +194,66 @@ async fn ill_groups_are_named_and_those_without_a_quorum_are_recovered() {
     a.says("group remove 2 --abandon", 0, "removed").await;
     a.says("status", 0, "groups: 1").await;
     a.0.terminate().await;
+}
+
+#[tokio::test]
+async fn a_member_leaves_only_after_its_replicas() {
+    let folder = tempfile::tempdir().unwrap();
+    let serve = |id| Member::serve(folder.path(), id, "");
+    let (a, b, c) = tokio::join!(serve(1), serve(2), serve(3));
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    assert_eq!(a.curl("PUT /1", "").await.0, 200);
+    assert_eq!(a.curl("POST /1", "5").await.0, 200);
+    a.says("group move 1 --voters 1,2", 0, "voters 1, 2").await;
+    a.says("member explain", 0, "The loss of one node can stop group 1").await;
+
+    a.says("member remove 2", 1, "node 2 holds replicas of group 1; no other member").await;
+    let (status, body) = a.curl("POST /v1/admin/remove", r#"{"id": 2, "force": false}"#).await;
+    assert!(status == 409 && body.contains(r#""has_replicas","outcome":"not_accepted""#), "{body}");
+    a.says(&format!("member replace 2 {}", c.1), 0, "node 3 replaced node 2").await;
+    a.says("group show 1", 0, "group 1 has the voters 1, 3\n").await;
+    assert_eq!(b.0.ended().await.0, 8);
+
+    a.says("group move 1 --voters 3", 0, "voters 3").await;
+    a.says("member remove 3", 0, "no longer").await;
+    a.says("group show 1", 0, "group 1 has the voters 1\n").await;
+    assert_eq!(a.curl("POST /1", "1").await, (200, "6".to_owned()));
+    assert_eq!(c.0.ended().await.0, 8);
+    a.0.terminate().await;
+}
+
+#[tokio::test]
+async fn a_group_without_a_quorum_holds_up_readiness_and_a_removal() {
+    let folder = tempfile::tempdir().unwrap();
+    let serve = |id| Member::serve(folder.path(), id, "");
+    let (a, b) = tokio::join!(serve(1), serve(2));
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    assert_eq!(a.curl("PUT /1", "").await.0, 200);
+    a.says("group move 1 --voters 1,2", 0, "voters 1, 2").await;
+    b.0.terminate().await;
+    a.0.terminate().await;
+
+    let (a, c) = tokio::join!(serve(1), serve(3));
+    let is_named = async || matches!(a.curl("GET /readyz", "").await, (503, text) if text.contains("caught up: group 1;"));
+    within(async { while !is_named().await {} }).await;
+
+    a.says(&format!("member add {}", c.1), 0, "learner").await;
+    // On a busy machine, a short attempt can end before the leader has heard from the new member, or has stored the move.
+    let line = format!("member remove 2 -s {} --timeout 2", a.1);
+    let text = within(async {
+        loop {
+            match Process::start(service(), &line).ended().await {
+                (6, text) if text.contains("the node is still a member") => break text,
+                (exit, text) => assert_ne!(exit, 0, "{text}"),
+            }
+        }
+    })
+    .await;
+    assert!(text.contains("group 1; the moves to other members go on"), "{text}");
+    a.says("group show 1", 0, "group 1 is moving to the voters 1, 3").await;
+    let (status, body) = a.curl("POST /v1/admin/remove", r#"{"id": 2, "force": true}"#).await;
+    assert_eq!(status, 200, "{body}");
+    tokio::join!(a.0.terminate(), c.0.terminate());
 }

@@ -12,6 +12,7 @@ use super::ready::Starting;
 use super::types::{GroupId, Placement};
 use crate::group::placements::{Drain, DrainPlan, Placements};
 use crate::state::command::Command;
+use crate::state::raft_types::KnownMembers;
 use crate::types::member::NodeId;
 
 pub(super) struct CatalogPlacements {
@@ -51,6 +52,12 @@ impl Placements for CatalogPlacements {
             }
         }
         drained
+    }
+
+    fn explain(&self, members: &KnownMembers, silent: &BTreeSet<NodeId>) -> Vec<String> {
+        let lines = super::health::explain(&self.catalog, members, |node| !silent.contains(&node));
+        let verdict = "If all its replicas run, each group survives the loss of any one node.";
+        if lines.is_empty() { vec![verdict.to_owned()] } else { lines }
     }
 
     fn catch_up(&self, within: Duration) -> BoxFuture<'_, Result<(), Vec<GroupId>>> {

@@ -1,5 +1,6 @@
 //! The metrics and the alarm of a node with many groups. No metric has a label for each group, so their number is bounded.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use super::types::{FleetStatus, GroupId};
 use crate::observe::prometheus::Text;
 use crate::state::state_machine::StateMachine;
 use crate::types::alarm::AlarmKind;
+use crate::types::status::Role;
 
 /// Interval at which the alarm looks at all replicas.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -29,28 +31,45 @@ impl<S: StateMachine> Fleet<S> {
 }
 
 impl Fleet<()> {
-    /// Raises an alarm while a replica is ill at two checks in a row. An election or a start is over sooner.
+    /// Raises an alarm while a group is ill at two checks in a row. An election or a start is over sooner.
     pub(super) fn watch_illness(&self) {
-        let (fleet, named) = (self.downgrade(), Arc::new(Mutex::new(None::<GroupId>)));
-        let shown = named.clone();
+        let (fleet, text) = (self.downgrade(), Arc::new(Mutex::new(None::<String>)));
+        let shown = text.clone();
         self.node().raise_while(AlarmKind::IllGroups, move || {
-            let group = (*shown.lock().unwrap_or_else(PoisonError::into_inner))?;
-            Some(format!("group {group} is ill, and others may be: the status lists them with their causes"))
+            shown.lock().unwrap_or_else(PoisonError::into_inner).clone()
         });
         self.engine().replica().life().spawn(async move {
-            let (mut before, mut worst) = (Vec::new(), None);
+            let (mut before, mut worst) = (BTreeSet::new(), None);
             loop {
                 sleep(CHECK_EVERY).await;
                 let Some(fleet) = fleet.upgrade() else { return };
-                let Ok(status) = fleet.status().await else { continue };
-                let ill: Vec<GroupId> = status.ill.iter().map(|group| group.id).collect();
+                let Some((ill, mut phrases)) = fleet.ill_groups().await else { continue };
                 // Each new text is an event in the history, so keep the group while it is ill.
                 worst = worst.filter(|group| ill.contains(group));
                 worst = worst.or_else(|| ill.iter().copied().find(|group| before.contains(group)));
-                *named.lock().unwrap_or_else(PoisonError::into_inner) = worst;
-                before = ill;
+                *text.lock().unwrap_or_else(PoisonError::into_inner) = worst.map(|group| {
+                    phrases.push(format!(
+                        "group {group} is ill, and others may be: the status lists them with their causes"
+                    ));
+                    phrases.join("; ")
+                });
+                before = ill.into_iter().collect();
             }
         });
+    }
+
+    /// The ill groups that this node watches, and phrases with their counts.
+    ///
+    /// Each node watches its own replicas. That misses a group whose replicas are all on stopped or removed nodes, so the leader of the
+    /// catalog watches the whole cluster. One node is enough: a survey by each would grow with the square of the members.
+    async fn ill_groups(&self) -> Option<(Vec<GroupId>, Vec<String>)> {
+        let ids = |status: &FleetStatus| status.ill.iter().map(|group| group.id).collect::<Vec<_>>();
+        if self.node().role() != Role::Leader || self.catalog().lock().plans.groups.is_empty() {
+            return Some((ids(&self.status().await.ok()?), Vec::new()));
+        }
+        let survey = self.survey().await;
+        let ill = survey.unseen.iter().copied().chain(survey.nodes.values().flat_map(ids));
+        Some((ill.collect(), survey.problems()))
     }
 }
 
@@ -59,6 +78,16 @@ fn render(text: &mut Text, status: &FleetStatus) {
         ("groups", "Groups of the cluster.", status.groups),
         ("group_replicas", "Groups with a replica on this node.", status.replicas),
         ("groups_leading", "Groups that this node leads.", status.leading),
+        (
+            "groups_leading_without_quorum",
+            "Groups that this node leads, and whose quorum does not respond.",
+            status.leading_without_quorum,
+        ),
+        (
+            "groups_under_replicated",
+            "Groups that this node leads with a quorum, and that lack a copy.",
+            status.under_replicated,
+        ),
         ("groups_without_leader", "Replicas that know no leader.", status.without_leader),
         ("groups_moving", "Replicas of groups that are being moved.", status.moving),
         ("groups_resting", "Replicas that need no timer and no heartbeat of their own.", status.resting),

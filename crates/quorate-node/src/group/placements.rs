@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::state::command::Command;
+use crate::state::raft_types::KnownMembers;
 use crate::types::member::NodeId;
 
 /// The placements of a fleet's groups, as this node's copy of the catalog has them. Groups are named by their ids, in ascending order.
@@ -18,6 +19,9 @@ pub(crate) trait Placements: Send + Sync {
 
     /// Plans to move all replicas off some nodes.
     fn drain(&self, drain: &Drain) -> DrainPlan;
+
+    /// Says in sentences whether the groups survive the loss of one more node. `silent` members count as lost.
+    fn explain(&self, members: &KnownMembers, silent: &BTreeSet<NodeId>) -> Vec<String>;
 
     /// Waits until the replicas of this node have loaded and caught up. Returns the groups that have not done so `within` that time.
     fn catch_up(&self, within: Duration) -> BoxFuture<'_, Result<(), Vec<u64>>>;

@@ -11,9 +11,9 @@ const VOTERS_MAX: usize = 16;
 /// Maximum number of combinations that are listed one by one.
 const LISTED_MAX: usize = 12;
 
-/// Explains the quorums with these rules; `zone_of` returns the zone of a voter, which may be empty. Takes some time with many
-/// voters.
-pub(crate) fn explain(rules: Vec<Rule>, zone_of: impl Fn(NodeId) -> String) -> Vec<String> {
+/// Explains the quorums with these rules. `subject` names what the voters hold. `zone_of` returns the zone of a voter, which may be
+/// empty. Takes some time with many voters.
+pub(crate) fn explain(subject: &str, rules: Vec<Rule>, zone_of: impl Fn(NodeId) -> String) -> Vec<String> {
     let mut lines: Vec<String> =
         rules.iter().map(|rule| format!("A commit needs {}.", needs(rule))).collect();
     let quorums = Quorums::with(rules);
@@ -37,7 +37,7 @@ pub(crate) fn explain(rules: Vec<Rule>, zone_of: impl Fn(NodeId) -> String) -> V
     };
     let elections = losses(&|has| quorums.can_elect(has));
     let commits = losses(&|has| quorums.can_commit(has));
-    lines.push(format!("The cluster survives the loss of {}.", elections.bearable_ones()));
+    lines.push(format!("The {subject} survives the loss of {}.", elections.bearable_ones()));
     lines.push(format!("No leader can be elected without {}.", elections.fatal_ones()));
     if commits.bearable != elections.bearable {
         lines.push(format!(
@@ -149,7 +149,7 @@ mod tests {
     fn explained(rule: impl Fn(std::collections::BTreeSet<NodeId>) -> Rule, zones: &[&str]) -> Vec<String> {
         let voters = (1..).zip(zones).map(|(id, _)| id).collect();
         let zone = |id: NodeId| zones[usize::try_from(id).unwrap() - 1].to_owned();
-        explain(vec![rule(voters)], zone)[1..].to_vec()
+        explain("cluster", vec![rule(voters)], zone)[1..].to_vec()
     }
 
     #[test]
@@ -161,7 +161,10 @@ mod tests {
                 "No leader can be elected without any 2 of the nodes."
             ]
         );
-        assert_eq!(explain(Vec::new(), |_| String::new()), ["This node belongs to no cluster yet."]);
+        assert_eq!(
+            explain("cluster", Vec::new(), |_| String::new()),
+            ["This node belongs to no cluster yet."]
+        );
         for zones in [&[""][..], &["", ""]] {
             assert_eq!(explained(Rule::Majority, zones)[0], "The cluster survives the loss of no node.");
         }

@@ -49,7 +49,8 @@ pub enum AlarmKind {
     DiskHangs,
     /// A part of the state on disk of this node cannot be read. The node fetches the state from another member, if one has it.
     DamagedState,
-    /// A replica of one of the node's [many groups](crate::fleet) has been ill for five to ten seconds.
+    /// A replica of one of the node's [many groups](crate::fleet) has been ill for five to ten seconds. The leader of the catalog
+    /// raises it for all groups of the cluster, also for those without a running replica.
     IllGroups,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]

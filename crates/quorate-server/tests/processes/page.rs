@@ -114,6 +114,18 @@ async fn the_page_tells_an_election_from_an_outage() {
     prints(cases, expected).await;
 }
 
+#[tokio::test]
+async fn the_page_counts_groups_that_lack_a_quorum_or_a_copy() {
+    let cases = r#"
+        const print = (counts) => console.log(withGroups(["The cluster works", "Fine."], counts && { groups: 9, ill: [], ...counts }).join("|"));
+        [undefined, {}, { without_quorum: 0, under_replicated: 3 }, { without_quorum: 2, under_replicated: 0 }].forEach(print);
+    "#;
+    let expected = "The cluster works|Fine.\nThe cluster works|Catalog of the groups: Fine.\n\
+                    Some groups are ill|Groups that lack a copy: 3 of 9. Catalog of the groups: Fine.\n\
+                    Some groups have no quorum|Groups without a quorum: 2 of 9. Catalog of the groups: Fine.\n";
+    prints(cases, expected).await;
+}
+
 /// Several nodes notice the same change, each at its own time.
 #[tokio::test]
 async fn the_page_lists_each_event_once() {

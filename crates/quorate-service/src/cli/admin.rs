@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_node::{AttributesChange, MemberKind, NodeId, QuorumRule};
+use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::api::{
-    AttributesRequest, Done, JoinRequest, MemberId, NewMember, ReplaceRequest, RuleRequest, SnapshotReply,
+    AttributesRequest, Done, JoinRequest, MemberId, NewMember, REPLICAS_MOVING, RemoveRequest,
+    ReplaceRequest, RuleRequest, SnapshotReply,
 };
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::{Global, output, status};
@@ -24,8 +26,11 @@ pub(super) const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time that a new member needs to tell its zone.
 const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
 
-/// Pause between two attempts to promote a learner.
-const PROMOTE_PAUSE: Duration = Duration::from_millis(50);
+/// Pause between two attempts to promote a learner, or to remove a member whose replicas are moving.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Time for which a removal waits although no group finishes its move. A large state takes minutes to send.
+const MOVES_STALL_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
@@ -71,8 +76,14 @@ pub enum MemberCommand {
     },
     /// Promote a learner to a voter
     Promote(IdArgs),
-    /// Remove a member permanently
-    Remove(IdArgs),
+    /// Remove a member permanently; in a cluster with many groups, its replicas first move to other members
+    Remove {
+        /// Id of the member
+        id: NodeId,
+        /// With many groups: do not move its replicas. Groups may lose their quorum or their only copy
+        #[arg(long)]
+        force: bool,
+    },
     /// Change what the cluster knows about a member
     Set(SetArgs),
     /// Show which voters must agree, or change it
@@ -82,9 +93,9 @@ pub enum MemberCommand {
         #[arg(value_name = "RULE")]
         rule: Option<QuorumRule>,
     },
-    /// Say which losses of nodes and zones the present voters survive
+    /// Say which losses of nodes and zones the present voters survive, and which groups may not survive one
     Explain,
-    /// Replace a member, dead or alive, by a running node that belongs to no cluster
+    /// Replace a member, dead or alive, by a running node that belongs to no cluster; that node gets its replicas of groups
     Replace {
         /// Id of the member to remove
         old: NodeId,
@@ -120,7 +131,7 @@ pub async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {
     done(global, &format!("node {id} {what} a {}", kind(&client, id).await?))
 }
 
-pub async fn member(global: &Global, command: MemberCommand) -> Result<(), Failure> {
+pub async fn member(global: &Global, has_groups: bool, command: MemberCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     match command {
         MemberCommand::List => status::list(global).await,
@@ -137,14 +148,18 @@ pub async fn member(global: &Global, command: MemberCommand) -> Result<(), Failu
             let Done { .. } = client.admin("promote", &MemberId { id }).await?;
             done(global, &format!("node {id} is a voter"))
         }
-        MemberCommand::Remove(IdArgs { id }) => {
-            let Done { .. } = client.admin("remove", &MemberId { id }).await?;
+        MemberCommand::Remove { id, force } => {
+            change_after_moves(global, &client, "remove", &RemoveRequest { id, force }).await?;
             done(global, &format!("node {id} is no longer a member"))
         }
         MemberCommand::Set(args) => done(global, &set(&client, args).await?),
         MemberCommand::Rule { rule: None } => {
             let quorum = client.quorum(false).await?;
-            if global.json { output::json(&quorum) } else { output::lines(status::quorum_lines(&quorum)) }
+            if global.json {
+                output::json(&quorum)
+            } else {
+                output::lines(status::quorum_lines(&quorum, has_groups))
+            }
         }
         MemberCommand::Rule { rule: Some(rule) } => {
             let Done { .. } = client.admin("set-rule", &RuleRequest { rule: rule.clone() }).await?;
@@ -158,9 +173,53 @@ pub async fn member(global: &Global, command: MemberCommand) -> Result<(), Failu
             let new = describe(&client, &node).await?;
             let id = new.id;
             let client = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
-            let Done { .. } = client.admin("replace", &ReplaceRequest { old, new }).await?;
+            change_after_moves(global, &client, "replace", &ReplaceRequest { old, new }).await?;
             done(global, &format!("node {id} replaced node {old}"))
         }
+    }
+}
+
+/// Sends a change that removes a member, and repeats it while the replicas of that member move away.
+///
+/// The time for the moves grows with the groups, so only `--timeout` limits the whole wait. One long request would not do: the client
+/// would then also wait that long for a cluster without a leader.
+async fn change_after_moves(
+    global: &Global,
+    client: &Client,
+    name: &str,
+    body: &impl Serialize,
+) -> Result<(), Failure> {
+    let (started, limit) = (Instant::now(), global.timeout(Duration::MAX));
+    let (mut client, mut remaining, mut progressed) = (client.clone(), None, started);
+    loop {
+        let error = match client.admin(name, body).await {
+            Ok(Done { .. }) => return Ok(()),
+            Err(ClientError::Refused(error)) if error.code == REPLICAS_MOVING => error.error,
+            Err(error) if remaining.is_none() => return Err(error.into()),
+            // "Nothing has changed" holds only for the last request.
+            Err(error) => {
+                let message = format!(
+                    "{error}; the replicas of the member have begun to move, and go on: repeat the command"
+                );
+                return Err(Failure::new(Exit::OutcomeUnknown, REPLICAS_MOVING, message));
+            }
+        };
+        let left = limit.saturating_sub(started.elapsed());
+        // The text counts the groups that remain, so it changes when one has moved.
+        let has_progressed = remaining.as_ref() != Some(&error);
+        if has_progressed {
+            progressed = Instant::now();
+        }
+        if left < limit.min(TIMEOUT) / 2 || progressed.elapsed() >= global.timeout(MOVES_STALL_MAX) {
+            let message =
+                format!("the node is still a member after {} s: {error}", started.elapsed().as_secs());
+            return Err(Failure::new(Exit::OutcomeUnknown, REPLICAS_MOVING, message));
+        }
+        if has_progressed && !global.json {
+            output::note(&format!("waiting: {}", error.trim_start_matches("refused: ")));
+        }
+        (client, remaining) = (client.with_timeout(left.min(TIMEOUT)), Some(error));
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -212,7 +271,7 @@ pub async fn promote_when_ready(client: &Client, id: NodeId, timeout: Duration) 
                     // A new member tells its zone a moment after it was added.
                     || body.code == "rule_mismatch" && begun.elapsed() < ZONE_TOLD_WITHIN =>
             {
-                tokio::time::sleep(PROMOTE_PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             result => return result.map(|_| ()),
         }

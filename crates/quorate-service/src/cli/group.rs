@@ -113,7 +113,7 @@ pub(super) fn print_status(reply: &GroupsReply) -> Result<(), Failure> {
         let numbers = counts.map(|count| count as u64).into_iter().chain([status.log_bytes]);
         [node.to_string()].into_iter().chain(numbers.map(thousands)).collect()
     };
-    let verdict = if reply.ill.is_empty() { ", none is ill" } else { "" };
+    let verdict = if reply.ill.is_empty() && reply.problems().is_empty() { ", none is ill" } else { "" };
     output::lines(["", &format!("groups: {}{verdict}", thousands(reply.groups as u64))])?;
     let head = ["node", "replicas", "leads", "no leader", "moving", "ill", "log bytes"];
     output::bytes(output::table(&head, &reply.nodes.iter().map(row).collect::<Vec<_>>()).as_bytes())?;

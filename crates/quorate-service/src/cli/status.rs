@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_node::{MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, Role};
+use quorate_node::{AlarmKind, MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, Role};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -22,7 +22,8 @@ const GROUPS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub struct StatusArgs {
-    /// Exit with 1 if a member cannot be reached or has an alarm, or if there is no cluster yet
+    /// Exit with 1 if a member cannot be reached or has an alarm, if a group is ill or lacks a quorum or a copy, or if there is no
+    /// cluster yet
     #[arg(long)]
     check: bool,
 }
@@ -77,15 +78,17 @@ pub(crate) async fn run(
         ask(&client, member, is_log_only(member.id)).await
     }))
     .await;
-    let groups =
-        if application.has_groups() { Some(global.client(GROUPS_TIMEOUT).groups().await) } else { None };
+    // The command of another application, such as `quorate`, learns from the alarm that this cluster has groups.
+    let mut alarms = nodes.iter().flat_map(|seen| &seen.answer).flat_map(|answer| &answer.node.alarms);
+    let has_groups = application.has_groups() || alarms.any(|alarm| alarm.kind == AlarmKind::IllGroups);
+    let groups = if has_groups { Some(global.client(GROUPS_TIMEOUT).groups().await) } else { None };
     let (groups, no_groups) =
         groups.transpose().map_or_else(|error| (None, Some(error)), |groups| (groups, None));
     let cluster = Cluster { members, nodes, quorum, groups };
     if global.json {
         output::json(&cluster)?
     } else {
-        print(&cluster, application.profile().has_keys)?
+        print(&cluster, application.profile().has_keys, has_groups)?
     }
     match no_leader.or(no_groups) {
         Some(error) => Err(error.into()),
@@ -142,13 +145,14 @@ pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
     if members.joint { output::line("a membership change is in progress") } else { Ok(()) }
 }
 
-/// Fails unless every member responds, none has an alarm, and no group is ill.
+/// Fails unless every member responds, none has an alarm, and each group is healthy.
 fn check_all(Cluster { nodes, groups, .. }: &Cluster) -> Result<(), Failure> {
     let ill = groups
         .as_ref()
         .and_then(|groups| groups.ill.first())
         .map(|group| format!("group {} is ill", group.id));
-    let problems: Vec<String> = nodes.iter().filter_map(problem).chain(ill).collect();
+    let counts = groups.iter().flat_map(GroupsReply::problems);
+    let problems: Vec<String> = counts.chain(nodes.iter().filter_map(problem)).chain(ill).collect();
     if problems.is_empty() { Ok(()) } else { Err(unhealthy(&problems.join("; "))) }
 }
 
@@ -195,17 +199,18 @@ async fn ask(client: &Client, member: &MemberStatus, is_log_only: bool) -> Seen 
     Seen { member: member.clone(), answer, error }
 }
 
-fn print(cluster: &Cluster, has_keys: bool) -> Result<(), Failure> {
+fn print(cluster: &Cluster, has_keys: bool, has_groups: bool) -> Result<(), Failure> {
     let rows: Vec<Vec<String>> = cluster.nodes.iter().map(row).collect();
     let mut head = vec!["node", "role", "votes", "client address", "term", "applied", "lag", "last contact"];
     // Cells without a heading are left out.
     head.extend(has_keys.then_some("keys"));
     output::bytes(output::table(&head, &rows).as_bytes())?;
+    output::lines(cluster.groups.iter().flat_map(GroupsReply::problems))?;
     let is_plain =
         |quorum: &QuorumStatus| quorum.rule == QuorumRule::Majority && quorum.attributes.is_empty();
     match &cluster.quorum {
-        Some(quorum) if is_plain(quorum) => outlook(quorum).map_or(Ok(()), output::line)?,
-        Some(quorum) => output::lines(quorum_lines(quorum))?,
+        Some(quorum) if is_plain(quorum) => output::lines(outlook(quorum, has_groups))?,
+        Some(quorum) => output::lines(quorum_lines(quorum, has_groups))?,
         None => {}
     }
     if cluster.members.joint {
@@ -223,7 +228,7 @@ fn print(cluster: &Cluster, has_keys: bool) -> Result<(), Failure> {
 }
 
 /// Which voters must agree, and what follows from that.
-pub(crate) fn quorum_lines(quorum: &QuorumStatus) -> Vec<String> {
+pub(crate) fn quorum_lines(quorum: &QuorumStatus, has_groups: bool) -> Vec<String> {
     if quorum.needs.is_empty() {
         return vec!["this node belongs to no cluster yet".to_owned()];
     }
@@ -235,18 +240,19 @@ pub(crate) fn quorum_lines(quorum: &QuorumStatus) -> Vec<String> {
     if !zones.is_empty() {
         lines.push(format!("zones: {}", zones.join(", ")));
     }
-    lines.extend(outlook(quorum).map(str::to_owned));
+    lines.extend(outlook(quorum, has_groups));
     lines
 }
 
-/// Whether the cluster can commit, and whether another leader could be elected.
-fn outlook(quorum: &QuorumStatus) -> Option<&'static str> {
-    Some(match (quorum.can_commit?, quorum.could_elect?) {
-        (true, true) => "the cluster can commit; if the leader fails, another voter can take over",
-        (true, false) => "the cluster can commit; if the leader fails, no other voter can take over",
-        (false, true) => "the cluster cannot commit; the voters that respond can elect a leader",
-        (false, false) => "the cluster cannot commit; the voters that respond cannot elect a leader",
-    })
+/// Whether the cluster can commit, and whether another leader could be elected. In a fleet, this quorum decides only for the catalog.
+fn outlook(quorum: &QuorumStatus, has_groups: bool) -> Option<String> {
+    let verdict = match (quorum.can_commit?, quorum.could_elect?) {
+        (true, true) => "can commit; if the leader fails, another voter can take over",
+        (true, false) => "can commit; if the leader fails, no other voter can take over",
+        (false, true) => "cannot commit; the voters that respond can elect a leader",
+        (false, false) => "cannot commit; the voters that respond cannot elect a leader",
+    };
+    Some(format!("the {} {verdict}", if has_groups { "catalog of the groups" } else { "cluster" }))
 }
 
 fn row(seen: &Seen) -> Vec<String> {

@@ -18,8 +18,8 @@ use super::json::Sent;
 use super::query::Params;
 use crate::access::{Digest, Token};
 use crate::api::{
-    AttributesRequest, Done, JoinRequest, MemberId, NewMember, NewToken, ReplaceRequest, RevokeRequest,
-    RuleRequest, SnapshotReply, StatusReply, TokenInfo, TokenList, VotersRequest,
+    AttributesRequest, Done, JoinRequest, MemberId, NewMember, NewToken, RemoveRequest, ReplaceRequest,
+    RevokeRequest, RuleRequest, SnapshotReply, StatusReply, TokenInfo, TokenList, VotersRequest,
 };
 use crate::application::{TokenChange, TokenRequest};
 
@@ -64,12 +64,14 @@ pub(super) async fn status(State(app): State<App>, Caller(node): Caller, uri: Ur
 }
 
 /// Returns which voters must agree, as the leader knows it. With `explain=true`, also which losses they survive.
-pub(super) async fn quorum(Caller(node): Caller, uri: Uri) -> Answer<QuorumStatus> {
+pub(super) async fn quorum(State(app): State<App>, Caller(node): Caller, uri: Uri) -> Answer<QuorumStatus> {
     let mut params = Params::of(&uri)?;
     let is_explained = params.flag("explain")?;
     params.finish()?;
     let (_, mut quorum) = node.survey().await;
-    if is_explained {
+    if let Some(fleet) = app.hosted.fleet().filter(|_| is_explained) {
+        quorum.explanation = fleet.explain_quorum().await;
+    } else if is_explained {
         let node = node.untyped();
         let explained = Site::default().blocking(move || node.explain_quorum()).await;
         quorum.explanation = explained.map_err(ApiError::failed)?;
@@ -99,8 +101,12 @@ async fn promote(Admin(node): Admin, Sent(body): Sent<MemberId>) -> Answer<Done>
     Ok(DONE)
 }
 
-async fn remove(Admin(node): Admin, Sent(body): Sent<MemberId>) -> Answer<Done> {
-    node.remove(body.id).await?;
+async fn remove(Admin(node): Admin, Sent(RemoveRequest { id, force }): Sent<RemoveRequest>) -> Answer<Done> {
+    if force {
+        node.force_remove(id).await?
+    } else {
+        node.remove(id).await?
+    }
     Ok(DONE)
 }
 

@@ -10,7 +10,7 @@ use quorate_node::{
 
 use super::routes::JSON_BYTES_MAX;
 use crate::access::AccessError;
-use crate::api::{ErrorBody, Outcome};
+use crate::api::{ErrorBody, Outcome, REPLICAS_MOVING};
 use crate::descriptors::Connections;
 
 /// Delay before a retry that a starting node suggests.
@@ -242,6 +242,13 @@ impl From<MembershipError> for ApiError {
             MembershipError::NotVoter { .. } => Self::conflict("not_voter", error),
             MembershipError::NotTakenOver { .. } => Self::conflict("not_taken_over", error),
             MembershipError::TooOld { .. } => Self::conflict("too_old", error),
+            MembershipError::HasReplicas { is_moving: false, .. } => Self::conflict("has_replicas", error),
+            MembershipError::HasReplicas { is_moving: true, .. } => {
+                let mut this = Self::conflict(REPLICAS_MOVING, error);
+                // The member stays, but the placements of its groups have changed.
+                this.body.outcome = Outcome::Unknown;
+                this
+            }
             MembershipError::Invalid { .. } => Self::invalid(error),
             MembershipError::Uninitialized => Self::unavailable("uninitialized", error),
             _ => Self::unavailable("stopped", error),

@@ -189,7 +189,8 @@ async fn healthz(State(app): State<App>, headers: HeaderMap) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
-/// Readiness check: the node has caught up with a leader, and its disks work. Lists the alarms; most do not make it fail.
+/// Readiness check: the node has caught up with a leader, so have the replicas of its groups, and its disks work. Lists the alarms;
+/// most do not make it fail.
 async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
     let role = app.node.role();
     if matches!(role, Role::Uninitialized | Role::Stopped) {

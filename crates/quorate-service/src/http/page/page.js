@@ -334,9 +334,7 @@ function draw(sample, known, nodes, isJoint, origin) {
   document.body.classList.remove("old");
   say("#source", `Live from ${new URL(origin).host}`);
   const noCluster = `Bootstrap one with the command init, or let node ${nodes[0].id} join one with the command join.`;
-  let [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : verdict(sample, known, isJoint);
-  // The verdict is about the node's own group, which only lists the others.
-  if (headline === "The cluster works" && sample.groups?.ill.length > 0) headline = "Some groups are ill";
+  const [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : withGroups(verdict(sample, known, isJoint), sample.groups);
   tell(headline, summary);
   const alarms = alarmsOf(nodes);
   say("#advice", advice(headline, known, alarms));
@@ -383,6 +381,21 @@ function verdict({ at, leader, term, quorum }, known, isJoint) {
     return ["The cluster works", `${leads}: if one more fails, writes fail.`];
   }
   return ["The cluster works", `${leads}: ${spare} more may fail.`];
+}
+
+/** Adds the groups of an application that has many. The verdict is about the node's own group, which only lists the others. */
+function withGroups([headline, summary], groups) {
+  if (!groups) return [headline, summary];
+  const counts = groupCounts(groups);
+  if (headline === "The cluster works" && groups.without_quorum > 0) headline = "Some groups have no quorum";
+  if (headline === "The cluster works" && (counts.length > 0 || groups.ill.length > 0)) headline = "Some groups are ill";
+  return [headline, [...counts, `Catalog of the groups: ${summary}`].join(" ")];
+}
+
+/** Sentences for the counts that are not zero. Members of earlier versions send none. */
+function groupCounts({ groups, without_quorum, under_replicated }) {
+  const counts = [["without a quorum", without_quorum], ["that lack a copy", under_replicated]];
+  return counts.filter(([, count]) => count > 0).map(([what, count]) => `Groups ${what}: ${number(count)} of ${number(groups)}.`);
 }
 
 /** The heading of the alarms. An alarm follows its cause by a moment, so their absence alone does not mean that all is well. */
@@ -598,7 +611,8 @@ function drawNode(row, { id, node, role, kind, attributes, resources, member, ma
 function drawGroups(groups) {
   $("#groups").hidden = !groups;
   if (!groups) return;
-  say("#groups h2", `Groups: ${number(groups.groups)}${groups.ill.length === 0 ? ", none is ill" : ""}`);
+  const isWell = groups.ill.length === 0 && groupCounts(groups).length === 0;
+  say("#groups h2", `Groups: ${number(groups.groups)}${isWell ? ", none is ill" : ""}`);
   const where = (nodes) => (nodes.length === 0 ? "" : ` on node${nodes.length > 1 ? "s" : ""} ${nodes.join(", ")}`);
   const ill = groups.ill.map(({ id, nodes, text }) => `Group ${id}${where(nodes)}: ${text}`);
   if (groups.has_more) ill.push("Further groups are ill.");
