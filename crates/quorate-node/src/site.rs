@@ -78,6 +78,12 @@ impl Site {
         interval.saturating_mul(self.0.pace())
     }
 
+    /// Accounts for one step of a replica. It is free on a real machine. A simulated one may charge CPU time for it, without which
+    /// a simulation would know no overload.
+    pub(crate) fn charge_step(&self) {
+        self.0.charge_step();
+    }
+
     /// Runs work that waits for the disk, or takes long. Fails if the work panics.
     pub async fn blocking<T: Send + 'static>(
         &self,

@@ -145,6 +145,29 @@ fn a_halted_process_and_a_slow_sync_take_their_time() {
     assert_eq!(world.elapsed().as_secs(), 15);
 }
 
+#[test]
+fn cpu_time_delays_all_tasks_of_a_process_unless_blocking_work_takes_it() {
+    let world = World::new(1);
+    let process = world.machine(SERVER).start();
+    let nap = || {
+        process.run(async {
+            let begun = Instant::now();
+            World::pass(Duration::from_secs(1)).await;
+            begun.elapsed().as_secs()
+        })
+    };
+    let compute = || World::compute(Duration::from_millis(3500));
+    let napped = nap();
+    drop(process.run(async move { compute() }));
+    assert_eq!(world.block_on(napped), Some(3));
+
+    let (napped, worked) =
+        (nap(), process.run(async move { Site::default().blocking(compute).await.unwrap() }));
+    assert_eq!(world.block_on(napped), Some(1));
+    world.block_on(worked).unwrap();
+    assert_eq!(world.elapsed().as_secs(), 7);
+}
+
 /// Starts a server that returns what one client sends.
 fn echo(world: &World) -> Process {
     let process = world.machine(SERVER).start();

@@ -306,6 +306,7 @@ impl Driver {
     /// Steps a replica, if there is one, and stops it if it fails.
     fn step<T>(&mut self, key: Key, step: impl FnOnce(&mut Replica, &mut Shared) -> T) -> Option<T> {
         let replica = self.replicas.get_mut(&key)?;
+        self.shared.setup.site.charge_step();
         let result = replica.step(&mut self.shared, step);
         if let Some(failure) = replica.failure.take() {
             self.stop_replica(key, failure);

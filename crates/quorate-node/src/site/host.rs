@@ -26,6 +26,7 @@ pub(super) trait Host: Send + Sync + RefUnwindSafe {
     fn pace(&self) -> u32 {
         1
     }
+    fn charge_step(&self) {}
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
     fn connector(&self) -> Arc<dyn Connector>;

@@ -8,6 +8,8 @@
 //! `TokioRuntime`. So a seed repeats a run of nodes. Code that runs here must avoid what draws from the operating system: `select!`
 //! without `biased`, Tokio's own watch channel (use `quorate::watch`), the order of hash maps, and the `rand` crate.
 //!
+//! Code takes no virtual time, except for [`World::compute`] and [`Machine::set_step_time`].
+//!
 //! Libraries still reach the system in three places. TLS draws keys, so the lengths of its messages vary. `hyper` dates its responses.
 //! An `h2` server forgets a stream that it has reset after a second of real time, and then answers late frames with one more packet.
 
@@ -209,6 +211,16 @@ impl World {
     pub async fn pass(time: Duration) {
         assert!(current().is_some(), "only code in a world has virtual time");
         tokio::time::sleep(time).await;
+    }
+
+    /// Takes CPU time in the calling process of a [`Machine`]. Does nothing elsewhere.
+    ///
+    /// The call returns at once, and the process stands still afterwards: its tasks share one thread. Blocking work has a thread of its
+    /// own, so only its result is late.
+    pub fn compute(time: Duration) {
+        if let Some(process) = current() {
+            process.compute(time);
+        }
     }
 
     /// Drops the tasks of dead processes now, instead of in the next round.

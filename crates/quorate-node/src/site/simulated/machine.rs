@@ -24,6 +24,8 @@ pub struct Machine {
 
 pub(super) struct Hardware {
     pub(super) disks: Disks,
+    /// See [`Machine::set_step_time`].
+    pub(super) step_time: Duration,
     calendar_offset_ms: i64,
     /// Number of writes, syncs and changes of names so far.
     changes: u64,
@@ -118,6 +120,13 @@ impl Machine {
         self.hardware(|hardware| hardware.disks.set_sync_time(path.as_ref(), time));
     }
 
+    /// Sets the CPU time that a fleet takes for each step of a replica: a message, a turn, or the result of a job. The default is zero.
+    ///
+    /// All tasks of the process are late by that time, as with [`World::compute`](super::World::compute).
+    pub fn set_step_time(&self, time: Duration) {
+        self.hardware(|hardware| hardware.step_time = time);
+    }
+
     /// Sets how far the calendar is ahead of that of the world, in milliseconds.
     pub fn set_calendar_offset(&self, offset_ms: i64) {
         self.hardware(|hardware| hardware.calendar_offset_ms = offset_ms);
@@ -142,7 +151,13 @@ impl fmt::Debug for Machine {
 
 impl Hardware {
     pub(super) fn new(seed: u64) -> Self {
-        Self { disks: Disks::new(seed), calendar_offset_ms: 0, changes: 0, crash: None }
+        Self {
+            disks: Disks::new(seed),
+            step_time: Duration::ZERO,
+            calendar_offset_ms: 0,
+            changes: 0,
+            crash: None,
+        }
     }
 
     pub(super) fn calendar(&self, elapsed: Duration) -> SystemTime {

@@ -37,6 +37,8 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<Kernel>>> = const { RefCell::new(None) };
     /// The slowest file that the running blocking work has synced.
     pub(super) static SLOW_SYNC: Cell<Option<PathBuf>> = const { Cell::new(None) };
+    /// The CPU time that the running blocking work has taken. `None` in a task.
+    static BLOCKING_TIME: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
 /// A process of a [`Machine`](super::Machine). It lives until it is killed, also without tasks and handles.
@@ -62,6 +64,15 @@ pub(in crate::site) struct Kernel {
     state: Shared,
     pub(super) id: u32,
     pub(super) address: IpAddr,
+    cpu: Arc<Cpu>,
+}
+
+/// The CPU time that the tasks of a process have taken, and for which it has not stood still yet.
+#[derive(Default)]
+struct Cpu {
+    debt: Mutex<Duration>,
+    /// Ends the round of the process, once the debt is as long as the shortest round.
+    is_due: Notify,
 }
 
 /// The process whose code runs on this thread.
@@ -145,10 +156,22 @@ impl Running {
         self.process.kernel.id == process.kernel.id
     }
 
-    /// Runs the tasks for a round, unless the process is halted or has run already. Returns whether it still lives.
+    /// Runs the tasks for a round, unless the process is halted, computes, or has run already. Returns whether it still lives.
     pub(super) fn follow(&self, start: Duration, end: Duration) -> bool {
         if start < end && self.reached.get() < Some(end) && self.process.is_running() {
-            self.run(start, end, future::pending::<()>());
+            let Kernel { cpu, state, .. } = &*self.process.kernel;
+            let (mut reached, mut is_computing) = (start, *cpu.debt() >= ROUND_MIN);
+            if !is_computing {
+                let due;
+                (due, reached) = self.run(start, end, cpu.is_due.notified());
+                is_computing = due.is_some();
+            }
+            if is_computing {
+                let mut debt = cpu.debt();
+                *debt = debt.saturating_sub(end.saturating_sub(reached));
+                // A long round would keep the process waiting beyond its debt.
+                state.lock().round = ROUND_MIN;
+            }
         }
         self.process.is_alive()
     }
@@ -194,7 +217,19 @@ impl Kernel {
         state.last_process += 1;
         let id = state.last_process;
         state.processes.insert(id, address);
-        Arc::new(Self { state: shared.clone(), id, address })
+        Arc::new(Self { state: shared.clone(), id, address, cpu: Arc::default() })
+    }
+
+    /// See [`World::compute`](super::World::compute).
+    pub(super) fn compute(&self, time: Duration) {
+        if let Some(taken) = BLOCKING_TIME.get() {
+            return BLOCKING_TIME.set(Some(taken.saturating_add(time)));
+        }
+        let mut debt = self.cpu.debt();
+        *debt = debt.saturating_add(time);
+        if *debt >= ROUND_MIN {
+            self.cpu.is_due.notify_waiters();
+        }
     }
 
     /// Runs code as that of this process.
@@ -264,17 +299,29 @@ impl Kernel {
     }
 }
 
+impl Cpu {
+    fn debt(&self) -> MutexGuard<'_, Duration> {
+        self.debt.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 type Work = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
 
-/// Runs blocking work as a task. It cannot wait in a sync, so its result waits instead.
+/// Runs blocking work as a task. It cannot wait in a sync or take CPU time, so its result waits instead.
 fn spawn_blocking(work: Work) -> JoinHandle<Box<dyn Any + Send>> {
     let Some(kernel) = current() else { return tokio::task::spawn_blocking(work) };
     tokio::spawn(async move {
         kernel.pause().await;
         SLOW_SYNC.take();
-        let result = work();
+        BLOCKING_TIME.set(Some(Duration::ZERO));
+        let result = panic::catch_unwind(panic::AssertUnwindSafe(work));
+        let time = BLOCKING_TIME.take().unwrap_or_default();
+        let result = result.unwrap_or_else(|panic| panic::resume_unwind(panic));
         if let Some(path) = SLOW_SYNC.take() {
             kernel.wait_for_sync(&path).await;
+        }
+        if !time.is_zero() {
+            sleep(time).await;
         }
         result
     })
@@ -305,6 +352,11 @@ impl Host for Kernel {
 
     fn pace(&self) -> u32 {
         self.state.lock().pace
+    }
+
+    fn charge_step(&self) {
+        let time = self.state.lock().hardware(self.address).step_time;
+        self.compute(time);
     }
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
