@@ -15,19 +15,32 @@ macro_rules! verbs {
     };
 }
 
-// A set of nodes is a number with one digit for each. 0 is no node.
+// A node is named by its machine. A set of nodes is a number with one digit for each. 0 is no node.
 verbs! {
-    /// Number of nodes.
-    Form "form" 1,
+    /// Number of nodes; whether their ids come from `id_on_machine`; whether they use TLS.
+    Form "form" 3,
     Join "join" 0,
     /// Node; whether it dies before its groups have moved away.
     Retire "retire" 2,
+    /// Node; a group that moves onto it at the same moment.
+    Decommission "decommission" 2,
+    /// Node; whether it dies first.
+    Replace "replace" 2,
+    Wipe "wipe" 1,
+    /// Node, milliseconds without its disk.
+    MountLate "mount-late" 2,
+    /// Whether each node loses its disk.
+    Roll "roll" 1,
+    /// A minority of the nodes; whether they are replaced before the groups are recovered.
+    Lose "lose" 2,
+    /// The only node that keeps its disk.
+    Survive "survive" 1,
     /// Group, voters, learners, preferred leader.
     Create "create" 4,
     /// Number of groups, voters, preferred leader.
     Crowd "crowd" 3,
-    /// New group, source, voters.
-    Copy "copy" 3,
+    /// New group, source, voters, size of its state in KiB.
+    Copy "copy" 4,
     /// Group, voters, learners, preferred leader.
     Move "move" 4,
     Remove "remove" 1,
@@ -68,7 +81,24 @@ verbs! {
     Slow "slow" 2,
     /// Node, group whose state machine panics there.
     Poison "poison" 2,
+    /// The node can open no file.
+    NoFiles "no-files" 1,
+    /// Node, microseconds for each step of a replica.
+    Throttle "throttle" 2,
     Heal "heal" 0,
+    /// Group; 0 frees space, 1 moves it, 2 removes it.
+    Escape "escape" 2,
+    /// The node on which a snapshot does not fit.
+    Overflow "overflow" 1,
+    /// Node; whether in a snapshot; a node that falls behind, if the first one is to go on running.
+    Damage "damage" 3,
+    /// Pieces after which its receiver stalls.
+    Backup "backup" 1,
+    /// Voters; pieces after which the backup stalls; whether the new group exists before the backup.
+    Split "split" 3,
+    /// Number of groups, the node that dies, microseconds for each step of a replica.
+    Failover "failover" 3,
+    SlowDrop "slow-drop" 1,
     /// Milliseconds within which all groups serve; 0 for the usual time.
     Serve "serve" 1,
     Prompt "prompt" 0,

@@ -5,17 +5,16 @@ use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_node::NodeId;
 use quorate_node::fleet::{FleetStatus, GroupError, GroupId, GroupStatus, Placement};
 use quorate_node::site::fs;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::acts::Verb;
 use crate::clients::{Call, Read};
-use crate::cluster::DATA;
 use crate::ledger::Load;
 use crate::model::{Change, Promise, Verdict, View, Violation, ensure};
 use crate::play::{CROWD, Play, pick};
+use crate::program::{DATA, Machine, id_of, machine_of, renamed};
 use crate::record::{self, count};
 
 /// Maximum time until something holds: 15 election timeouts.
@@ -27,9 +26,9 @@ const IDLE: Duration = Duration::from_millis(1200);
 /// Maximum messages that an idle node sends to another one in that time: 13 beats, and 13 responses.
 const IDLE_MESSAGES_MAX: u64 = 26;
 /// Number of groups of a crowd that get all checks.
-const SAMPLE: u64 = 40;
+pub(crate) const SAMPLE: u64 = 40;
 
-type Catalog = BTreeMap<GroupId, Placement>;
+pub(crate) type Catalog = BTreeMap<GroupId, Placement>;
 
 /// Repeats an attempt until it succeeds. The promise is broken if that takes too long.
 pub(crate) async fn until<T>(
@@ -56,7 +55,7 @@ pub(crate) async fn answer<T, E: Display>(call: Call<Result<T, E>>) -> Result<T,
     }
 }
 
-fn unless(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
+pub(crate) fn unless(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why()) }
 }
 
@@ -70,7 +69,7 @@ impl Play<'_> {
         for (group, placements, moves) in certain_groups().into_iter().filter(|_| has_catalog) {
             let votes = |placed: &Placement| self.dead.is_some_and(|dead| placed.voters.contains(&dead));
             let reachable = moves.iter().filter(|target| !votes(target) || placements.iter().any(votes));
-            let is_fit = |node: &NodeId| fit.contains(node) && !is_poisoned(*node, group);
+            let is_fit = |node: &Machine| fit.contains(node) && !is_poisoned(*node, group);
             let has_majority = |placed: &Placement| {
                 placed.voters.iter().copied().filter(is_fit).count() * 2 > placed.voters.len()
             };
@@ -82,7 +81,7 @@ impl Play<'_> {
         }
         let is_faulty = fit.len() < self.cluster.ids().len();
         count("groups that served during a fault", if is_faulty { probes.len() as u64 } else { 0 });
-        let probe = async |(node, group, target): (NodeId, GroupId, Option<Placement>)| {
+        let probe = async |(node, group, target): (Machine, GroupId, Option<Placement>)| {
             let begun = Instant::now();
             self.write(node, group).await?;
             let time = begun.elapsed();
@@ -90,8 +89,7 @@ impl Play<'_> {
             ensure(is_in_time, Promise::Prompt, || format!("group {group} serves only after {time:?}"))?;
             let Some(target) = target else { return Ok(()) };
             count("moves that ended during a fault", is_faulty.into());
-            let place = || self.cluster.clients.change(node, group, Change::Place(target.clone()));
-            self.explained(group, until(Promise::Moves, async || answer(place()).await).await).await
+            self.complete(Promise::Moves, node, group, Change::Place(target)).await
         };
         join_all(probes.into_iter().map(probe)).await.into_iter().collect()
     }
@@ -131,9 +129,13 @@ impl Play<'_> {
 
     /// Ends all faults, and checks everything.
     pub(crate) async fn check(&mut self) -> Verdict {
+        let was_calm = self.is_undisturbed();
         self.is_busy.set(false);
         self.fault(Verb::Heal, 0, 0);
         self.drain().await?;
+        for backup in std::mem::take(&mut self.backups) {
+            self.restore(backup, was_calm).await?;
+        }
         let (nodes, mut catalog) = (self.cluster.ids(), self.catalog().await?);
         let known: BTreeSet<_> =
             record::model(|model| model.groups.keys().chain(catalog.keys()).copied().collect());
@@ -166,15 +168,60 @@ impl Play<'_> {
             let found = catalog.remove(&group).zip(views.remove(&group));
             record::model(|model| model.settled(group, found))?;
         }
-        self.is_calm = true;
+        record::model(|model| model.vacated.clear());
+        (self.is_calm, self.is_settled) = (true, true);
         self.prompt().await
     }
 
-    pub(crate) async fn status(&self, node: NodeId) -> Result<FleetStatus, String> {
+    /// Checks everything, and lets busy clients continue afterwards.
+    pub(crate) async fn check_busily(&mut self) -> Verdict {
+        let was_busy = self.is_busy.get();
+        self.check().await?;
+        self.is_busy.set(was_busy);
+        Ok(())
+    }
+
+    /// Checks everything, unless no group has changed since the last check. Then the faults last.
+    pub(crate) async fn settle(&mut self) -> Verdict {
+        if self.is_settled { Ok(()) } else { self.check_busily().await }
+    }
+
+    /// Checks everything, unless nothing has happened since the last check.
+    pub(crate) async fn calm(&mut self) -> Verdict {
+        if self.is_undisturbed() && self.bloated.is_empty() { Ok(()) } else { self.check_busily().await }
+    }
+
+    pub(crate) fn is_undisturbed(&self) -> bool {
+        self.is_calm && record::with(|record| record.poisoned.is_empty())
+    }
+
+    /// Repeats a change until it is acknowledged, or until the group is gone if that is its aim.
+    pub(crate) async fn complete(
+        &self,
+        promise: Promise,
+        node: Machine,
+        group: GroupId,
+        change: Change,
+    ) -> Verdict {
+        let removes = matches!(change, Change::Remove | Change::Abandon);
+        let attempt = async || match timeout(
+            PATIENCE,
+            self.cluster.clients.change(node, group, change.clone()),
+        )
+        .await
+        {
+            Ok(Ok(Ok(()))) => Ok(()),
+            Ok(Ok(Err(GroupError::NotFound { .. }))) if removes => Ok(()),
+            failed => Err(format!("{change:?} on node {node} gives {failed:?}")),
+        };
+        self.explained(group, until(promise, attempt).await).await
+    }
+
+    pub(crate) async fn status(&self, node: Machine) -> Result<FleetStatus, String> {
         answer(self.cluster.clients.call(node, |fleet| async move { fleet.status().await })).await
     }
 
-    async fn drain(&self) -> Verdict {
+    pub(crate) async fn drain(&self) -> Verdict {
         let in_flight = || self.cluster.clients.in_flight();
         until(Promise::Runs, async || {
             unless(in_flight() == 0, || format!("{} calls have not ended", in_flight()))
@@ -182,18 +229,34 @@ impl Play<'_> {
         .await
     }
 
-    /// Reads the catalog on each node, so that all have caught up.
+    /// Reads the catalog on each node, so that all have caught up. It must come to name only the nodes that run.
     async fn catalog(&self) -> Result<Catalog, Violation> {
-        let mut catalog = Catalog::new();
-        for node in self.cluster.ids() {
-            let fetch = || self.cluster.clients.call(node, |fleet| async move { fleet.fetch_groups().await });
-            catalog = until(Promise::Serves, async || answer(fetch()).await).await?.into_iter().collect();
+        let (nodes, mut catalog) = (self.cluster.ids(), Catalog::new());
+        for node in &nodes {
+            self.until_member(*node).await?;
+        }
+        for node in &nodes {
+            let attempt = async || {
+                let fetch =
+                    self.cluster.clients.call(*node, |fleet| async move { fleet.fetch_groups().await });
+                let (groups, ids) = (answer(fetch).await?, Vec::from_iter(nodes.iter().copied().map(id_of)));
+                match groups.iter().find(|(_, placement)| !placement.nodes().all(|id| ids.contains(&id))) {
+                    Some((group, placed)) => {
+                        Err(format!("group {group} has {placed:?}, and the nodes are {ids:?}"))
+                    }
+                    None => Ok(groups
+                        .iter()
+                        .map(|(group, placed)| (*group, renamed(placed, machine_of)))
+                        .collect()),
+                }
+            };
+            catalog = until(Promise::Copies, attempt).await?;
         }
         Ok(catalog)
     }
 
     /// Writes to a group. Completes a removal that was interrupted, and abandons a copy whose first state is lost: `None` then.
-    async fn revive(&self, node: NodeId, group: GroupId) -> Result<Option<View>, Violation> {
+    async fn revive(&self, node: Machine, group: GroupId) -> Result<Option<View>, Violation> {
         let (removals, copies) =
             record::model(|model| (model.group(group).open_removals, model.group(group).open_copies));
         let (clients, begun) = (&self.cluster.clients, Instant::now());
@@ -220,7 +283,8 @@ impl Play<'_> {
 
     /// A group ends its move by itself. Its preferred voter leads, and all replicas have all commands.
     async fn placed(&self, group: GroupId, placement: &Placement, written: Option<View>) -> Verdict {
-        for node in placement.nodes() {
+        let (nodes, placement) = (placement.nodes(), renamed(placement, id_of));
+        for node in nodes {
             let has_moved = async || {
                 let status = self.group_status(node, group).await?;
                 let is_led = status.leader.is_some()
@@ -264,7 +328,7 @@ impl Play<'_> {
     }
 
     /// Idle groups are healthy, and send nothing of their own.
-    async fn rested(&self) -> Verdict {
+    pub(crate) async fn rested(&self) -> Verdict {
         let nodes = self.cluster.ids();
         let statuses = async || {
             let mut statuses = Vec::new();
@@ -296,7 +360,7 @@ impl Play<'_> {
         Ok(())
     }
 
-    async fn write(&self, node: NodeId, group: GroupId) -> Result<View, Violation> {
+    pub(crate) async fn write(&self, node: Machine, group: GroupId) -> Result<View, Violation> {
         let write = || self.cluster.clients.write(node, group, self.load(group), group < CROWD + SAMPLE);
         let attempt = async || answer(write()).await.map_err(|error| format!("node {node} gets: {error}"));
         self.explained(group, until(Promise::Serves, attempt).await).await
@@ -307,13 +371,17 @@ impl Play<'_> {
         if self.bloated.contains(&group) { Load::Trim } else { Load::None }
     }
 
-    async fn group_status(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, String> {
+    pub(crate) async fn group_status(&self, node: Machine, group: GroupId) -> Result<GroupStatus, String> {
         answer(self.cluster.clients.call(node, move |fleet| async move { fleet.group(group).status().await }))
             .await
     }
 
     /// Adds what each node says about the group to a violation.
-    async fn explained<T>(&self, group: GroupId, result: Result<T, Violation>) -> Result<T, Violation> {
+    pub(crate) async fn explained<T>(
+        &self,
+        group: GroupId,
+        result: Result<T, Violation>,
+    ) -> Result<T, Violation> {
         let Err(Violation(promise, what)) = result else { return result };
         let mut what = format!("group {group}: {what}");
         for node in self.cluster.ids() {
@@ -331,11 +399,22 @@ impl Play<'_> {
 /// The groups that exist for certain, with their placements and moves.
 fn certain_groups() -> Vec<(GroupId, Vec<Placement>, Vec<Placement>)> {
     record::model(|model| {
-        let there = model.groups.iter().filter(|(_, group)| group.there_since.is_some());
+        let is_vacated = |placed: &Placement| placed.nodes().any(|node| model.vacated.contains(&node));
+        let there = model.groups.iter().filter(|(_, group)| {
+            group.there_since.is_some() && !group.placements.iter().chain(&group.moves).any(is_vacated)
+        });
         there.map(|(id, group)| (*id, group.placements.clone(), group.moves.clone())).collect()
     })
 }
 
-fn is_poisoned(node: NodeId, group: GroupId) -> bool {
+/// The groups that exist for certain, each with the placement that it was last seen to reach.
+pub(crate) fn settled_groups() -> Catalog {
+    record::model(|model| {
+        let there = model.groups.iter().filter(|(_, group)| group.there_since.is_some());
+        there.filter_map(|(id, group)| Some((*id, group.placements.first()?.clone()))).collect()
+    })
+}
+
+fn is_poisoned(node: Machine, group: GroupId) -> bool {
     record::with(|record| record.poisoned.contains(&(node, group)))
 }

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, GroupSnapshot, Placement};
-use quorate_node::{NodeId, Snapshot as _};
+use quorate_node::{MembershipError, Snapshot as _};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::ledger::{Command, Ledger, Load};
 use crate::model::{Before, Change, Promise, View, Violation};
+use crate::program::{Machine, id_of, machine_of, renamed};
 use crate::record::{self, count, note};
 
 /// Time limit of a change. It is longer than that of other calls, because a move takes several steps.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) type Job = Box<dyn FnOnce(Fleet<Ledger>) -> BoxFuture<'static, ()> + Send>;
 
@@ -24,7 +25,7 @@ pub(crate) type Call<T> = oneshot::Receiver<T>;
 /// The way into the process of each node.
 #[derive(Clone, Default)]
 pub(crate) struct Clients {
-    nodes: Arc<Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Job>>>>,
+    nodes: Arc<Mutex<BTreeMap<Machine, mpsc::UnboundedSender<Job>>>>,
     /// Each call holds a clone.
     #[expect(clippy::redundant_allocation, reason = "clones of `Clients` must not count as calls")]
     calls: Arc<Arc<()>>,
@@ -39,14 +40,14 @@ pub(crate) enum Read {
 
 impl Clients {
     /// Sends the calls for a node to a new process.
-    pub(crate) fn connect(&self, node: NodeId) -> mpsc::UnboundedReceiver<Job> {
+    pub(crate) fn connect(&self, node: Machine) -> mpsc::UnboundedReceiver<Job> {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.nodes().insert(node, sender);
         receiver
     }
 
     /// All nodes that ever ran.
-    pub(crate) fn ids(&self) -> Vec<NodeId> {
+    pub(crate) fn ids(&self) -> Vec<Machine> {
         self.nodes().keys().copied().collect()
     }
 
@@ -56,7 +57,7 @@ impl Clients {
 
     pub(crate) fn call<F>(
         &self,
-        node: NodeId,
+        node: Machine,
         call: impl FnOnce(Fleet<Ledger>) -> F + Send + 'static,
     ) -> Call<F::Output>
     where
@@ -77,7 +78,7 @@ impl Clients {
     /// still trusts its lease shows then.
     pub(crate) fn write(
         &self,
-        node: NodeId,
+        node: Machine,
         group: GroupId,
         load: Load,
         echoes: bool,
@@ -86,7 +87,7 @@ impl Clients {
         self.call(node, move |fleet| async move {
             let before = record::model(|model| model.begin(group));
             let has_replica =
-                fleet.placement(group).is_some_and(|placed| placed.nodes().any(|at| at == node));
+                fleet.placement(group).is_some_and(|placed| placed.nodes().any(|at| machine_of(at) == node));
             let result = fleet.group(group).propose(Command { group, id: before.id, load }).await;
             note(format_args!("command {} of group {group}: {result:?}", before.id));
             match &result {
@@ -108,7 +109,7 @@ impl Clients {
         })
     }
 
-    pub(crate) fn read(&self, node: NodeId, group: GroupId, how: Read) -> Call<Result<View, GroupError>> {
+    pub(crate) fn read(&self, node: Machine, group: GroupId, how: Read) -> Call<Result<View, GroupError>> {
         self.call(node, move |fleet| async move {
             let (before, handle) = (record::model(|model| model.begin(group)), fleet.group(group));
             let view = |ledger: &Ledger| ledger.view;
@@ -131,15 +132,27 @@ impl Clients {
 
     pub(crate) fn change(
         &self,
-        node: NodeId,
+        node: Machine,
         group: GroupId,
         change: Change,
     ) -> Call<Result<(), GroupError>> {
         self.call(node, move |fleet| async move { change_on(&fleet, group, change, 0).await })
     }
 
-    /// Creates a group from a snapshot of another one, or from a state of its own if that fails.
-    pub(crate) fn copy(&self, node: NodeId, group: GroupId, source: GroupId, placement: Placement) {
+    pub(crate) fn remove_node(&self, node: Machine, removed: Machine) -> Call<Result<(), MembershipError>> {
+        let id = id_of(removed);
+        self.call(node, move |fleet| async move { fleet.node().remove(id).await })
+    }
+
+    /// Creates a group with a state of `kib`, at the index of a snapshot of another one if that can be read.
+    pub(crate) fn copy(
+        &self,
+        node: Machine,
+        group: GroupId,
+        source: GroupId,
+        placement: Placement,
+        kib: u64,
+    ) {
         drop(self.call(node, move |fleet| async move {
             let before = record::model(|model| model.begin(source));
             let snapshot = fleet.group(source).snapshot().await.ok();
@@ -151,12 +164,17 @@ impl Clients {
                     }
                 });
             }
-            change_on(&fleet, group, Change::Copy(placement), snapshot.map_or(0, |snapshot| snapshot.index))
-                .await
+            change_on(
+                &fleet,
+                group,
+                Change::Copy(placement, kib),
+                snapshot.map_or(0, |snapshot| snapshot.index),
+            )
+            .await
         }));
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, mpsc::UnboundedSender<Job>>> {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<Machine, mpsc::UnboundedSender<Job>>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -173,14 +191,20 @@ async fn change_on(
     record::model(|model| model.changing(&before, &change));
     note(format_args!("change {} of group {group}: {change:?}", before.id));
     let (result, event) = match change.clone() {
-        Change::Create(placement) => (fleet.create(group, placement).await.map(drop), "groups created"),
-        Change::Copy(placement) => {
-            let first = GroupSnapshot::of(&Ledger::at(View { group, life: before.id, length: 0 }));
+        Change::Create(placement) => {
+            (fleet.create(group, renamed(&placement, id_of)).await.map(drop), "groups created")
+        }
+        Change::Copy(placement, kib) => {
+            let first =
+                GroupSnapshot::of(&Ledger::at(View { group, life: before.id, length: 0 }, kib as usize));
             let first = first.map_err(|error| GroupError::Invalid { cause: error.to_string() })?;
-            let created = fleet.create_from(group, placement, GroupSnapshot { index, ..first }).await;
+            let created =
+                fleet.create_from(group, renamed(&placement, id_of), GroupSnapshot { index, ..first }).await;
             (created.map(drop), "groups created from a snapshot")
         }
-        Change::Place(placement) => (fleet.place(group, placement).await, "moves acknowledged"),
+        Change::Place(placement) => {
+            (fleet.place(group, renamed(&placement, id_of)).await, "moves acknowledged")
+        }
         Change::Remove => (fleet.remove(group).await, "groups removed"),
         Change::Abandon => (fleet.abandon(group).await, "groups abandoned"),
     };

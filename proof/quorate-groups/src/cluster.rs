@@ -1,42 +1,37 @@
 //! The machines of a run, their nodes, and their faults.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::time::Duration;
 
-use quorate_node::fleet::{Fleet, Limits};
+use quorate_node::fleet::Limits;
+use quorate_node::site::fs;
 use quorate_node::testing::{Process, Random, SimulatedMachine, World};
-use quorate_node::{Builder, NodeId, StartError, StopReason};
-use tokio::sync::mpsc;
+use quorate_node::tls::Authority;
 
-use crate::clients::{Clients, Job};
-use crate::ledger::Ledger;
-use crate::model::{Promise, Violation};
+use crate::clients::Clients;
+use crate::model::{Promise, Verdict, Violation};
+use crate::program::{DATA, Machine, Program, install_certificate};
 use crate::record::{self, address, count, note};
 
-pub(crate) const DATA: &str = "/data";
+/// The quota of a group in most runs, in bytes.
 pub(crate) const QUOTA_BYTES: u64 = 256 << 10;
 const DISK_BYTES: u64 = 64 << 20;
-/// Time limit of commands and reads. It is short, so that many end during a fault.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Acts have one digit for each machine.
+const MACHINES_MAX: Machine = 9;
 
 pub(crate) struct Cluster<'a> {
     world: &'a World,
-    options: Options,
+    program: Program,
+    sync_time: Duration,
+    /// `None` without TLS.
+    authority: Option<Authority>,
     pub(crate) clients: Clients,
     /// Without those that were removed.
-    nodes: BTreeMap<NodeId, Node>,
-    last_node: NodeId,
+    nodes: BTreeMap<Machine, Node>,
+    last_node: Machine,
     /// The directions in which no packet passes, each with the node that does not count as fit for that reason.
-    cuts: BTreeMap<(NodeId, NodeId), NodeId>,
-}
-
-/// What the seed decides for all nodes. Heartbeats and elections have their default times.
-#[derive(Clone, Copy, Debug)]
-struct Options {
-    snapshot_every: u64,
-    snapshot_keep: u64,
-    limits: Limits,
-    sync_time: Duration,
+    cuts: BTreeMap<(Machine, Machine), Machine>,
 }
 
 struct Node {
@@ -44,52 +39,95 @@ struct Node {
     process: Process,
     is_halted: bool,
     is_stopping: bool,
-    /// Whether its disk hangs, is full, or will lose its power.
+    /// Whether its disk hangs, opens no file, or will lose its power.
     has_bad_disk: bool,
+    is_full: bool,
 }
 
 impl<'a> Cluster<'a> {
     pub(crate) fn new(world: &'a World, random: &mut Random) -> Self {
         let mut limits = Limits::default();
         limits.log_bytes = random.pick([128 << 10, 128 << 10, 1 << 20]);
-        limits.group_bytes = QUOTA_BYTES;
+        limits.group_bytes = random.pick([QUOTA_BYTES, QUOTA_BYTES, 16 * QUOTA_BYTES]);
         limits.snapshots = random.pick([1, 4]);
         limits.workers = random.pick([1, 2, 64]);
-        let options = Options {
+        let program = Program {
             snapshot_every: random.pick([5, 20, 1000]),
             snapshot_keep: random.pick([0, 3, 50]),
             limits,
-            sync_time: Duration::from_millis(random.pick([0, 0, 2, 8])),
+            has_machine_ids: false,
+            has_tls: false,
         };
+        let sync_time = Duration::from_millis(random.pick([0, 0, 2, 8]));
         world.set_delay(Duration::from_millis(random.pick([0, 1, 1, 5])));
-        note(format_args!("{options:?}"));
+        note(format_args!("{program:?}, syncs of {sync_time:?}"));
         let (clients, nodes, cuts) = Default::default();
-        Self { world, options, clients, nodes, last_node: 0, cuts }
+        Self { world, program, sync_time, authority: None, clients, nodes, last_node: 0, cuts }
     }
 
-    pub(crate) fn ids(&self) -> Vec<NodeId> {
+    /// Call this before the first node starts.
+    pub(crate) fn configure(&mut self, has_machine_ids: bool, has_tls: bool) -> Verdict {
+        self.program = Program { has_machine_ids, has_tls, ..self.program };
+        self.authority =
+            has_tls.then(Authority::create).transpose().map_err(|why| Violation(Promise::Runs, why))?;
+        count("clusters with TLS", has_tls.into());
+        Ok(())
+    }
+
+    pub(crate) fn has_machine_ids(&self) -> bool {
+        self.program.has_machine_ids
+    }
+
+    pub(crate) fn is_alive(&self, id: Machine) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.process.is_alive())
+    }
+
+    pub(crate) fn ids(&self) -> Vec<Machine> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Starts a node on a new machine.
-    pub(crate) fn add(&mut self) -> NodeId {
+    /// Starts a node on a new machine, unless all numbers are used.
+    pub(crate) fn add(&mut self) -> Result<Option<Machine>, Violation> {
+        if self.last_node == MACHINES_MAX {
+            return Ok(None);
+        }
         self.last_node += 1;
-        let (id, machine) = (self.last_node, self.world.machine(address(self.last_node)));
+        let (id, machine) = (self.last_node, self.machine(self.last_node));
+        if let Some(authority) = &self.authority {
+            self.offline(id, || install_certificate(authority, id))?;
+        }
         let process = self.run(id, &machine);
-        let node = Node { machine, process, is_halted: false, is_stopping: false, has_bad_disk: false };
-        self.nodes.insert(id, node);
-        self.mend_disk(id);
-        id
+        let [is_halted, is_stopping, has_bad_disk, is_full] = [false; 4];
+        self.nodes.insert(id, Node { machine, process, is_halted, is_stopping, has_bad_disk, is_full });
+        self.mend(id);
+        Ok(Some(id))
+    }
+
+    /// Works on the files of a machine at once, and syncs them.
+    pub(crate) fn offline<T, E: Display>(
+        &self,
+        id: Machine,
+        work: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, Violation> {
+        let machine = self.machine(id);
+        let result = machine.with(work);
+        machine.sync_all();
+        result.map_err(|error| Violation(Promise::Runs, format!("on machine {id}: {error}")))
+    }
+
+    /// Deletes the data directory of a machine, if it has one.
+    pub(crate) fn erase(&self, id: Machine) -> Verdict {
+        self.offline(id, || if fs::exists(DATA) { fs::remove_dir_all(DATA) } else { Ok(()) })
     }
 
     /// Ends a node permanently.
-    pub(crate) fn discard(&mut self, id: NodeId) {
+    pub(crate) fn discard(&mut self, id: Machine) {
         self.fail_power(id);
         self.nodes.remove(&id);
     }
 
     /// Lets a node run: continues it, or starts it again.
-    pub(crate) fn start(&mut self, id: NodeId) {
+    pub(crate) fn start(&mut self, id: Machine) {
         let is_poisoned = record::with(|record| record.poisoned.iter().any(|(node, _)| *node == id));
         let Some(node) = self.nodes.get(&id) else { return };
         let mut process = node.process.clone();
@@ -109,47 +147,66 @@ impl<'a> Cluster<'a> {
         }
         for id in self.ids() {
             self.start(id);
-            self.mend_disk(id);
+            self.mend(id);
         }
     }
 
-    pub(crate) fn kill(&mut self, id: NodeId) {
+    pub(crate) fn kill(&mut self, id: Machine) {
         self.change(id, |node| node.process.kill());
     }
 
-    pub(crate) fn stop(&mut self, id: NodeId) {
+    pub(crate) fn stop(&mut self, id: Machine) {
         self.change(id, |node| node.is_stopping = true);
         drop(self.clients.call(id, |fleet| async move { fleet.shutdown().await }));
     }
 
-    pub(crate) fn halt(&mut self, id: NodeId) {
+    pub(crate) fn halt(&mut self, id: Machine) {
         self.change(id, |node| {
             node.process.halt();
             node.is_halted = true;
         });
     }
 
-    pub(crate) fn fail_power(&mut self, id: NodeId) {
+    pub(crate) fn fail_power(&mut self, id: Machine) {
         self.change(id, |node| node.machine.fail_power());
     }
 
-    pub(crate) fn fail_power_after(&mut self, id: NodeId, changes: u64) {
+    pub(crate) fn fail_power_after(&mut self, id: Machine, changes: u64) {
         self.spoil_disk(id, |machine| machine.fail_power_after(Some(changes)));
     }
 
-    pub(crate) fn hang(&mut self, id: NodeId) {
+    pub(crate) fn hang(&mut self, id: Machine) {
         self.spoil_disk(id, |machine| machine.set_sync_time("/", Duration::MAX));
     }
 
-    pub(crate) fn fill(&mut self, id: NodeId) {
-        self.spoil_disk(id, |machine| machine.disk(DATA).set_capacity(Some(0)));
+    pub(crate) fn fill(&mut self, id: Machine) {
+        self.change(id, |node| {
+            node.machine.disk(DATA).set_capacity(Some(0));
+            node.is_full = true;
+        });
     }
 
-    pub(crate) fn slow(&mut self, id: NodeId, sync_time: Duration) {
+    /// Shrinks a sound disk so that this many bytes are free.
+    pub(crate) fn limit_space(&self, id: Machine, free_bytes: u64) -> Verdict {
+        let used = DISK_BYTES - self.offline(id, || fs::File::open(DATA)?.free())?;
+        self.machine(id).disk(DATA).set_capacity(Some(used + free_bytes));
+        Ok(())
+    }
+
+    pub(crate) fn exhaust_descriptors(&mut self, id: Machine) {
+        record::with(|record| record.without_files.insert(id));
+        self.spoil_disk(id, |machine| machine.disk(DATA).set_out_of_descriptors(true));
+    }
+
+    pub(crate) fn throttle(&mut self, id: Machine, step_time: Duration) {
+        self.change(id, |node| node.machine.set_step_time(step_time));
+    }
+
+    pub(crate) fn slow(&mut self, id: Machine, sync_time: Duration) {
         self.change(id, |node| node.machine.set_sync_time("/", sync_time));
     }
 
-    pub(crate) fn cut(&mut self, from: NodeId, to: NodeId, victim: NodeId) {
+    pub(crate) fn cut(&mut self, from: Machine, to: Machine, victim: Machine) {
         if from != to {
             let victim = self.cuts.get(&(to, from)).copied().unwrap_or(victim);
             self.cuts.entry((from, to)).or_insert(victim);
@@ -158,16 +215,18 @@ impl<'a> Cluster<'a> {
     }
 
     /// Nodes that run on a good disk, and all reach each other.
-    pub(crate) fn fit(&self) -> BTreeSet<NodeId> {
-        let is_fit = |node: &Node| {
-            node.process.is_alive() && !node.is_halted && !node.is_stopping && !node.has_bad_disk
-        };
-        let fit = self.nodes.iter().filter(|(_, node)| is_fit(node)).map(|(id, _)| *id);
+    pub(crate) fn fit(&self) -> BTreeSet<Machine> {
+        let fit = self.nodes.iter().filter(|(_, node)| node.works() && !node.is_full).map(|(id, _)| *id);
         fit.filter(|id| !self.cuts.values().any(|victim| victim == id)).collect()
     }
 
+    /// Whether full disks are the only faults.
+    pub(crate) fn is_only_full(&self) -> bool {
+        self.cuts.is_empty() && self.nodes.values().all(Node::works)
+    }
+
     /// The fit nodes that reach each node which the fit ones may follow.
-    pub(crate) fn callers(&self) -> Vec<NodeId> {
+    pub(crate) fn callers(&self) -> Vec<Machine> {
         let fit = self.fit();
         let is_cut =
             |one, other| self.cuts.contains_key(&(one, other)) || self.cuts.contains_key(&(other, one));
@@ -178,49 +237,44 @@ impl<'a> Cluster<'a> {
 
     /// The limit of each shared log, in bytes.
     pub(crate) fn log_bytes(&self) -> u64 {
-        self.options.limits.log_bytes
+        self.program.limits.log_bytes
     }
 
-    pub(crate) fn machine(&self, id: NodeId) -> SimulatedMachine {
+    pub(crate) fn machine(&self, id: Machine) -> SimulatedMachine {
         self.world.machine(address(id))
     }
 
-    fn mend_disk(&mut self, id: NodeId) {
-        let sync_time = self.options.sync_time;
+    fn mend(&mut self, id: Machine) {
+        let sync_time = self.sync_time;
+        record::with(|record| record.without_files.remove(&id));
         self.change(id, |node| {
             node.machine.fail_power_after(None);
             node.machine.set_sync_time("/", sync_time);
             node.machine.disk(DATA).set_capacity(Some(DISK_BYTES));
-            node.has_bad_disk = false;
+            node.machine.disk(DATA).set_out_of_descriptors(false);
+            node.machine.set_step_time(Duration::ZERO);
+            (node.has_bad_disk, node.is_full) = (false, false);
         });
     }
 
-    fn spoil_disk(&mut self, id: NodeId, spoil: impl FnOnce(&SimulatedMachine)) {
+    fn spoil_disk(&mut self, id: Machine, spoil: impl FnOnce(&SimulatedMachine)) {
         self.change(id, |node| {
             spoil(&node.machine);
             node.has_bad_disk = true;
         });
     }
 
-    fn change(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
+    fn change(&mut self, id: Machine, change: impl FnOnce(&mut Node)) {
         if let Some(node) = self.nodes.get_mut(&id) {
             change(node);
         }
     }
 
-    fn run(&self, id: NodeId, machine: &SimulatedMachine) -> Process {
-        let (process, jobs, options) = (machine.start(), self.clients.connect(id), self.options);
-        let (own, members) = (process.clone(), self.ids());
+    fn run(&self, id: Machine, machine: &SimulatedMachine) -> Process {
+        let (process, jobs) = (machine.start(), self.clients.connect(id));
+        let (own, node) = (process.clone(), self.program.run(id, self.ids(), jobs));
         drop(process.run(async move {
-            let listen = |id| format!("{}:7001", address(id));
-            let builder = quorate_node::Node::builder(id, DATA, listen(id))
-                .insecure_peers()
-                .request_timeout(REQUEST_TIMEOUT)
-                .snapshot_every(options.snapshot_every)
-                .snapshot_keep(options.snapshot_keep);
-            let builder = if members.is_empty() { builder.bootstrap() } else { builder };
-            let builder = members.into_iter().map(listen).fold(builder, Builder::join);
-            if let Err(cause) = serve(builder, options.limits, jobs).await {
+            if let Err(cause) = node.await {
                 record::check(|_| Err(Violation(Promise::Runs, cause)));
             }
             own.kill();
@@ -229,29 +283,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// Runs a node and the calls for it. Fails if it ends without a good reason.
-async fn serve(
-    builder: Builder,
-    limits: Limits,
-    mut jobs: mpsc::UnboundedReceiver<Job>,
-) -> Result<(), String> {
-    let fleet = match Fleet::start_with(builder, limits, Ledger::new).await {
-        Ok(fleet) => fleet,
-        Err(StartError::NoSpace { .. }) => return Ok(()),
-        Err(error) => return Err(format!("it does not start: {error}")),
-    };
-    let calls = async {
-        while let Some(job) = jobs.recv().await {
-            tokio::spawn(job(fleet.clone()));
-        }
-    };
-    tokio::select! {
-        biased;
-        reason = fleet.stopped() => match reason {
-            StopReason::Shutdown | StopReason::Removed { .. } => fleet.shutdown().await,
-            reason => return Err(format!("it has stopped: {reason}")),
-        },
-        () = calls => {}
+impl Node {
+    fn works(&self) -> bool {
+        self.process.is_alive() && !self.is_halted && !self.is_stopping && !self.has_bad_disk
     }
-    Ok(())
 }

@@ -1,7 +1,7 @@
 //! Draws a sequence from a seed.
 //!
 //! A sequence is a few episodes. Each has one victim, so that most groups keep a majority and must go on. Changes of groups come
-//! before, between and after its faults.
+//! before, between and after its faults. Other episodes are operations: what an operator does to nodes, disks and backups.
 
 use quorate_node::testing::Random;
 
@@ -16,23 +16,31 @@ struct Draw {
     nodes: Vec<u64>,
     last_node: u64,
     groups: u64,
+    has_machine_ids: bool,
 }
 
 pub(crate) fn draw(seed: u64) -> Acts {
     let mut random = Random::new(seed);
     let (size, groups) = (random.pick([3, 3, 4, 4, 5]), 2 + random.below(GROUPS_MAX - 1));
-    let mut draw = Draw { random, acts: Vec::new(), nodes: (1..=size).collect(), last_node: size, groups };
-    draw.add(Verb::Form, &[size]);
+    let (has_machine_ids, has_tls) = (random.below(2) == 0, random.below(5) == 0);
+    let nodes = (1..=size).collect();
+    let mut draw = Draw { random, acts: Vec::new(), nodes, last_node: size, groups, has_machine_ids };
+    draw.add(Verb::Form, &[size, has_machine_ids.into(), has_tls.into()]);
     (1..=groups).for_each(|group| draw.place(Verb::Create, group));
     draw.add(Verb::Wait, &[]);
     for _ in 0..3 + draw.random.below(3) {
-        match draw.random.below(20) {
-            0 | 1 => draw.change_nodes(),
-            2 | 3 => draw.illness(),
-            4 => draw.crowd(),
-            5 => draw.move_onto_dead_node(),
+        match draw.random.below(30) {
+            0 => draw.change_nodes(),
+            1 | 2 => draw.illness(),
+            3 => draw.crowd(),
+            4 => draw.move_onto_dead_node(),
+            5..17 => draw.operation(),
             _ => draw.faults(),
         }
+    }
+    // Last, because each later check would have to visit the crowd.
+    if draw.chance(16) {
+        draw.failover();
     }
     Acts(draw.acts)
 }
@@ -43,6 +51,10 @@ impl Draw {
         self.add(if is_busy { Verb::Busy } else { Verb::Rest }, &[]);
         if is_busy || self.chance(3) {
             self.changes();
+        }
+        if self.chance(6) {
+            let pieces = self.random.below(16);
+            self.add(Verb::Backup, &[pieces]);
         }
         self.fault(victim);
         if self.chance(2) {
@@ -70,9 +82,9 @@ impl Draw {
     }
 
     fn fault(&mut self, victim: u64) {
-        let other = std::iter::repeat_with(|| self.node()).find(|other| *other != victim).unwrap_or(0);
+        let other = self.other(victim);
         let group = self.group();
-        match self.random.below(20) {
+        match self.random.below(22) {
             0 | 1 => {
                 let changes = self.random.pick([4, 12, 40]);
                 let changes = self.random.below(changes);
@@ -97,6 +109,11 @@ impl Draw {
                 self.changes();
                 self.add(end, &[victim]);
                 self.add(Verb::Start, &[victim]);
+            }
+            8 => self.add(Verb::NoFiles, &[victim]),
+            9 => {
+                let micros = self.random.pick([100, 500]);
+                self.add(Verb::Throttle, &[victim, micros]);
             }
             _ => {
                 use Verb::{Deafen, Fill, Halt, Hang, Isolate, Kill, Mute, PowerFail, Stop};
@@ -137,15 +154,16 @@ impl Draw {
             self.place(Verb::Create, group);
         } else {
             let (source, [voters, ..]) = (self.group(), self.placement());
-            self.add(Verb::Copy, &[group, source, voters]);
+            // The large states take two and three parts of a snapshot.
+            let kib = self.random.pick([0, 0, 600, 1100]);
+            self.add(Verb::Copy, &[group, source, voters, kib]);
         }
     }
 
     fn change_nodes(&mut self) {
         self.add(Verb::Busy, &[]);
-        if self.nodes.len() == 3 || self.nodes.len() == 4 && self.chance(2) {
-            self.last_node += 1;
-            self.nodes.push(self.last_node);
+        if self.nodes.len() <= 3 || self.nodes.len() == 4 && self.chance(2) {
+            self.add_node();
             self.add(Verb::Join, &[]);
             self.changes();
         } else {
@@ -214,6 +232,18 @@ impl Draw {
         self.nodes.get(self.random.below(self.nodes.len() as u64) as usize).copied().unwrap_or(1)
     }
 
+    fn other(&mut self, node: u64) -> u64 {
+        std::iter::repeat_with(|| self.node()).find(|other| *other != node).unwrap_or(0)
+    }
+
+    /// Notes the node that the next act adds.
+    fn add_node(&mut self) {
+        if self.last_node < 9 {
+            self.last_node += 1;
+            self.nodes.push(self.last_node);
+        }
+    }
+
     fn group(&mut self) -> u64 {
         1 + self.random.below(self.groups)
     }
@@ -227,6 +257,114 @@ impl Draw {
     }
 }
 
+/// The operations. Most begin with a check, so that the model knows where each group is.
+impl Draw {
+    fn operation(&mut self) {
+        let (node, group, flag) = (self.node(), self.group(), self.random.below(2));
+        let load = self.random.pick([Verb::Busy, Verb::Busy, Verb::Rest]);
+        self.add(Verb::Check, &[]);
+        self.add(load, &[]);
+        match self.random.below(if self.has_machine_ids { 24 } else { 19 }) {
+            0 | 1 => self.decommission(node, group),
+            2 | 3 if self.last_node < 9 => {
+                self.add(Verb::Replace, &[node, flag]);
+                self.swap(node);
+            }
+            4 | 5 if self.last_node < 8 => self.lose(node, flag),
+            6 => {
+                // Only a group of the survivor alone remembers the commands of former nodes.
+                self.add(Verb::Move, &[group, node]);
+                self.add(Verb::Survive, &[node]);
+            }
+            7 | 8 => self.full_followers(node, group),
+            9 => self.add(Verb::Overflow, &[node]),
+            10 => self.no_files(node, group),
+            11..14 => {
+                let behind = self.other(node) * self.random.below(2);
+                self.add(Verb::Damage, &[node, flag, behind]);
+            }
+            14 | 15 => {
+                let ([voters, ..], pieces) = (self.placement(), 1 + self.random.below(12));
+                self.add(Verb::Split, &[voters, pieces, flag]);
+            }
+            16 => self.add(Verb::SlowDrop, &[group]),
+            19 => self.add(Verb::Wipe, &[node]),
+            20 => self.add(Verb::Roll, &[1]),
+            21..24 => {
+                let ms = self.random.pick([300, 3000, 6000]);
+                let ms = ms / 2 + self.random.below(ms / 2);
+                self.add(Verb::MountLate, &[node, ms]);
+            }
+            _ => self.add(Verb::Roll, &[]),
+        }
+    }
+
+    fn decommission(&mut self, node: u64, group: u64) {
+        if self.nodes.len() <= 3 && !self.chance(4) {
+            self.add_node();
+            self.add(Verb::Join, &[]);
+        }
+        if self.chance(2) {
+            let victim = self.node();
+            self.fault(victim);
+        }
+        let raced = if self.chance(4) { group } else { 0 };
+        self.add(Verb::Decommission, &[node, raced]);
+        // If the removal is refused, the node stays without further acts.
+        if self.nodes.len() > 3 {
+            self.nodes.retain(|other| *other != node);
+        }
+    }
+
+    fn lose(&mut self, node: u64, replaces_first: u64) {
+        let second = (self.nodes.len() > 4 && self.chance(2)).then(|| self.other(node));
+        self.add(Verb::Lose, &[second.unwrap_or(0) * 10 + node, replaces_first]);
+        second.into_iter().chain([node]).for_each(|lost| self.swap(lost));
+    }
+
+    fn full_followers(&mut self, leader: u64, group: u64) {
+        let followers = self.lead(leader, group);
+        followers.into_iter().for_each(|follower| self.add(Verb::Fill, &[follower]));
+        let way = self.random.below(3);
+        self.add(Verb::Escape, &[group, way]);
+        self.add(Verb::Heal, &[]);
+    }
+
+    /// A follower returns, and needs old entries or a snapshot of a leader that can open no file.
+    fn no_files(&mut self, leader: u64, group: u64) {
+        let [follower, _] = self.lead(leader, group);
+        // After a restart, the leader could not even note the follower's start, and would not get as far as its groups.
+        self.add(Verb::Halt, &[follower]);
+        self.add(Verb::Pass, &[1500]);
+        self.add(Verb::Burst, &[group, 60]);
+        self.add(Verb::Wait, &[]);
+        self.add(Verb::NoFiles, &[leader]);
+        self.add(Verb::Start, &[follower]);
+        self.add(Verb::Pass, &[1000]);
+        self.add(Verb::Check, &[]);
+    }
+
+    fn failover(&mut self) {
+        let (victim, micros) = (self.node(), self.random.pick([100, 300, 600]));
+        self.add(Verb::Failover, &[600, victim, micros]);
+    }
+
+    /// Moves a group to this leader and two followers, which it returns.
+    fn lead(&mut self, leader: u64, group: u64) -> [u64; 2] {
+        let first = self.other(leader);
+        let second = self.nodes.iter().copied().find(|node| ![leader, first].contains(node)).unwrap_or(first);
+        self.add(Verb::Move, &[group, leader * 100 + first * 10 + second, 0, leader]);
+        self.add(Verb::Check, &[]);
+        [first, second]
+    }
+
+    /// Notes that a new node takes the place of this one.
+    fn swap(&mut self, node: u64) {
+        self.nodes.retain(|other| *other != node);
+        self.add_node();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -234,7 +372,7 @@ mod tests {
 
     #[test]
     fn seeds_draw_all_acts_but_single_calls() {
-        let drawn: Vec<Acts> = (0..100).map(draw).collect();
+        let drawn: Vec<Acts> = (0..300).map(draw).collect();
         assert!(drawn.iter().all(|acts| acts.to_string().parse().as_ref() == Ok(acts)));
         let is_drawn = |verb: Verb| drawn.iter().flat_map(|acts| &acts.0).any(|act| act.0 == verb);
         let missing = VERBS.iter().filter(|(verb, ..)| !is_drawn(*verb)).map(|(_, name, _)| *name);

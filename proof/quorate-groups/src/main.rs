@@ -1,14 +1,20 @@
 //! The command behind `cargo xtask groups`: plays faults and changes on simulated nodes with many groups, and checks what must hold.
 
 mod acts;
+mod backups;
 mod checks;
 mod clients;
 mod cluster;
+mod disks;
 mod draw;
 mod ledger;
+mod members;
 mod model;
+mod overload;
 mod play;
+mod program;
 mod record;
+mod recovery;
 mod search;
 
 use std::io::Write as _;

@@ -4,7 +4,7 @@
 //! apply, so the order of each life is known, and linearizability needs no search: a call must see all that any replica had applied
 //! when the call began.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::fleet::{GroupId, Placement};
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,12 @@ pub(crate) enum Promise {
     Frees,
     Rests,
     Prompt,
+    Copies,
+    Ready,
+    Space,
+    Recovers,
+    Restores,
+    Elects,
     Runs,
     Repeats,
 }
@@ -51,6 +57,12 @@ pub(crate) struct Model {
     pub(crate) groups: BTreeMap<GroupId, Group>,
     /// The state after each command that was applied; `None` for one that was refused.
     commands: BTreeMap<u64, Option<View>>,
+    /// The machines whose replicas the product may have given to others since the last check.
+    pub(crate) vacated: BTreeSet<u64>,
+    /// The groups that a recovery may create again.
+    pub(crate) recovering: BTreeSet<GroupId>,
+    /// The state from which a recovery has continued, for each life that began so.
+    origins: BTreeMap<u64, View>,
     /// Orders events, and names commands.
     clock: u64,
 }
@@ -92,7 +104,7 @@ enum End {
 #[derive(Debug)]
 pub(crate) struct Before {
     pub(crate) id: u64,
-    group: GroupId,
+    pub(crate) group: GroupId,
     lives: BTreeMap<u64, (usize, Option<End>)>,
 }
 
@@ -100,7 +112,8 @@ pub(crate) struct Before {
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     Create(Placement),
-    Copy(Placement),
+    /// With the size of its state in KiB.
+    Copy(Placement, u64),
     Place(Placement),
     Remove,
     Abandon,
@@ -122,6 +135,12 @@ impl Model {
 
     /// A replica applies a command to the state `before`.
     pub(crate) fn applied(&mut self, before: View, index: u64, group: GroupId, id: u64) -> Verdict {
+        let verdict = self.extend_life(before, index, group, id);
+        // A recovery also applies entries that were never committed.
+        if self.recovering.contains(&group) { Ok(()) } else { verdict }
+    }
+
+    fn extend_life(&mut self, before: View, index: u64, group: GroupId, id: u64) -> Verdict {
         let after = before.after(id);
         ensure(before.group == group, Promise::Agree, || {
             format!("{before:?} gets a command of group {group}")
@@ -202,11 +221,38 @@ impl Model {
         self.group(view.group).lives.get(&view.life).map_or(0, |life| life.commands.len())
     }
 
+    /// The state of a group after its commands up to a log index. The group has not changed since it was [settled](Self::settled).
+    pub(crate) fn up_to(&mut self, group: GroupId, index: Option<u64>) -> View {
+        let life = self.group(group).lives.iter().find(|(_, life)| life.end.is_none());
+        let length = |life: &Life| life.commands.iter().filter(|(_, at)| Some(*at) <= index).count();
+        let (life, length) = life.map_or((0, 0), |(name, life)| (*name, length(life)));
+        View { group, life, length }
+    }
+
+    /// A group is created from this state. A recovery may lose commands, so it begins a new life.
+    pub(crate) fn restored(&mut self, origin: View) -> View {
+        if !self.recovering.contains(&origin.group) {
+            return origin;
+        }
+        let life = self.begin(origin.group).id;
+        self.origins.insert(life, origin);
+        View { life, length: 0, ..origin }
+    }
+
+    /// A group has the state `found` after a recovery, which had to continue from `kept` or a later state.
+    pub(crate) fn recovered(&self, kept: View, found: View) -> Verdict {
+        let mut origins = std::iter::successors(Some(found), |view| self.origins.get(&view.life).copied());
+        let origin = origins.find(|view| view.life == kept.life);
+        ensure(origin.is_some_and(|origin| origin.length >= kept.length), Promise::Recovers, || {
+            format!("the survivors have stored {kept:?}, and the recovery continues from {origin:?}")
+        })
+    }
+
     pub(crate) fn changing(&mut self, before: &Before, change: &Change) {
         let known = self.group(before.group);
         match change {
             Change::Create(_) => known.empty += 1,
-            Change::Copy(_) => known.open_copies += 1,
+            Change::Copy(..) => known.open_copies += 1,
             Change::Place(_) => {}
             Change::Remove | Change::Abandon => {
                 known.open_removals += 1;
@@ -229,7 +275,7 @@ impl Model {
                 })?;
                 known.empty -= 1;
             }
-            Change::Copy(_) => known.open_copies -= 1,
+            Change::Copy(..) => known.open_copies -= 1,
             Change::Remove | Change::Abandon => known.open_removals -= 1,
             Change::Create(_) | Change::Place(_) => {}
         }
@@ -244,7 +290,7 @@ impl Model {
             known.moves.clear();
         }
         let end = match change {
-            Change::Create(_) | Change::Copy(_) => {
+            Change::Create(_) | Change::Copy(..) => {
                 let was_there = known.is_there_since(before);
                 known.there_since = known.changes.values().all(|(left, _)| left.is_some()).then_some(now);
                 return ensure(!was_there, Promise::Catalog, || format!("group {group} is created twice"));
@@ -261,12 +307,17 @@ impl Model {
 
     /// The catalog has this placement, and no change is in flight.
     pub(crate) fn listed(&mut self, group: GroupId, found: Option<&Placement>) -> Verdict {
+        let vacated = self.vacated.clone();
         let known = self.group(group);
         let possible: Vec<_> = known.changes.values().map(|(placement, _)| placement.as_ref()).collect();
         let may_lack = found.is_none() && known.changes.values().all(|(_, end)| end.is_none());
-        ensure(may_lack || possible.contains(&found), Promise::Catalog, || {
-            format!("group {group} has the placement {found:?}, and none of {possible:?}")
-        })
+        let is_refilled =
+            |old: &Option<&Placement>| old.zip(found).is_some_and(|(old, new)| refills(old, new, &vacated));
+        ensure(
+            may_lack || possible.contains(&found) || possible.iter().any(is_refilled),
+            Promise::Catalog,
+            || format!("group {group} has the placement {found:?}, and none of {possible:?}"),
+        )
     }
 
     /// All nodes agree on the placement and the state of a group, or that there is none. No call is in flight.
@@ -295,7 +346,7 @@ impl Model {
 }
 
 impl Group {
-    fn is_there_since(&self, before: &Before) -> bool {
+    pub(crate) fn is_there_since(&self, before: &Before) -> bool {
         self.there_since.is_some_and(|since| since < before.id)
     }
 }
@@ -303,10 +354,18 @@ impl Group {
 impl Change {
     fn placement(&self) -> Option<&Placement> {
         match self {
-            Self::Create(placement) | Self::Copy(placement) | Self::Place(placement) => Some(placement),
+            Self::Create(placement) | Self::Copy(placement, _) | Self::Place(placement) => Some(placement),
             Self::Remove | Self::Abandon => None,
         }
     }
+}
+
+/// Whether other machines have taken the places of the `vacated` ones, and the rest is unchanged. A learner may have become a voter.
+fn refills(old: &Placement, new: &Placement, vacated: &BTreeSet<u64>) -> bool {
+    old.nodes().any(|machine| vacated.contains(&machine))
+        && new.voters.len() == old.voters.len()
+        && (&old.voters - vacated).is_subset(&new.voters)
+        && (&old.learners - vacated).is_subset(&new.nodes().collect())
 }
 
 #[cfg(test)]
@@ -365,6 +424,30 @@ mod tests {
         assert_eq!(broken(model.read(&early, EMPTY)), Promise::Linearizable);
         assert_eq!(broken(model.read(&late, first)), Promise::Linearizable);
         assert_eq!(model.read_stale(&late, first), Ok(()));
+    }
+
+    #[test]
+    fn a_recovery_keeps_what_the_survivors_have_stored() {
+        let (mut model, first) = written();
+        model.applied(first, 6, 1, 90).unwrap();
+        assert_eq!((model.up_to(1, Some(5)), model.restored(first)), (first, first));
+        model.recovering.insert(1);
+        let (found, all) = (model.restored(first).after(91), model.up_to(1, Some(6)));
+        assert_eq!(model.recovered(first, found), Ok(()));
+        assert_eq!(broken(model.recovered(all, found)), Promise::Recovers);
+        assert_eq!(broken(model.recovered(first, EMPTY.after(91))), Promise::Recovers);
+    }
+
+    #[test]
+    fn only_a_vacated_machine_loses_its_place() {
+        let mut model = Model::default();
+        change(&mut model, &Change::Create(Placement::voters([1, 2])));
+        assert_eq!(broken(model.listed(1, Some(&Placement::voters([1, 3])))), Promise::Catalog);
+        model.vacated.insert(2);
+        assert_eq!(model.listed(1, Some(&Placement::voters([1, 3]))), Ok(()));
+        for wrong in [Placement::voters([1]), Placement::voters([2, 3])] {
+            assert_eq!(broken(model.listed(1, Some(&wrong))), Promise::Catalog);
+        }
     }
 
     #[test]

@@ -5,18 +5,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_node::NodeId;
 use quorate_node::fleet::{GroupError, GroupId, Placement};
 use quorate_node::testing::{Random, World};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::acts::{Act, Acts, Verb, digits};
-use crate::checks::{answer, until};
+use crate::backups::Backup;
+use crate::checks::answer;
 use crate::clients::{Clients, Read};
 use crate::cluster::{Cluster, QUOTA_BYTES};
 use crate::ledger::Load;
-use crate::model::{Change, Promise, Verdict, Violation};
+use crate::model::{Change, Verdict, Violation};
+use crate::program::Machine;
 use crate::record::{self, Reach, count, note};
 
 /// The first id of the groups of `crowd`.
@@ -40,8 +41,12 @@ pub(crate) struct Play<'a> {
     pub(crate) is_busy: &'a Cell<bool>,
     /// Whether no fault of a node and no change has happened since the last check.
     pub(crate) is_calm: bool,
+    /// Whether no group has changed since the last check.
+    pub(crate) is_settled: bool,
+    /// The backups that the next check restores.
+    pub(crate) backups: Vec<Backup>,
     /// The node that died in a calm cluster, and is still down. No move that adds it as a voter can begin.
-    pub(crate) dead: Option<NodeId>,
+    pub(crate) dead: Option<Machine>,
     /// The groups that may be over their quota.
     pub(crate) bloated: BTreeSet<GroupId>,
 }
@@ -52,8 +57,9 @@ pub(crate) fn play(acts: &Acts, seed: u64) -> Played {
         let mut random = Random::new(!seed);
         let cluster = Cluster::new(&world, &mut random);
         let calls = call_at_random(cluster.clients.clone(), Random::new(random.below(u64::MAX)), &is_busy);
+        let (is_calm, is_settled, backups, dead, bloated) = Default::default();
         let mut play =
-            Play { cluster, random, is_busy: &is_busy, is_calm: false, dead: None, bloated: BTreeSet::new() };
+            Play { cluster, random, is_busy: &is_busy, is_calm, is_settled, backups, dead, bloated };
         let all = async {
             for act in acts.0.iter().chain([&Act::new(Verb::Check, &[])]) {
                 note(format_args!("== {act}"));
@@ -106,39 +112,50 @@ impl Play<'_> {
     async fn act(&mut self, Act(verb, [first, second, third, fourth]): Act) -> Verdict {
         let clients = self.cluster.clients.clone();
         match verb {
-            Verb::Form => {
+            Verb::Form if self.cluster.ids().is_empty() => {
+                self.cluster.configure(second > 0, third > 0)?;
                 for _ in 0..first {
                     self.join().await?;
                 }
             }
-            Verb::Join => self.join().await?,
+            Verb::Form | Verb::Join => drop(self.join().await?),
             Verb::Retire => self.retire(first, second > 0).await?,
+            Verb::Decommission => self.decommission(first, second).await?,
+            Verb::Replace => self.replace(first, second > 0).await?,
+            Verb::Wipe => self.wipe(first).await?,
+            Verb::MountLate => self.mount_late(first, Duration::from_millis(second)).await?,
+            Verb::Roll => self.roll(first > 0).await?,
+            Verb::Lose => self.lose(first, second > 0).await?,
+            Verb::Survive => self.survive(first).await?,
             Verb::Create => self.change(first, Change::Create(self.placement(second, third, fourth))),
             Verb::Crowd => self.crowd(first, self.placement(second, 0, third)).await,
-            Verb::Copy => clients.copy(self.operator(), first, second, self.placement(third, 0, 0)),
+            Verb::Copy => {
+                self.bloated.extend((fourth << 10 > QUOTA_BYTES / 2).then_some(first));
+                clients.copy(self.operator(), first, second, self.placement(third, 0, 0), fourth);
+            }
             Verb::Move => self.change(first, Change::Place(self.placement(second, third, fourth))),
             Verb::Remove => self.change(first, Change::Remove),
             Verb::Abandon => self.change(first, Change::Abandon),
-            Verb::Wait => {
-                let end = Instant::now() + WAIT_MAX;
-                while clients.in_flight() > 0 && Instant::now() < end {
-                    sleep(Duration::from_millis(10)).await;
-                }
-            }
+            Verb::Wait => self.wait().await,
             Verb::Write => drop(clients.write(first, second, Load::None, true)),
             Verb::Read => drop(clients.read(first, second, Read::Quorum)),
             Verb::Lease => drop(clients.read(first, second, Read::Lease)),
-            Verb::Burst => {
-                for _ in 0..second {
-                    drop(clients.write(self.caller(), first, Load::Passing("b".repeat(BURST_BYTES)), false));
-                    sleep(Duration::from_millis(self.random.pick([0, 0, 0, 5]))).await;
-                }
-            }
+            Verb::Burst => self.burst(first, second).await,
             Verb::Bloat => self.bloat(first).await,
             Verb::Busy => self.is_busy.set(true),
             Verb::Rest => self.rest().await,
             Verb::Pass => sleep(Duration::from_millis(first)).await,
             Verb::Poison => record::with(|record| _ = record.poisoned.insert((first, second))),
+            Verb::Escape => self.escape(first, second).await?,
+            Verb::Overflow => self.overflow(first).await?,
+            Verb::Damage => self.damage(first, second > 0, third).await?,
+            Verb::Backup => {
+                let node = self.caller();
+                self.backups.push(self.backup(node, first));
+            }
+            Verb::Split => self.split(self.placement(first, 0, 0), second, third > 0).await?,
+            Verb::Failover => self.failover(first, second, Duration::from_micros(third)).await?,
+            Verb::SlowDrop => self.drop_slowly(first).await?,
             Verb::Serve => self.serve(first).await?,
             Verb::Prompt => self.prompt().await?,
             Verb::Check => self.check().await?,
@@ -147,7 +164,7 @@ impl Play<'_> {
         Ok(())
     }
 
-    pub(crate) fn fault(&mut self, verb: Verb, node: NodeId, number: u64) {
+    pub(crate) fn fault(&mut self, verb: Verb, node: Machine, number: u64) {
         match verb {
             Verb::Kill | Verb::PowerFail if self.is_calm => self.dead = Some(node),
             Verb::Start | Verb::Heal => self.dead = None,
@@ -177,60 +194,28 @@ impl Play<'_> {
             Verb::Hang => cluster.hang(node),
             Verb::Fill => cluster.fill(node),
             Verb::Slow => cluster.slow(node, Duration::from_millis(number)),
+            Verb::NoFiles => cluster.exhaust_descriptors(node),
+            Verb::Throttle => cluster.throttle(node, Duration::from_micros(number)),
             _ => cluster.heal(),
         }
     }
 
-    async fn join(&mut self) -> Verdict {
-        self.fault(Verb::Heal, 0, 0);
-        let (node, clients) = (self.cluster.add(), &self.cluster.clients);
-        until(Promise::Serves, async || {
-            answer(clients.call(node, |fleet| async move { fleet.fetch_groups().await })).await
-        })
-        .await
-        .map(drop)
+    pub(crate) async fn wait(&self) {
+        let end = Instant::now() + WAIT_MAX;
+        while self.cluster.clients.in_flight() > 0 && Instant::now() < end {
+            sleep(Duration::from_millis(10)).await;
+        }
     }
 
-    /// Removes a node. The groups that need it for their quorum move away first, and the others only afterwards if it `dies`.
-    async fn retire(&mut self, node: NodeId, dies: bool) -> Verdict {
-        let others: Vec<_> = self.cluster.ids().into_iter().filter(|other| *other != node).collect();
-        if others.len() < 2 || others.len() == self.cluster.ids().len() {
-            return Ok(());
+    pub(crate) async fn burst(&mut self, group: GroupId, commands: u64) {
+        for _ in 0..commands {
+            let node = self.caller();
+            drop(self.cluster.clients.write(node, group, Load::Passing("b".repeat(BURST_BYTES)), false));
+            sleep(Duration::from_millis(self.random.pick([0, 0, 0, 5]))).await;
         }
-        let was_busy = self.is_busy.get();
-        self.check().await?;
-        self.is_busy.set(was_busy);
-        let (at, clients) = (pick(&mut self.random, &others), self.cluster.clients.clone());
-        let placed: Vec<_> = record::model(|model| {
-            model
-                .groups
-                .iter()
-                .filter_map(|(id, group)| Some((*id, group.placements.first()?.clone())))
-                .collect()
-        });
-        let (late, early): (Vec<_>, Vec<_>) = placed
-            .into_iter()
-            .filter(|(_, placement)| placement.nodes().any(|each| each == node))
-            .partition(|(_, placement)| dies && placement.voters.len() > 2);
-        let target = Change::Place(Placement::voters(others.iter().copied().take(3)));
-        let leave = async |groups: Vec<(GroupId, Placement)>| {
-            let one = async |(group, _)| {
-                until(Promise::Moves, async || answer(clients.change(at, group, target.clone())).await).await
-            };
-            join_all(groups.into_iter().map(one)).await.into_iter().collect::<Verdict>()
-        };
-        leave(early).await?;
-        if dies {
-            self.cluster.discard(node);
-        }
-        let remove = || clients.call(at, move |fleet| async move { fleet.node().remove(node).await });
-        until(Promise::Serves, async || answer(remove()).await).await?;
-        self.cluster.discard(node);
-        self.is_calm = false;
-        leave(late).await
     }
 
-    async fn crowd(&mut self, size: u64, placement: Placement) {
+    pub(crate) async fn crowd(&mut self, size: u64, placement: Placement) {
         let (node, clients) = (self.operator(), &self.cluster.clients);
         let create = |group| answer(clients.change(node, group, Change::Create(placement.clone())));
         join_all((CROWD..CROWD + size).map(create)).await;
@@ -269,20 +254,25 @@ impl Play<'_> {
     }
 
     /// The node for a change.
-    fn operator(&mut self) -> NodeId {
-        self.is_calm = false;
+    pub(crate) fn operator(&mut self) -> Machine {
+        self.unsettle();
         self.caller()
     }
 
+    /// Notes that groups change.
+    pub(crate) fn unsettle(&mut self) {
+        (self.is_calm, self.is_settled) = (false, false);
+    }
+
     /// Mostly a fit node.
-    fn caller(&mut self) -> NodeId {
+    fn caller(&mut self) -> Machine {
         let fit = Vec::from_iter(self.cluster.fit());
         let nodes = if fit.is_empty() || self.random.below(8) == 0 { self.cluster.ids() } else { fit };
         pick(&mut self.random, &nodes)
     }
 
     /// Leaves out nodes that do not exist, so that a sequence stays valid without some of its acts.
-    fn placement(&self, voters: u64, learners: u64, preferred: NodeId) -> Placement {
+    fn placement(&self, voters: u64, learners: u64, preferred: Machine) -> Placement {
         let ids = self.cluster.ids();
         let nodes = |number| digits(number).filter(|node| ids.contains(node));
         let placement = Placement::voters(nodes(voters)).with_learners(nodes(learners));

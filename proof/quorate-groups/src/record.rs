@@ -15,6 +15,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::model::{Model, Promise, Verdict, Violation};
+use crate::program::Machine;
 
 /// How often each thing has happened.
 pub(crate) type Reach = BTreeMap<String, u64>;
@@ -26,7 +27,11 @@ pub(crate) struct Record {
     pub(crate) violation: Option<Violation>,
     pub(crate) reach: Reach,
     /// The replicas whose state machines panic.
-    pub(crate) poisoned: BTreeSet<(NodeId, GroupId)>,
+    pub(crate) poisoned: BTreeSet<(Machine, GroupId)>,
+    /// The id with which each machine has last started.
+    pub(crate) ids: BTreeMap<Machine, NodeId>,
+    /// The machines that are out of file descriptors.
+    pub(crate) without_files: BTreeSet<Machine>,
     is_verbose: bool,
 }
 
@@ -101,12 +106,12 @@ pub(crate) fn listen(is_verbose: bool) {
     }));
 }
 
-pub(crate) fn address(node: NodeId) -> Ipv4Addr {
+pub(crate) fn address(node: Machine) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, node as u8)
 }
 
 /// The node whose code runs; 0 for the checker.
-fn here() -> Option<NodeId> {
+fn here() -> Option<Machine> {
     World::here().map(|address| match address {
         IpAddr::V4(address) if !address.is_loopback() => address.octets()[3].into(),
         _ => 0,

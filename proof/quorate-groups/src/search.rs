@@ -30,18 +30,32 @@ const CASE_SEEDS_MAX: u64 = 20;
 
 /// What a search with `--floor` must reach. Without these, it would pass because nothing happened.
 const FLOOR: &[&str] = &[
+    "backups during a split",
+    "clusters recovered",
+    "clusters with TLS",
     "commands acknowledged without a replica",
     "commands refused",
     "commands with an unknown outcome",
+    "files damaged before a start",
+    "files damaged under a node",
     "groups created from a snapshot",
+    "groups recovered",
     "groups removed",
     "groups that served during a fault",
+    "late disks that returned under a new id",
+    "leaders lost under overload",
     "moves acknowledged",
+    "nodes removed with their replicas",
+    "nodes replaced",
+    "nodes that became ready",
     "panics of state machines",
     "reads by a lease",
     "reads by a quorum",
+    "removals refused",
     "replicas that rest before a fault",
     "snapshots installed",
+    "snapshots that did not fit",
+    "ways out of full disks",
 ];
 
 #[derive(Clone, Serialize, Deserialize)]
