@@ -161,7 +161,7 @@ impl<S: StateMachine> Fleet<S> {
         let node = Builder { has_groups: true, ..builder.clone() }.start(machine).await?.untyped();
         let (started, starting) = quorate::watch::channel(None);
         let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
-        node.engine().members().set_placements(Box::new(placements));
+        node.engine().replica().fleet().placements.get_or_init(|| Box::new(placements));
         node.engine().backups().leave_to_fleet();
         match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
             Ok(client) => {
@@ -170,6 +170,9 @@ impl<S: StateMachine> Fleet<S> {
                 fleet.untyped().watch_illness();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();
+                if let Some(within) = node.engine().joining().deferred_promotion() {
+                    node.engine().vote_when_ready(within).await;
+                }
                 Ok(fleet)
             }
             Err(error) => {
@@ -206,7 +209,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// [`GroupError::Exists`]; [`GroupError::Invalid`] if the placement has no voter, or names a node that is no member.
+    /// [`GroupError::Exists`]; [`GroupError::Invalid`] if the placement has no voter, or names a node that is no member or is leaving.
     pub async fn create(&self, id: GroupId, placement: Placement) -> Result<Group<S>, GroupError> {
         let mut patience = self.client.patience(self.timeout);
         self.check(&placement, &patience).await?;

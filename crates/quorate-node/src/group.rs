@@ -157,7 +157,6 @@ impl Group {
             fitness.clone(),
             hand_over.clone(),
             reads.clone(),
-            options.has_groups,
         ));
         let joining =
             Joining::new(me(), leader(), others(), members.clone(), strangers.clone(), dir.clone(), given());

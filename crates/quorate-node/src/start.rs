@@ -17,6 +17,7 @@ use crate::disk::skip::skip;
 use crate::disk::starts::Starts;
 use crate::disk::storage::Storage;
 use crate::disk::{joining, log_only};
+use crate::group::placements::FleetRole;
 use crate::group::replica::Replica;
 use crate::group::roster::{NodeRoster, Reports};
 use crate::group::{Group, Parts};
@@ -114,7 +115,15 @@ pub(crate) async fn open(
     );
     let raft = raft.await.map_err(|error| shared.start_error(&error))?;
     starts.begin(raft.metrics().borrow_watched().current_term);
-    let replica = Replica::new(member, identity, raft, shared, options.timeouts, life);
+    let replica = Replica::new(
+        member,
+        identity,
+        raft,
+        shared,
+        options.timeouts,
+        life,
+        FleetRole::new(options.has_groups),
+    );
     let parts =
         Parts { replica, log: reader, snapshots, space, repair, probes, transport, reports, certificates };
     let (group, (handles, last_handle)) = (Group::new(parts, options), watch::channel(()));
@@ -234,7 +243,12 @@ async fn enter(
     group.start_work_of_member(options.attributes.clone());
     if options.votes && group.replica().cluster_id().is_some() && joining.is_joining().await {
         // A node that restarts serves at once. A new node counts only when it votes.
-        joining.vote_when_ready(if is_fresh { options.timeouts.join } else { Duration::ZERO }).await;
+        let within = if is_fresh { options.timeouts.join } else { Duration::ZERO };
+        if options.has_groups {
+            joining.defer_promotion(within);
+        } else {
+            joining.vote_when_ready(within).await;
+        }
     }
     Ok(())
 }

@@ -168,7 +168,8 @@ async fn a_node_that_is_down_with_the_only_copy_of_a_group_stays_a_member() {
 #[tokio::test(crate = "world")]
 async fn a_successor_gets_the_replicas_also_after_a_forced_removal() {
     let place = Place::new();
-    let [one, _two, three, four] = fleets(&place).await;
+    let [one, _two, three] = fleets(&place).await;
+    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
     one.create(7, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
     write(&one, 7, "acknowledged").await;
     three.abort().await;
@@ -209,7 +210,7 @@ async fn a_node_whose_id_is_used_again_after_a_recovery_has_a_session_of_its_own
     for restarts in [false, true] {
         let place = Place::new();
         let [one, mut two, three] = fleets(&place).await;
-        one.create(7, Placement::voters([1])).await.unwrap();
+        one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap();
         if restarts {
             two.shutdown().await;
             two = start(place.builder(2)).await;
@@ -225,6 +226,100 @@ async fn a_node_whose_id_is_used_again_after_a_recovery_has_a_session_of_its_own
         let two = start(place.builder(2).join(place.addr(1))).await;
         one.recover(place.path("survivors")).await.unwrap();
         assert_eq!(write(&two, 7, "from the new node 2").await, 2);
-        assert_eq!(lines(&one, 7).await, ["from the old node 2", "from the new node 2"]);
+        until_ready(&two).await;
+        assert_eq!(lines(&two, 7).await, ["from the old node 2", "from the new node 2"]);
     }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_that_is_created_during_a_removal_is_refused_or_moved() {
+    let place = Place::new();
+    let all: [_; 8] = fleets(&place).await;
+    for node in (4..=8).rev() {
+        let created = async {
+            World::pass(Duration::from_millis((node - 4) * 2)).await;
+            all[1].create(node, Placement::voters([node])).await
+        };
+        let (removed, created) = tokio::join!(all[0].node().remove(node), created);
+        removed.unwrap();
+        match created {
+            Ok(_) => assert_eq!(write(&all[0], node, "a").await, 1),
+            Err(error) => assert!(matches!(error, fleet::GroupError::Invalid { .. }), "{error:?}"),
+        }
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn removals_choose_other_targets_than_those_that_leave_or_die() {
+    let place = Place::new();
+    let all: [_; 6] = fleets(&place).await;
+    for group in 0..4 {
+        create(&all[0], group, [1, 2, 4 + group % 2]).await;
+    }
+    create(&all[0], 4, [3]).await;
+    // Node 6 still counts as alive, and is the emptiest.
+    all[5].abort().await;
+    assert_eq!(tokio::join!(all[0].node().remove(4), all[0].node().remove(5)), (Ok(()), Ok(())));
+    assert_eq!(all[0].placement(0), Some(Placement::voters([1, 2, 3])));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_new_node_at_the_address_of_a_silent_one_takes_its_place_only_with_its_groups() {
+    let place = Place::new();
+    let [one, _two, three] = fleets(&place).await;
+    create(&one, 7, [3]).await;
+    create(&one, 8, [1, 2, 3]).await;
+    three.shutdown().await;
+    let builder = Node::builder(4, place.dir(4), place.addr(3)).join(place.addr(1));
+    let four = start(builder.join_timeout(Duration::from_secs(10))).await;
+    assert_eq!(lines(&four, 8).await, ["acknowledged"]);
+    assert!(one.node().fetch_members().await.unwrap().members.iter().any(|member| member.id == 3));
+    let three = start(Node::builder(3, place.dir(3), place.addr(5))).await;
+    within(one.node().replace(3, 4)).await.unwrap();
+    assert_eq!(lines(&four, 7).await, ["acknowledged"]);
+    drop(three);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_machine_that_is_a_learner_of_the_catalog_gets_its_replicas_back() {
+    let place = Place::new();
+    let all = three_machines(&place).await;
+    let learner = || {
+        Node::builder(id_on_machine(4, place.dir(4)), place.dir(4), place.addr(4))
+            .join_as_learner(place.addr(1))
+    };
+    let four = start(learner()).await;
+    create(&all[0], 7, [id(&all[0]), id(&all[1]), id(&four)]).await;
+    create(&all[0], 8, [id(&four)]).await;
+    four.shutdown().await;
+    let (dir, disk) = (place.dir(4), place.path("unmounted"));
+    fs::rename(&dir, &disk).unwrap();
+    let stand_in = start(learner()).await;
+    replica(&stand_in, 7, |status| !status.is_moving && status.voters.contains(&id(&stand_in))).await;
+    stand_in.shutdown().await;
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&disk, &dir).unwrap();
+    let back = start(learner()).await;
+    until_ready(&back).await;
+    all[1].abort().await;
+    assert_eq!((write(&all[0], 7, "later").await, write(&all[0], 8, "later").await), (2, 2));
+}
+
+#[tokio::test(crate = "world")]
+async fn readiness_counts_a_voter_that_waits_to_move_away_and_ignores_a_target_that_is_down() {
+    let place = Place::new();
+    let [one, _two, three, four, five] = fleets(&place).await;
+    create(&one, 7, [1, 2, 3]).await;
+    five.abort().await;
+    assert!(hasty(&one).place(7, Placement::voters([1, 4, 5])).await.is_err());
+    four.shutdown().await;
+    let four = start(place.builder(4)).await;
+    until_ready(&four).await;
+    three.shutdown().await;
+    let new_state = |group| if group == 7 { panic!("asked to panic") } else { Lines::default() };
+    let three = Fleet::start(place.builder(3), new_state).await.unwrap();
+    assert_eq!(
+        three.node().ready(Duration::from_secs(10)).await,
+        Err(NotReady::Groups { count: 1, groups: vec![7] })
+    );
 }

@@ -21,7 +21,7 @@ use crate::node::Node;
 use crate::state::command::{Command, Format};
 use crate::types::builder::Limits;
 use crate::types::error::{NotAccepted, ProposeError, ReadError, StopReason};
-use crate::types::member::Uid;
+use crate::types::member::{NodeId, Uid};
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -124,6 +124,7 @@ impl Client {
         let response = self.node.engine().propose(command, None, patience.left()).await;
         let response = response.map_err(|error| match error {
             ProposeError::Stopped(reason) => GroupError::Stopped(reason),
+            ProposeError::NotAccepted(NotAccepted::Invalid { cause }) => GroupError::Invalid { cause },
             error => GroupError::Catalog(error),
         })?;
         Format::Json.decode(&response).map_err(|cause| GroupError::NoResponse { cause })?
@@ -158,7 +159,7 @@ impl Client {
         self.check(&command)?;
         let admitted = self.admit(group, command.payload.len())?;
         let identity = self.node.engine().replica().identity();
-        let (node, start) = (session_of(identity.uid()), identity.incarnation());
+        let (node, start) = (session_of(identity.uid(), self.setup.node), identity.incarnation());
         let (number, floor) = (admitted.number, admitted.floor);
         let room = Vec::with_capacity(admitted.bytes + 32);
         let proposal = extend(room, &Proposal { node, start, number, floor, command }).into();
@@ -415,11 +416,12 @@ fn after(plan: &Plan, tried: Option<Seat>) -> Seat {
     later.or(plan.seats.first()).copied().unwrap_or_default()
 }
 
-/// The session of a data directory in all groups.
+/// The session of a node in all groups.
 ///
-/// It is not the node's id, because ids are free again after a recovery of the cluster. A group that has survived would take the commands
-/// of a new node 2 for copies of those of the old node 2, and repeat their responses without applying them. The highest bit keeps it
-/// apart from the ids that earlier versions used.
-fn session_of(directory: Uid) -> u64 {
-    (directory.0 ^ (directory.0 >> 64)) as u64 | 1 << 63
+/// The node's id is not enough, because ids are free again after a recovery of the cluster. A group that has survived would take the
+/// commands of a new node 2 for copies of those of the old node 2, and repeat their responses without applying them. The data directory is
+/// not enough either: an older image of it may join under a new id, and repeat the numbers of its starts. The highest bit keeps the
+/// session apart from the plain ids that earlier versions used.
+fn session_of(directory: Uid, node: NodeId) -> u64 {
+    ((directory.0 ^ (directory.0 >> 64)) as u64 ^ node) | (1 << 63)
 }

@@ -70,8 +70,6 @@ pub(super) enum Order {
     CatalogIsCurrent,
     Status(oneshot::Sender<FleetStatus>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
-    /// Whether a replica runs, and has the role that its placement gives it.
-    HasRole(Key, oneshot::Sender<bool>),
     /// Hands all leaderships over. The response tells whether some are still in progress.
     Leave(oneshot::Sender<bool>),
 }
@@ -366,9 +364,6 @@ impl Driver {
                 if let Some(status) = self.group_status(key) {
                     let _ = caller.send(status);
                 }
-            }
-            Order::HasRole(key, caller) => {
-                let _ = caller.send(self.replicas.get(&key).is_some_and(|replica| replica.has_role()));
             }
             Order::Leave(caller) => {
                 let mut is_handing_over = false;

@@ -113,7 +113,7 @@ impl Head {
 /// A command, and what is needed to apply it once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Proposal {
-    /// Names the data directory of the caller's node, and the number of its start. Earlier versions put the node's id here.
+    /// The session of the caller's node, and the number of its start. Earlier versions put the node's id here.
     pub(super) node: u64,
     pub(super) start: u64,
     /// Grows with each request of that start.

@@ -24,14 +24,14 @@ pub(super) struct Framed {
 }
 
 enum End {
-    Remote(Pipe),
+    Remote(Box<Pipe>),
     /// Between two replicas of one group on the same node, while the group moves from one to the other. The windows of the link limit the queues.
     Local(mpsc::UnboundedSender<Bytes>, mpsc::UnboundedReceiver<Bytes>),
 }
 
 impl Framed {
     pub(super) fn new(pipe: Pipe) -> Self {
-        Self { end: End::Remote(pipe), frame: Vec::new() }
+        Self { end: End::Remote(Box::new(pipe)), frame: Vec::new() }
     }
 
     /// Both ends of a pipe within this node.

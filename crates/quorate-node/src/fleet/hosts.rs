@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::disk::identity::is_same_machine;
 use crate::state::raft_types::KnownMembers;
 use crate::types::member::{NodeId, Uid};
 
@@ -16,6 +17,12 @@ pub(super) fn host_of(members: &KnownMembers, node: NodeId) -> Option<NodeId> {
     }
     let uid = directory_of(members, node)?;
     members.membership.nodes().find(|(_, member)| member.uid == uid).map(|(id, _)| *id)
+}
+
+/// Whether `old` is an earlier node of the machine of the member `own`: it is removed, or `own` has its address.
+pub(super) fn is_predecessor(members: &KnownMembers, old: NodeId, own: NodeId) -> bool {
+    let address = |node| members.membership.get_node(&node).map(|member| &member.peer_addr);
+    old != own && is_same_machine(old, own) && (address(old).is_none() || address(old) == address(own))
 }
 
 /// The data directory of a member, or of a removed node.

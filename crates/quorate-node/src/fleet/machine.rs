@@ -52,7 +52,7 @@ pub(super) struct Position {
     is_sealed: bool,
 }
 
-/// The requests from one data directory.
+/// The requests of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Session {
     start: u64,

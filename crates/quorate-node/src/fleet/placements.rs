@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate::watch;
 
-use super::catalog::{Catalog, CatalogMachine, Change};
+use super::catalog::{Catalog, CatalogMachine, Change, Plan};
 use super::ready::Starting;
 use super::types::{GroupId, Placement};
 use crate::group::placements::{Drain, DrainPlan, Placements};
@@ -34,21 +34,40 @@ impl Placements for CatalogPlacements {
         held.map(|(group, _)| *group).collect()
     }
 
+    fn targets_of(&self, command: &Command) -> Vec<NodeId> {
+        match command.decode() {
+            Ok(Change::Create { placement, seeded_on, .. }) => placement.nodes().chain(seeded_on).collect(),
+            Ok(Change::Place { placement, .. }) => placement.nodes().collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn barrier(&self) -> Option<Command> {
+        // No group has this generation.
+        Command::of::<CatalogMachine<()>>(&Change::Remove { group: 0, generation: 0 }, false).ok()
+    }
+
     fn drain(&self, drain: &Drain) -> DrainPlan {
         let (mut load, mut concerned) = (BTreeMap::new(), Vec::new());
         for (group, plan) in &self.catalog.lock().plans.groups {
             plan.placement.nodes().for_each(|node| *load.entry(node).or_default() += 1);
-            if plan.placement.nodes().any(|node| drain.from.contains(&node)) {
+            if plan.seats.iter().any(|seat| drain.from.contains(&seat.node)) {
                 concerned.push((*group, plan.clone()));
             }
         }
         let mut drained = DrainPlan::default();
         for (group, plan) in concerned {
-            let change = without(&plan.placement, drain, &mut load)
-                .map(|placement| Change::Place { group, placement });
-            match change.and_then(|change| Command::of::<CatalogMachine<()>>(&change, false).ok()) {
-                Some(command) => drained.moves.push(command),
-                None => drained.stuck.push(group),
+            let Some(placement) = without(&plan.placement, &drain.from, drain, &mut load) else {
+                drained.stuck.push(group);
+                continue;
+            };
+            // A target of an earlier attempt that has failed or is leaving since would keep the group on the drained node.
+            let failed = failed_targets(&plan, drain);
+            let placement = without(&placement, &failed, drain, &mut load).unwrap_or(placement);
+            if placement != plan.placement {
+                drained
+                    .moves
+                    .extend(Command::of::<CatalogMachine<()>>(&Change::Place { group, placement }, false));
             }
         }
         drained
@@ -73,20 +92,39 @@ impl Placements for CatalogPlacements {
     }
 }
 
-/// A placement without the drained nodes, and with as many voters. `load` counts the replicas of each node.
+/// The voters that the present move of a group adds, and that are not among the members which may take replicas.
+fn failed_targets(plan: &Plan, drain: &Drain) -> BTreeSet<NodeId> {
+    let is_added = |node| plan.is_moving && plan.seat(node).is_some_and(|seat| seat.since == plan.revision);
+    let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);
+    plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
+}
+
+/// A placement without the nodes `from`, and with as many voters. `load` counts the replicas of each node.
 ///
-/// The successor takes a role if it has none or a lesser one. Otherwise the spare member with the fewest replicas does, or for a voter
-/// one of the group's learners. A learner that no member can take is left out.
-fn without(placement: &Placement, drain: &Drain, load: &mut BTreeMap<NodeId, usize>) -> Option<Placement> {
+/// The successor takes a role if it has none or a lesser one. Otherwise a spare member does: one that the group does not use yet, in the
+/// zone with the fewest of its voters, with the fewest replicas. A learner that no member can take is left out.
+fn without(
+    placement: &Placement,
+    from: &BTreeSet<NodeId>,
+    drain: &Drain,
+    load: &mut BTreeMap<NodeId, usize>,
+) -> Option<Placement> {
     let mut next = placement.clone();
-    for old in placement.nodes().filter(|node| drain.from.contains(node)) {
+    for old in placement.nodes().filter(|node| from.contains(node)) {
         let is_voter = next.voters.remove(&old);
         next.learners.remove(&old);
         let may_take =
             |node: &NodeId| !next.voters.contains(node) && (is_voter || !next.learners.contains(node));
         let spare = drain.spare.iter().copied().filter(may_take);
-        let spare = spare.min_by_key(|node| (next.learners.contains(node), load.get(node).copied()));
-        let Some(new) = drain.successor.filter(may_take).or(spare) else {
+        let in_zone = |node| {
+            drain.zones.get(&node).map_or(0, |zone| {
+                next.voters.iter().filter(|voter| drain.zones.get(voter) == Some(zone)).count()
+            })
+        };
+        let spare =
+            spare.min_by_key(|node| (next.learners.contains(node), in_zone(*node), load.get(node).copied()));
+        let Some(new) = drain.successor.filter(|node| may_take(node) && !from.contains(node)).or(spare)
+        else {
             if is_voter {
                 return None;
             }
@@ -105,8 +143,9 @@ mod tests {
     use super::*;
 
     fn without_3(placement: &Placement, successor: Option<NodeId>, spare: &[NodeId]) -> Option<Placement> {
-        let drain = Drain { from: [3].into(), successor, spare: spare.iter().copied().collect() };
-        without(placement, &drain, &mut [(4, 9), (5, 1), (6, 0)].into())
+        let zones = [(1, "a"), (7, "a")].map(|(node, zone)| (node, zone.to_owned())).into();
+        let drain = Drain { from: [3].into(), successor, spare: spare.iter().copied().collect(), zones };
+        without(placement, &drain.from, &drain, &mut [(4, 9), (5, 1), (6, 0)].into())
     }
 
     #[test]
@@ -116,6 +155,7 @@ mod tests {
         assert_eq!(without_3(&old, Some(4), &[1, 2, 4, 5, 6]), Some(to(4)));
         assert_eq!(without_3(&old, Some(2), &[1, 2, 4, 5, 6]), Some(to(5)));
         assert_eq!(without_3(&old, None, &[1, 2, 6]), Some(Placement::voters([1, 2, 6]).preferring(6)));
+        assert_eq!(without_3(&old, None, &[4, 7]), Some(to(4)), "7 is empty, but in the zone of 1");
         assert_eq!(without_3(&old, None, &[1, 2]), None);
     }
 

@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 
 use futures_util::{StreamExt as _, stream};
 use quorate::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::driver::Order;
+use super::entry::Seat;
+use super::hosts::is_predecessor;
 use super::types::GroupId;
 use super::{Fleet, WeakFleet};
 
@@ -35,7 +36,9 @@ impl Fleet<()> {
                 sleep(pause).await;
             };
             starting.send_replace(Some(pending.clone()));
+            let started = Instant::now();
             while !pending.is_empty() {
+                claim_replicas(&fleet).await;
                 let check = |group| {
                     let (fleet, starting) = (&fleet, &starting);
                     async move {
@@ -48,27 +51,48 @@ impl Fleet<()> {
                 };
                 stream::iter(pending).for_each_concurrent(CHECKS_IN_FLIGHT_MAX, check).await;
                 pending = starting.borrow().clone().unwrap_or_default();
-                sleep(pause).await;
+                // A group may wait for an operator, and each pass looks at the whole catalog.
+                sleep(started.elapsed().div_f32(4.0).clamp(pause, fleet.timeout.max(pause))).await;
             }
         });
     }
 }
 
-/// The groups that have a seat on this node, by a current catalog.
+/// The groups that have a seat on this node or on a predecessor, by a current catalog.
 async fn placed_here(fleet: &WeakFleet) -> Option<BTreeSet<GroupId>> {
     let (engine, timeout) = (fleet.upgrade()?.engine().clone(), fleet.timeout);
     engine.wait_linearizable(timeout).await.ok()?;
-    Some(engine.members().placements()?.groups_on(&[engine.replica().id()].into()).into_iter().collect())
+    let (placements, members, own) =
+        (engine.replica().placements()?, engine.replica().state().members(), engine.replica().id());
+    let known = members.membership.nodes().map(|(node, _)| *node).chain(members.tombstones.keys().copied());
+    let nodes =
+        known.chain(placements.nodes()).filter(|node| is_predecessor(&members, *node, own)).chain([own]);
+    Some(placements.groups_on(&nodes.collect()).into_iter().collect())
 }
 
-/// Whether the replica has its role in the group and all committed entries, or is no longer placed here.
+/// Asks the leader for the replicas of this node's predecessors, if groups are still placed on those.
+async fn claim_replicas(fleet: &WeakFleet) -> Option<()> {
+    let engine = fleet.upgrade()?.engine().clone();
+    let (members, own) = (engine.replica().state().members(), engine.replica().id());
+    if engine.replica().placements()?.nodes().into_iter().any(|node| is_predecessor(&members, node, own)) {
+        engine.joining().is_accepted_by_leader().await;
+    }
+    Some(())
+}
+
+/// Whether the replica has all committed entries and has taken the place of those that it replaces, or is no longer placed here.
+///
+/// A seat stays in the plan until its group has committed a membership without it. Until then, the quorum may count on that seat,
+/// although it is lost.
 async fn has_caught_up(fleet: &WeakFleet, group: GroupId) -> Option<bool> {
     let client = fleet.client.upgrade()?;
-    let node = client.setup.node;
-    let plan = client.catalog.plan(group).filter(|plan| plan.placement.nodes().any(|placed| placed == node));
-    let Some(seat) = plan.and_then(|plan| plan.seat(node)) else { return Some(true) };
-    if !client.order(|caller| Order::HasRole(seat.since, caller)).await? {
+    let (own, members) = (client.setup.node, client.node.engine().replica().state().members());
+    let Some(plan) = client.catalog.plan(group) else { return Some(true) };
+    let seat = plan.seat(own);
+    let is_replaced =
+        |old: &Seat| Some(*old) != seat && (old.node == own || is_predecessor(&members, old.node, own));
+    if plan.seats.iter().any(is_replaced) && (seat.is_none() || plan.is_moving) {
         return Some(false);
     }
-    Some(client.read(group, true, &mut client.patience(fleet.timeout)).await.is_ok())
+    Some(seat.is_none() || client.read(group, true, &mut client.patience(fleet.timeout)).await.is_ok())
 }

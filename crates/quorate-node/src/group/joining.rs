@@ -7,7 +7,7 @@ mod bootstrap;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use quorate_grpc::HandshakeError;
@@ -49,6 +49,8 @@ pub(crate) struct Joining {
     given: Vec<String>,
     /// Why the leader does not promote this node.
     promotion_refusal: Mutex<Option<MembershipError>>,
+    /// How long the start of a fleet waits for this node's promotion, if one is due.
+    deferred_promotion: OnceLock<Duration>,
     bootstrapping: Mutex<Bootstrapping>,
     /// Notified when this node lets another node bootstrap a cluster, which this node can then join.
     agreed_to_bootstrap: Notify,
@@ -73,6 +75,7 @@ impl Joining {
             data_dir,
             given,
             promotion_refusal: Mutex::default(),
+            deferred_promotion: OnceLock::new(),
             bootstrapping: Mutex::default(),
             agreed_to_bootstrap: Notify::new(),
         }
@@ -210,6 +213,16 @@ impl Joining {
         let voting = self.replica.life().spawn(async move { joining.become_voter().await });
         // The task continues when its handle is dropped.
         let _ = timeout(within, voting).await;
+    }
+
+    /// Leaves [`vote_when_ready`](Self::vote_when_ready) to the fleet. The promotion may have to wait until groups have moved to this node,
+    /// so its replicas must run first.
+    pub(crate) fn defer_promotion(&self, within: Duration) {
+        self.deferred_promotion.get_or_init(|| within);
+    }
+
+    pub(crate) fn deferred_promotion(&self) -> Option<Duration> {
+        self.deferred_promotion.get().copied()
     }
 
     async fn become_voter(&self) {

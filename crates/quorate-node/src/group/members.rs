@@ -6,7 +6,7 @@ mod plan;
 mod rule;
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -16,7 +16,6 @@ use crate::group::fitness::Fitness;
 use crate::group::hand_over::HandOver;
 use crate::group::leadership::{Asked, Attempts, Leadership};
 use crate::group::messages::{Changed, Miss, Peers};
-use crate::group::placements::Placements;
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
 use crate::types::change::Change;
@@ -45,9 +44,6 @@ pub(crate) struct Changes {
     turn: tokio::sync::Mutex<()>,
     /// On a leader: why the voters do not have the quorum rule that the settings ask for.
     rule_refusal: Mutex<Option<MembershipError>>,
-    /// Whether this node belongs to a fleet. Its placements are set a moment after the start.
-    has_groups: bool,
-    placements: OnceLock<Box<dyn Placements>>,
 }
 
 impl Changes {
@@ -58,7 +54,6 @@ impl Changes {
         fitness: Arc<Fitness>,
         hand_over: Arc<HandOver>,
         reads: Arc<Reads>,
-        has_groups: bool,
     ) -> Self {
         Self {
             replica,
@@ -69,18 +64,7 @@ impl Changes {
             reads,
             turn: tokio::sync::Mutex::default(),
             rule_refusal: Mutex::default(),
-            has_groups,
-            placements: OnceLock::new(),
         }
-    }
-
-    /// The groups of this node's fleet, if it belongs to one.
-    pub(crate) fn placements(&self) -> Option<&dyn Placements> {
-        self.placements.get().map(Box::as_ref)
-    }
-
-    pub(crate) fn set_placements(&self, placements: Box<dyn Placements>) {
-        self.placements.get_or_init(|| placements);
     }
 
     /// Waits until this node makes no change as the leader. It begins none until the result is dropped.

@@ -1,13 +1,46 @@
 //! What a node must know of the groups of a [fleet](crate::fleet), whose catalog is its state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 use crate::state::command::Command;
 use crate::state::raft_types::KnownMembers;
 use crate::types::member::NodeId;
+
+/// A node's part in a fleet.
+#[derive(Default)]
+pub(crate) struct FleetRole {
+    /// Whether the node belongs to a fleet. Its placements are set a moment after its start.
+    pub(crate) has_groups: bool,
+    pub(crate) placements: OnceLock<Box<dyn Placements>>,
+    /// On a leader: the members that are being drained, and until when that holds without another request to remove them.
+    draining: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl FleetRole {
+    pub(crate) fn new(has_groups: bool) -> Self {
+        Self { has_groups, ..Self::default() }
+    }
+
+    /// Keeps new replicas away from these members for a time.
+    pub(super) fn mark_draining(&self, nodes: &BTreeSet<NodeId>, time: Duration) {
+        let (mut draining, now) = (self.draining(), Instant::now());
+        draining.extend(nodes.iter().map(|node| (*node, now + time)));
+        draining.retain(|_, until| *until > now);
+    }
+
+    pub(super) fn is_draining(&self, node: NodeId) -> bool {
+        self.draining().get(&node).is_some_and(|until| Instant::now() < *until)
+    }
+
+    fn draining(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
+        self.draining.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// The placements of a fleet's groups, as this node's copy of the catalog has them. Groups are named by their ids, in ascending order.
 pub(crate) trait Placements: Send + Sync {
@@ -16,6 +49,12 @@ pub(crate) trait Placements: Send + Sync {
 
     /// The groups that may still count on a replica on one of these nodes.
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<u64>;
+
+    /// The nodes on which a command for the catalog places a group.
+    fn targets_of(&self, command: &Command) -> Vec<NodeId>;
+
+    /// A command that changes nothing. Once it is applied, so are all commands that the leader accepted before.
+    fn barrier(&self) -> Option<Command>;
 
     /// Plans to move all replicas off some nodes.
     fn drain(&self, drain: &Drain) -> DrainPlan;
@@ -35,6 +74,8 @@ pub(crate) struct Drain {
     pub(crate) successor: Option<NodeId>,
     /// The members that may take the other replicas.
     pub(crate) spare: BTreeSet<NodeId>,
+    /// The members that have a zone.
+    pub(crate) zones: BTreeMap<NodeId, String>,
 }
 
 /// How a [`Drain`] changes the catalog.

@@ -7,6 +7,7 @@ use quorate::async_runtime::WatchReceiver as _;
 use quorate::{RaftMetrics, ServerState};
 
 use crate::disk::identity::Identity;
+use crate::group::placements::{FleetRole, Placements};
 use crate::site::Site;
 use crate::site::life::Life;
 use crate::state::apply::Raft;
@@ -24,6 +25,7 @@ pub(crate) struct Replica {
     state: Arc<Shared>,
     timeouts: Timeouts,
     life: Life,
+    fleet: FleetRole,
 }
 
 impl Replica {
@@ -34,8 +36,9 @@ impl Replica {
         state: Arc<Shared>,
         timeouts: Timeouts,
         life: Life,
+        fleet: FleetRole,
     ) -> Self {
-        Self { member, identity, raft, state, timeouts, life }
+        Self { member, identity, raft, state, timeouts, life, fleet }
     }
 
     pub(crate) fn id(&self) -> NodeId {
@@ -65,6 +68,15 @@ impl Replica {
 
     pub(crate) fn life(&self) -> &Life {
         &self.life
+    }
+
+    pub(crate) fn fleet(&self) -> &FleetRole {
+        &self.fleet
+    }
+
+    /// The groups of this node's fleet, if it belongs to one.
+    pub(crate) fn placements(&self) -> Option<&dyn Placements> {
+        self.fleet.placements.get().map(Box::as_ref)
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {

@@ -161,7 +161,11 @@ impl Roster for NodeRoster {
         if !self.starts.is_newer(uid, start, is_established) {
             return Box::pin(std::future::ready(Ok(())));
         }
-        let members = self.shared.members().membership.nodes().map(|(_, member)| member.uid).collect();
+        // The directory of a machine's removed node may join again under a new id. An older copy of it must not.
+        let known = self.shared.members();
+        let returning = known.tombstones.values().filter(|gone| is_same_machine(gone.id, gone.id));
+        let members = known.membership.nodes().map(|(_, member)| member.uid);
+        let members = members.chain(returning.map(|gone| gone.uid)).collect();
         let (starts, identity) = (self.starts.clone(), self.identity.clone());
         Box::pin(async move {
             let note = move || identity.while_locked(|| starts.note(uid, start, is_established, &members));

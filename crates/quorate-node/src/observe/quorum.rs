@@ -45,7 +45,7 @@ pub(super) fn has_successor(group: &Group, quorums: &Quorums, silent: &BTreeSet<
 
 /// Says in words which losses the groups of a fleet and the present voters survive.
 pub(crate) fn explained(group: &Group) -> Vec<String> {
-    let of_groups = group.members().placements().map(|placements| {
+    let of_groups = group.replica().placements().map(|placements| {
         let metrics = group.replica().metrics();
         let silent =
             if metrics.state.is_leader() { group.leadership().silent(&metrics) } else { BTreeSet::new() };
@@ -61,7 +61,7 @@ pub(crate) fn explained_voters(group: &Group) -> Vec<String> {
     let rules: Vec<Rule> = members.membership.membership().rules().collect();
     let is_unfinished = rules.last().is_some_and(|rule| settings.rule_for(&voters).as_ref() != Ok(rule));
     // In a fleet, these voters hold only the catalog. Their quorum says nothing about the data of the groups.
-    let has_groups = group.members().placements().is_some();
+    let has_groups = group.replica().placements().is_some();
     let mut lines = explain(if has_groups { "catalog" } else { "cluster" }, rules, |id| settings.of(id).zone);
     if has_groups {
         lines.insert(0, "The rest is about the catalog, which lists the groups and the members.".to_owned());

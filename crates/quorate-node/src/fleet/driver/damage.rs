@@ -25,7 +25,13 @@ impl Driver {
 
     /// See [`Order::Damaged`](super::Order::Damaged).
     pub(super) fn damaged(&self) -> Option<Vec<(GroupId, Seat)>> {
-        let damaged = self.absent.values().filter(|absent| matches!(absent.illness, Illness::Damaged { .. }));
+        // After a recovery of the cluster, a new node may have the id of a lost one, and so its seats.
+        let restored = self.catalog.lock().plans.restored;
+        let is_lost = |absent: &Absent| absent.illness == Illness::NoReplica && absent.seat.since < restored;
+        let damaged = self
+            .absent
+            .values()
+            .filter(|absent| matches!(absent.illness, Illness::Damaged { .. }) || is_lost(absent));
         self.watermark.map(|_| damaged.map(|absent| (absent.group, absent.seat)).collect())
     }
 

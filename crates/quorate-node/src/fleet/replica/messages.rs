@@ -231,6 +231,8 @@ impl Replica {
     pub(in crate::fleet) fn receive(&mut self, shared: &mut Shared, asker: Asker, ask: Ask) {
         let now = shared.now;
         match ask {
+            // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.
+            Ask::Vote { .. } if shared.is_stalled => shared.answer(asker, Answer::Refused),
             Ask::Vote { vote, last, is_pre_vote, is_transfer } => {
                 let request = VoteRequest { vote, last, transfer: is_transfer };
                 let Reply { message: VoteReply { vote, granted, last }, after } = match is_pre_vote {
@@ -310,7 +312,7 @@ impl Replica {
             }
         }
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
-        if needs_space && !self.has_space_for(shared, bytes, ids.end(), commit.as_ref()) {
+        if needs_space && !self.has_space_for(shared, bytes, first..ids.end(), commit.as_ref()) {
             return Err(Answer::NO_SPACE);
         }
         let appended =

@@ -40,16 +40,6 @@ impl Replica {
         self.followed.push((members_at, plan));
     }
 
-    /// Whether the group counts on this replica as its plan says.
-    ///
-    /// A joint configuration is not enough for a new voter. The old voters still need a quorum then, which lacks the replica that this
-    /// one replaces.
-    pub(in crate::fleet) fn has_role(&self) -> bool {
-        let (Some(plan), seat) = (&self.plan, self.seat()) else { return false };
-        let configs = self.core.committed_membership().membership.configs();
-        !plan.placement.voters.contains(&seat.node) || configs.iter().all(|voters| voters.contains(&seat))
-    }
-
     /// Whether a leader has work in [`follow_plan`](Self::follow_plan), now or later.
     pub(super) fn has_business(&self) -> bool {
         let is_leaving = !self.core.effective_membership().membership.is_voter(self.core.id());

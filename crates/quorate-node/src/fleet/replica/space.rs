@@ -4,6 +4,8 @@
 //! committed behind a command that the followers refuse. So a leader accepts other commands only while a quorum has space for them, and a
 //! follower stores the few that the leader accepted before it learned of that.
 
+use std::ops::Range;
+
 use quorate_core::log::next_index;
 
 use super::Replica;
@@ -35,7 +37,7 @@ impl Replica {
         is_own.or(has_refused).or_else(|| is_full().filter(|_| self.quorum_lacks_space(shared)))
     }
 
-    /// Whether a follower stores commands that free no space. They take `bytes` bytes, and end before the index `end`.
+    /// Whether a follower stores commands that free no space. They take `bytes` bytes, and have these indexes.
     ///
     /// Without space, it first refuses them. If the leader has committed nothing when it sends them again, the other followers are no
     /// quorum, and the commands block the log. Only then they get the reserve of the disk, which all groups share.
@@ -43,15 +45,19 @@ impl Replica {
         &mut self,
         shared: &Shared,
         bytes: u64,
-        end: u64,
+        indexes: Range<u64>,
         commit: Option<&LogId>,
     ) -> bool {
         if self.has_space(shared) {
             self.refused_at = None;
             return true;
         }
+        if indexes.start > self.core.log().next_index() {
+            // They follow entries that were refused.
+            return false;
+        }
         let committed = next_index(commit);
-        let is_blocking = self.refused_at.replace(committed) == Some(committed) && end > committed;
+        let is_blocking = self.refused_at.replace(committed) == Some(committed) && indexes.end > committed;
         is_blocking && shared.setup.log.has_reserve_for(bytes)
     }
 

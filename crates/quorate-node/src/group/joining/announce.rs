@@ -110,7 +110,8 @@ impl Joining {
         Err(refusal)
     }
 
-    async fn is_accepted_by_leader(&self) -> bool {
+    /// Asks the leader to confirm this node as it is. In a fleet, the node then has the replicas of the earlier nodes of its machine.
+    pub(crate) async fn is_accepted_by_leader(&self) -> bool {
         let own = (self.replica.id(), self.replica.member());
         let here = |within| self.members.join_here(own.0, own.1.clone(), within);
         let there = |id, member, within| async move { self.peers.join((id, &member), own, within).await };

@@ -21,6 +21,9 @@ use crate::types::member::NodeId;
 /// Maximum moves that wait for their commit at once.
 const MOVES_IN_FLIGHT_MAX: usize = 1024;
 
+/// Election timeouts for which a member gets no new replicas after a request to remove it. Its caller repeats that much sooner.
+const DRAINING_TIMEOUTS: u32 = 3;
+
 impl Changes {
     /// Starts the moves that a change needs. Fails while the change would remove a member that holds replicas.
     pub(super) async fn drain(
@@ -29,58 +32,66 @@ impl Changes {
         change: &Change,
         step: Option<&Step>,
     ) -> Result<Changed, Refused> {
-        let Some(placements) = self.placements() else { return Ok(Ok(())) };
-        let leaving = view.leaving(step);
+        let (Some(placements), fleet) = (self.replica.placements(), self.replica.fleet()) else {
+            return Ok(Ok(()));
+        };
+        let mut leaving = view.leaving(step);
         let (from, successor) = match change {
-            // The displaced voter has lost its disk, or that disk is not mounted. The promotion must not wait for the moves: a group
-            // may have its only copy on that disk, which can join again only after its old id is removed.
-            Change::Promote { id } => return self.inherit(view, *id, leaving).await.map(Ok),
+            Change::Promote { id } => {
+                // The promotion must not wait for the replicas of an earlier node of the same machine. A group may have its only copy on
+                // a disk that is not mounted yet, and that disk can join again only after its old id is removed.
+                self.inherit(view, *id).await?;
+                leaving.retain(|old| !is_same_machine(*old, *id));
+                (leaving.clone(), Some(*id))
+            }
             // The old node may have been removed by force before.
             Change::Swap { old, new } => ([*old].into(), Some(*new)),
             Change::Remove { .. } | Change::SetVoters { .. } => (leaving.clone(), None),
             _ => return Ok(Ok(())),
         };
         let Some(&first) = from.first() else { return Ok(Ok(())) };
-        let spare = view.live.iter().filter(|id| view.nodes.contains_key(id) && !from.contains(id));
-        let plan = placements.drain(&Drain { spare: spare.copied().collect(), from, successor });
+        let is_spare =
+            |id: &NodeId| view.nodes.contains_key(id) && !from.contains(id) && !fleet.is_draining(*id);
+        let zones = view
+            .nodes
+            .keys()
+            .map(|id| (*id, view.settings.of(*id).zone))
+            .filter(|(_, zone)| !zone.is_empty());
+        let spare = view.live.iter().copied().filter(is_spare).collect();
+        let plan = placements.drain(&Drain { spare, zones: zones.collect(), from, successor });
+        let held = || {
+            let mut held = leaving.iter().map(|id| (*id, placements.groups_on(&view.ids_of_directory(*id))));
+            held.find(|(_, groups)| !groups.is_empty())
+        };
         if !plan.stuck.is_empty() {
-            let is_named = |id: &NodeId| {
-                placements
-                    .groups_on(&[*id].into())
-                    .iter()
-                    .any(|group| plan.stuck.binary_search(group).is_ok())
-            };
-            let id = leaving.iter().copied().find(is_named).unwrap_or(first);
-            return Ok(Err(has_replicas(id, plan.stuck, false)));
+            return Ok(Err(has_replicas(held().map_or(first, |(id, _)| id), plan.stuck, false)));
         }
-        self.write_moves(plan.moves).await?;
-        let mut held = leaving.into_iter().map(|id| (id, placements.groups_on(&view.ids_of_directory(id))));
-        Ok(held
-            .find(|(_, groups)| !groups.is_empty())
-            .map_or(Ok(()), |(id, groups)| Err(has_replicas(id, groups, true))))
-    }
-
-    /// Gives a node the replicas of the members that it displaces, and of the earlier nodes of its machine.
-    pub(super) async fn inherit(
-        &self,
-        view: &View,
-        id: NodeId,
-        mut from: BTreeSet<NodeId>,
-    ) -> Result<(), Refused> {
-        let Some(placements) = self.placements() else { return Ok(()) };
-        // Only nodes with `id_on_machine` have earlier ones.
-        if is_same_machine(id, id) {
-            // A learner is never displaced: it stays a member until an operator removes it.
-            let is_gone = |old| {
-                !view.nodes.contains_key(&old) || !view.voters().contains(&old) && view.is_displaced(old, id)
-            };
-            from.extend(
-                placements
-                    .nodes()
-                    .into_iter()
-                    .filter(|old| is_same_machine(*old, id) && *old != id && is_gone(*old)),
+        fleet.mark_draining(&leaving, self.replica.timeouts().election_max.saturating_mul(DRAINING_TIMEOUTS));
+        if !plan.moves.is_empty() {
+            tracing::info!(
+                node = first,
+                groups = plan.moves.len(),
+                "moving the replicas of a member to other members"
             );
         }
+        self.write_moves(plan.moves).await?;
+        if held().is_none() {
+            // A group that was placed on the node just before the mark may still be on its way through the log.
+            self.write_moves(placements.barrier().into_iter().collect()).await?;
+        }
+        Ok(held().map_or(Ok(()), |(id, groups)| Err(has_replicas(id, groups, true))))
+    }
+
+    /// Gives a node the replicas of the earlier nodes of its machine: those that are removed, or whose address it has taken.
+    pub(super) async fn inherit(&self, view: &View, id: NodeId) -> Result<(), Refused> {
+        // Only the ids from `id_on_machine` belong to a machine.
+        let Some(placements) = self.replica.placements().filter(|_| is_same_machine(id, id)) else {
+            return Ok(());
+        };
+        let mut from = placements.nodes();
+        from.retain(|old| {
+            is_same_machine(*old, id) && (!view.nodes.contains_key(old) || view.is_displaced(*old, id))
+        });
         if from.is_empty() {
             return Ok(());
         }
@@ -89,9 +100,6 @@ impl Changes {
     }
 
     async fn write_moves(&self, moves: Vec<Command>) -> Result<(), Refused> {
-        if !moves.is_empty() {
-            tracing::info!(groups = moves.len(), "moving the replicas of a member to other members");
-        }
         for moves in moves.chunks(MOVES_IN_FLIGHT_MAX) {
             try_join_all(moves.iter().map(|command| self.replica.raft().client_write(command.clone())))
                 .await?;

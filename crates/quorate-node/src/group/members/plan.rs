@@ -118,6 +118,10 @@ impl View {
         self.rule.voters()
     }
 
+    pub(super) fn is_removed(&self, id: NodeId) -> bool {
+        self.tombstones.contains_key(&id) && !self.nodes.contains_key(&id)
+    }
+
     fn set_attributes(&self, id: NodeId, change: &AttributesChange) -> Result<Option<Step>, MembershipError> {
         self.known(id)?;
         self.set(self.settings.with(id, change.applied_to(self.settings.of(id))))
@@ -198,7 +202,7 @@ impl View {
     }
 
     fn remove(&self, id: NodeId) -> Result<Option<Step>, MembershipError> {
-        if self.tombstones.contains_key(&id) && !self.nodes.contains_key(&id) {
+        if self.is_removed(id) {
             return Ok(None);
         }
         self.known(id)?;
@@ -210,10 +214,7 @@ impl View {
     }
 
     fn swap(&self, old: NodeId, new: NodeId) -> Result<Option<Step>, MembershipError> {
-        if !self.nodes.contains_key(&old)
-            && self.tombstones.contains_key(&old)
-            && self.voters().contains(&new)
-        {
+        if self.is_removed(old) && self.voters().contains(&new) {
             return Ok(None);
         }
         if old == new {

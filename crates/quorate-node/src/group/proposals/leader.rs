@@ -133,6 +133,11 @@ impl Proposals {
                 return Ok(Err(error));
             }
         }
+        if let Some(node) = self.leaving_target(command) {
+            let cause =
+                format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
+            return Ok(Err(NotAccepted::Invalid { cause }.into()));
+        }
         let place = self.proposed.admit(command.payload.len());
         Ok(match &command.request {
             Some(request) => {
@@ -140,6 +145,31 @@ impl Proposals {
                 place.map(|place| place.traced(span).for_request(request.id))
             }
             None => place,
+        })
+    }
+
+    /// A node on which a command would place a group of a fleet, although it is being removed.
+    ///
+    /// The removal has checked that the node holds no replica. A group that is created there before the removal is committed would have
+    /// no quorum from its start.
+    fn leaving_target(&self, command: &Command) -> Option<NodeId> {
+        let targets = self.replica.placements()?.targets_of(command);
+        // The log may hold a removal that is not applied yet, also one of an earlier leader. Metrics are published with a delay.
+        let (applied, published) = (
+            self.replica.state().members(),
+            self.replica.raft().server_metrics().borrow_watched().membership_config.clone(),
+        );
+        let newest =
+            if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
+        let configs = newest.get_joint_config();
+        let leaves = |node: &NodeId| {
+            configs
+                .first()
+                .zip(configs.last())
+                .is_some_and(|(old, new)| old.contains(node) && !new.contains(node))
+        };
+        targets.into_iter().find(|node| {
+            newest.get_node(node).is_none() || leaves(node) || self.replica.fleet().is_draining(*node)
         })
     }
 
