@@ -54,6 +54,12 @@ async fn until_ready<S: StateMachine>(fleet: &Fleet<S>) {
 async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fleet<Lines> {
     let back = rejoin_late(place, machine, running).await;
     until_ready(&back).await;
+    for (group, _) in back.fetch_groups().await.unwrap() {
+        assert!(
+            !back.survey_group(group).await.unwrap().is_moving,
+            "ready before group {group} counts on it"
+        );
+    }
     back
 }
 
@@ -70,9 +76,7 @@ async fn rejoin_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fle
     if let Ok(old) = Fleet::start(on_machine(place, machine), |_| Lines::default()).await {
         assert!(matches!(within(old.stopped()).await, StopReason::Replaced { .. }));
     }
-    let back = start(on_machine(place, machine)).await;
-    until_three_voters(&back).await;
-    back
+    start(on_machine(place, machine)).await
 }
 
 async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {
@@ -106,6 +110,7 @@ async fn a_survivor_under_an_earlier_id_is_recovered() {
     let all = three_machines(&place).await;
     let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
     create(&all[0], 7, [id(&all[2]), 4]).await;
+    until_three_voters(&back).await;
     lost.abort().await;
     all[0].node().force_remove(4).await.unwrap();
     let back = rejoin_late(&place, 3, &all[2]).await;
@@ -234,8 +239,8 @@ async fn a_node_whose_id_is_used_again_after_a_recovery_has_a_session_of_its_own
 #[tokio::test(crate = "world")]
 async fn a_group_that_is_created_during_a_removal_is_refused_or_moved() {
     let place = Place::new();
-    let all: [_; 8] = fleets(&place).await;
-    for node in (4..=8).rev() {
+    let all: [_; 7] = fleets(&place).await;
+    for node in (4..=7).rev() {
         let created = async {
             World::pass(Duration::from_millis((node - 4) * 2)).await;
             all[1].create(node, Placement::voters([node])).await

@@ -149,6 +149,27 @@ fn the_formats_of_groups_are_written_as_in_version_1() {
 }
 
 #[test]
+fn a_catalog_with_a_renewed_seat_is_written_as_in_version_2() {
+    let (mut catalog, renew) =
+        (CatalogMachine::<u64>::default(), || Change::Renew { group: 7, node: 2, since: 1 });
+    (1..)
+        .zip(changes().into_iter().chain([renew()]))
+        .for_each(|(index, change)| drop(catalog.apply(index, change)));
+    let files = [("change", serde_json::to_vec(&renew()).unwrap()), ("catalog", catalog_snapshot(&catalog))];
+    golden::check(
+        &folder("groups-2"),
+        &files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect(),
+    )
+    .unwrap();
+
+    let golden = golden::read(&folder("groups-2")).unwrap();
+    assert_eq!(serde_json::from_slice::<Change>(&golden["change"]).unwrap(), renew());
+    let read = CatalogMachine::<u64>::default().read_snapshot(&mut &golden["catalog"][..]).unwrap();
+    assert_eq!(read.catalog.plan(7).unwrap().seat(2), Some(Seat { node: 2, since: 6 }));
+    assert_eq!(catalog_snapshot(&read), golden["catalog"]);
+}
+
+#[test]
 fn later_versions_are_refused_by_their_number() {
     assert!(Label::decode(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
     assert!(machine().install(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
