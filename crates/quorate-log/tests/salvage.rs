@@ -36,6 +36,10 @@ fn segments(disk: &SimDisk) -> Vec<String> {
     disk.list().unwrap().into_iter().filter(|name| name.ends_with(".seg")).collect()
 }
 
+fn files(disk: &SimDisk) -> Vec<(Option<Vec<u8>>, String)> {
+    disk.list().unwrap().into_iter().map(|name| (disk.contents(&name), name)).collect()
+}
+
 /// A record of a group, or of the whole log.
 struct Change {
     file: String,
@@ -153,12 +157,15 @@ impl Model {
                     expected,
                     "{case}"
                 );
-                assert!(entries == expected_entries, "{case}");
+                let fits = |(entry, expected): (&Bytes, _)| entry.is_empty() || entry == expected;
+                assert!(entries.iter().zip(expected_entries).all(fits), "{case}");
                 continue;
             }
             marked.push(*key);
             assert_eq!(group.label, format!("label {key}"), "{case}");
-            let is_own = |(index, entry)| self.entries.get(&(*key, index)) == Some(entry);
+            let is_own = |(index, entry): (u64, &Bytes)| {
+                entry.is_empty() || self.entries.get(&(*key, index)) == Some(entry)
+            };
             assert!((group.first..).zip(entries).all(is_own), "{case}: group {key}");
         }
         let reported = report.map_or((Vec::new(), false), |report| (report.damaged, report.is_incomplete));
@@ -189,10 +196,11 @@ fn a_flipped_bit_at_any_position_marks_only_the_groups_that_it_may_concern() {
             Some(change) if at >= change.bytes.start + RECORD_HEADER => {
                 assert!(marked.iter().all(|key| *key == change.key), "{case}");
                 let is_described = found.0.contains_key(&change.key);
-                assert_eq!(marked.len(), usize::from(is_described), "{case}");
+                assert!(!marked.is_empty() || !is_described || change.kind == ENTRY, "{case}");
                 let is_lost = change.key == 0 || model.contents.0.contains_key(&change.key) && !is_described;
                 assert_eq!(found.1 != model.contents.1, is_lost, "{case}");
             }
+            Some(change) if change.kind == ENTRY && found.1 == model.contents.1 => assert!(marked.is_empty()),
             Some(_) => assert!(found.0.keys().eq(&marked) && found.1 == Some(Bytes::new()), "{case}"),
             None if at < FILE_HEADER => assert!(found == model.contents, "{case}"),
             None => {}
@@ -201,7 +209,7 @@ fn a_flipped_bit_at_any_position_marks_only_the_groups_that_it_may_concern() {
 }
 
 #[test]
-fn zeroes_unreadable_bytes_and_a_shortened_file_at_any_position_leave_no_wrong_group() {
+fn zeroes_and_a_shortened_file_at_any_position_leave_no_wrong_group() {
     let model = Model::new();
     for (name, at) in model.positions(8) {
         for len in [8, 200, 512] {
@@ -210,12 +218,6 @@ fn zeroes_unreadable_bytes_and_a_shortened_file_at_any_position_leave_no_wrong_g
         }
         let shorten = |disk: &SimDisk| disk.open(&name).unwrap().truncate(at).unwrap();
         model.check(&format!("{name} ends at {at}"), shorten);
-        if at % 512 == 0 && name.ends_with(".seg") {
-            model
-                .check(&format!("{name} fails at {at}"), |disk| disk.fail_reads(&name, at..at + 1, u64::MAX));
-            let (found, _) = model.check("one failed read", |disk| disk.fail_reads(&name, at..at + 1, 1));
-            assert!(found == model.contents);
-        }
     }
 }
 
@@ -242,7 +244,7 @@ fn missing_and_foreign_files_mark_all_groups() {
 }
 
 #[test]
-fn a_marked_group_keeps_its_entries_up_to_the_first_lost_one() {
+fn a_marked_group_keeps_its_intact_entries() {
     let model = Model::new();
     let changes = model.changes();
     let ends = |key, kind, nth, within: u64| {
@@ -251,12 +253,122 @@ fn a_marked_group_keeps_its_entries_up_to_the_first_lost_one() {
         let rot = |disk: &SimDisk| disk.rot(&change.file, change.bytes.start + within, |byte| !byte);
         model.check("", rot).0.0.values().map(|(group, _)| group.end).collect::<Vec<_>>()
     };
-    assert_eq!(ends(4, ENTRY, 1, RECORD_HEADER), [2, 8, 8, 1]);
-    assert_eq!(ends(4, ENTRY, 1, 0), [2, 8, 8, 1], "the size of the gap excludes a truncation");
+    assert_eq!(ends(4, ENTRY, 2, RECORD_HEADER), [2, 8, 8, 2]);
+    assert_eq!(ends(4, ENTRY, 2, 0), [2, 8, 8, 2], "the size of the gap excludes a truncation");
     assert_eq!(ends(3, 7, 0, RECORD_HEADER), [2, 8, 8, 3], "a vote");
     assert_eq!(ends(2, 5, 1, RECORD_HEADER), [2, 8, 8, 3], "a truncation");
     assert_eq!(ends(1, 4, 1, RECORD_HEADER), [1, 8, 8, 3], "a copy");
-    assert_eq!(ends(2, 5, 1, 0)[..2], [2, 4], "only committed entries precede an unknown truncation");
+    assert_eq!(ends(2, 5, 1, 0)[..2], [2, 8], "an unknown truncation");
+}
+
+/// Salvages a log with the groups 1 and 2, after `write`, and a flipped bit at this distance from each of the `texts`.
+fn salvage_after(
+    write: impl Fn(&SharedLog<SimDisk>),
+    texts: &[&str],
+    distance: i64,
+) -> (Contents, Salvage, SimDisk) {
+    let disk = SimDisk::new(1);
+    let Opened { log, writer, .. } =
+        shared::open(disk.clone(), Owner { openings: 0, ..OWNER }, options()).unwrap();
+    for key in [1, 2] {
+        log.create(key, format!("label {key}").as_bytes()).unwrap();
+    }
+    write(&log);
+    log.set_note(b"note").unwrap();
+    writer.finish().unwrap();
+    for text in texts {
+        let (name, at) = find(&disk, text).unwrap();
+        disk.rot(&name, at.saturating_add_signed(distance), |byte| byte ^ 1);
+    }
+    let (contents, report) = salvage(&disk).unwrap();
+    (contents, report.unwrap(), disk)
+}
+
+fn find(disk: &SimDisk, text: &str) -> Option<(String, u64)> {
+    disk.list().unwrap().into_iter().find_map(|name| {
+        let at = disk.contents(&name)?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
+        Some((name, at as u64))
+    })
+}
+
+fn append(log: &SharedLog<SimDisk>, first: u64, entries: &[&'static str]) {
+    log.append(1, first, &entries.iter().copied().map(Bytes::from).collect::<Vec<_>>()).unwrap();
+}
+
+#[test]
+fn only_a_lost_record_that_is_proved_to_be_an_entry_marks_no_group() {
+    let entries = |log: &SharedLog<SimDisk>| append(log, 0, &["first", "second entry", "third", "fourth"]);
+    let purged = |log: &SharedLog<SimDisk>| {
+        entries(log);
+        log.purge(1, 2, b"id").unwrap();
+    };
+    let voted = |log: &SharedLog<SimDisk>| {
+        log.save_vote(1, b"the ballot").unwrap();
+        entries(log);
+    };
+    // In the payload, and in the header.
+    for (distance, marked) in [(0, &[1][..]), (-20, &[1, 2])] {
+        let ((groups, note), report, _) = salvage_after(entries, &["second entry"], distance);
+        assert_eq!(groups[&1].1, ["first", "", "third", "fourth"]);
+        assert_eq!((report.damaged, note, report.has_kept_segments), (vec![], Some("note".into()), false));
+
+        let ((groups, _), report, _) = salvage_after(purged, &["second entry"], distance);
+        assert_eq!((report.damaged, &groups[&1].1), (vec![], &vec!["fourth".into()]));
+
+        let ((groups, _), report, _) = salvage_after(voted, &["the ballot", "second entry"], distance);
+        assert_eq!(groups[&1].1, ["first", "", "third", "fourth"]);
+        assert_eq!(report.damaged, marked);
+        assert_eq!(salvage_after(entries, &["fourth"], distance).1.damaged, marked);
+    }
+}
+
+#[test]
+fn a_lost_purge_hides_no_lost_vote_and_fills_no_disk() {
+    for upto in [1, u64::MAX / 2] {
+        let write = |log: &SharedLog<SimDisk>| {
+            log.save_vote(1, b"ballot").and_then(|_| log.purge(1, upto, b"snapshot")).unwrap();
+            append(log, upto + 1, &["intact"]);
+        };
+        let (_, report, disk) = salvage_after(write, &["ballot", "snapshot"], 0);
+        assert_eq!((report.damaged, report.has_kept_segments), (vec![1], upto > 1));
+        assert!(find(&disk, "intact").is_some());
+    }
+}
+
+#[test]
+fn the_damaged_segments_are_kept_if_they_hold_entries_that_the_new_log_lacks() {
+    let write = |log: &SharedLog<SimDisk>| {
+        append(log, 0, &["intact"]);
+        log.save_vote(2, b"first").and_then(|_| log.save_vote(2, b"second")).unwrap();
+    };
+    // A description; and two records, which may include a truncation.
+    for (texts, distance) in [(&["label 1"][..], 0), (&["first", "second"], -20)] {
+        let (contents, report, disk) = salvage_after(write, texts, distance);
+        assert!(report.has_kept_segments && find(&disk, "intact").unwrap().0.ends_with(".seg.damaged"));
+        assert_eq!(salvage(&disk), Ok((contents, None)));
+    }
+}
+
+#[test]
+fn a_failed_read_at_any_position_changes_no_file() {
+    let model = Model::new();
+    let (mut refusals, expected) = (0, salvage(&model.damaged()).unwrap().0);
+    for (name, at) in model.positions(8).into_iter().filter(|(_, at)| at % 4096 == 0) {
+        for (disk, expected) in [(model.disk.copy(), &model.contents), (model.damaged(), &expected)] {
+            let before = files(&disk);
+            disk.fail_reads(&name, at..at + 1, u64::MAX);
+            if let Err(error) = shared::open_or_salvage(disk.clone(), OWNER, options()) {
+                assert!(
+                    matches!(error, LogError::Io { .. }) && files(&disk) == before,
+                    "{name} at {at}: {error}"
+                );
+                refusals += 1;
+            }
+            disk.heal();
+            assert!(salvage(&disk).unwrap().0 == *expected, "{name} at {at}");
+        }
+    }
+    assert!(refusals > 10, "{refusals}");
 }
 
 #[test]
@@ -271,8 +383,7 @@ fn a_torn_tail_beside_the_damage_marks_no_other_group() {
         assert!(writer.step().is_err());
         drop(writer);
         disk.restart(PowerCut::Tear { sector: 512, left: Left::Old });
-        let change =
-            model.changes().into_iter().find(|change| (change.key, change.kind) == (3, ENTRY)).unwrap();
+        let change = model.changes().into_iter().find(|change| (change.key, change.kind) == (3, 7)).unwrap();
         disk.rot(&change.file, change.bytes.end - 1, |byte| byte ^ 1);
         let report = salvage(&disk).unwrap().1.unwrap();
         assert_eq!((report.damaged, report.is_incomplete), (vec![3], false));
@@ -282,7 +393,14 @@ fn a_torn_tail_beside_the_damage_marks_no_other_group() {
 #[test]
 fn a_crash_or_a_failed_write_at_any_step_of_a_salvage_loses_nothing() {
     let model = Model::new();
-    let (damaged, complete) = (model.damaged(), model.damaged());
+    interrupt_each_step(&model.damaged(), 0);
+    let description = model.changes().into_iter().find(|it| (it.key, it.kind) == (4, 1)).unwrap();
+    model.disk.rot(&description.file, description.bytes.end - 1, |byte| byte ^ 1);
+    interrupt_each_step(&model.disk, segments(&model.disk).len());
+}
+
+fn interrupt_each_step(damaged: &SimDisk, kept_segments: usize) {
+    let complete = damaged.copy();
     assert!(shared::open(damaged.copy(), OWNER, options()).err().unwrap().is_damage());
     let expected = salvage(&complete).unwrap().0;
     let tear = |left| PowerCut::Tear { sector: 512, left };
@@ -298,6 +416,8 @@ fn a_crash_or_a_failed_write_at_any_step_of_a_salvage_loses_nothing() {
                 assert!(plain.ok().is_none_or(|opened| contents(&opened.log) == expected), "{change}");
             }
             assert!(salvage(&disk).unwrap().0 == expected, "{change}, {cut:?}");
+            let kept = disk.list().unwrap().into_iter().filter(|name| name.ends_with(".damaged"));
+            assert_eq!(kept.count(), kept_segments, "{change}, {cut:?}");
             assert!(
                 !disk
                     .list()
@@ -320,9 +440,6 @@ fn a_crash_or_a_failed_write_at_any_step_of_a_salvage_loses_nothing() {
 #[test]
 fn a_salvage_that_is_refused_changes_no_file() {
     let model = Model::new();
-    let files = |disk: &SimDisk| {
-        disk.list().unwrap().into_iter().map(|name| (disk.contents(&name), name)).collect::<Vec<_>>()
-    };
     let (disk, first) = (model.damaged(), &segments(&model.disk)[0]);
     // An opening finds this damage before it checks the owner.
     disk.rot(first, 0, |byte| !byte);

@@ -16,6 +16,7 @@ mod fleet_disks;
 mod fleet_faults;
 mod fleet_limits;
 mod fleet_members;
+mod fleet_salvage;
 mod history;
 mod identity;
 mod life;

@@ -4,7 +4,8 @@
 //! new one is durable. The file [`DECIDED`] then commits the replacement, and each opening completes it, in steps that can be
 //! repeated and need no disk space:
 //!
-//! 1. Remove the files of the damaged log, and rename [`DECIDED`] to [`MOVING`].
+//! 1. Remove the files of the damaged log, and rename [`DECIDED`] to [`MOVING`]. With [`KEEPING`] in place of [`DECIDED`], its segments
+//!    are renamed instead.
 //! 2. Remove the prefix from the names of the new files, and remove [`MOVING`].
 //!
 //! The vote files go first and come last. So [`open`], which knows nothing of these steps, refuses a log that is partly replaced.
@@ -14,7 +15,7 @@ mod scan;
 
 use std::io;
 
-use self::groups::{SalvagedGroup, SalvagedGroups};
+use self::groups::{SalvagedGroup, SalvagedGroups, SalvagedLog};
 use self::scan::DamagedLog;
 use super::record::{Change, encode_head, stage};
 use super::{Opened, Options, Owner, open};
@@ -31,6 +32,10 @@ use crate::writer::{Writer, spare_name};
 const NEW: &str = "new.";
 /// Exists while the files of the damaged log are removed.
 const DECIDED: &str = "salvage.decided";
+/// Same as [`DECIDED`], if the damaged segments are kept.
+const KEEPING: &str = "salvage.keeping";
+/// Ends the name of each damaged segment that is kept.
+const KEPT: &str = ".damaged";
 /// Exists while the files of the new log are renamed.
 const MOVING: &str = "salvage.moving";
 /// Size of the records from which a batch of the new log is written, in bytes.
@@ -46,6 +51,9 @@ pub struct Salvage {
     pub damaged: Vec<u64>,
     /// Whether it has emptied the note, because the note or whole groups may be lost.
     pub is_incomplete: bool,
+    /// Whether the damaged segments are kept as `*.seg.damaged`, because they hold intact entries that the new log lacks. Nothing reads
+    /// these files. The next salvage that keeps its segments removes them.
+    pub has_kept_segments: bool,
 }
 
 /// Same as [`open`], but replaces a damaged log by one with what is still readable. Snapshots stay as they are.
@@ -54,8 +62,12 @@ pub struct Salvage {
 /// has an intact header, that is the group of this record. If a record is lost with its header, or both vote files are, that is
 /// every group. Other groups are unchanged, except that their committed index may be an older one.
 ///
-/// A marked group keeps its label, its last readable purge mark and committed index, and its entries up to the first one that is lost,
-/// or that a lost truncation may have deleted. For this, the caller must never truncate a committed entry, or use a key again.
+/// **A lost entry becomes the empty entry**, also in a group that is not marked: if the indexes of a group skip exactly one, that lost
+/// record was no vote and no truncation, and marks no group. It may have been a purge up to that index, which is then undone.
+///
+/// A marked group keeps its label, its last readable purge mark and committed index, and its intact entries, except those that a lost
+/// truncation may have deleted, or that follow a very large hole. For this, the caller must never truncate a committed entry, or use a
+/// key again.
 ///
 /// **The note becomes empty** if it may be lost, or if a whole group may be missing. A group without a readable label is missing.
 ///
@@ -63,7 +75,7 @@ pub struct Salvage {
 ///
 /// # Errors
 /// Those of [`open`] that are not damage. [`LogError::NoSpace`] unless the disk has space for the entries that are not purged.
-/// [`LogError::Io`] if no vote file can be read, because the whole disk may be failing for a moment.
+/// [`LogError::Io`] if a read fails: a later attempt may read these bytes, so they are not treated as lost.
 pub fn open_or_salvage<D: Directory>(
     directory: D,
     owner: Owner,
@@ -73,7 +85,7 @@ pub fn open_or_salvage<D: Directory>(
     let cause = match open(directory.clone(), owner, options.clone()) {
         // A damaged version number looks like a newer format. The scan tells them apart.
         Err(cause @ (LogError::VoteLost { .. } | LogError::FormatTooNew { .. })) => cause,
-        Err(cause) if cause.is_damage() => cause,
+        Err(cause) if cause.is_damage() && !matches!(cause, LogError::Io { .. }) => cause,
         opened => return Ok((opened?, None)),
     };
     let salvage = salvage(&directory, owner, &options, cause)?;
@@ -102,7 +114,7 @@ fn salvage<D: Directory>(
     let mut old = DamagedLog::open(directory, owner)?;
     let mut groups = SalvagedGroups::default();
     old.replay(&mut groups)?;
-    let (groups, note, is_incomplete) = groups.finish();
+    let SalvagedLog { groups, note, is_incomplete, omits_entries } = groups.finish();
 
     // The new log may need the space of the spare.
     let _ = directory.remove(&spare_name());
@@ -114,11 +126,17 @@ fn salvage<D: Directory>(
     }
     // This closes its last file, so that the removal frees the space.
     drop(old);
-    let decided = directory.sync().and_then(|()| directory.create(DECIDED)?.sync_data());
-    decided.map_err(|error| LogError::io_or_full("creating", DECIDED, directory, &error))?;
+    let marker = if omits_entries { KEEPING } else { DECIDED };
+    let decide = || {
+        let mut replaced = directory.list()?.into_iter().filter(|name| omits_entries && name.ends_with(KEPT));
+        replaced.try_for_each(|name| directory.remove(&name))?;
+        directory.sync()?;
+        directory.create(marker)?.sync_data()
+    };
+    decide().map_err(|error| LogError::io_or_full("creating", marker, directory, &error))?;
     complete(directory)?;
     let damaged = groups.iter().filter(|group| group.is_damaged).map(|group| group.key).collect();
-    Ok(Salvage { cause, damaged, is_incomplete })
+    Ok(Salvage { cause, damaged, is_incomplete, has_kept_segments: omits_entries })
 }
 
 /// Writes the new log durably, beside the old one.
@@ -137,7 +155,8 @@ fn write<D: Directory>(
         new.push(*key, Change::Group(*first, marks.clone()));
         new = new.write_if_full()?;
         for (index, place) in (*first..u64::MAX).zip(entries) {
-            new.push(*key, Change::Entry(index, &old.entry(*place)?));
+            let entry = place.map(|place| old.entry(place)).transpose()?;
+            new.push(*key, Change::Entry(index, &entry.unwrap_or_default()));
             new = new.write_if_full()?;
         }
     }
@@ -148,21 +167,26 @@ fn write<D: Directory>(
 fn complete<D: Directory>(directory: &D) -> Result<(), LogError> {
     let completed = || {
         let names = directory.list()?;
-        let [is_decided, is_moving] = [DECIDED, MOVING].map(|marker| names.iter().any(|name| name == marker));
+        let exists = |marker: &&str| names.iter().any(|name| name == marker);
+        let decided = [DECIDED, KEEPING].into_iter().find(exists);
         let mut new = names.iter().filter_map(|name| Some((name, name.strip_prefix(NEW)?)));
-        if !is_decided && !is_moving {
+        if decided.is_none() && !exists(&MOVING) {
             return new.try_for_each(|(name, _)| directory.remove(name));
         }
         // A killed process may have created or renamed the marker without a sync.
         directory.sync()?;
         let is_vote = |name: &str| vote::NAMES.contains(&name);
-        if is_decided {
+        if let Some(marker) = decided {
             let is_record = |name: &str| name == end::NAME || parse_segment_name(name).is_some();
+            let discard = |name: &String| match parse_segment_name(name) {
+                Some(_) if marker == KEEPING => directory.rename(name, &format!("{name}{KEPT}")),
+                _ => directory.remove(name),
+            };
             for is_old in [is_vote, is_record] {
-                names.iter().filter(|name| is_old(name)).try_for_each(|name| directory.remove(name))?;
+                names.iter().filter(|name| is_old(name)).try_for_each(discard)?;
                 directory.sync()?;
             }
-            directory.rename(DECIDED, MOVING)?;
+            directory.rename(marker, MOVING)?;
             directory.sync()?;
         }
         for are_votes in [false, true] {

@@ -1,17 +1,18 @@
 //! The folder `groups` of a data directory: the shared log and the snapshots of the replicas of a fleet.
 //!
 //! The log holds the vote of each replica. A replica that started without it could vote twice in a term. So the file `fleet` in the data
-//! directory records how often the log was opened, and [`parts`] records that there was one. A folder that is empty, a link without a
-//! target, an older copy, or that of another data directory is refused: the right disk may be mounted later.
+//! directory records how often the log was opened, and [`parts`] records that there was one. A folder that is missing, empty, a link
+//! without a target, an older copy, or that of another data directory is refused: the right one may come back. To declare the replicas
+//! lost, the operator removes both the folder and the file `fleet`.
 //!
-//! A damaged log is [salvaged](shared::open_or_salvage), which gives the empty vote to each replica that may have lost a record, and
-//! empties the note if replicas may be missing. If there is no folder at all, nothing can be mounted there, and a log with only that
-//! empty note takes its place. The driver of the fleet repairs the replicas.
+//! A damaged log is [salvaged](shared::open_or_salvage), which gives the empty vote to each replica that may have lost a vote, and
+//! empties the note if replicas may be missing. A log with only that empty note takes the place of one that is declared lost. The driver
+//! of the fleet repairs the replicas. A log that cannot be read is refused, because its bytes may be intact.
 //!
 //! Repair and recovery of the node's own log leave the folder as it is.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_log::shared::{self, Opened, Options, Owner, Salvage, SharedLog};
 use quorate_log::{Directory as _, LogError};
@@ -26,6 +27,23 @@ use crate::types::member::Uid;
 /// The file that holds the number of openings of the shared log.
 pub(crate) const OPENINGS_FILE: &str = "fleet";
 
+/// Exceeds the number of openings of the shared log in each start of a node.
+const OPENINGS_PER_START: u64 = 1 << 16;
+
+/// Why the folder was not opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    /// A read has failed. The next attempt may succeed.
+    #[error(
+        "{cause}, in {}; no record was changed. Repair the disk; or copy the folder to another disk with a tool that fills \
+         unreadable sectors with zeroes, and the next start salvages the copy; or replace the node",
+        folder.display()
+    )]
+    Unreadable { folder: PathBuf, cause: LogError },
+    #[error(transparent)]
+    Refused(#[from] StartError),
+}
+
 /// The snapshots of the groups.
 pub(crate) type GroupSnapshots = shared::Snapshots<SiteDirectory>;
 
@@ -38,29 +56,37 @@ pub(crate) struct GroupStorage {
 
 impl GroupStorage {
     /// Opens or creates the folder, and runs the writer of its log on the site. Blocks.
-    pub(crate) fn open(data_dir: &Path, owner: Uid, log_bytes_max: u64) -> Result<Self, StartError> {
+    pub(crate) fn open(data_dir: &Path, owner: Uid, log_bytes_max: u64) -> Result<Self, OpenError> {
         let (folder, openings) = (data_dir.join(GROUPS), openings(data_dir)?);
         let failed = |error: io::Error| StartError::io("open", &folder, &error);
         let owner = Owner { id: owner.0, openings };
-        if openings > 0 && fs::symlink_metadata(&folder).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
-        {
-            replace_removed(&folder, owner, log_bytes_max)?;
+        if openings > 0 && is_absent(&folder) {
+            replace_removed(data_dir, owner, log_bytes_max)?;
         }
         let used = log_bytes(&folder).map_err(failed)?;
         if openings > 0 && used.is_none() {
             // Create nothing here: a disk may be mounted later.
             let what = "holds no log, and there was one (is its disk mounted?)".to_owned();
-            return Err(refusal(
-                LogError::WrongLog { directory: folder.display().to_string(), what },
-                &folder,
-            ));
+            let error = LogError::WrongLog { directory: folder.display().to_string(), what };
+            return Err(refusal(error, &folder).into());
         }
         let directory = SiteDirectory::open(&folder).map_err(|error| unwritten(&folder, &error))?;
         let options = options(&directory, used.unwrap_or(0), log_bytes_max);
         let opened = shared::open_or_salvage(directory.clone(), owner, options);
         let (Opened { log, snapshots, writer, owner, .. }, salvage) =
-            opened.map_err(|error| refusal(error, &folder))?;
-        if let Some(Salvage { cause, damaged, is_incomplete, .. }) = salvage {
+            opened.map_err(|error| match error {
+                cause @ LogError::Io { .. } if cause.is_damage() => {
+                    OpenError::Unreadable { folder: folder.clone(), cause }
+                }
+                error => refusal(error, &folder).into(),
+            })?;
+        if let Some(Salvage { cause, damaged, is_incomplete, has_kept_segments, .. }) = salvage {
+            let kept = match has_kept_segments {
+                true => {
+                    "; the files *.seg.damaged hold entries that could not be salvaged; remove them when all groups are healthy"
+                }
+                false => "",
+            };
             // The error ends with advice for a log that is refused.
             let cause = cause.to_string();
             tracing::error!(
@@ -68,12 +94,12 @@ impl GroupStorage {
                 cause = cause.rsplit_once("; ").map_or(&*cause, |(cause, _)| cause),
                 damaged_replicas = damaged.len(),
                 may_lack_replicas = is_incomplete,
-                "the log of the groups was damaged, and is salvaged; damaged and lost replicas will be fetched again from the other members"
+                "the log of the groups was damaged, and is salvaged; damaged and lost replicas will be fetched again from the other members{kept}"
             );
         }
         let text = with_checksum(&format!("{}\n", owner.openings));
         match replace_file_in_place(data_dir, OPENINGS_FILE, text.as_bytes()) {
-            Err(error) if openings == 0 => return Err(unwritten(data_dir, &error)),
+            Err(error) if openings == 0 => return Err(unwritten(data_dir, &error).into()),
             Err(error) => {
                 tracing::warn!(dir = %data_dir.display(), %error, "cannot note the start of the groups")
             }
@@ -94,8 +120,20 @@ fn options(directory: &SiteDirectory, used: u64, log_bytes_max: u64) -> Options 
     options
 }
 
-/// Creates the folder again, atomically, with a log that says that replicas are lost.
-fn replace_removed(folder: &Path, owner: Owner, log_bytes_max: u64) -> Result<(), StartError> {
+/// Creates the folder again, atomically, with a log that says that replicas are lost. Refuses unless the operator has declared that.
+fn replace_removed(data_dir: &Path, owner: Owner, log_bytes_max: u64) -> Result<(), StartError> {
+    let (folder, file) = (&data_dir.join(GROUPS), data_dir.join(OPENINGS_FILE));
+    if !is_absent(&file) {
+        let cause = format!(
+            "{} holds no log, and there was one: the folder is missing; put it back, or remove the file {} to declare its replicas lost",
+            folder.display(),
+            file.display()
+        );
+        return Err(StartError::Storage { cause });
+    }
+    // The removed folder lacks the votes of the replicas that will be created here. If it comes back, it must count as an older copy,
+    // although the number of its openings went with the file.
+    let owner = Owner { openings: parts::last_start(data_dir)?.saturating_mul(OPENINGS_PER_START), ..owner };
     create_whole(folder, |new| {
         let directory = SiteDirectory::open(new).map_err(|error| unwritten(folder, &error))?;
         let options = options(&directory, 0, log_bytes_max);
@@ -103,6 +141,10 @@ fn replace_removed(folder: &Path, owner: Owner, log_bytes_max: u64) -> Result<()
     })?;
     tracing::error!(dir = %folder.display(), "the folder of the groups was removed; its replicas will be fetched again from the other members");
     Ok(())
+}
+
+fn is_absent(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 /// How often the shared log is known to have been opened. A damaged file still shows that there was a log.
@@ -138,7 +180,7 @@ mod tests {
     use crate::site::files::remove_all;
     use crate::testing::World;
 
-    fn open(data_dir: &str, owner: u128) -> Result<GroupStorage, StartError> {
+    fn open(data_dir: &str, owner: u128) -> Result<GroupStorage, OpenError> {
         GroupStorage::open(Path::new(data_dir), Uid(owner), 0)
     }
 
@@ -195,33 +237,30 @@ mod tests {
     }
 
     /// Opens the groups as the start of a node does, and returns their note.
-    fn start(dir: &Path) -> Result<Option<bytes::Bytes>, StartError> {
+    fn start(dir: &Path) -> Result<Option<bytes::Bytes>, OpenError> {
         parts::mark(dir, &parts::Owner { node: 1, directory: Uid(1), start: 1 }).unwrap();
         Ok(GroupStorage::open(dir, Uid(1), 0)?.log.note())
     }
 
     #[test]
-    fn a_removed_folder_is_replaced_by_a_log_with_the_empty_note() {
-        for is_file_removed in [false, true] {
-            let place = tempfile::tempdir().unwrap();
-            let (dir, folder) = (place.path(), place.path().join(GROUPS));
-            [parts::LOG, parts::SNAPSHOTS].iter().for_each(|part| fs::create_dir(dir.join(part)).unwrap());
-            // The first start crashed before it came to the groups.
-            parts::mark(dir, &parts::Owner { node: 1, directory: Uid(1), start: 1 }).unwrap();
-            assert_eq!(start(dir).unwrap(), None);
-            remove_all(&folder).unwrap();
-            if is_file_removed {
-                fs::remove_file(dir.join(OPENINGS_FILE)).unwrap();
-            }
-            std::os::unix::fs::symlink(dir.join("not mounted"), &folder).unwrap();
-            assert!(start(dir).unwrap_err().to_string().contains("holds no log"));
-            fs::remove_file(&folder).unwrap();
-            // A crash interrupted the first attempt.
-            let unfinished = SiteDirectory::open(dir.join("groups.unfinished")).unwrap();
-            drop(shared::open(unfinished, Owner { id: 1, openings: 0 }, Options::with_limit(0)).unwrap());
-            for _ in 0..2 {
-                assert_eq!(start(dir).unwrap(), Some("".into()));
-            }
+    fn a_folder_that_is_declared_lost_is_replaced_by_a_log_with_the_empty_note() {
+        let place = tempfile::tempdir().unwrap();
+        let (dir, folder) = (place.path(), place.path().join(GROUPS));
+        [parts::LOG, parts::SNAPSHOTS].iter().for_each(|part| fs::create_dir(dir.join(part)).unwrap());
+        // The first start crashed before it came to the groups.
+        parts::mark(dir, &parts::Owner { node: 1, directory: Uid(1), start: 1 }).unwrap();
+        assert_eq!(start(dir).unwrap(), None);
+        remove_all(&folder).unwrap();
+        assert!(start(dir).unwrap_err().to_string().contains("to declare its replicas lost"));
+        fs::remove_file(dir.join(OPENINGS_FILE)).unwrap();
+        std::os::unix::fs::symlink(dir.join("not mounted"), &folder).unwrap();
+        assert!(start(dir).unwrap_err().to_string().contains("holds no log"));
+        fs::remove_file(&folder).unwrap();
+        // A crash interrupted the first attempt.
+        let unfinished = SiteDirectory::open(dir.join("groups.unfinished")).unwrap();
+        drop(shared::open(unfinished, Owner { id: 1, openings: 0 }, Options::with_limit(0)).unwrap());
+        for _ in 0..2 {
+            assert_eq!(start(dir).unwrap(), Some("".into()));
         }
     }
 

@@ -176,6 +176,11 @@ pub(crate) fn had_groups(dir: &Path) -> Result<bool, StartError> {
     Ok(read::<Found>(&dir.join(FOUND_FILE))?.is_some_and(|found| found.groups))
 }
 
+/// The number of the last start; 0 if it is unknown.
+pub(crate) fn last_start(dir: &Path) -> Result<u64, StartError> {
+    Ok(read::<Found>(&dir.join(FOUND_FILE))?.map_or(0, |found| found.start))
+}
+
 /// Notes that there is a folder of the groups, whose log is durable.
 pub(crate) fn note_groups(dir: &Path) -> io::Result<()> {
     let found = read::<Found>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?.filter(|found| !found.groups);

@@ -16,14 +16,17 @@ use super::failure::Failure;
 use super::machine::NewState;
 use super::shared::{Setup, options_of};
 use super::types::Limits;
-use crate::disk::groups::GroupStorage;
+use crate::disk::groups::{GroupStorage, OpenError};
 use crate::node::Node;
 use crate::start::when_free;
 use crate::types::builder::Builder;
 use crate::types::error::{ConfigError, StartError, StopReason};
+use crate::types::member::Uid;
 
 /// Maximum orders that wait for the driver. Further callers wait.
 const ORDERS_MAX: usize = 1024;
+/// Pause before the next attempt to read the shared log.
+const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens the replicas, and runs the driver until the node stops.
 pub(super) async fn start(
@@ -36,13 +39,8 @@ pub(super) async fn start(
     if node.is_log_only() {
         return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
     }
-    let (site, engine, owner) = (builder.site.clone(), node.engine().clone(), node.member().uid);
-    let failed = |cause: String| StartError::Storage { cause };
-    let storage = when_free(&builder, |builder| async move {
-        let open = move || GroupStorage::open(&builder.data_dir, owner, limits.log_bytes);
-        builder.site.blocking(open).await.map_err(|error| failed(error.to_string()))?
-    })
-    .await?;
+    let (site, engine) = (builder.site.clone(), node.engine().clone());
+    let storage = open_storage(&builder, node.member().uid, limits).await?;
     let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
     let setup = Setup { node: builder.id, site: site.clone(), options, limits, new_state, log, snapshots };
     let opened = match open_replicas(&setup, builder.bind_timeout).await {
@@ -50,7 +48,7 @@ pub(super) async fn start(
         Err(cause) => {
             // Closing the log waits for its last writes.
             let _ = site.blocking(move || drop(storage)).await;
-            return Err(failed(cause));
+            return Err(StartError::Storage { cause });
         }
     };
 
@@ -67,6 +65,27 @@ pub(super) async fn start(
         is_down.send_replace(true);
     });
     Ok(Client { node, setup, catalog, orders, limits: builder.limits, in_flight: Default::default(), down })
+}
+
+/// Opens the shared log, and repeats that after a failed read until the bind timeout.
+async fn open_storage(builder: &Builder, owner: Uid, limits: Limits) -> Result<GroupStorage, StartError> {
+    let started = Instant::now();
+    loop {
+        let opened = when_free(builder, |builder| async move {
+            let open = move || GroupStorage::open(&builder.data_dir, owner, limits.log_bytes);
+            match builder.site.blocking(open).await {
+                Ok(Err(OpenError::Refused(error))) => Err(error),
+                opened => opened.map_err(|error| StartError::Storage { cause: error.to_string() }),
+            }
+        });
+        match opened.await? {
+            Err(OpenError::Unreadable { cause, .. }) if started.elapsed() < builder.bind_timeout => {
+                tracing::warn!(%cause, "cannot read the log of the groups; trying again");
+                sleep(READ_RETRY_INTERVAL).await;
+            }
+            opened => return opened.map_err(|error| StartError::Storage { cause: error.to_string() }),
+        }
+    }
 }
 
 /// Opens the replicas, and repeats that after a transient error until the `timeout`.

@@ -2,11 +2,17 @@
 //!
 //! Unlike the [replay](crate::shared::replay) of an intact log, it allows holes among the entries of a group: a later purge,
 //! truncation or copy may close them. Each entry that it holds is one that the group had at that point of the log.
+//!
+//! A group whose end advances by exactly one without a record *explains* one lost record: that was an entry, or a purge up to that
+//! index, and so neither a vote nor a truncation. A larger step explains nothing, because one purge can cause it.
 
 use std::collections::BTreeMap;
 
 use crate::format::Record;
 use crate::shared::record::{Change, Marks, PREFIX, Place};
+
+/// Maximum placeholders in the holes of all marked groups: as many records as 16 MiB hold. A lost purge can leave a hole of any size.
+const PLACEHOLDERS_MAX: u64 = 1 << 18;
 
 /// The groups and the note, as far as the records have shown them.
 #[derive(Default)]
@@ -15,8 +21,18 @@ pub(super) struct SalvagedGroups {
     note: Option<Vec<u8>>,
     /// Whether the note or a whole group may be lost.
     is_incomplete: bool,
-    /// Whether records of unknown groups may be lost.
-    are_all_damaged: bool,
+    /// Number of records of unknown groups that may be lost, and are not explained.
+    unexplained: u64,
+}
+
+/// The contents of the new log.
+pub(super) struct SalvagedLog {
+    pub(super) groups: Vec<SalvagedGroup>,
+    pub(super) note: Option<Vec<u8>>,
+    /// Whether the note was emptied.
+    pub(super) is_incomplete: bool,
+    /// Whether it lacks intact entries that a group may have held.
+    pub(super) omits_entries: bool,
 }
 
 /// A group of the new log.
@@ -25,17 +41,22 @@ pub(super) struct SalvagedGroup {
     pub(super) marks: Marks,
     /// Index of the first entry.
     pub(super) first: u64,
-    /// The places of its entries in the damaged log.
-    pub(super) entries: Vec<Place>,
+    /// The places of its entries in the damaged log; `None` for a lost entry.
+    pub(super) entries: Vec<Option<Place>>,
     pub(super) is_damaged: bool,
 }
 
 #[derive(Default)]
 struct SparseGroup {
     marks: Marks,
-    entries: BTreeMap<u64, Place>,
+    /// `None` for a lost entry that is explained.
+    entries: BTreeMap<u64, Option<Place>>,
     /// Index of the next entry, once a record has shown it.
     end: Option<u64>,
+    /// Number of its records whose payload is lost, and that are not explained.
+    unexplained: u64,
+    /// The highest index of the intact entries that were dropped.
+    omitted: Option<u64>,
     is_described: bool,
     is_damaged: bool,
 }
@@ -44,18 +65,16 @@ impl SalvagedGroups {
     pub(super) fn apply(&mut self, key: u64, change: Change<'_>, place: Place) {
         match change {
             Change::Group(end, marks) => {
-                let group = self.group(key);
-                group.expect_end(end);
+                let group = self.expect_end(key, end);
                 (group.marks, group.is_described) = (marks, true);
             }
             Change::Remove => _ = self.groups.remove(&key),
             Change::Entry(index, _) => {
-                let group = self.group(key);
-                group.expect_end(index);
-                group.entries.insert(index, place);
+                let group = self.expect_end(key, index);
+                group.entries.insert(index, Some(place));
                 group.end = index.checked_add(1);
             }
-            Change::Copy(index, _) => _ = self.group(key).entries.insert(index, place),
+            Change::Copy(index, _) => _ = self.group(key).entries.insert(index, Some(place)),
             Change::Truncate(from) => self.group(key).truncate(from),
             Change::Purge(upto, id) => {
                 let (group, first) = (self.group(key), upto.saturating_add(1));
@@ -86,8 +105,9 @@ impl SalvagedGroups {
         // Key 0 is also that of the note and of the committed indexes. The kind is part of the payload, so it cannot be trusted.
         self.is_incomplete |= key == 0;
         let group = self.group(key);
-        group.is_damaged = true;
+        group.unexplained = group.unexplained.saturating_add(1);
         if has_no_value {
+            group.is_damaged = true;
             match group.entries.keys().rev().copied().find(|from| is(Change::Truncate(*from))) {
                 Some(from) => group.truncate(from),
                 None => group.forget_uncommitted(),
@@ -95,20 +115,48 @@ impl SalvagedGroups {
         }
     }
 
-    /// Accounts for records of unknown groups, which may include a truncation if `may_truncate`.
-    pub(super) fn lose_records(&mut self, may_truncate: bool) {
-        (self.is_incomplete, self.are_all_damaged) = (true, true);
+    /// Accounts for up to `count` records of unknown groups, which may include a truncation if `may_truncate`.
+    pub(super) fn lose_records(&mut self, count: u64, may_truncate: bool) {
+        self.unexplained = self.unexplained.saturating_add(count);
         if may_truncate {
             self.groups.values_mut().for_each(SparseGroup::forget_uncommitted);
         }
     }
 
-    /// The groups and the note of the new log, and whether the note was emptied.
-    pub(super) fn finish(self) -> (Vec<SalvagedGroup>, Option<Vec<u8>>, bool) {
-        let is_incomplete = self.is_incomplete || self.groups.values().any(|group| !group.is_described);
-        let described = self.groups.into_iter().filter(|(_, group)| group.is_described);
-        let groups = described.map(|(key, group)| group.finish(key, self.are_all_damaged)).collect();
-        (groups, if is_incomplete { Some(Vec::new()) } else { self.note }, is_incomplete)
+    pub(super) fn finish(self) -> SalvagedLog {
+        let (mut is_incomplete, mut omits_entries) = (self.is_incomplete || self.unexplained > 0, false);
+        let (mut groups, mut placeholders) = (Vec::new(), PLACEHOLDERS_MAX);
+        for (key, mut group) in self.groups {
+            group.is_damaged |= self.unexplained > 0;
+            if group.is_described {
+                let salvaged = group.finish(key, &mut placeholders);
+                omits_entries |= group.omitted >= Some(salvaged.first);
+                groups.push(salvaged);
+            } else {
+                is_incomplete = true;
+                omits_entries |= group.omitted.is_some() || !group.entries.is_empty();
+            }
+        }
+        let note = if is_incomplete { Some(Vec::new()) } else { self.note };
+        SalvagedLog { groups, note, is_incomplete, omits_entries }
+    }
+
+    /// Accounts for a record that shows the end of a group.
+    fn expect_end(&mut self, key: u64, end: u64) -> &mut SparseGroup {
+        let group = self.groups.entry(key).or_default();
+        if let Some(known) = group.end.filter(|known| *known != end) {
+            // The group's own losses count first. So a record of an unknown group is explained only if nothing else fits.
+            let unexplained =
+                if group.unexplained > 0 { &mut group.unexplained } else { &mut self.unexplained };
+            if end.checked_sub(known) == Some(1) && *unexplained > 0 {
+                *unexplained -= 1;
+                group.entries.entry(known).or_default();
+            } else {
+                group.is_damaged = true;
+            }
+        }
+        group.truncate(end);
+        group
     }
 
     fn group(&mut self, key: u64) -> &mut SparseGroup {
@@ -117,11 +165,6 @@ impl SalvagedGroups {
 }
 
 impl SparseGroup {
-    fn expect_end(&mut self, end: u64) {
-        self.is_damaged |= self.end.is_some_and(|known| known != end);
-        self.truncate(end);
-    }
-
     fn truncate(&mut self, from: u64) {
         while let Some(last) = self.entries.last_entry().filter(|last| *last.key() >= from) {
             last.remove();
@@ -134,15 +177,29 @@ impl SparseGroup {
     /// Otherwise, if the truncation and the entries that replaced them are lost, later records would continue the deleted entries. A
     /// later committed index would cover them, and a recovery would apply commands that were never committed.
     fn forget_uncommitted(&mut self) {
-        self.truncate(self.marks.committed.map_or(0, |committed| committed.saturating_add(1)));
+        self.omit_from(self.marks.committed.map_or(0, |committed| committed.saturating_add(1)));
         self.end = None;
     }
 
-    fn finish(self, key: u64, are_all_damaged: bool) -> SalvagedGroup {
-        let Self { mut marks, entries, end, is_damaged, .. } = self;
+    fn omit_from(&mut self, from: u64) {
+        self.omitted = self.omitted.max(self.entries.split_off(&from).into_keys().next_back());
+    }
+
+    /// Fills the holes with at most `placeholders` lost entries, and subtracts their number.
+    fn finish(&mut self, key: u64, placeholders: &mut u64) -> SalvagedGroup {
+        let mut marks = std::mem::take(&mut self.marks);
         let first = marks.purged.as_ref().map_or(0, |(upto, _)| upto.saturating_add(1));
-        let entries: Vec<_> = (first..u64::MAX).map_while(|index| entries.get(&index).copied()).collect();
-        let is_damaged = is_damaged || are_all_damaged || end != first.checked_add(entries.len() as u64);
+        let (mut entries, mut next, mut is_damaged) =
+            (Vec::new(), first, self.is_damaged || self.unexplained > 0);
+        for (&index, &place) in self.entries.range(first..u64::MAX) {
+            let hole = index - next;
+            is_damaged |= hole > 0;
+            let Some(left) = placeholders.checked_sub(hole) else { break };
+            entries.extend((0..hole).map(|_| None).chain([place]));
+            (*placeholders, next) = (left, index + 1);
+        }
+        self.omit_from(next);
+        is_damaged |= self.end != Some(next);
         if is_damaged {
             marks.vote = Some(Vec::new());
         }

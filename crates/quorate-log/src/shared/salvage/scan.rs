@@ -1,16 +1,12 @@
-//! Reads every intact record of a damaged shared log, and changes nothing.
+//! Reads every intact record of a damaged shared log, and changes nothing. Each failed read is an error.
 //!
 //! After a damaged header, the scan searches for the next record. That is safe, because the checksum of a header covers the id of the
 //! log and the offset of the record. The changes of all groups are numbered consecutively, as entries of the underlying log. So a jump
 //! of that number shows each loss before the last readable change, also that of whole segments. A loss after it is told from a torn
 //! write by the rules of [`crate::recover`].
 
-use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use super::groups::SalvagedGroups;
-use crate::disk::is_shortage;
-use crate::end::EndFile;
+use crate::end::{self, EndFile};
 use crate::error::{LogError, READING};
 use crate::files::{Directory, StoredFile};
 use crate::format::{
@@ -24,10 +20,6 @@ use crate::shared::{Owner, read};
 use crate::tear::examine;
 use crate::vote::{self, StoredVote};
 
-/// Size of the parts in which a failed read is repeated, in bytes. The operating system reads no less than a page.
-const PAGE: u64 = 4096;
-/// Stands in for each unreadable byte. Zeroes would look like a sector that was never written.
-const UNREADABLE: u8 = 0xff;
 /// Upper bound of the other records directly before and after one change. They are purges of the underlying log, without payload. A
 /// change causes at most one, and a new segment repeats it.
 const PURGES_MAX: u64 = 8;
@@ -45,7 +37,7 @@ pub(super) struct DamagedLog<D: Directory> {
     /// Whether the segment with the highest number is among them.
     has_newest: bool,
     /// The segment of the last call of [`entry`](Self::entry).
-    cached: Option<(usize, PatchedFile<D::File>)>,
+    cached: Option<(usize, D::File)>,
 }
 
 struct Segment {
@@ -75,11 +67,19 @@ impl<D: Directory> DamagedLog<D> {
             directory.list().map_err(|error| LogError::io("listing", directory.location(), &error))?;
         let mut headers = Vec::new();
         for name in names.iter().filter(|name| parse_segment_name(name).is_some()) {
-            let header = decode_block(&PatchedFile::open(directory, name)?, name, SegmentHeader::decode)?;
+            let header = decode_block(directory, name, SegmentHeader::decode)?;
             headers.push((name, header.map(|(header, _)| header)));
         }
         let ids: Vec<u128> = headers.iter().filter_map(|(_, header)| Some(header.as_ref()?.log_id)).collect();
-        let stored = read_votes(directory, &names)?;
+        let mut stored = Vec::new();
+        for name in &names {
+            if vote::NAMES.contains(&name.as_str()) {
+                stored.extend(decode_block(directory, name, StoredVote::decode)?);
+            } else if name == end::NAME {
+                // `EndFile` ignores a failed read. Damage to the last records would then look like a torn write.
+                read_block(directory, name)?;
+            }
+        }
         let stored = stored.into_iter().max_by_key(|copy| (ids.contains(&copy.log_id), copy.sequence));
         let mut replay = Replay::new(directory.location(), owner);
         if let Some(stored) = &stored {
@@ -128,7 +128,8 @@ impl<D: Directory> DamagedLog<D> {
             }
             if record.index > next {
                 let bytes = end.and_then(|end| record.offset.checked_sub(end));
-                groups.lose_records(may_truncate(record.index - next, bytes));
+                let count = record.index - next;
+                groups.lose_records(count, may_truncate(count, bytes));
             }
             (next, end) = (record.index.saturating_add(1), record.offset.checked_add(record.size()));
             match payload.map(|payload| (Change::decode(payload), payload)) {
@@ -145,7 +146,7 @@ impl<D: Directory> DamagedLog<D> {
         })?;
         // Without the head, this may be an older copy of the log. Its entries were those of the groups at that time.
         if !has_end || !self.has_head {
-            groups.lose_records(!has_end);
+            groups.lose_records(u64::MAX, !has_end);
         }
         Ok(())
     }
@@ -159,7 +160,7 @@ impl<D: Directory> DamagedLog<D> {
         };
         let file = match self.cached.take().filter(|(cached, _)| *cached == number) {
             Some((_, file)) => file,
-            None => PatchedFile::open(&self.directory, name)?,
+            None => open_file(&self.directory, name)?,
         };
         let mut bytes = vec![0; place.size() as usize];
         file.read_at(&mut bytes, position).map_err(|error| LogError::io(READING, name, &error))?;
@@ -171,7 +172,7 @@ impl<D: Directory> DamagedLog<D> {
 
     /// Derives the log offset of a segment with a damaged header from its first intact record.
     fn find_start(&self, name: &str) -> Result<Option<u64>, LogError> {
-        let file = PatchedFile::open(&self.directory, name)?;
+        let file = open_file(&self.directory, name)?;
         let mut reader = SegmentReader::new(&file, name, self.seed, 0);
         for position in (FILE_HEADER as u64..SEGMENT_MAX).step_by(ALIGN) {
             let bytes = reader.bytes(position, RECORD_HEADER)?;
@@ -204,7 +205,7 @@ impl<D: Directory> DamagedLog<D> {
         progress: &mut Progress,
         visit: &mut Visit<'_>,
     ) -> Result<bool, LogError> {
-        let file = PatchedFile::open(&self.directory, name)?;
+        let file = open_file(&self.directory, name)?;
         let mut reader = SegmentReader::new(&file, name, self.seed, *start);
         let (is_last, mut position) = (number + 1 == self.segments.len(), FILE_HEADER as u64);
         loop {
@@ -220,9 +221,8 @@ impl<D: Directory> DamagedLog<D> {
             if is_last && !is_intact && progress.durable <= offset {
                 let tear = examine(&mut reader, position, *file_len, is_marked, progress.durable)?;
                 progress.durable = progress.durable.max(tear.durable);
-                let is_hidden = file.unreadable_end.load(Ordering::Relaxed) > position && !is_marked;
                 let is_damage = tear.is_shortened(position, *file_len, is_marked) || tear.skips_records();
-                if progress.durable <= offset && !is_hidden && !is_damage {
+                if progress.durable <= offset && !is_damage {
                     return Ok(progress.read == offset);
                 }
             }
@@ -261,28 +261,25 @@ fn may_truncate(count: u64, bytes: Option<u64>) -> bool {
     count > 1 || bytes.is_none_or(|bytes| sizes.any(|size| size == bytes))
 }
 
-/// The intact copies of the vote. It is an error if there is none, and a later attempt may read one.
-fn read_votes<D: Directory>(directory: &D, names: &[String]) -> Result<Vec<StoredVote>, LogError> {
-    let (mut copies, mut unreadable) = (Vec::new(), None);
-    for name in names.iter().filter(|name| vote::NAMES.contains(&name.as_str())) {
-        let file = PatchedFile::open(directory, name)?;
-        copies.extend(decode_block(&file, name, StoredVote::decode)?);
-        if file.unreadable_end.into_inner() > 0 {
-            unreadable = Some(LogError::io(READING, name, &io::Error::other("input/output error")));
-        }
-    }
-    unreadable.filter(|_| copies.is_empty()).map_or(Ok(copies), Err)
+fn open_file<D: Directory>(directory: &D, name: &str) -> Result<D::File, LogError> {
+    directory.open(name).map_err(|error| LogError::io("opening", name, &error))
+}
+
+/// Reads the header block of a file.
+fn read_block(directory: &impl Directory, name: &str) -> Result<Vec<u8>, LogError> {
+    let mut block = vec![0; FILE_HEADER];
+    let read = open_file(directory, name)?.read_at(&mut block, 0);
+    block.truncate(read.map_err(|error| LogError::io(READING, name, &error))?);
+    Ok(block)
 }
 
 /// Decodes the header block of a file; `None` if it is damaged.
 fn decode_block<T>(
-    file: &impl StoredFile,
+    directory: &impl Directory,
     name: &str,
     decode: fn(&str, &[u8]) -> Result<T, LogError>,
 ) -> Result<Option<T>, LogError> {
-    let mut block = vec![0; FILE_HEADER];
-    let len = file.read_at(&mut block, 0).map_err(|error| LogError::io(READING, name, &error))?;
-    block.truncate(len);
+    let mut block = read_block(directory, name)?;
     match decode(name, &block) {
         Err(LogError::Corrupt { .. }) => Ok(None),
         Err(error @ LogError::FormatTooNew { .. }) => {
@@ -291,56 +288,5 @@ fn decode_block<T>(
             decode(name, &block).map(Some).map_err(|_| error)
         }
         decoded => decoded.map(Some),
-    }
-}
-
-/// A read-only file whose unreadable pages read as [`UNREADABLE`].
-struct PatchedFile<F> {
-    file: F,
-    /// End of the last such page so far.
-    unreadable_end: AtomicU64,
-}
-
-impl<F: StoredFile> PatchedFile<F> {
-    fn open(directory: &impl Directory<File = F>, name: &str) -> Result<Self, LogError> {
-        let file = directory.open(name).map_err(|error| LogError::io("opening", name, &error))?;
-        Ok(Self { file, unreadable_end: AtomicU64::new(0) })
-    }
-}
-
-impl<F: StoredFile> StoredFile for PatchedFile<F> {
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        match self.file.read_at(buf, offset) {
-            Err(error) if !is_shortage(&error) => {}
-            read => return read,
-        }
-        let end = offset.saturating_add(buf.len() as u64).min(self.size()?).max(offset);
-        let mut at = offset;
-        while at < end {
-            let next = (at / PAGE + 1).saturating_mul(PAGE).min(end);
-            let page = buf.get_mut((at - offset) as usize..(next - offset) as usize).unwrap_or_default();
-            match self.file.read_at(page, at) {
-                Ok(_) => {}
-                Err(error) if is_shortage(&error) => return Err(error),
-                Err(_) => {
-                    page.fill(UNREADABLE);
-                    self.unreadable_end.fetch_max(next, Ordering::Relaxed);
-                }
-            }
-            at = next;
-        }
-        Ok((end - offset) as usize)
-    }
-
-    fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn size(&self) -> io::Result<u64> {
-        self.file.size()
     }
 }

@@ -73,15 +73,12 @@ impl Replica {
             return Err(Failure::Damage("its snapshot is missing, or older than its log".to_owned()));
         }
         let mut end = stored.end;
-        if let Some(last) = snapshot.filter(|last| Some(*last) != purged) {
-            // A snapshot can be durable before the log is: it was just installed, or its entries were applied while they were written.
-            // Another entry in the place of its last one was not committed, and neither were those after it.
-            let entry = setup.log.read(stored.key, last.index..stored.end.max(last.index), 0)?;
-            if entry.first().map(|entry| head_of(entry)).transpose()?.is_none_or(|head| head.id != last) {
-                setup.log.truncate(stored.key, last.index.min(stored.end))?;
-                setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
-                (purged, end) = (Some(last), 0);
-            }
+        if let Some(last) = snapshot.filter(|last| Some(*last) != purged)
+            && !continues_snapshot(setup, stored, last)?
+        {
+            setup.log.truncate(stored.key, last.index.min(stored.end))?;
+            setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
+            (purged, end) = (Some(last), 0);
         }
         let mut ids = EntryIds::empty(next_index(purged.as_ref()));
         let (covered, committed) = (next_index(snapshot.as_ref()), stored.committed);
@@ -91,6 +88,12 @@ impl Replica {
                 return Err(Failure::Damage(format!("its log lacks entry {}", ids.end())));
             }
             for entry in entries {
+                if let Some(last) = snapshot.filter(|_| entry == DAMAGED && ids.end() < covered) {
+                    // The snapshot replaces the lost entry.
+                    setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
+                    (purged, ids) = (Some(last), EntryIds::empty(covered));
+                    break;
+                }
                 let Head { id, kind } = head_of(&entry)?;
                 if Some(id) <= purged || ids.push(id).is_err() {
                     return Err(Failure::Damage(format!(
@@ -166,9 +169,28 @@ impl Replica {
     }
 }
 
+/// Whether the log continues the snapshot that ends at `last`.
+///
+/// A snapshot can be durable before the log is: it was just installed, or its entries were applied while they were written. Another entry
+/// in the place of its last one was not committed, and neither were those after it.
+fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Result<bool, Failure> {
+    let range = last.index..stored.end.min(last.index.saturating_add(2));
+    match setup.log.read(stored.key, range, u64::MAX)?.as_slice() {
+        [entry, ..] if entry != DAMAGED => Ok(head_of(entry)?.id == last),
+        // That entry is lost. Only a successor from the same leader is known to fit, but any other may be committed too.
+        [_, next] if head_of(next)?.id.leader_id == last.leader_id => Ok(true),
+        [_, _] => Err(lost_entry()),
+        _ => Ok(false),
+    }
+}
+
 fn head_of(entry: &[u8]) -> Result<Head, Failure> {
     match entry {
-        DAMAGED => Err(Failure::Damage("an entry of its log was lost".to_owned())),
+        DAMAGED => Err(lost_entry()),
         _ => Ok(Head::of(entry)?.0),
     }
+}
+
+fn lost_entry() -> Failure {
+    Failure::Damage("an entry of its log was lost".to_owned())
 }
