@@ -233,9 +233,25 @@ impl<S: StateMachine> Fleet<S> {
         placement: Placement,
         snapshot: GroupSnapshot,
     ) -> Result<Group<S>, GroupError> {
+        self.create_in_place_of(None, id, placement, snapshot).await
+    }
+
+    /// As [`create_from`](Self::create_from). The group `old` is abandoned only after the new one has passed all checks.
+    async fn create_in_place_of(
+        &self,
+        old: Option<&Plan>,
+        id: GroupId,
+        placement: Placement,
+        snapshot: GroupSnapshot,
+    ) -> Result<Group<S>, GroupError> {
         let (client, mut patience) = (&self.client, self.client.patience(self.timeout));
         self.check(&placement, &patience).await?;
-        if !client.setup.log.has_space_for_snapshot(snapshot.state.len() as u64, 0) {
+        let mut replaced = 0;
+        if let Some(seat) = old.and_then(|plan| plan.seat(client.setup.node)) {
+            let status = client.order(|caller| Order::GroupStatus(seat.since, caller)).await;
+            replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
+        }
+        if !client.setup.log.has_space_for_snapshot(snapshot.state.len() as u64, replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node) = (client.setup.clone(), client.setup.node);
@@ -243,6 +259,9 @@ impl<S: StateMachine> Fleet<S> {
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
+        if let Some(old) = old {
+            self.drop_plan(id, old, &mut patience).await?;
+        }
         let change = Change::Create { group: id, placement: placement.clone(), seeded_on: Some(node) };
         let since = client.change(&change, &patience).await?;
         let label = Plan::new(since, placement, Some(node)).label(id, Seat { node, since });

@@ -338,3 +338,109 @@ async fn a_survivor_with_a_damaged_log_is_recovered_up_to_the_damage() {
         );
     }
 }
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_that_cannot_create_a_group_keeps_its_survivor() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1)).unwrap();
+    world::machine().disk(place.dir(1)).set_capacity(Some(8 << 20));
+    let [one, two, _three, four] = fleets(&place).await;
+    let large = GroupSnapshot::of(&Lines(vec!["x".repeat(256 << 10); 14])).unwrap();
+    two.create_from(7, Placement::voters([2, 4]), large).await.unwrap();
+    four.abort().await;
+    remove_lost(&one, &[4]).await;
+    let error = one.recover(place.path("survivors")).await.unwrap_err().to_string();
+    assert!(error.contains("disk space"), "{error}");
+    assert_eq!(two.group(7).read_stale(|lines| lines.0.len()).await, Ok(14));
+    assert_eq!(two.restore(place.path("survivors")).await.unwrap().created, 1);
+}
+
+#[tokio::test(crate = "world")]
+async fn lost_groups_are_restored_alone_and_not_on_members_that_are_down() {
+    let place = Place::new();
+    let [one, _two, _three, four, five] = fleets(&place).await;
+    for (group, node) in [(1, 1), (6, 4), (7, 4), (8, 4), (9, 4)] {
+        one.create(group, Placement::voters([node])).await.unwrap();
+        write(&one, group, group).await;
+    }
+    one.backup_to(place.path("backup")).await.unwrap();
+    one.remove(1).await.unwrap();
+    tokio::join!(four.abort(), five.abort());
+    World::pass(Duration::from_secs(3)).await;
+    one.node().force_remove(4).await.unwrap();
+    let lost = one.recover(place.path("survivors")).await.unwrap().lost;
+    for group in &lost {
+        one.abandon(*group).await.unwrap();
+    }
+    one.restore_only(place.path("backup"), &lost.into_iter().collect()).await.unwrap();
+    assert_eq!(one.groups(), [6, 7, 8, 9]);
+    for group in 6..=9 {
+        assert_eq!(write(&one, group, "later").await, 2);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_fails_if_two_merges_in_a_row_may_have_taken_data_past_it() {
+    let place = Place::new();
+    let [fleet] = fleets(&place).await;
+    for group in 1..=9 {
+        create(&fleet, group, &[1]).await;
+    }
+    let (mut stream, mut bytes) = (fleet.backup().await.unwrap(), Vec::new());
+    for (stalls_after, source, target) in [(1, 4, 1), (6, 1, 5)] {
+        while !String::from_utf8_lossy(&bytes).contains(&format!("{{\"group\":{{\"id\":{stalls_after},")) {
+            bytes.extend(stream.next().await.unwrap());
+        }
+        World::pass(Duration::from_millis(100)).await;
+        for line in lines(&fleet, source).await {
+            write(&fleet, target, line).await;
+        }
+        fleet.remove(source).await.unwrap();
+    }
+    bytes.extend(stream.collect::<Vec<_>>().await.concat());
+    let mut file = BackupFile::create(place.path("backup")).unwrap();
+    file.write_all(&bytes).unwrap();
+    assert!(cause_of(file.finish()).contains("removed during the backup"));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_restore_is_completed_after_its_node_was_lost_and_replaced() {
+    let (first, place) = (Place::new(), Place::new());
+    let [old, _b, _c] = fleets(&first).await;
+    create(&old, 7, &[1, 2, 3]).await;
+    old.backup_to(first.path("backup")).await.unwrap();
+    let [a, _b, c, _d] = fleets(&place).await;
+    tokio::select! {
+        result = c.restore(first.path("backup")) => panic!("{result:?}"),
+        () = crate::common::until(|| a.placement(7).is_some()) => {}
+    }
+    c.abort().await;
+    remove_lost(&a, &[3]).await;
+    repeat(async || a.node().replace(3, 4).await, Result::is_ok).await.unwrap();
+    let restored = a.restore(first.path("backup")).await;
+    let read = a.with_timeout(Duration::from_secs(10)).group(7).read(|lines| lines.0.clone()).await;
+    assert_eq!(read, Ok(vec!["7".to_owned()]), "{restored:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_failed_read_fails_a_recovery_instead_of_giving_the_survivor_up() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1)).unwrap();
+    let [a, _b, c] = fleets_with(&place, Limits::default(), |it| it.snapshot_every(4).snapshot_keep(0)).await;
+    create(&a, 7, &[1, 3]).await;
+    for _ in 0..6 {
+        write(&a, 7, "in the snapshot").await;
+    }
+    World::pass(Duration::from_secs(1)).await;
+    hasty(&a).group(7).propose("panic".to_owned()).await.unwrap_err();
+    ill(&a, 7, |illness| matches!(illness, Illness::Failed { .. })).await;
+    c.abort().await;
+    remove_lost(&a, &[3]).await;
+    let disk = world::machine().disk(place.dir(1));
+    let (name, _) = crate::fleet_disks::find(&place, 1, ".snap", "in the snapshot");
+    disk.fail_reads(&name, 0..1, u64::MAX);
+    assert!(cause_of(a.recover(place.path("survivors")).await).contains("group 7"));
+    disk.heal();
+    assert_eq!(a.recover(place.path("survivors")).await.unwrap().created, 1);
+    assert_eq!(lines(&a, 7).await.len(), 7);
+}

@@ -110,10 +110,15 @@ async fn a_survivor_under_an_earlier_id_is_recovered() {
     let all = three_machines(&place).await;
     let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
     create(&all[0], 7, [id(&all[2]), 4]).await;
-    until_three_voters(&back).await;
     lost.abort().await;
     all[0].node().force_remove(4).await.unwrap();
     let back = rejoin_late(&place, 3, &all[2]).await;
+    eventually(
+        async || all[0].node().fetch_members().await.map(|it| it.members.len()),
+        |count| *count == Ok(3),
+    )
+    .await
+    .unwrap();
     assert_eq!(all[0].recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(write(&back, 7, "later").await, 2);
 }

@@ -100,6 +100,11 @@ impl<D: Directory> Snapshots<D> {
         Ok(Some(bytes.into()))
     }
 
+    /// Size of the file of a group's snapshot in bytes, also if it is damaged. `None` if there is none, or it cannot be opened.
+    pub fn file_bytes(&self, key: u64) -> Option<u64> {
+        self.directory.open(&file_name(key)).and_then(|file| file.size()).ok()
+    }
+
     /// Removes the snapshot of a group durably, if there is one.
     ///
     /// # Errors

@@ -114,6 +114,7 @@ struct Absent {
     seat: Seat,
     /// Whether the log has a replica for it.
     is_stored: bool,
+    snapshot_bytes: u64,
     illness: Illness,
 }
 

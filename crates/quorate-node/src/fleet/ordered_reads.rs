@@ -41,15 +41,15 @@ pub(super) struct OrderedReads<'a> {
     backoff: Backoff,
 }
 
-/// Why a group cannot be read now.
+/// What a group lacks that cannot be read now.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     /// No majority of its voters runs.
-    NoQuorum,
+    Quorum,
     /// A majority runs, and has not elected a leader.
-    NoLeader,
+    Leader,
     /// It has a leader, and no replica delivers the state.
-    NoState,
+    State,
 }
 
 impl<'a> OrderedReads<'a> {
@@ -177,9 +177,9 @@ impl<'a> OrderedReads<'a> {
         }
         let voters = &plan.placement.voters;
         match () {
-            () if !nodes.is_empty() => Obstacle::NoState,
-            () if voters.intersection(&electing).count() > voters.len() / 2 => Obstacle::NoLeader,
-            () => Obstacle::NoQuorum,
+            () if !nodes.is_empty() => Obstacle::State,
+            () if voters.intersection(&electing).count() > voters.len() / 2 => Obstacle::Leader,
+            () => Obstacle::Quorum,
         }
     }
 
@@ -207,13 +207,12 @@ impl<'a> OrderedReads<'a> {
     }
 }
 
-/// Whether a group may have committed an entry after `index`. One that is removed has not kept any data.
+/// Whether a group may have committed an entry after `index`. One that is removed since may have received data, and passed it on.
 async fn has_changed(fleet: &Fleet<()>, group: GroupId, generation: u64, index: u64) -> bool {
-    let Some(plan) = fleet.plan_of(group, generation) else { return false };
+    let Some(plan) = fleet.plan_of(group, generation) else { return true };
     let mut patience = fleet.client.patience(fleet.timeout);
     match fleet.client.call(group, plan, &Call::ReadIndex { by_lease: false }, &mut patience).await {
         Ok(Outcome::Index(committed)) => committed > index,
-        Ok(_) => false,
-        Err(_) => true,
+        Ok(_) | Err(_) => true,
     }
 }

@@ -92,9 +92,11 @@ impl Placements for CatalogPlacements {
     }
 }
 
-/// The voters that the present move of a group adds, and that are not among the members which may take replicas.
+/// The voters of a moving group that are newer than its drained replicas, and that are not among the members which may take replicas.
 fn failed_targets(plan: &Plan, drain: &Drain) -> BTreeSet<NodeId> {
-    let is_added = |node| plan.is_moving && plan.seat(node).is_some_and(|seat| seat.since == plan.revision);
+    let drained =
+        plan.seats.iter().filter(|seat| drain.from.contains(&seat.node)).map(|seat| seat.since).max();
+    let is_added = |node| plan.is_moving && plan.seat(node).map(|seat| seat.since) > drained;
     let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);
     plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
 }
@@ -116,11 +118,7 @@ fn without(
         let may_take =
             |node: &NodeId| !next.voters.contains(node) && (is_voter || !next.learners.contains(node));
         let spare = drain.spare.iter().copied().filter(may_take);
-        let in_zone = |node| {
-            drain.zones.get(&node).map_or(0, |zone| {
-                next.voters.iter().filter(|voter| drain.zones.get(voter) == Some(zone)).count()
-            })
-        };
+        let in_zone = |node| voters_in_zone_of(node, &next.voters, &drain.zones);
         let spare =
             spare.min_by_key(|node| (next.learners.contains(node), in_zone(*node), load.get(node).copied()));
         let Some(new) = drain.successor.filter(|node| may_take(node) && !from.contains(node)).or(spare)
@@ -136,6 +134,16 @@ fn without(
         next.preferred = next.preferred.map(|preferred| if preferred == old { new } else { preferred });
     }
     Some(next)
+}
+
+/// The number of voters that fail together with a node; 0 if it has no zone.
+pub(super) fn voters_in_zone_of(
+    node: NodeId,
+    voters: &BTreeSet<NodeId>,
+    zones: &BTreeMap<NodeId, String>,
+) -> usize {
+    let Some(zone) = zones.get(&node).filter(|zone| !zone.is_empty()) else { return 0 };
+    voters.iter().filter(|voter| zones.get(voter) == Some(zone)).count()
 }
 
 #[cfg(test)]

@@ -171,7 +171,8 @@ impl StoredReplica {
     fn readable<T>(&self, read: Result<T, LogError>) -> Result<Option<T>, String> {
         match read {
             Ok(read) => Ok(Some(read)),
-            Err(error) if error.is_damage() => {
+            // A recovery deletes the survivors, so a sector that cannot be read right now is not given up.
+            Err(error) if error.is_damage() && !matches!(error, LogError::Io { .. }) => {
                 tracing::warn!(group = self.group, %error, "a part of a surviving replica cannot be read");
                 Ok(None)
             }

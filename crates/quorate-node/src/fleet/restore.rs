@@ -2,7 +2,7 @@
 //!
 //! Each step first looks at what an earlier attempt has left. So after a crash, the same file is restored again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use super::Fleet;
 use super::backup::{SavedGroup, blocking, store};
 use super::catalog::{CatalogMachine, Plan};
 use super::error::GroupError;
+use super::placements::voters_in_zone_of;
 use super::survey::Backoff;
 use super::types::{GroupId, GroupSnapshot, Illness, Placement};
 use crate::disk::backup::{BackupError, BackupFile, open_file};
@@ -39,7 +40,7 @@ pub struct Restored {
     pub shrunk: u64,
     /// Groups that existed already, and were left as they are.
     pub existing: u64,
-    /// Groups that have no surviving replica. [Abandon](Fleet::abandon) them, and restore a backup.
+    /// Groups that have no surviving replica. [Abandon](Fleet::abandon) them, and [restore](Fleet::restore_only) them from a backup.
     pub lost: Vec<GroupId>,
     /// Groups that the file lacks, because it is a [partial backup](Fleet::partial_backup). Restore them from another one.
     pub missing: Vec<GroupId>,
@@ -74,8 +75,8 @@ impl<S: StateMachine> Fleet<S> {
     /// Creates the groups of a [backup](Self::backup_to) in this cluster, and returns once all are placed. Let all nodes join first,
     /// and keep clients away until it is complete. After an error or a crash, call it again.
     ///
-    /// A group keeps the nodes of its placement whose ids are members of this cluster. Other members take the places of missing
-    /// voters, as far as there are any; missing learners are left out. The [annex](crate::Node::annex) is restored last, unless this
+    /// A group keeps the nodes of its placement whose ids are members of this cluster. Members that respond take the places of missing
+    /// voters, spread over the zones, as far as there are any; missing learners are left out. The [annex](crate::Node::annex) is restored last, unless this
     /// cluster has one.
     ///
     /// No state is overwritten. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
@@ -86,15 +87,41 @@ impl<S: StateMachine> Fleet<S> {
     /// [`BackupError::Damaged`] before anything is changed. [`BackupError::NotRestored`] if a group cannot be created, also if
     /// another one has its id.
     pub async fn restore(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
-        let (fleet, file) = (&self.untyped(), file.into());
-        let saved = SavedGroups::open(file).await?;
+        self.restore_some(file.into(), None).await
+    }
+
+    /// Like [`restore`](Self::restore), for these groups only, and without the annex. Use it to get a lost group back from an older backup:
+    /// `restore` would also create the groups that were removed since. Only your application knows whether the old state still fits
+    /// to the other groups, for example after a split.
+    ///
+    /// # Errors
+    ///
+    /// As for [`restore`](Self::restore). It is no error if the file lacks a group.
+    pub async fn restore_only(
+        &self,
+        file: impl Into<PathBuf>,
+        ids: &BTreeSet<GroupId>,
+    ) -> Result<Restored, BackupError> {
+        self.restore_some(file.into(), Some(ids)).await
+    }
+
+    async fn restore_some(
+        &self,
+        file: PathBuf,
+        ids: Option<&BTreeSet<GroupId>>,
+    ) -> Result<Restored, BackupError> {
+        let (fleet, saved) = (&self.untyped(), SavedGroups::open(file).await?);
         let (origin, annex) = (saved.origin, saved.annex.clone());
         let restore = |group: SavedGroup, state| async move {
-            let what = format!("group {}", group.id);
+            if ids.is_some_and(|ids| !ids.contains(&group.id)) {
+                return Ok(Restored::default());
+            }
+            let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
+            let what = format!("group {}{note}", group.id);
             fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
         };
         let restored = saved.restore_each(restore).await?;
-        if !annex.is_empty() {
+        if !annex.is_empty() && ids.is_none() {
             fleet.restore_annex(annex).await.map_err(|error| not_restored("the annex".to_owned(), &error))?;
         }
         Ok(restored)
@@ -149,22 +176,39 @@ impl Fleet<()> {
     ) -> Result<Restored, GroupError> {
         let SavedGroup { id, index, .. } = saved;
         self.read_catalog().await?;
-        if let Some(plan) = self.catalog().plan(id) {
-            if !self.gives_way(origin, &saved, &plan).await.map_err(|cause| GroupError::Invalid { cause })? {
-                if is_unfinished(&plan) {
-                    self.place(id, plan.placement.clone()).await?;
-                }
-                return Ok(Restored { existing: 1, ..Restored::default() });
+        let old = self.catalog().plan(id);
+        if let Some(plan) = &old
+            && !self.gives_way(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })?
+        {
+            if is_unfinished(plan) {
+                self.place(id, adapt(id, &plan.placement, &self.candidates().await)).await?;
             }
-            self.abandon(id).await?;
+            return Ok(Restored { existing: 1, ..Restored::default() });
         }
-        let members = self.engine().replica().state().members();
-        let nodes = members.membership.nodes().map(|(node, _)| *node);
-        let nodes = nodes.filter(|node| !members.settings.of(*node).log_only).collect();
-        let placement = adapt(id, &saved.placement, &nodes);
+        let placement = adapt(id, &saved.placement, &self.candidates().await);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
-        self.create_from(id, placement, GroupSnapshot { index, state }).await?;
+        self.create_in_place_of(old.as_deref(), id, placement, GroupSnapshot { index, state }).await?;
         Ok(Restored { created: 1, shrunk, ..Restored::default() })
+    }
+
+    async fn candidates(&self) -> Candidates {
+        let (known, timeout) =
+            (self.engine().replica().state().members(), self.client.setup.options.election_timeout_max);
+        let members = known.membership.nodes().map(|(node, _)| (*node, known.settings.of(*node)));
+        let members = members
+            .filter(|(_, attributes)| !attributes.log_only)
+            .map(|(node, attributes)| (node, attributes.zone));
+        // Without an answer, the next change of the catalog fails anyway.
+        let listed = self
+            .node()
+            .with_timeout(self.timeout)
+            .fetch_members()
+            .await
+            .map_or_else(|_| Vec::new(), |listed| listed.members);
+        let silent = listed.iter().filter(|it| {
+            !it.leader && it.last_contact_ms.is_none_or(|ms| u128::from(ms) >= timeout.as_millis())
+        });
+        Candidates { members: members.collect(), silent: silent.map(|it| it.id).collect() }
     }
 
     /// Sets the annex, unless the cluster has another one. Returns whether it has this one now. Not a stable API.
@@ -199,25 +243,47 @@ impl Fleet<()> {
             }
             return Ok(true);
         }
-        if is_ours || plan.is_seeded {
+        if plan.is_seeded || is_ours && !origin.is_stale {
             return Ok(false);
+        }
+        if is_ours {
+            return Err(format!(
+                "an empty group {id} was created after its recovery began; remove it, and restore the file again"
+            ));
         }
         Err(format!("this cluster has a group {id} of its own; remove it, or restore into a new cluster"))
     }
 }
 
-/// Whether a group is created from a state, and has not reached its first placement.
-pub(super) fn is_unfinished(plan: &Plan) -> bool {
-    plan.is_seeded && plan.is_moving && plan.revision == plan.generation
+/// The members on which groups can be restored.
+#[derive(Default)]
+struct Candidates {
+    /// With their zones, which may be empty.
+    members: BTreeMap<NodeId, String>,
+    /// These keep their places, and get no new ones: a restore would wait for them.
+    silent: BTreeSet<NodeId>,
 }
 
-/// The placement on `nodes` that is closest to an old one. The groups take turns in which nodes they get.
-fn adapt(group: GroupId, old: &Placement, nodes: &BTreeSet<NodeId>) -> Placement {
+/// Whether a group is created from a state, and may never have reached a placement. Its first replica keeps its seat until then.
+pub(super) fn is_unfinished(plan: &Plan) -> bool {
+    plan.is_seeded
+        && plan.is_moving
+        && plan.founders.voters.iter().flatten().all(|seat| plan.seats.contains(seat))
+}
+
+/// The placement that is closest to an old one. A new voter is from the zone with the fewest; among equals, the groups take turns.
+fn adapt(group: GroupId, old: &Placement, Candidates { members, silent }: &Candidates) -> Placement {
+    let nodes = &members.keys().copied().collect::<BTreeSet<_>>();
     let mut voters = &old.voters & nodes;
-    let mut spare: Vec<NodeId> = nodes.difference(&voters).copied().collect();
+    let mut spare: Vec<NodeId> = (&(nodes - &voters) - silent).into_iter().collect();
     let turn = group.checked_rem(spare.len() as u64).and_then(|turn| usize::try_from(turn).ok());
     spare.rotate_left(turn.unwrap_or(0));
-    voters.extend(spare.into_iter().take(old.voters.len().saturating_sub(voters.len())));
+    while voters.len() < old.voters.len()
+        && let Some(new) = spare.iter().copied().min_by_key(|node| voters_in_zone_of(*node, &voters, members))
+    {
+        spare.retain(|node| *node != new);
+        voters.insert(new);
+    }
     let learners = &(&old.learners & nodes) - &voters;
     Placement { preferred: old.preferred.filter(|node| voters.contains(node)), voters, learners }
 }
@@ -264,9 +330,11 @@ impl SavedGroups {
                 Ok((decoder, groups, is_read))
             })
             .await?;
-            let mut running: FuturesUnordered<_> =
+            let running: FuturesUnordered<_> =
                 groups.into_iter().map(|(group, state)| restore(group, state)).collect();
-            while let Some(one) = running.next().await.transpose()? {
+            // Dropped halfway, the recovery of a group would leave it neither old nor new. So an error waits for the others.
+            for one in running.collect::<Vec<_>>().await {
+                let one = one?;
                 total.created = total.created.saturating_add(one.created);
                 total.shrunk = total.shrunk.saturating_add(one.shrunk);
                 total.existing = total.existing.saturating_add(one.existing);
@@ -297,7 +365,14 @@ mod tests {
     #[test]
     fn a_placement_keeps_its_members_and_replaces_missing_voters() {
         let old = Placement::voters([1, 2, 3]).with_learners([4, 5]).preferring(2);
-        let on = |group, nodes: &[NodeId]| adapt(group, &old, &nodes.iter().copied().collect());
+        let on = |group, nodes: &[NodeId]| {
+            let members = nodes
+                .iter()
+                .map(|node| (*node, if *node > 10 { format!("zone {}", node / 10) } else { String::new() }));
+            adapt(group, &old, &Candidates { members: members.collect(), silent: [10].into() })
+        };
+        assert_eq!(on(0, &[11, 12, 13, 21, 31]), Placement::voters([11, 21, 31]));
+        assert_eq!(on(0, &[1, 10]), Placement::voters([1]));
         assert_eq!(on(0, &[1, 2, 3, 4, 5, 6]), old);
         assert_eq!(on(0, &[1, 3, 4, 5]), Placement::voters([1, 3, 4]).with_learners([5]));
         assert_eq!(on(0, &[2]), Placement::voters([2]).preferring(2));

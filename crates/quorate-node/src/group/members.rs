@@ -87,6 +87,9 @@ impl Changes {
         let (change, mut attempts) = (&change, Attempts::new(Asked::Change, within));
         let here = |within| self.change_here(change.clone(), within);
         let there = |id, member, within| async move {
+            if let Err(error) = self.check_leader_drains((id, &member), change, within).await? {
+                return Ok(Err(error));
+            }
             match (self.peers.change((id, &member), change.clone(), within).await, change) {
                 // A leader of an earlier version cannot read a forced removal. It ignores the groups in an ordinary one.
                 (Err(Miss::Unknown(_)), &Change::ForceRemove { id: removed }) => {
@@ -148,6 +151,10 @@ impl Changes {
 
     /// Checks that `new` could replace `old` if it had caught up. Changes nothing.
     async fn check_swap(&self, old: NodeId, new: NodeId, member: &Member, within: Duration) -> Changed {
+        if self.replica.fleet().has_groups && self.replica.state().members().tombstones.contains_key(&old) {
+            // It was removed by force, and only its replicas are left to move.
+            return Ok(());
+        }
         // A leader that was just elected does not know yet which members answer.
         let settled = Instant::now() + self.replica.timeouts().election_max.saturating_mul(2);
         loop {

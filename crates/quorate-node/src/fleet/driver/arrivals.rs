@@ -134,10 +134,7 @@ impl Driver {
         let Some(mut reception) = reception else { return self.shared.answer(asker, Answer::Refused) };
         // The size is known only at the end. Give up as soon as the parts so far do not fit.
         let bytes = offset.saturating_add(part.len() as u64);
-        let fits =
-            self.replicas.get(&key).is_none_or(|replica| replica.has_space_for_snapshot(&self.shared, bytes));
-        // A damaged replica gives its space back only after its successor has taken its place.
-        if !fits && !self.replaces_damaged(key) {
+        if !self.has_space_for_snapshot(key, bytes) {
             self.shared.dispose(key, reception);
             return self.shared.answer(asker, Answer::NO_SPACE);
         }

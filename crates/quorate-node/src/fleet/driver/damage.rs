@@ -17,8 +17,8 @@ impl Driver {
     /// Stops a replica until the node restarts. Its data stays.
     pub(super) fn stop_replica(&mut self, key: Key, failure: Failure) {
         if let Some(replica) = self.replicas.remove(&key) {
-            self.absent
-                .insert(key, Absent::stopped((replica.group, replica.generation), replica.seat(), failure));
+            let absent = Absent::stopped((replica.group, replica.generation), replica.seat(), failure);
+            self.absent.insert(key, Absent { snapshot_bytes: replica.snapshot_bytes(), ..absent });
             replica.end(&mut self.shared);
         }
     }
@@ -40,7 +40,10 @@ impl Driver {
     /// A replica that has applied the entry takes a snapshot. Any other one may be the last copy, so it loses only this entry, and only if
     /// the entry is damaged beyond doubt: a read that fails may succeed later.
     pub(super) fn release_damaged_entry(&mut self) {
-        let Some((key, index)) = self.shared.setup.log.damaged() else { return };
+        let Some((key, index)) = self.shared.setup.log.damaged() else {
+            self.unreadable = None;
+            return;
+        };
         let cause = format!("entry {index} of its log cannot be read");
         if self.replicas.get(&key).is_some_and(|replica| replica.has_applied(index)) {
             self.wake(key, |replica, _| replica.repair(Some(index), cause));
@@ -60,10 +63,16 @@ impl Driver {
         });
     }
 
-    /// Whether this node holds a damaged replica of the same group as the replica `key`, which that one replaces.
-    pub(super) fn replaces_damaged(&self, key: Key) -> bool {
-        let Some(group) = self.replicas.get(&key).map(|replica| replica.group) else { return false };
-        self.seats.range((group, 0)..(group, key)).any(|(_, older)| self.absent.contains_key(older))
+    /// Whether the disk has space for a snapshot of the replica `key`, and for the entries of all groups afterwards.
+    ///
+    /// A damaged replica of the same group gives its space back when this one has taken its place.
+    pub(super) fn has_space_for_snapshot(&self, key: Key, bytes: u64) -> bool {
+        let (Some(replica), log) = (self.replicas.get(&key), &self.shared.setup.log) else { return false };
+        let older = self.seats.range((replica.group, 0)..(replica.group, key));
+        let damaged = older.filter_map(|(_, key)| {
+            Some(self.absent.get(key)?.snapshot_bytes.saturating_add(log.bytes_of(*key)))
+        });
+        log.has_space_for_snapshot(bytes, damaged.fold(replica.snapshot_bytes(), u64::saturating_add))
     }
 }
 
@@ -72,11 +81,18 @@ impl Absent {
     pub(super) fn stopped((group, generation): (GroupId, u64), seat: Seat, failure: Failure) -> Self {
         let illness = failure.into_illness();
         tracing::error!(group, cause = %illness, "a replica has stopped; the other groups go on");
-        Self { group, generation, seat, is_stored: true, illness }
+        Self { group, generation, seat, is_stored: true, snapshot_bytes: 0, illness }
     }
 
     /// A seat without a replica in the log.
     pub(super) fn missing(label: &Label, illness: Illness) -> Self {
-        Self { group: label.group, generation: label.generation, seat: label.seat, is_stored: false, illness }
+        Self {
+            group: label.group,
+            generation: label.generation,
+            seat: label.seat,
+            is_stored: false,
+            snapshot_bytes: 0,
+            illness,
+        }
     }
 }

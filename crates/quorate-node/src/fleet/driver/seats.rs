@@ -61,7 +61,8 @@ impl Opened {
                 Err(transient @ Failure::Transient(_)) => return Err(transient),
                 Err(failure) => {
                     let absent = Absent::stopped((label.group, label.generation), label.seat, failure);
-                    opened.absent.insert(stored.key, absent);
+                    let snapshot_bytes = setup.snapshots.file_bytes(stored.key).unwrap_or(0);
+                    opened.absent.insert(stored.key, Absent { snapshot_bytes, ..absent });
                 }
             }
         }

@@ -46,6 +46,7 @@ impl Driver {
                 id: absent.group,
                 generation: absent.generation,
                 log_bytes: self.shared.setup.log.bytes_of(key),
+                snapshot_bytes: absent.snapshot_bytes,
                 illness: Some(absent.illness.clone()),
                 ..GroupStatus::default()
             })

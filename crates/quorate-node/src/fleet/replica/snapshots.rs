@@ -85,9 +85,8 @@ impl Replica {
         self.core.snapshot_now();
     }
 
-    /// Whether the disk has space for a snapshot of this size, and for the entries of all groups afterwards.
-    pub(in crate::fleet) fn has_space_for_snapshot(&self, shared: &Shared, bytes: u64) -> bool {
-        shared.setup.log.has_space_for_snapshot(bytes, self.snapshots.bytes)
+    pub(in crate::fleet) fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.bytes
     }
 
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.

@@ -4,6 +4,7 @@
 //! A removed node can never come back, and a group needs a quorum of its old voters to move. So the replicas move first.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
@@ -11,12 +12,12 @@ use crate::disk::identity::is_same_machine;
 use crate::group::members::Changes;
 use crate::group::members::leader::Refused;
 use crate::group::members::plan::{Step, View};
-use crate::group::messages::Changed;
+use crate::group::messages::{Changed, Miss};
 use crate::group::placements::Drain;
 use crate::state::command::Command;
 use crate::types::change::Change;
 use crate::types::error::{GROUPS_NAMED_MAX, MembershipError};
-use crate::types::member::NodeId;
+use crate::types::member::{Member, NodeId};
 
 /// Maximum moves that wait for their commit at once.
 const MOVES_IN_FLIGHT_MAX: usize = 1024;
@@ -97,6 +98,37 @@ impl Changes {
         }
         self.write_moves(placements.drain(&Drain { from, successor: Some(id), ..Drain::default() }).moves)
             .await
+    }
+
+    /// Refuses to ask a leader of an earlier version for a change that removes replicas. It would not move them first.
+    pub(super) async fn check_leader_drains(
+        &self,
+        leader: (NodeId, &Member),
+        change: &Change,
+        within: Duration,
+    ) -> Result<Changed, Miss> {
+        let leaving = match change {
+            Change::Remove { id } | Change::Swap { old: id, .. } => [*id].into(),
+            Change::SetVoters { voters } => {
+                &self.replica.state().members().membership.voter_ids().collect::<BTreeSet<_>>() - voters
+            }
+            _ => return Ok(Ok(())),
+        };
+        if self.replica.placements().is_none_or(|placements| placements.groups_on(&leaving).is_empty()) {
+            return Ok(Ok(()));
+        }
+        // No node has the id 0, so this changes nothing. An earlier version cannot read the request.
+        match self.peers.change(leader, Change::ForceRemove { id: 0 }, within).await {
+            Err(Miss::Unknown(_)) => Ok(Err(MembershipError::Invalid {
+                cause: format!(
+                    "the node holds replicas, and the leader, node {}, runs an earlier version that would not move them; complete the upgrade first",
+                    leader.0
+                ),
+            })),
+            // The change itself was not sent.
+            Err(Miss::Unanswered(cause)) => Err(Miss::Undelivered(cause)),
+            answer => answer.map(|_| Ok(())),
+        }
     }
 
     async fn write_moves(&self, moves: Vec<Command>) -> Result<(), Refused> {
