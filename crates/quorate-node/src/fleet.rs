@@ -161,7 +161,7 @@ impl<S: StateMachine> Fleet<S> {
         let node = Builder { has_groups: true, ..builder.clone() }.start(machine).await?.untyped();
         let (started, starting) = quorate::watch::channel(None);
         let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
-        node.engine().replica().fleet().placements.get_or_init(|| Box::new(placements));
+        node.engine().replica().fleet().set_placements(Box::new(placements));
         node.engine().backups().leave_to_fleet();
         match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
             Ok(client) => {

@@ -21,7 +21,7 @@ fn large(megabytes: usize) -> GroupSnapshot {
 }
 
 /// The file of a node with this extension that holds `text`, and its position. The node's directory must be a disk of its own.
-pub fn find(place: &Place, node: NodeId, extension: &str, text: &str) -> (String, u64) {
+pub(crate) fn find(place: &Place, node: NodeId, extension: &str, text: &str) -> (String, u64) {
     let disk = world::machine().disk(place.dir(node));
     let find = |name: String| {
         let at = disk.contents(&name)?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;

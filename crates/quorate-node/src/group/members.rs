@@ -151,7 +151,7 @@ impl Changes {
 
     /// Checks that `new` could replace `old` if it had caught up. Changes nothing.
     async fn check_swap(&self, old: NodeId, new: NodeId, member: &Member, within: Duration) -> Changed {
-        if self.replica.fleet().has_groups && self.replica.state().members().tombstones.contains_key(&old) {
+        if self.replica.fleet().has_groups() && self.replica.state().members().tombstones.contains_key(&old) {
             // It was removed by force, and only its replicas are left to move.
             return Ok(());
         }

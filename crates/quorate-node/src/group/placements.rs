@@ -15,8 +15,8 @@ use crate::types::member::NodeId;
 #[derive(Default)]
 pub(crate) struct FleetRole {
     /// Whether the node belongs to a fleet. Its placements are set a moment after its start.
-    pub(crate) has_groups: bool,
-    pub(crate) placements: OnceLock<Box<dyn Placements>>,
+    has_groups: bool,
+    placements: OnceLock<Box<dyn Placements>>,
     /// On a leader: the members that are being drained, and until when that holds without another request to remove them.
     draining: Mutex<BTreeMap<NodeId, Instant>>,
 }
@@ -24,6 +24,18 @@ pub(crate) struct FleetRole {
 impl FleetRole {
     pub(crate) fn new(has_groups: bool) -> Self {
         Self { has_groups, ..Self::default() }
+    }
+
+    pub(super) fn has_groups(&self) -> bool {
+        self.has_groups
+    }
+
+    pub(super) fn placements(&self) -> Option<&dyn Placements> {
+        self.placements.get().map(Box::as_ref)
+    }
+
+    pub(crate) fn set_placements(&self, placements: Box<dyn Placements>) {
+        self.placements.get_or_init(|| placements);
     }
 
     /// Keeps new replicas away from these members for a time.

@@ -76,7 +76,7 @@ impl Replica {
 
     /// The groups of this node's fleet, if it belongs to one.
     pub(crate) fn placements(&self) -> Option<&dyn Placements> {
-        self.fleet.placements.get().map(Box::as_ref)
+        self.fleet.placements()
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {

@@ -72,7 +72,7 @@ impl Changes {
         deadline: Instant,
         work: impl Future<Output = Result<T, Refused>>,
     ) -> Result<T, Elsewhere> {
-        if self.replica.fleet().has_groups && self.replica.placements().is_none() {
+        if self.replica.fleet().has_groups() && self.replica.placements().is_none() {
             return Err(self.leadership.elsewhere("it is starting its groups"));
         }
         let done = timeout_at(deadline, work).await.ok().and_then(Result::ok);
@@ -87,7 +87,7 @@ impl Changes {
             let planned = match change {
                 // Only the replicas of the old node are left to move. They may go to a learner of the catalog.
                 Change::Swap { old, new }
-                    if self.replica.fleet().has_groups
+                    if self.replica.fleet().has_groups()
                         && view.is_removed(*old)
                         && view.nodes.contains_key(new) =>
                 {
@@ -100,7 +100,7 @@ impl Changes {
                 || Instant::now() + pause * 2 >= deadline;
             // In a fleet, the members that respond also decide where replicas can go.
             let needs_all = planned.is_err()
-                || self.replica.fleet().has_groups && !matches!(change, Change::AddLearner { .. });
+                || self.replica.fleet().has_groups() && !matches!(change, Change::AddLearner { .. });
             if !needs_all || knows_all || is_late {
                 return Ok((view, planned));
             }
@@ -317,7 +317,7 @@ impl Changes {
         };
         let deadline = Instant::now() + within.min(self.replica.timeouts().request);
         let added = self.change_here(Change::AddLearner { id, member }, within).await?;
-        if added.is_ok() && self.replica.fleet().has_groups {
+        if added.is_ok() && self.replica.fleet().has_groups() {
             let view = self.view(&self.replica.metrics());
             self.moved(deadline, self.inherit(&view, id)).await?;
         }
