@@ -428,6 +428,9 @@ async fn a_failed_read_fails_a_recovery_instead_of_giving_the_survivor_up() {
     world::machine().mount(place.dir(1)).unwrap();
     let [a, _b, c] = fleets_with(&place, Limits::default(), |it| it.snapshot_every(4).snapshot_keep(0)).await;
     create(&a, 7, &[1, 3]).await;
+    // The leader applies the command that panics first, and then tells no follower of its commit.
+    a.place(7, Placement::voters([1, 3]).preferring(1)).await.unwrap();
+    replica(&a, 7, |status| status.leader == Some(1)).await;
     for _ in 0..6 {
         write(&a, 7, "in the snapshot").await;
     }

@@ -113,12 +113,7 @@ async fn a_survivor_under_an_earlier_id_is_recovered() {
     lost.abort().await;
     all[0].node().force_remove(4).await.unwrap();
     let back = rejoin_late(&place, 3, &all[2]).await;
-    eventually(
-        async || all[0].node().fetch_members().await.map(|it| it.members.len()),
-        |count| *count == Ok(3),
-    )
-    .await
-    .unwrap();
+    until_three_voters(&back).await;
     assert_eq!(all[0].recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(write(&back, 7, "later").await, 2);
 }
