@@ -293,6 +293,10 @@ impl Draw {
             21..24 => {
                 let ms = self.random.pick([300, 3000, 6000]);
                 let ms = ms / 2 + self.random.below(ms / 2);
+                if flag > 0 {
+                    // Other voters would replace a replica that the late disk loses, and hide the loss.
+                    self.add(Verb::Move, &[group, node]);
+                }
                 self.add(Verb::MountLate, &[node, ms]);
             }
             _ => self.add(Verb::Roll, &[]),
