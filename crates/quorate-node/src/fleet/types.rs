@@ -148,8 +148,8 @@ pub struct FleetStatus {
     pub log_bytes: u64,
     /// What this node has done for all groups.
     pub counters: Counters,
-    /// The newest version of the catalog that the node reads. Nodes that read only version 1 do not tell it.
-    pub(super) catalog_version: u32,
+    /// The newest version of the catalog that the node reads. It is 0 for a node that reads only version 1.
+    pub catalog_version: u32,
 }
 
 /// Events of all groups on a node, since it started.
