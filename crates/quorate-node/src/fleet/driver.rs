@@ -95,6 +95,8 @@ pub(super) struct Driver {
     budget: Budget,
     /// Messages that have arrived, and wait for the budget of a later round.
     backlog: VecDeque<Deferred>,
+    /// Replicas whose turn begins new work: for a timer, a link or the log. They join the [`ready`](Shared::ready) ones a few at a time.
+    due: Line,
     /// Entries whose time is not the replica's [`armed`](Replica::armed) one are void.
     deadlines: BinaryHeap<Reverse<(Time, Key)>>,
     next_beat: Time,
@@ -149,13 +151,13 @@ impl Driver {
             news.is_raised.store(true, Ordering::Release);
             news.waker.wake();
         });
-        let mut ready = Line::default();
-        opened.replicas.keys().for_each(|key| ready.push(*key));
+        let mut due = Line::default();
+        opened.replicas.keys().for_each(|key| due.push(*key));
         let shared = Shared {
             now: Time::ZERO,
             links: Links::new(engine.clone()),
             workers: Workers::new(setup.limits.workers),
-            ready,
+            ready: Line::default(),
             unsynced: VecDeque::new(),
             building: Gate::new(setup.limits.snapshots),
             sending: Gate::new(setup.limits.snapshots),
@@ -182,6 +184,7 @@ impl Driver {
             shared,
             budget: Budget::default(),
             backlog: VecDeque::new(),
+            due,
             deadlines: BinaryHeap::new(),
             next_beat: Time::ZERO,
             next_expiry: Time::ZERO + EXPIRY_INTERVAL,
@@ -228,11 +231,13 @@ impl Driver {
             if alarm.is_elapsed() || next < alarm.deadline() {
                 alarm.as_mut().reset(next);
             }
-            if self.has_work_left() {
+            // The tasks of the connections may share this thread. They send the frames of this round, with the beats, before the next.
+            if self.has_work_left() || self.budget.is_busy() {
                 tokio::task::yield_now().await;
             }
             let time = self.origin.elapsed().saturating_sub(self.shared.now.0);
-            self.budget.adapt(time, self.shared.setup.options.heartbeat_interval);
+            self.budget.end_round(time, self.shared.setup.options.heartbeat_interval);
+            self.shared.campaigning.set_limit(self.budget.campaigns());
         }
     }
 
@@ -259,6 +264,7 @@ impl Driver {
 
     fn has_work_left(&self) -> bool {
         !self.shared.ready.is_empty()
+            || !self.due.is_empty()
             || !self.backlog.is_empty()
             || self.disk_news.is_raised.load(Ordering::Acquire)
     }
@@ -283,10 +289,14 @@ impl Driver {
             self.deadlines.pop();
             if let Some(replica) = self.replicas.get_mut(&key).filter(|replica| replica.armed == Some(at)) {
                 replica.armed = None;
-                self.shared.ready.push(key);
+                self.due.push(key);
             }
         }
-        for _ in 0..self.budget.steps() {
+        // Work in progress goes first. An election needs several turns on each voter. If each of them waited behind the timers of
+        // thousands of groups, the election would time out and begin again. The fixed share keeps a busy node's timers running.
+        let steps = self.budget.steps();
+        self.due.pass(steps.saturating_sub(self.shared.ready.len()).max(steps / 4), &mut self.shared.ready);
+        for _ in 0..steps {
             let Some(key) = self.shared.ready.pop() else { break };
             self.turn(key);
         }
@@ -306,6 +316,7 @@ impl Driver {
     fn step<T>(&mut self, key: Key, step: impl FnOnce(&mut Replica, &mut Shared) -> T) -> Option<T> {
         let replica = self.replicas.get_mut(&key)?;
         self.shared.setup.site.charge_step();
+        self.budget.spend();
         let result = replica.step(&mut self.shared, step);
         if let Some(failure) = replica.failure.take() {
             self.stop_replica(key, failure);
@@ -324,7 +335,7 @@ impl Driver {
     fn wake_all(&mut self, mut mark: impl FnMut(&mut Replica, &Links) -> bool) {
         for (key, replica) in &mut self.replicas {
             if mark(replica, &self.shared.links) {
-                self.shared.ready.push(*key);
+                self.due.push(*key);
             }
         }
     }
@@ -444,7 +455,7 @@ impl Driver {
             for key in self.shared.setup.log.pinning() {
                 if let Some(replica) = self.replicas.get_mut(&key) {
                     replica.compact();
-                    self.shared.ready.push(key);
+                    self.due.push(key);
                 }
             }
             self.release_damaged_entry();

@@ -33,6 +33,10 @@ impl Line {
         self.order.pop_front().filter(|key| self.present.remove(key))
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.order.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
@@ -46,17 +50,30 @@ impl Line {
 /// A resource that a few replicas may use at once.
 pub(super) struct Gate {
     places: Arc<Semaphore>,
+    capacity: usize,
+    /// Places that stay empty at present.
+    withheld: usize,
     waiting: Line,
 }
 
 impl Gate {
     pub(super) fn new(places: usize) -> Self {
-        Self { places: Arc::new(Semaphore::new(places.clamp(1, 1 << 16))), waiting: Line::default() }
+        let capacity = places.clamp(1, 1 << 16);
+        Self { places: Arc::new(Semaphore::new(capacity)), capacity, withheld: 0, waiting: Line::default() }
+    }
+
+    /// Admits a replica only while fewer than `limit` have a place. Those that have one keep it.
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.withheld = self.capacity.saturating_sub(limit.max(1));
+    }
+
+    fn free(&self) -> usize {
+        self.places.available_permits().saturating_sub(self.withheld)
     }
 
     /// A place, until the result is dropped. If none is free, the replica gets a turn later.
     pub(super) fn enter(&mut self, key: Key) -> Option<OwnedSemaphorePermit> {
-        let place = self.places.clone().try_acquire_owned().ok();
+        let place = (self.free() > 0).then(|| self.places.clone().try_acquire_owned().ok()).flatten();
         if place.is_none() {
             self.waiting.push(key);
         }
@@ -70,7 +87,7 @@ impl Gate {
 
     /// Gives a turn to as many waiting replicas as there are free places.
     pub(super) fn call_next(&mut self, ready: &mut Line) {
-        self.waiting.pass(self.places.available_permits(), ready);
+        self.waiting.pass(self.free(), ready);
     }
 }
 
