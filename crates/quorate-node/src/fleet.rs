@@ -93,6 +93,7 @@ pub use self::types::{
 use self::wire::Call;
 use crate::engine::Engine;
 use crate::node::Node;
+pub use crate::offline::rejoin::rejoin;
 use crate::state::application::State;
 use crate::state::state_machine::StateMachine;
 use crate::types::builder::Builder;

@@ -237,6 +237,34 @@ async fn a_node_whose_id_is_used_again_after_a_recovery_has_a_session_of_its_own
 }
 
 #[tokio::test(crate = "world")]
+async fn a_recovered_cluster_keeps_the_replicas_of_all_survivors() {
+    let place = Place::new();
+    let all: [_; 5] = fleets(&place).await;
+    for (group, voters) in [(1, [1, 2, 3]), (2, [2, 3, 4]), (3, [3, 4, 5])] {
+        create(&all[0], group, voters).await;
+    }
+    for fleet in &all {
+        World::pass(Duration::from_millis(100)).await;
+        fleet.abort().await;
+    }
+    let (first, second) = (place.dir(1), place.dir(2));
+    let recovery = move || {
+        let recovered = fleet::recover::<Lines>(first, &[], 0)?;
+        fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)
+    };
+    Site::default().blocking(recovery).await.unwrap().unwrap();
+    let one = start(place.builder(1)).await;
+    let two = start(place.builder(2).join(place.addr(1))).await;
+    within(one.node().promote_within(2, DEADLINE)).await.unwrap();
+
+    assert_eq!(write(&two, 1, "both survivors are a quorum").await, 2);
+    let recovered = one.recover(place.path("survivors")).await.unwrap();
+    assert_eq!((recovered.created, recovered.lost), (1, vec![3]));
+    assert_eq!(lines(&two, 2).await, ["acknowledged"]);
+    until_ready(&two).await;
+}
+
+#[tokio::test(crate = "world")]
 async fn a_group_that_is_created_during_a_removal_is_refused_or_moved() {
     let place = Place::new();
     let all: [_; 7] = fleets(&place).await;

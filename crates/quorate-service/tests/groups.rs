@@ -197,6 +197,36 @@ async fn ill_groups_are_named_and_those_without_a_quorum_are_recovered() {
 }
 
 #[tokio::test]
+async fn a_second_survivor_joins_the_recovered_cluster_with_its_groups() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().display();
+    let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    assert_eq!(a.curl("PUT /1", "").await.0, 200);
+    a.says("group move 1 --voters 2", 0, "voters 2").await;
+    assert_eq!(a.curl("POST /1", "5").await.0, 200);
+    b.0.terminate().await;
+    a.0.terminate().await;
+
+    let recover = async |line: String| Process::start(service(), &format!("recover {line}")).ended().await;
+    let (_, text) = recover(format!("--data {dir}/1")).await;
+    let name = text.split_once("--into ").and_then(|(_, rest)| rest.lines().next()).expect(&text);
+    let (exit, text) = recover(format!("--data {dir}/2 --into {name}0")).await;
+    assert!(exit == 1 && text.contains("nothing was changed"), "{text}");
+    let (exit, text) = recover(format!("--data {dir}/2 --into {name}")).await;
+    assert!(exit == 0 && text.contains("filler serve --id 2"), "{text}");
+
+    let a = Member::serve(folder.path(), 1, "").await;
+    let peer_addr = Client::<()>::new([a.1.clone()], LONG).status(false).await.unwrap().node.peer_addr;
+    let b = Member::serve(folder.path(), 2, &format!("--join {peer_addr}")).await;
+    within(async { while b.curl("GET /readyz", "").await.0 != 200 {} }).await;
+    assert_eq!(a.curl("POST /1", "1").await, (200, "6".to_owned()));
+    b.0.terminate().await;
+    a.0.terminate().await;
+}
+
+#[tokio::test]
 async fn a_member_leaves_only_after_its_replicas() {
     let folder = tempfile::tempdir().unwrap();
     let serve = |id| Member::serve(folder.path(), id, "");

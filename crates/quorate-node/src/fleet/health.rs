@@ -60,6 +60,12 @@ impl<S: StateMachine> Fleet<S> {
             let problems = survey.problems();
             if !problems.is_empty() {
                 lines.insert(0, format!("At present, there are {}.", problems.join("; ")));
+            } else if survey.nodes.values().any(|node| node.ill_count > 0) {
+                // Leaders of release acaaaa0 do not count the groups that lack a copy.
+                lines.insert(
+                    0,
+                    "At present, some replicas are ill, and may not count; see `status`.".to_owned(),
+                );
             } else if lines.is_empty() && survey.groups > 0 {
                 lines.push("Each group survives the loss of any one node.".to_owned());
             }

@@ -152,7 +152,8 @@ impl<S: StateMachine> Fleet<S> {
 
 /// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
-/// The node keeps its replicas, but those on all other nodes are lost. Start it, let new nodes join, and call [`Fleet::recover`].
+/// The node keeps its replicas. Start it, let the other survivors [`rejoin`](super::rejoin) with theirs, let new nodes join, and call
+/// [`Fleet::recover`].
 ///
 /// # Errors
 ///

@@ -14,6 +14,7 @@ use crate::disk::parts;
 use crate::disk::replace::{self, Part, Recovered, Recovery};
 use crate::disk::states::{self, StateFolders};
 use crate::offline::inspect::{Stopped, Survivor};
+use crate::offline::rejoin::recovered_id;
 use crate::offline::restore::{begin_anew, position_beyond};
 use crate::site::{Site, SiteDirectory};
 use crate::state::application::State;
@@ -28,7 +29,7 @@ use crate::types::member::{ClusterId, Member, NodeId};
 use crate::types::status::LogPosition;
 
 /// The parts that a recovery replaces.
-const PARTS: [Part; 2] = [Part::Snapshots, Part::Log];
+pub(super) const PARTS: [Part; 2] = [Part::Snapshots, Part::Log];
 
 /// Why a node was not recovered. Its data is unchanged, or the next call completes the change.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -81,6 +82,26 @@ pub enum RecoverError {
         dir: PathBuf,
         /// What cannot be read or applied.
         cause: String,
+    },
+    /// The cluster that a survivor should [rejoin](crate::fleet::rejoin) was not recovered from that of the survivor.
+    #[error(
+        "{} does not belong to the cluster from which this one was recovered; nothing was changed. Check the directory, and copy the values that the recovery has returned",
+        dir.display()
+    )]
+    OtherRecovery {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// A survivor that should [rejoin](crate::fleet::rejoin) has a newer catalog than the recovered node.
+    #[error(
+        "{} has {lacking} or more log entries that the recovered cluster lacks, and would delete the replicas that these have placed on it; nothing was changed. Recover this node as a cluster of its own, and save its groups; or accept the loss (--lose-entries {lacking})",
+        dir.display()
+    )]
+    Newer {
+        /// The data directory.
+        dir: PathBuf,
+        /// Minimum number of entries that would be lost.
+        lacking: u64,
     },
 }
 
@@ -185,7 +206,7 @@ fn prepare<S: StateMachine>(
     let last = begin_anew(&state, &shared, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
         write_snapshot(&Part::Snapshots.next(dir)?, shared.freeze())?;
-        write_log(dir, last, &identity)?;
+        write_log(dir, Some(last), &identity)?;
         Ok(identity)
     });
     let identity = identity.map_err(|error| RecoverError::of(dir, &error))?;
@@ -221,7 +242,7 @@ fn prepare_state(
         on_disk.restart(&position, last.index, |folder, note| folders.mark_recovered(folder, note))
     });
     let identity = copied.and_then(|()| close(stopped)).and_then(|identity| {
-        write_log(dir, last, &identity)?;
+        write_log(dir, Some(last), &identity)?;
         Ok(identity)
     });
     let identity = identity.map_err(|error| RecoverError::of(dir, &error))?;
@@ -291,23 +312,27 @@ impl Plan {
     /// The recovery whose log begins after `last`.
     fn recovery(self, last: LogId) -> Recovery {
         let Self { id, from, last_log, unconfirmed, lost, .. } = self;
-        let result =
-            Recovered { id, cluster_id: ClusterId(Site::default().random_id()), last_log, unconfirmed, lost };
-        Recovery { from, begins: last.index, result }
+        let cluster_id = recovered_id(Site::default().random_id(), from, last_log);
+        Recovery {
+            from,
+            begins: last.index,
+            result: Recovered { id, cluster_id, last_log, unconfirmed, lost },
+        }
     }
 }
 
 /// Closes the old log before its files move.
-fn close(stopped: Stopped) -> io::Result<Identity> {
+pub(super) fn close(stopped: Stopped) -> io::Result<Identity> {
     let Stopped { identity, snapshots, log, writer, .. } = stopped;
     drop((snapshots, log));
     writer.finish()?;
     Ok(identity)
 }
 
-fn write_log(dir: &Path, last: LogId, identity: &Identity) -> io::Result<()> {
+/// Writes an empty log beside the present one, with a vote in the term of `last`.
+pub(super) fn write_log(dir: &Path, last: Option<LogId>, identity: &Identity) -> io::Result<()> {
     let log = Part::Log.next(dir)?;
-    create_log(SiteDirectory::open(&log)?, Some(&encoded_vote(last)?))?;
+    create_log(SiteDirectory::open(&log)?, last.map(encoded_vote).transpose()?.as_deref())?;
     parts::mark_log(&log, &identity.owner())
 }
 

@@ -150,6 +150,11 @@ fn show(id: GroupId, group: &GroupSurvey) -> Result<(), Failure> {
 }
 
 async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Result<(), Failure> {
+    // Only hints: without a response, the restore fails with a better error.
+    let client = global.client(TIMEOUT);
+    if let Ok((cluster, status)) = tokio::try_join!(client.groups(), client.status(false)) {
+        warn_of_restore(&cluster, status.members.members.iter().map(|member| member.id), &ids);
+    }
     let mut line = ProgressLine::new(global);
     line.step("verifying the file");
     let saved = SavedGroups::open(from.clone()).await?;
@@ -199,7 +204,7 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
     }
     if !restored.lost.is_empty() {
         let error = format!(
-            "groups without a surviving replica: {}; use `group remove --abandon` for each, and restore them from a backup",
+            "groups without a surviving replica: {}; if a stopped node has one, take it in with `recover --into`, and repeat this. Otherwise use `group remove --abandon` for each, and restore them from a backup",
             named(&restored.lost)
         );
         return Err(Failure::new(Exit::Failed, "groups_lost", error));
@@ -212,6 +217,23 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
         return Err(Failure::new(Exit::Failed, "groups_missing", error));
     }
     Ok(())
+}
+
+fn warn_of_restore(cluster: &GroupsReply, members: impl Iterator<Item = NodeId>, ids: &BTreeSet<GroupId>) {
+    let silent: Vec<_> = members.filter(|member| !cluster.nodes.contains_key(member)).collect();
+    if !silent.is_empty() {
+        output::note(&format!(
+            "warning: the nodes {} do not respond. The restore waits at each group that is placed on one of them; start them, or \
+             remove them with `member remove --force`",
+            list(&silent)
+        ));
+    }
+    if !ids.is_empty() && cluster.groups > 0 {
+        output::note(
+            "warning: the restored groups are older than the others. If one has split since the backup, two groups now claim the \
+             same data; restore all groups into a new cluster instead",
+        );
+    }
 }
 
 /// Sends one group, in pieces if it is large.

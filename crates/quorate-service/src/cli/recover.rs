@@ -1,13 +1,15 @@
 //! `inspect` and `recover`, for a cluster that has lost its majority.
 
+use std::fmt;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::show::quoted;
-use quorate_node::{RecoverError, Survivor, inspect as inspect_dir};
+use quorate_node::{ClusterId, LogPosition, RecoverError, Survivor, fleet, inspect as inspect_dir};
 use serde_json::json;
 
 use crate::application::Application;
@@ -32,6 +34,34 @@ pub struct RecoverArgs {
     /// Number of log entries that may be lost, although other nodes hold them
     #[arg(long, value_name = "ENTRIES", default_value_t = 0)]
     lose_entries: u64,
+    /// With many groups: keep this survivor's replicas, and join the cluster for which `recover` has printed this value
+    #[arg(long, value_name = "RECOVERY", conflicts_with = "survivors")]
+    into: Option<RecoveryName>,
+}
+
+/// Names a recovery on the command line: the new cluster, and the last entry that it has kept of the old one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct RecoveryName(ClusterId, LogPosition);
+
+impl fmt::Display for RecoveryName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(cluster_id, LogPosition { term, leader, index }) = self;
+        write!(f, "{cluster_id}-{term}-{leader}-{index}")
+    }
+}
+
+impl FromStr for RecoveryName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parsed = || {
+            let [cluster_id, term, leader, index] = text.split('-').collect::<Vec<_>>().try_into().ok()?;
+            let (term, leader, index) = (term.parse().ok()?, leader.parse().ok()?, index.parse().ok()?);
+            Some(Self(cluster_id.parse().ok()?, LogPosition { term, leader, index }))
+        };
+        parsed()
+            .ok_or("expected CLUSTER-TERM-LEADER-INDEX, as `recover` has printed it on the first survivor")
+    }
 }
 
 pub(crate) async fn inspect(global: &Global, args: InspectArgs) -> Result<(), Failure> {
@@ -93,6 +123,9 @@ pub(crate) async fn recover(
     application: Arc<dyn Application>,
     args: RecoverArgs,
 ) -> Result<(), Failure> {
+    if let Some(recovery) = args.into {
+        return rejoin(global, &*application, args, recovery).await;
+    }
     let (name, data, has_groups) = (application.name(), args.data.clone(), application.has_groups());
     let recovered = TokioRuntime::spawn_blocking(move || {
         let others = args.survivors.iter().map(inspect_dir).collect::<Result<Vec<_>, _>>()?;
@@ -120,17 +153,50 @@ pub(crate) async fn recover(
     ))?;
     output::line(&format!("  {name} serve --id {id} --data {}", quoted(data)))?;
     if has_groups {
-        output::line("then continue the groups that have lost their quorum too:")?;
-        output::line(&format!("  {name} group recover --to FILE"))?;
+        output::lines([
+            "other survivors may hold the only copy of a group. Run this on each, and start it with --join:",
+            &format!("  {name} recover --data DIR --into {}", RecoveryName(recovered.cluster_id, last)),
+            "when all have joined, continue the groups that have lost their quorum:",
+            &format!("  {name} group recover --to FILE"),
+        ])?;
     }
     Ok(())
+}
+
+async fn rejoin(
+    global: &Global,
+    application: &dyn Application,
+    RecoverArgs { data, lose_entries, .. }: RecoverArgs,
+    RecoveryName(cluster_id, last_log): RecoveryName,
+) -> Result<(), Failure> {
+    if !application.has_groups() {
+        let error = "--into is for nodes with many groups; let this node join with an empty directory";
+        return Err(Failure::new(Exit::Failed, "recover", error));
+    }
+    let dir = data.clone();
+    let rejoined = TokioRuntime::spawn_blocking(move || {
+        fleet::rejoin(&dir, cluster_id, last_log, lose_entries)?;
+        Ok::<_, RecoverError>(inspect_dir(&dir)?.id)
+    });
+    let id = rejoined.await.map_err(Failure::other)??;
+    if global.json {
+        return output::json(&json!({ "id": id, "cluster_id": cluster_id }));
+    }
+    output::lines([
+        format!(
+            "node {id} belongs to the cluster {cluster_id}, and keeps its replicas. Start it as before, with the recovered node in --join:"
+        ),
+        format!("  {} serve --id {id} --data {} --join ADDRESS", application.name(), quoted(data)),
+    ])
 }
 
 impl From<RecoverError> for Failure {
     fn from(error: RecoverError) -> Self {
         match error {
             RecoverError::Start(error) => error.into(),
-            RecoverError::NotNewest { .. } => Self::new(Exit::Failed, "not_newest", error),
+            RecoverError::NotNewest { .. } | RecoverError::Newer { .. } => {
+                Self::new(Exit::Failed, "not_newest", error)
+            }
             RecoverError::OtherProgram { .. } => Self::new(Exit::Failed, "cannot_apply", error),
             error => Self::new(Exit::Failed, "recover", error),
         }
