@@ -33,8 +33,8 @@ verbs! {
     Roll "roll" 1,
     /// A minority of the nodes; whether they are replaced before the groups are recovered.
     Lose "lose" 2,
-    /// The only node that keeps its disk.
-    Survive "survive" 1,
+    /// The node that keeps its disk, and a second one.
+    Survive "survive" 2,
     /// Group, voters, learners, preferred leader.
     Create "create" 4,
     /// Number of groups, voters, preferred leader.
@@ -90,6 +90,8 @@ verbs! {
     Escape "escape" 2,
     /// The node on which a snapshot does not fit.
     Overflow "overflow" 1,
+    /// The node on which an entry of an idle group is damaged.
+    Rot "rot" 1,
     /// Node; whether in a snapshot; a node that falls behind, if the first one is to go on running.
     Damage "damage" 3,
     /// Pieces after which its receiver stalls.

@@ -317,7 +317,8 @@ impl Play<'_> {
                 let files = files
                     .map_err(|error| format!("the snapshots of node {node} cannot be listed: {error}"))?;
                 let files = files.iter().filter(|file| file.name().starts_with("group-")).count();
-                let is_small = status.log_bytes <= 2 * self.cluster.log_bytes();
+                // The label, the vote and the last purged entry of each replica stay in the log.
+                let is_small = status.log_bytes <= 2 * self.cluster.log_bytes() + 256 * placed as u64;
                 unless(status.replicas == placed && files <= placed && is_small, || {
                     format!("node {node} has {files} snapshots for {placed} replicas: {status:?}")
                 })

@@ -27,6 +27,10 @@ const FREE_KIB: u64 = 5 << 10;
 /// Time for which the leader tries to send that snapshot, and its maximum attempts in that time.
 const OVERFLOW_TIME: Duration = Duration::from_secs(2);
 const OVERFLOW_ATTEMPTS_MAX: u64 = 6;
+/// The groups of `rot`: one that turns the log over, and an idle one with a command that the collector must copy.
+const BUSY: GroupId = 92;
+const IDLE: GroupId = 93;
+const IDLE_COMMAND: &str = "this command rots";
 /// Size of the commands that turn the log over, in bytes.
 const FILLER_BYTES: usize = 32 << 10;
 
@@ -140,6 +144,26 @@ impl Play<'_> {
         self.check().await
     }
 
+    /// Damages the last entry of an idle group under a running node. Only the collector of the shared log ever reads it again.
+    pub(crate) async fn rot(&mut self, machine: Machine) -> Verdict {
+        let Some(&[first, second, ..]) = self.others(machine).as_deref() else { return Ok(()) };
+        self.calm().await?;
+        for group in [BUSY, IDLE] {
+            let placement = Placement::voters([machine, first, second]);
+            self.complete(Promise::Serves, machine, group, Change::Create(placement)).await?;
+        }
+        let load = Load::Passing(IDLE_COMMAND.to_owned());
+        drop(answer(self.cluster.clients.write(machine, IDLE, load, false)).await);
+        sleep(Duration::from_millis(200)).await;
+        count("entries of idle groups damaged", self.cluster.offline(machine, damage_idle_command)?);
+        self.repairs_while_running(machine, &[BUSY, IDLE]).await?;
+        self.unsettle();
+        for group in [BUSY, IDLE] {
+            self.complete(Promise::Serves, machine, group, Change::Remove).await?;
+        }
+        self.check().await
+    }
+
     /// Turns the shared log over, which the damage must not keep from being collected. The replicas of the `safe` groups run in the end.
     async fn repairs_while_running(&mut self, machine: Machine, safe: &[GroupId]) -> Verdict {
         let Some(group) = safe.first().copied() else { return Ok(()) };
@@ -164,6 +188,21 @@ impl Play<'_> {
         }
         Ok(())
     }
+}
+
+/// Changes each copy of [`IDLE_COMMAND`] in the shared log. Returns their number.
+fn damage_idle_command() -> io::Result<u64> {
+    let mut copies = 0;
+    for entry in
+        fs::list(format!("{DATA}/groups"))?.into_iter().filter(|entry| entry.name().ends_with(".seg"))
+    {
+        let bytes = fs::read(&entry.path)?;
+        if let Some(at) = bytes.windows(IDLE_COMMAND.len()).position(|it| it == IDLE_COMMAND.as_bytes()) {
+            fs::OpenOptions::new().write(true).open(&entry.path)?.write_at(b"T", at as u64)?;
+            copies += 1;
+        }
+    }
+    Ok(copies)
 }
 
 /// Flips a bit in one of the groups' files with this suffix. Returns whether there is one.

@@ -274,7 +274,8 @@ impl Draw {
             6 => {
                 // Only a group of the survivor alone remembers the commands of former nodes.
                 self.add(Verb::Move, &[group, node]);
-                self.add(Verb::Survive, &[node]);
+                let second = self.nodes.iter().copied().find(|other| *other != node).unwrap_or(0);
+                self.add(Verb::Survive, &[node, second * flag]);
             }
             7 | 8 => self.full_followers(node, group),
             9 => self.add(Verb::Overflow, &[node]),
@@ -287,6 +288,7 @@ impl Draw {
                 let ([voters, ..], pieces) = (self.placement(), 1 + self.random.below(12));
                 self.add(Verb::Split, &[voters, pieces, flag]);
             }
+            16 if flag > 0 => self.add(Verb::Rot, &[node]),
             16 => self.add(Verb::SlowDrop, &[group]),
             19 => self.add(Verb::Wipe, &[node]),
             20 => self.add(Verb::Roll, &[1]),
@@ -349,8 +351,9 @@ impl Draw {
     }
 
     fn failover(&mut self) {
-        let (victim, micros) = (self.node(), self.random.pick([100, 300, 600]));
-        self.add(Verb::Failover, &[600, victim, micros]);
+        let (victim, (groups, micros)) =
+            (self.node(), self.random.pick([(600, 100), (600, 600), (1200, 600)]));
+        self.add(Verb::Failover, &[groups, victim, micros]);
     }
 
     /// Moves a group to this leader and two followers, which it returns.

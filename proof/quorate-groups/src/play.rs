@@ -126,7 +126,7 @@ impl Play<'_> {
             Verb::MountLate => self.mount_late(first, Duration::from_millis(second)).await?,
             Verb::Roll => self.roll(first > 0).await?,
             Verb::Lose => self.lose(first, second > 0).await?,
-            Verb::Survive => self.survive(first).await?,
+            Verb::Survive => self.survive(first, second).await?,
             Verb::Create => self.change(first, Change::Create(self.placement(second, third, fourth))),
             Verb::Crowd => self.crowd(first, self.placement(second, 0, third)).await,
             Verb::Copy => {
@@ -155,6 +155,7 @@ impl Play<'_> {
             }
             Verb::Split => self.split(self.placement(first, 0, 0), second, third > 0).await?,
             Verb::Failover => self.failover(first, second, Duration::from_micros(third)).await?,
+            Verb::Rot => self.rot(first).await?,
             Verb::SlowDrop => self.drop_slowly(first).await?,
             Verb::Serve => self.serve(first).await?,
             Verb::Prompt => self.prompt().await?,

@@ -60,15 +60,25 @@ impl Play<'_> {
         self.check().await
     }
 
-    /// All machines but one lose their disks. The survivor becomes a new cluster, which they join. Without ids by machine, they have
-    /// their former ids.
-    pub(crate) async fn survive(&mut self, survivor: Machine) -> Verdict {
-        let Some(others) = self.others(survivor) else { return Ok(()) };
+    /// All machines but one lose their disks, or all but two. The survivor becomes a new cluster, which the `second` one rejoins with
+    /// its replicas. The others join too; without ids by machine, they have their former ids.
+    pub(crate) async fn survive(&mut self, survivor: Machine, second: Machine) -> Verdict {
+        let Some(mut others) = self.others(survivor) else { return Ok(()) };
+        let second = Some(second).filter(|second| others.contains(second) && others.len() > 1);
+        others.retain(|machine| Some(*machine) != second);
         let endangered = self.fail_after_commands(&others.iter().copied().collect()).await?;
         self.vacate(others.iter().copied());
-        self.cluster.kill(survivor);
-        self.cluster.offline(survivor, || fleet::recover::<Ledger>(DATA, &[], 0))?;
+        second.into_iter().chain([survivor]).for_each(|machine| self.cluster.kill(machine));
+        let recovered = self.cluster.offline(survivor, || fleet::recover::<Ledger>(DATA, &[], 0))?;
         self.cluster.start(survivor);
+        if let Some(second) = second {
+            // The catalog was at rest, so a longer log has only the blank entries of new leaders.
+            let rejoin = || fleet::rejoin(DATA, recovered.cluster_id, recovered.last_log, u64::MAX);
+            self.cluster.offline(second, rejoin)?;
+            self.cluster.start(second);
+            self.until_member(second).await?;
+            count("survivors that rejoined", 1);
+        }
         for machine in &others {
             self.cluster.erase(*machine)?;
             self.cluster.start(*machine);

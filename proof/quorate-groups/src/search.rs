@@ -36,6 +36,7 @@ const FLOOR: &[&str] = &[
     "commands acknowledged without a replica",
     "commands refused",
     "commands with an unknown outcome",
+    "entries of idle groups damaged",
     "files damaged before a start",
     "files damaged under a node",
     "groups created from a snapshot",
@@ -55,6 +56,7 @@ const FLOOR: &[&str] = &[
     "replicas that rest before a fault",
     "snapshots installed",
     "snapshots that did not fit",
+    "survivors that rejoined",
     "ways out of full disks",
 ];
 
