@@ -33,6 +33,9 @@ const QUEUE_TIME: Duration = Duration::from_millis(100);
 const QUEUE_TIME_MIN: Duration = Duration::from_millis(25);
 /// Shorter pauses between pieces are left out, because timers are no more precise.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
+/// Maximum time over which the pieces of one window are spread. A probe that met a partition or a paused peer has taken seconds, and
+/// the next data would otherwise crawl over a healthy link.
+const SPREAD_MAX: Duration = Duration::from_millis(400);
 /// Minimum time between two probes, unless the limit is near.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -97,7 +100,7 @@ impl State {
         let size = size.min(self.window / PIECES);
         self.sent = self.sent.saturating_add(size as u64);
         let at = self.next.map_or(now, |next| next.max(now));
-        self.next = Some(at + self.time.mul_f64(size as f64 / self.window as f64));
+        self.next = Some(at + self.time.min(SPREAD_MAX).mul_f64(size as f64 / self.window as f64));
         Some((size, at))
     }
 
@@ -299,6 +302,15 @@ mod tests {
     #[test]
     fn a_fast_link_is_soon_unlimited() {
         assert_eq!(window_after(&mut State::default(), 9, Duration::from_millis(1)), WINDOW_MAX);
+    }
+
+    #[test]
+    fn a_probe_that_met_a_partition_does_not_delay_the_next_data_for_as_long() {
+        let mut state = State::default();
+        window_after(&mut state, 1, Duration::from_secs(10));
+        let now = Instant::now();
+        let (_, last) = std::iter::from_fn(|| state.take(usize::MAX, now)).last().unwrap();
+        assert!(last <= now + SPREAD_MAX, "{:?}", last - now);
     }
 
     /// Such as another program that fills the buffers of the same link, or a route over another continent.
