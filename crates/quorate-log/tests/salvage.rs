@@ -162,7 +162,10 @@ impl Model {
                 continue;
             }
             marked.push(*key);
-            assert_eq!(group.label, format!("label {key}"), "{case}");
+            assert!(
+                group.label == format!("label {key}") || group.label.is_empty() && is_incomplete,
+                "{case}"
+            );
             let is_own = |(index, entry): (u64, &Bytes)| {
                 entry.is_empty() || self.entries.get(&(*key, index)) == Some(entry)
             };
@@ -195,7 +198,7 @@ fn a_flipped_bit_at_any_position_marks_only_the_groups_that_it_may_concern() {
         match changes.iter().find(|change| change.file == name && change.bytes.contains(&at)) {
             Some(change) if at >= change.bytes.start + RECORD_HEADER => {
                 assert!(marked.iter().all(|key| *key == change.key), "{case}");
-                let is_described = found.0.contains_key(&change.key);
+                let is_described = found.0.get(&change.key).is_some_and(|(group, _)| !group.label.is_empty());
                 assert!(!marked.is_empty() || !is_described || change.kind == ENTRY, "{case}");
                 let is_lost = change.key == 0 || model.contents.0.contains_key(&change.key) && !is_described;
                 assert_eq!(found.1 != model.contents.1, is_lost, "{case}");
@@ -267,6 +270,10 @@ fn salvage_after(
     texts: &[&str],
     distance: i64,
 ) -> (Contents, Salvage, SimDisk) {
+    salvage_at(write, &Vec::from_iter(texts.iter().map(|text| (*text, distance))))
+}
+
+fn salvage_at(write: impl Fn(&SharedLog<SimDisk>), flips: &[(&str, i64)]) -> (Contents, Salvage, SimDisk) {
     let disk = SimDisk::new(1);
     let Opened { log, writer, .. } =
         shared::open(disk.clone(), Owner { openings: 0, ..OWNER }, options()).unwrap();
@@ -276,7 +283,7 @@ fn salvage_after(
     write(&log);
     log.set_note(b"note").unwrap();
     writer.finish().unwrap();
-    for text in texts {
+    for &(text, distance) in flips {
         let (name, at) = find(&disk, text).unwrap();
         disk.rot(&name, at.saturating_add_signed(distance), |byte| byte ^ 1);
     }
@@ -341,12 +348,29 @@ fn the_damaged_segments_are_kept_if_they_hold_entries_that_the_new_log_lacks() {
         append(log, 0, &["intact"]);
         log.save_vote(2, b"first").and_then(|_| log.save_vote(2, b"second")).unwrap();
     };
-    // A description; and two records, which may include a truncation.
-    for (texts, distance) in [(&["label 1"][..], 0), (&["first", "second"], -20)] {
-        let (contents, report, disk) = salvage_after(write, texts, distance);
-        assert!(report.has_kept_segments && find(&disk, "intact").unwrap().0.ends_with(".seg.damaged"));
-        assert_eq!(salvage(&disk), Ok((contents, None)));
-    }
+    // Two lost records may be a truncation and the entry after it.
+    let (contents, report, disk) = salvage_after(write, &["first", "second"], -20);
+    assert!(report.has_kept_segments && find(&disk, "intact").unwrap().0.ends_with(".seg.damaged"));
+    assert_eq!(salvage(&disk), Ok((contents, None)));
+
+    let ((groups, _), report, _) = salvage_after(write, &["label 1"], 0);
+    assert_eq!((&groups[&1].0.label[..], &groups[&1].1), (&b""[..], &vec!["intact".into()]));
+    assert_eq!((report.damaged, report.is_incomplete, report.has_kept_segments), (vec![1], true, false));
+}
+
+#[test]
+fn a_lost_truncation_and_a_later_lost_entry_bring_no_deleted_entry_back() {
+    let write = |log: &SharedLog<SimDisk>| {
+        append(log, 0, &["deleted"]);
+        log.save_vote(2, b"before")
+            .and_then(|_| log.truncate(1, 0))
+            .and_then(|_| log.save_vote(2, b"after"))
+            .unwrap();
+        append(log, 0, &["replacement", "next"]);
+    };
+    // The vote's record has 64 bytes, and the header of the truncation follows it.
+    let ((groups, _), _, _) = salvage_at(write, &[("before", 20), ("replacement", -20)]);
+    assert_eq!(groups[&1].1, ["", "next"]);
 }
 
 #[test]
@@ -394,8 +418,9 @@ fn a_torn_tail_beside_the_damage_marks_no_other_group() {
 fn a_crash_or_a_failed_write_at_any_step_of_a_salvage_loses_nothing() {
     let model = Model::new();
     interrupt_each_step(&model.damaged(), 0);
-    let description = model.changes().into_iter().find(|it| (it.key, it.kind) == (4, 1)).unwrap();
-    model.disk.rot(&description.file, description.bytes.end - 1, |byte| byte ^ 1);
+    for change in model.changes().iter().rev().skip(1).take(2) {
+        model.disk.rot(&change.file, change.bytes.start, |byte| byte ^ 1);
+    }
     interrupt_each_step(&model.disk, segments(&model.disk).len());
 }
 

@@ -1,7 +1,8 @@
 //! Rebuilds the groups from the records of a shared log of which some are lost.
 //!
 //! Unlike the [replay](crate::shared::replay) of an intact log, it allows holes among the entries of a group: a later purge,
-//! truncation or copy may close them. Each entry that it holds is one that the group had at that point of the log.
+//! truncation or copy may close them. Each entry that it holds is one that the group had at that point of the log, except that a
+//! truncation may be missing after the group's last record.
 //!
 //! A group whose end advances by exactly one without a record *explains* one lost record: that was an entry, or a purge up to that
 //! index, and so neither a vote nor a truncation. A larger step explains nothing, because one purge can cause it.
@@ -55,6 +56,8 @@ struct SparseGroup {
     end: Option<u64>,
     /// Number of its records whose payload is lost, and that are not explained.
     unexplained: u64,
+    /// The end of its committed entries when one record was lost that may have been its truncation. Its next entry settles that.
+    doubted_from: Option<u64>,
     /// The highest index of the intact entries that were dropped.
     omitted: Option<u64>,
     is_described: bool,
@@ -106,6 +109,7 @@ impl SalvagedGroups {
         self.is_incomplete |= key == 0;
         let group = self.group(key);
         group.unexplained = group.unexplained.saturating_add(1);
+        group.forget_doubted();
         if has_no_value {
             group.is_damaged = true;
             match group.entries.keys().rev().copied().find(|from| is(Change::Truncate(*from))) {
@@ -118,8 +122,14 @@ impl SalvagedGroups {
     /// Accounts for up to `count` records of unknown groups, which may include a truncation if `may_truncate`.
     pub(super) fn lose_records(&mut self, count: u64, may_truncate: bool) {
         self.unexplained = self.unexplained.saturating_add(count);
-        if may_truncate {
-            self.groups.values_mut().for_each(SparseGroup::forget_uncommitted);
+        for group in self.groups.values_mut() {
+            group.forget_doubted();
+            match (may_truncate, count) {
+                (false, _) => {}
+                // The index of the next entry shows this truncation, unless further records are lost before it.
+                (true, 1) if group.unexplained == 0 => group.doubted_from = Some(group.committed_end()),
+                (true, _) => group.forget_uncommitted(),
+            }
         }
     }
 
@@ -128,13 +138,16 @@ impl SalvagedGroups {
         let (mut groups, mut placeholders) = (Vec::new(), PLACEHOLDERS_MAX);
         for (key, mut group) in self.groups {
             group.is_damaged |= self.unexplained > 0;
-            if group.is_described {
+            is_incomplete |= !group.is_described;
+            if !group.is_described {
+                group.describe_as_lost();
+            }
+            if group.is_described || !group.entries.is_empty() || group.marks.vote.is_some() {
                 let salvaged = group.finish(key, &mut placeholders);
                 omits_entries |= group.omitted >= Some(salvaged.first);
                 groups.push(salvaged);
             } else {
-                is_incomplete = true;
-                omits_entries |= group.omitted.is_some() || !group.entries.is_empty();
+                omits_entries |= group.omitted.is_some();
             }
         }
         let note = if is_incomplete { Some(Vec::new()) } else { self.note };
@@ -156,6 +169,7 @@ impl SalvagedGroups {
             }
         }
         group.truncate(end);
+        group.doubted_from = None;
         group
     }
 
@@ -177,8 +191,27 @@ impl SparseGroup {
     /// Otherwise, if the truncation and the entries that replaced them are lost, later records would continue the deleted entries. A
     /// later committed index would cover them, and a recovery would apply commands that were never committed.
     fn forget_uncommitted(&mut self) {
-        self.omit_from(self.marks.committed.map_or(0, |committed| committed.saturating_add(1)));
+        self.omit_from(self.committed_end());
         self.end = None;
+    }
+
+    /// The same for an earlier loss, once a further record is lost. The two may be a truncation and the entry that follows it.
+    fn forget_doubted(&mut self) {
+        if let Some(from) = self.doubted_from.take() {
+            self.omit_from(from);
+            self.end = None;
+        }
+    }
+
+    fn committed_end(&self) -> u64 {
+        self.marks.committed.map_or(0, |committed| committed.saturating_add(1))
+    }
+
+    /// Marks a group whose description is lost. That may have held its last purge, so the group begins at its first entry.
+    fn describe_as_lost(&mut self) {
+        let before_first = self.entries.keys().next().and_then(|first| first.checked_sub(1));
+        self.marks.purged = self.marks.purged.take().or(before_first.map(|upto| (upto, Vec::new())));
+        self.is_damaged = true;
     }
 
     fn omit_from(&mut self, from: u64) {
