@@ -45,6 +45,12 @@ impl Engine {
         Box::pin(start(options, machines))
     }
 
+    /// Whether the node has a state and knows no member, as only a survivor has that [rejoins](crate::fleet::rejoin).
+    pub(crate) fn is_rejoining(&self) -> bool {
+        let position = self.replica().state().position();
+        position.applied.is_some() && position.members.membership.nodes().next().is_none()
+    }
+
     pub(crate) fn history(&self, span: Duration) -> BoxFuture<'_, History> {
         // Ten minutes of a busy member take longer to tell than a few seconds.
         let within = (span / 20).clamp(Duration::from_millis(500), Duration::from_secs(2));

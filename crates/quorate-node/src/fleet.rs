@@ -85,7 +85,7 @@ use self::machine::{Machine, NewState};
 use self::placements::CatalogPlacements;
 #[doc(hidden)]
 pub use self::restore::{Origin, SavedGroups};
-pub use self::restore::{Restored, recover};
+pub use self::restore::{Restored, recover, rejoin};
 pub use self::survey::{FleetSurvey, GroupSurvey};
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, Illness, Limits, Placement,
@@ -93,7 +93,6 @@ pub use self::types::{
 use self::wire::Call;
 use crate::engine::Engine;
 use crate::node::Node;
-pub use crate::offline::rejoin::rejoin;
 use crate::state::application::State;
 use crate::state::state_machine::StateMachine;
 use crate::types::builder::Builder;
@@ -160,6 +159,10 @@ impl<S: StateMachine> Fleet<S> {
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
         let node = Builder { has_groups: true, ..builder.clone() }.start(machine).await?.untyped();
+        if builder.members.is_empty() && node.engine().is_rejoining() {
+            node.shutdown().await;
+            return Err(ConfigError::RejoinsWithoutAddress.into());
+        }
         let (started, starting) = quorate::watch::channel(None);
         let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
         node.engine().replica().fleet().set_placements(Box::new(placements));
@@ -260,11 +263,16 @@ impl<S: StateMachine> Fleet<S> {
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
-        if let Some(old) = old {
-            self.drop_plan(id, old, &mut patience).await?;
-        }
+        // The catalog's leader accepts a removal when it refuses a creation, for example on full disks. `Exists` shows that it accepts
+        // this one, so the old group is not removed for nothing.
         let change = Change::Create { group: id, placement: placement.clone(), seeded_on: Some(node) };
-        let since = client.change(&change, &patience).await?;
+        let since = match (client.change(&change, &patience).await, old) {
+            (Err(GroupError::Exists { .. }), Some(old)) => {
+                self.drop_plan(id, old, &mut patience).await?;
+                client.change(&change, &patience).await?
+            }
+            (created, _) => created?,
+        };
         let label = Plan::new(since, placement, Some(node)).label(id, Seat { node, since });
         let snapshots = client.setup.snapshots.clone();
         let stored = client.setup.site.blocking(move || {

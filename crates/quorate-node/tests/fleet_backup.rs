@@ -417,6 +417,10 @@ async fn a_restore_is_completed_after_its_node_was_lost_and_replaced() {
     c.abort().await;
     remove_lost(&a, &[3]).await;
     repeat(async || a.node().replace(3, 4).await, Result::is_ok).await.unwrap();
+    // The cluster cannot know that node 3 had stored nothing, and accepted no command.
+    let refusal = a.restore(first.path("backup")).await.unwrap_err().to_string();
+    assert!(refusal.contains("`group remove 7 --abandon`"), "{refusal}");
+    a.abandon(7).await.unwrap();
     let restored = a.restore(first.path("backup")).await;
     let read = a.with_timeout(Duration::from_secs(10)).group(7).read(|lines| lines.0.clone()).await;
     assert_eq!(read, Ok(vec!["7".to_owned()]), "{restored:?}");

@@ -5,52 +5,17 @@ use std::time::Duration;
 use quorate_node::fleet::{self, Fleet, GroupId, Placement};
 use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
-use quorate_node::{
-    Builder, MemberKind, MembershipError, Node, NodeId, NotReady, StateMachine, StopReason, id_on_machine,
-};
+use quorate_node::{MembershipError, Node, NodeId, NotReady, StateMachine, id_on_machine};
 
 use crate::common::fleet::{Lines, eventually, fails, fleets, hasty, lines, replica, start, write};
+use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
 use crate::common::{DEADLINE, Place, within, world};
-
-/// What `serve --machine N --join ALL` does.
-fn on_machine(place: &Place, machine: u64) -> Builder {
-    let dir = place.dir(machine);
-    let builder = Node::builder(id_on_machine(machine, &dir), dir, place.addr(machine));
-    (1..=3).fold(builder.request_timeout(Duration::from_secs(5)), |builder, at| builder.join(place.addr(at)))
-}
-
-async fn three_machines(place: &Place) -> Vec<Fleet<Lines>> {
-    let first = Node::builder(id_on_machine(1, place.dir(1)), place.dir(1), place.addr(1));
-    let mut all = vec![start(first.bootstrap()).await];
-    for machine in [2, 3] {
-        all.push(start(on_machine(place, machine)).await);
-    }
-    until_three_voters(&all[2]).await;
-    all
-}
-
-fn id(fleet: &Fleet<Lines>) -> NodeId {
-    fleet.node().status().id
-}
-
-async fn until_three_voters(fleet: &Fleet<Lines>) {
-    let voters = async || {
-        let listed = fleet.node().fetch_members().await.ok().filter(|listed| !listed.joint)?;
-        listed
-            .members
-            .iter()
-            .map(|it| (it.kind == MemberKind::Voter).then_some(it.id))
-            .collect::<Option<Vec<_>>>()
-    };
-    eventually(voters, |ids| ids.as_ref().is_some_and(|ids| ids.len() == 3 && ids.contains(&id(fleet))))
-        .await;
-}
 
 async fn until_ready<S: StateMachine>(fleet: &Fleet<S>) {
     _ = eventually(async || fleet.node().ready(Duration::from_secs(1)).await, Result::is_ok).await;
 }
 
-/// Boots once without the disk, and then again with it. No byte of the disk is lost.
+/// As [`rejoin_late`], and waits for the groups.
 async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fleet<Lines> {
     let back = rejoin_late(place, machine, running).await;
     until_ready(&back).await;
@@ -61,22 +26,6 @@ async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Flee
         );
     }
     back
-}
-
-/// The same, without waiting for the groups.
-async fn rejoin_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fleet<Lines> {
-    running.shutdown().await;
-    let (dir, disk) = (place.dir(machine), place.path("unmounted"));
-    fs::rename(&dir, &disk).unwrap();
-    let stand_in = start(on_machine(place, machine)).await;
-    until_three_voters(&stand_in).await;
-    stand_in.shutdown().await;
-    fs::remove_dir_all(&dir).unwrap();
-    fs::rename(&disk, &dir).unwrap();
-    if let Ok(old) = Fleet::start(on_machine(place, machine), |_| Lines::default()).await {
-        assert!(matches!(within(old.stopped()).await, StopReason::Replaced { .. }));
-    }
-    start(on_machine(place, machine)).await
 }
 
 async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {
@@ -254,8 +203,10 @@ async fn a_recovered_cluster_keeps_the_replicas_of_all_survivors() {
     };
     Site::default().blocking(recovery).await.unwrap().unwrap();
     let one = start(place.builder(1)).await;
+    let refusal = Fleet::start(place.builder(2), |_| Lines::default()).await.err().unwrap();
+    assert!(refusal.to_string().contains("(--join)"), "{refusal}");
     let two = start(place.builder(2).join(place.addr(1))).await;
-    within(one.node().promote_within(2, DEADLINE)).await.unwrap();
+    eventually(async || one.node().promote_within(2, DEADLINE).await, Result::is_ok).await.unwrap();
 
     assert_eq!(write(&two, 1, "both survivors are a quorum").await, 2);
     let recovered = one.recover(place.path("survivors")).await.unwrap();

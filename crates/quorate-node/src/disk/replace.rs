@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::disk::parts::{LOG, SNAPSHOTS};
+use crate::disk::parts::{GROUPS, LOG, SNAPSHOTS};
 use crate::site::files::{read_small, remove_all, remove_file, replace_file, sync};
 use crate::site::fs;
 use crate::types::error::StartError;
@@ -163,15 +163,15 @@ pub(crate) fn tidy(dir: &Path, keep_old: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// The recovery with which this directory came to its cluster, if the node was not started since.
+/// The recovery with which this directory came to its cluster, unless it is [forgotten](forget_recovery).
 pub(crate) fn recovery(dir: &Path) -> Option<Recovery> {
     let change: Change = serde_json::from_slice(&read_small(&dir.join(RECOVERED_FILE)).ok()?).ok()?;
     change.recovery
 }
 
-/// Removes the result of a recovery, when the node is started.
+/// Removes the result of a recovery, when the node is started. A fleet keeps it, because its other survivors need it to rejoin.
 pub(crate) fn forget_recovery(dir: &Path) -> io::Result<()> {
-    remove_file(&dir.join(RECOVERED_FILE))
+    if fs::exists(dir.join(GROUPS)) { Ok(()) } else { remove_file(&dir.join(RECOVERED_FILE)) }
 }
 
 fn decided(dir: &Path) -> Result<Option<Change>, StartError> {

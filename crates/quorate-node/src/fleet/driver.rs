@@ -82,8 +82,12 @@ pub(super) struct Driver {
     seats: BTreeSet<(GroupId, Key)>,
     /// `None` if it was lost to damage.
     watermark: Option<Watermark>,
-    /// Snapshots without a replica in the log, which may be all that damage has left of one.
+    /// The last index of the catalog when this node started. Later seats cannot have had a replica here.
+    known_at_start: u64,
+    /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
+    /// Snapshots of removed replicas whose deletion is repeated at the next beat.
+    undeleted: Vec<Key>,
     /// The members by which the hosts of seats were last found.
     members: Arc<KnownMembers>,
     has_local_link: bool,
@@ -135,6 +139,8 @@ struct Inputs {
     results: Vec<(Key, Done)>,
     has_disk_news: bool,
     has_catalog_news: bool,
+    /// Whether the round takes orders and timers.
+    begins_work: bool,
 }
 
 impl Driver {
@@ -151,6 +157,11 @@ impl Driver {
             news.is_raised.store(true, Ordering::Release);
             news.waker.wake();
         });
+        // A repair begins with an empty log.
+        let known_at_start = match engine.repair().is_running() {
+            true => u64::MAX,
+            false => engine.replica().metrics().last_log_index.unwrap_or(u64::MAX),
+        };
         let mut due = Line::default();
         opened.replicas.keys().for_each(|key| due.push(*key));
         let shared = Shared {
@@ -175,7 +186,9 @@ impl Driver {
             absent: opened.absent,
             seats,
             watermark: opened.watermark,
+            known_at_start,
             orphans: opened.orphans,
+            undeleted: Vec::new(),
             members: Arc::default(),
             has_local_link: false,
             unreadable: None,
@@ -248,7 +261,11 @@ impl Driver {
             self.shared.links.poll(cx, self.backlog.len() < self.budget.steps(), &mut inputs.arrivals);
         }
         self.shared.workers.poll(cx, &mut inputs.results, self.budget.steps());
-        let _ = self.orders.poll_recv_many(cx, &mut inputs.orders, self.budget.steps());
+        // Otherwise work is left, so the next round follows without a wake.
+        inputs.begins_work = self.budget.admits(self.shared.ready.len() + self.backlog.len());
+        if inputs.begins_work {
+            let _ = self.orders.poll_recv_many(cx, &mut inputs.orders, self.budget.steps());
+        }
         self.disk_news.waker.register(cx.waker());
         inputs.has_disk_news = self.disk_news.is_raised.swap(false, Ordering::AcqRel);
         inputs.has_catalog_news = self.has_catalog_news(cx);
@@ -292,10 +309,8 @@ impl Driver {
                 self.due.push(key);
             }
         }
-        // Work in progress goes first. An election needs several turns on each voter. If each of them waited behind the timers of
-        // thousands of groups, the election would time out and begin again. The fixed share keeps a busy node's timers running.
         let steps = self.budget.steps();
-        self.due.pass(steps.saturating_sub(self.shared.ready.len()).max(steps / 4), &mut self.shared.ready);
+        self.due.pass(if inputs.begins_work { steps } else { 0 }, &mut self.shared.ready);
         for _ in 0..steps {
             let Some(key) = self.shared.ready.pop() else { break };
             self.turn(key);
@@ -392,8 +407,10 @@ impl Driver {
     }
 
     fn take_result(&mut self, key: Key, done: Done) {
-        if matches!(done, Done::Nothing) {
-            return;
+        match done {
+            Done::Nothing => return,
+            Done::Undeleted => return self.undeleted.push(key),
+            _ => {}
         }
         if self.replicas.contains_key(&key) {
             self.wake(key, |replica, shared| replica.finish(shared, done));
@@ -442,6 +459,7 @@ impl Driver {
         let (lease, stall_max) = (options.lease, options.election_timeout_max.saturating_mul(2));
         self.next_beat = now + options.heartbeat_interval;
         self.follow_hosts();
+        self.undeleted.drain(..).for_each(|key| self.shared.delete_snapshot(key));
         self.end_silent(lease);
         self.shared.counters.beats += self.shared.links.beat(now);
         let is_stalled = self.disk_waits_since.is_some_and(|since| now >= since + stall_max);

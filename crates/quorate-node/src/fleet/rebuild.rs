@@ -35,6 +35,8 @@ pub(super) struct LogEnd {
     pub(super) last: Option<LogId>,
     /// The newest membership up to that entry.
     pub(super) members: Members,
+    /// The index after the last entry in its log, readable or not.
+    pub(super) stored_end: u64,
     /// Whether the replica is known to have stored nothing after that entry.
     pub(super) is_whole: bool,
 }
@@ -125,7 +127,7 @@ impl StoredReplica {
                 true
             })?;
             if found.is_some_and(|found| found != covered) {
-                return Ok(LogEnd { last, members, is_whole: true });
+                return Ok(LogEnd { last, members, stored_end: stored.end, is_whole: true });
             }
             is_linked = found.is_some();
         }
@@ -143,7 +145,8 @@ impl StoredReplica {
         })?;
         // Damage to the shared log may have taken the last entries, or the whole replica. An empty vote marks the former.
         let has_lost_records = stored.label.is_empty() || stored.vote.as_ref().is_some_and(Bytes::is_empty);
-        Ok(LogEnd { last, members, is_whole: !has_lost_records && next_index(last.as_ref()) >= stored.end })
+        let is_whole = !has_lost_records && next_index(last.as_ref()) >= stored.end;
+        Ok(LogEnd { last, members, stored_end: stored.end, is_whole })
     }
 
     /// Visits the entries from `next` to before `end`, until one is absent or damaged, or `visit` returns false.

@@ -301,7 +301,7 @@ impl Replica {
             Done::Loaded { peer, sending } => self.send_part(shared, peer, sending),
             Done::Installed(bytes) => self.installed(shared, bytes),
             Done::Failed(failure) => self.fail(failure),
-            Done::Nothing => {}
+            Done::Undeleted | Done::Nothing => {}
         }
     }
 }

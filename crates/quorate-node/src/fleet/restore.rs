@@ -14,8 +14,7 @@ use super::backup::{SavedGroup, blocking, store};
 use super::catalog::{CatalogMachine, Plan};
 use super::error::GroupError;
 use super::placements::voters_in_zone_of;
-use super::survey::Backoff;
-use super::types::{GroupId, GroupSnapshot, Illness, Placement};
+use super::types::{GroupId, GroupSnapshot, Placement};
 use crate::disk::backup::{BackupError, BackupFile, open_file};
 use crate::disk::group_backup::{Decoder, End, Record, Verified, verify};
 use crate::disk::replace::Recovered;
@@ -24,6 +23,7 @@ use crate::offline::recover::RecoverError;
 use crate::site::fs;
 use crate::state::state_machine::StateMachine;
 use crate::types::member::{ClusterId, NodeId};
+use crate::types::status::LogPosition;
 
 /// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
 const RESTORING_MAX: usize = 32;
@@ -85,7 +85,7 @@ impl<S: StateMachine> Fleet<S> {
     /// # Errors
     ///
     /// [`BackupError::Damaged`] before anything is changed. [`BackupError::NotRestored`] if a group cannot be created, also if
-    /// another one has its id.
+    /// another one has its id, or if one that is being moved may have its only state on a removed node.
     pub async fn restore(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
         self.restore_some(file.into(), None).await
     }
@@ -153,7 +153,7 @@ impl<S: StateMachine> Fleet<S> {
 /// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
 /// The node keeps its replicas. Start it, let the other survivors [`rejoin`](super::rejoin) with theirs, let new nodes join, and call
-/// [`Fleet::recover`].
+/// [`Fleet::recover`]. While the node is the only member, a further call returns the same result.
 ///
 /// # Errors
 ///
@@ -164,6 +164,28 @@ pub fn recover<S: StateMachine>(
     lose_entries: u64,
 ) -> Result<Recovered, RecoverError> {
     crate::offline::recover::recover(dir, others, lose_entries, CatalogMachine::<S>::default())
+}
+
+/// Prepares another stopped survivor to join the cluster that [`recover`](crate::fleet::recover) has created. Blocks.
+///
+/// `cluster_id` and `last_log` are from the result of that call. The node keeps its id and its replicas. Start it with
+/// [`join`](crate::Builder::join), and call [`Fleet::recover`](crate::fleet::Fleet::recover) only when all survivors are members:
+/// that call replaces each group that lacks a quorum, and the replicas that return later are deleted.
+///
+/// After an error or a crash, call this again. It does nothing if the directory belongs to the new cluster already.
+///
+/// # Errors
+///
+/// [`RecoverError::OtherRecovery`] if that cluster was not recovered from this node's. [`RecoverError::Newer`] if this node's catalog has
+/// more than `lose_entries` entries that the recovered one lacks.
+pub fn rejoin(
+    dir: impl AsRef<Path>,
+    cluster_id: ClusterId,
+    last_log: LogPosition,
+    lose_entries: u64,
+) -> Result<(), RecoverError> {
+    let catalog = CatalogMachine::<()>::default();
+    crate::offline::rejoin::rejoin(dir.as_ref(), (cluster_id, last_log), lose_entries, catalog)
 }
 
 impl Fleet<()> {
@@ -227,22 +249,11 @@ impl Fleet<()> {
     async fn gives_way(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<bool, String> {
         let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
         if origin.is_stale && is_ours && plan.generation == saved.generation {
-            return Ok(self.survivors(id, plan, &Backoff::default()).await?.is_some());
+            return self.is_recovered_by(id, plan, saved.index).await;
         }
         // The node that was to create it may have crashed before it had stored the state.
         if is_unfinished(plan) {
-            for node in self.hosts(plan) {
-                let replica = self.replica_on(node, id).await.map_err(|error| {
-                    format!("node {node}: {error}; start it, or remove it with `member remove --force`")
-                })?;
-                // A replica that does not run reports no entries, and may have some.
-                if replica.last_index.is_some()
-                    || !matches!(replica.illness, Some(Illness::NoReplica | Illness::NoLeader) | None)
-                {
-                    return Ok(false);
-                }
-            }
-            return Ok(true);
+            return self.has_no_state(id, plan).await;
         }
         if plan.is_seeded || is_ours && !origin.is_stale {
             return Ok(false);
@@ -266,6 +277,8 @@ struct Candidates {
 }
 
 /// Whether a group is created from a state, and may never have reached a placement. Its first replica keeps its seat until then.
+///
+/// A later move of a group that still has this replica looks the same. So this is no proof that the group lacks a state.
 pub(super) fn is_unfinished(plan: &Plan) -> bool {
     plan.is_seeded
         && plan.is_moving
@@ -311,7 +324,7 @@ impl SavedGroups {
     /// Fails if a recovery would replace a file. That may hold the only copy of the groups of an earlier attempt.
     pub async fn refuse_existing(path: PathBuf) -> Result<(), BackupError> {
         let refusal = |path: &Path| {
-            let cause = "it exists; restore it to finish an earlier recovery, or give another name";
+            let cause = "it exists; restore it to finish an earlier recovery: it may hold the only copy of some groups. Give another name only afterwards";
             BackupError::io("write", path, &std::io::Error::other(cause))
         };
         blocking(move || if fs::exists(&path) { Err(refusal(&path)) } else { Ok(()) }).await

@@ -102,6 +102,8 @@ pub(super) enum Done {
     },
     /// The size of a received snapshot, or why it could not be stored.
     Installed(Result<u64, Unstored>),
+    /// A transient error has kept the snapshot of a removed replica.
+    Undeleted,
     Failed(Failure),
     Nothing,
 }
@@ -160,14 +162,16 @@ impl Shared {
         });
     }
 
-    /// Deletes the snapshot of a replica that is gone. If that fails, the next start does it.
+    /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.
     pub(super) fn delete_snapshot(&mut self, key: Key) {
         let snapshots = self.setup.snapshots.clone();
-        self.run(key, move || {
-            if let Err(error) = snapshots.remove(key) {
-                tracing::warn!(%error, "cannot delete the snapshot of a removed replica");
+        self.run(key, move || match snapshots.remove(key).map_err(Failure::from) {
+            Ok(()) => Ok(Done::Nothing),
+            Err(Failure::Transient(_)) => Ok(Done::Undeleted),
+            Err(Failure::Damage(cause) | Failure::Fatal(cause)) => {
+                tracing::warn!(cause, "cannot delete the snapshot of a removed replica");
+                Ok(Done::Nothing)
             }
-            Ok(Done::Nothing)
         });
     }
 }

@@ -9,18 +9,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
+use quorate_core::log::next_index;
 use serde::{Deserialize, Serialize};
 
 use super::Fleet;
 use super::backup::{SavedGroup, Writer};
 use super::catalog::Plan;
 use super::driver::Order;
-use super::entry::Seat;
+use super::entry::{LogId, Seat};
 use super::error::GroupError;
 use super::rebuild::{LogEnd, Rebuilt, StoredReplica};
 use super::restore::is_unfinished;
 use super::survey::{Backoff, STATES_MAX, Silence};
-use super::types::{GroupId, Illness};
+use super::types::{GroupId, GroupStatus, Illness};
 use super::wire::Call;
 use crate::disk::group_backup::End;
 use crate::types::member::NodeId;
@@ -33,11 +34,13 @@ const ATTEMPTS_MAX: usize = 3;
 pub(super) struct SeatReport {
     /// Whether the replica runs, or may run again.
     may_vote: bool,
+    /// Whether it is known never to have had a state.
+    is_empty: bool,
     log: LogEnd,
 }
 
-/// A replica of a group without a quorum that has a state.
-pub(super) struct SurvivingReplica {
+/// A replica of a group without a quorum.
+struct SurvivingReplica {
     host: NodeId,
     seat: Seat,
     log: LogEnd,
@@ -79,6 +82,8 @@ impl Fleet<()> {
 
     async fn salvage_group(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> Result<Salvage, String> {
         let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Salvage::Intact) };
+        let damaged = survivors.iter().filter(|survivor| !survivor.log.is_whole);
+        let damaged_end = damaged.map(|survivor| survivor.log.stored_end).max().unwrap_or(0);
         let mut best: Option<(Rebuilt, Bytes)> = None;
         // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
         for SurvivingReplica { host, seat, log } in survivors {
@@ -89,6 +94,8 @@ impl Fleet<()> {
             let rebuilt = self.rebuilt_on(host, group, seat).await;
             let (mut rebuilt, state) = rebuilt.map_err(|error| format!("node {host}: {error}"))?;
             rebuilt.is_whole &= best.as_ref().is_none_or(|(newer, _)| newer.is_whole);
+            // A replica that looks older may have newer entries behind its damage.
+            rebuilt.is_whole &= next_index(rebuilt.last.as_ref()) >= damaged_end;
             if best.is_none() || rebuilt.last > reached {
                 best = Some((rebuilt, state));
             }
@@ -96,8 +103,54 @@ impl Fleet<()> {
         Ok(best.map_or(Salvage::Lost, |(rebuilt, state)| Salvage::State(rebuilt, state)))
     }
 
-    /// If a group has lost its quorum permanently, returns the replicas that have a state, the newest first.
-    pub(super) async fn survivors(
+    /// Whether a state that a recovery has saved at this `index` must replace its group: that still has no quorum.
+    ///
+    /// Fails if a survivor has a newer state. After the file was written, another survivor may have joined, or the group may have run.
+    pub(super) async fn is_recovered_by(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        index: u64,
+    ) -> Result<bool, String> {
+        let backoff = &Backoff::default();
+        let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(false) };
+        let is_newer = |last: Option<LogId>| last.is_some_and(|last| last.index > index);
+        // The saved state also ends early if the next entry cannot be applied.
+        if survivors.iter().any(|survivor| is_newer(survivor.log.last))
+            && let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
+            && is_newer(rebuilt.last)
+        {
+            return Err(
+                "a surviving replica is newer than this file; recover again, with another file".to_owned()
+            );
+        }
+        Ok(true)
+    }
+
+    /// Whether no seat of a group has ever had a state. Fails if one that cannot be asked may have the only one.
+    pub(super) async fn has_no_state(&self, group: GroupId, plan: &Plan) -> Result<bool, String> {
+        let mut removed = None;
+        for &seat in &plan.seats {
+            let Some(host) = self.host_of(seat.node) else {
+                removed = Some(seat.node);
+                continue;
+            };
+            let report = self.seat_on(host, group, seat).await.map_err(|error| {
+                format!("node {host}: {error}; start it with this version, or remove it with `member remove --force`")
+            })?;
+            if !report.is_empty {
+                return Ok(false);
+            }
+        }
+        removed.map_or(Ok(true), |node| {
+            Err(format!(
+                "the group exists, and the removed node {node} may have its only state; if that disk is lost, use `group remove {group} --abandon`"
+            ))
+        })
+    }
+
+    /// If a group has lost its quorum permanently, returns its replicas, the newest first.
+    async fn survivors(
         &self,
         group: GroupId,
         plan: &Plan,
@@ -144,7 +197,7 @@ impl Fleet<()> {
             match backoff.ask(host, self.seat_on(host, group, seat)).await {
                 Ok(report) => {
                     let log = report.log.clone();
-                    survivors.extend(log.last.is_some().then_some(SurvivingReplica { host, seat, log }));
+                    survivors.push(SurvivingReplica { host, seat, log });
                     reports.insert(seat, report);
                 }
                 Err(Silence::Refused(error)) => return Err(format!("node {host}: {error}")),
@@ -156,13 +209,13 @@ impl Fleet<()> {
                 Err(error) => drop(silent.insert(seat, (host, error))),
             }
         }
-        if reports.values().any(|report| may_win(report, &reports, |seat| silent.contains_key(seat))) {
+        if has_winner(&reports, |seat| silent.contains_key(seat)) {
             return Ok(None);
         }
         survivors.sort_by_key(|survivor| Reverse((survivor.log.last, survivor.log.is_whole)));
         // A member that is down may have the newest log, and a membership that no other replica knows.
         let Some((host, error)) = silent.values().next() else { return Ok(Some(survivors)) };
-        let voters = match survivors.first() {
+        let voters = match survivors.first().filter(|newest| newest.log.last.is_some()) {
             Some(newest) => newest.log.members.voters.clone(),
             None => vec![plan.seats_of(&plan.placement.voters)],
         };
@@ -191,7 +244,12 @@ impl Fleet<()> {
             None => seat.node == stored.setup.node || stored.setup.log.group(seat.since).is_some(),
         };
         let log = self.on_blocking_thread(group, move || stored.log_end()).await?;
-        Ok(SeatReport { may_vote, log })
+        // A replica that has stopped may have had more than can be read.
+        let is_sound = |status: GroupStatus| {
+            matches!(status.illness, Some(Illness::NoReplica | Illness::NoLeader) | None)
+        };
+        let is_empty = log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
+        Ok(SeatReport { may_vote, is_empty, log })
     }
 
     /// Builds the state of a replica that this node hosts.
@@ -232,16 +290,17 @@ impl Fleet<()> {
 
 /// Whether a replica can win an election if all that may vote return: a voter grants its vote unless its own log is newer (section
 /// 3.6.1). Where a log is not known to its end, the vote counts as granted.
-fn may_win(
-    candidate: &SeatReport,
-    reports: &BTreeMap<Seat, SeatReport>,
-    is_silent: impl Fn(&Seat) -> bool,
-) -> bool {
-    let grants = |voter: &SeatReport| {
-        voter.may_vote && (voter.log.last <= candidate.log.last || !candidate.log.is_whole)
+fn has_winner(reports: &BTreeMap<Seat, SeatReport>, is_silent: impl Fn(&Seat) -> bool) -> bool {
+    // A learner may have the newest log, but never campaigns. A former voter does while another replica still asks for its vote.
+    let campaigns = |seat: &Seat| {
+        reports.values().flat_map(|report| &report.log.members.voters).any(|voters| voters.contains(seat))
     };
-    candidate.may_vote
-        && is_quorum(&candidate.log.members.voters, |seat| reports.get(seat).map_or(is_silent(seat), grants))
+    reports.iter().filter(|(seat, candidate)| candidate.may_vote && campaigns(seat)).any(|(_, candidate)| {
+        let grants = |voter: &SeatReport| {
+            voter.may_vote && (voter.log.last <= candidate.log.last || !candidate.log.is_whole)
+        };
+        is_quorum(&candidate.log.members.voters, |seat| reports.get(seat).map_or(is_silent(seat), grants))
+    })
 }
 
 /// In a joint configuration, the old and the new voters each need a majority.
@@ -251,7 +310,7 @@ fn is_quorum(voters: &[BTreeSet<Seat>], counts: impl Fn(&Seat) -> bool) -> bool 
 
 #[cfg(test)]
 mod tests {
-    use super::super::entry::{LeaderId, LogId, Members};
+    use super::super::entry::{LeaderId, Members};
     use super::*;
 
     fn seat(node: NodeId) -> Seat {
@@ -259,24 +318,32 @@ mod tests {
     }
 
     /// Whether one of the replicas can be elected. Each has a node, a last index and the voters that it knows.
-    fn has_winner(replicas: &[(NodeId, u64, &[&[NodeId]])], silent: &[NodeId]) -> bool {
+    fn elects(replicas: &[(NodeId, u64, &[&[NodeId]])], silent: &[NodeId]) -> bool {
         let report = |(node, index, voters): &(NodeId, u64, &[&[NodeId]])| {
             let voters = voters.iter().map(|nodes| nodes.iter().copied().map(seat).collect()).collect();
             let last = Some(LogId::new(LeaderId { term: 1, node_id: seat(1) }, *index));
-            let log = LogEnd { last, members: Members { voters, ..Members::default() }, is_whole: true };
-            (seat(*node), SeatReport { may_vote: true, log })
+            let log = LogEnd {
+                last,
+                members: Members { voters, ..Members::default() },
+                stored_end: index + 1,
+                is_whole: true,
+            };
+            (seat(*node), SeatReport { may_vote: true, is_empty: false, log })
         };
         let reports: BTreeMap<_, _> = replicas.iter().map(report).collect();
-        reports.values().any(|report| may_win(report, &reports, |seat| silent.contains(&seat.node)))
+        has_winner(&reports, |seat| silent.contains(&seat.node))
     }
 
     #[test]
     fn a_quorum_may_return_only_if_a_replica_can_win_with_the_voters_that_it_knows() {
         let (old, joint): (&[&[NodeId]], &[&[NodeId]]) = (&[&[1, 2, 3]], &[&[1, 2, 3], &[1, 4, 5]]);
-        assert!(has_winner(&[(2, 7, old), (3, 5, old)], &[]));
-        assert!(!has_winner(&[(2, 7, old), (4, 7, old), (5, 7, old)], &[]), "learners do not vote");
-        assert!(has_winner(&[(2, 7, old)], &[3]), "a member that is down may return");
-        assert!(!has_winner(&[(2, 8, joint), (3, 7, old)], &[]), "node 2 rejects the shorter log");
-        assert!(has_winner(&[(2, 8, joint), (3, 7, old), (4, 7, old)], &[5]));
+        assert!(elects(&[(2, 7, old), (3, 5, old)], &[]));
+        assert!(!elects(&[(2, 7, old), (4, 7, old), (5, 7, old)], &[]), "learners do not vote");
+        assert!(elects(&[(2, 7, old)], &[3]), "a member that is down may return");
+        assert!(!elects(&[(2, 8, joint), (3, 7, old)], &[]), "node 2 rejects the shorter log");
+        assert!(elects(&[(2, 8, joint), (3, 7, old), (4, 7, old)], &[5]));
+        let (moving, moved): (&[&[NodeId]], &[&[NodeId]]) = (&[&[2], &[3]], &[&[3]]);
+        assert!(!elects(&[(1, 8, moved), (3, 7, moving)], &[]), "only the learner knows the last membership");
+        assert!(elects(&[(2, 8, moved), (3, 7, moving)], &[]));
     }
 }

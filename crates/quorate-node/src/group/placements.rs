@@ -26,7 +26,7 @@ impl FleetRole {
         Self { has_groups, ..Self::default() }
     }
 
-    pub(super) fn has_groups(&self) -> bool {
+    pub(crate) fn has_groups(&self) -> bool {
         self.has_groups
     }
 

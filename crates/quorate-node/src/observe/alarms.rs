@@ -35,10 +35,15 @@ pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Al
         raise(AlarmKind::NoLeader, format!("no leader responds: {advice}"));
     }
     for (addr, cluster) in group.strangers().at_members() {
+        let remedy = match group.replica().fleet().has_groups() {
+            true => {
+                "and take its replicas along with `recover --into`; after a restore, join with an empty directory"
+            }
+            false => "keep its data until nothing is missed, and join with an empty directory",
+        };
         let text = format!(
             "the node at {addr} belongs to another cluster, {cluster}. If that cluster was restored or recovered from \
-             this one, stop this node, keep its data until nothing is missed, and join with an empty directory. Else \
-             stop that node"
+             this one, stop this node, {remedy}. Else stop that node"
         );
         raise(AlarmKind::OtherCluster, text);
     }

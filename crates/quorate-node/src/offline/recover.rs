@@ -85,7 +85,7 @@ pub enum RecoverError {
     },
     /// The cluster that a survivor should [rejoin](crate::fleet::rejoin) was not recovered from that of the survivor.
     #[error(
-        "{} does not belong to the cluster from which this one was recovered; nothing was changed. Check the directory, and copy the values that the recovery has returned",
+        "{} does not belong to the cluster from which this one was recovered; nothing was changed. Check the directory, and copy the values that the recovery has returned. After several recoveries, give those of each in turn",
         dir.display()
     )]
     OtherRecovery {
@@ -94,7 +94,7 @@ pub enum RecoverError {
     },
     /// A survivor that should [rejoin](crate::fleet::rejoin) has a newer catalog than the recovered node.
     #[error(
-        "{} has {lacking} or more log entries that the recovered cluster lacks, and would delete the replicas that these have placed on it; nothing was changed. Recover this node as a cluster of its own, and save its groups; or accept the loss (--lose-entries {lacking})",
+        "{} has seen {lacking} or more log entries that the recovered cluster lacks, and would delete any replica that these have placed on it; nothing was changed. Save its groups first (\"Recovery\" in the guide), or accept the loss (--lose-entries {lacking})",
         dir.display()
     )]
     Newer {
@@ -148,7 +148,7 @@ pub fn recover<S: StateMachine>(
     log_only::refuse(dir)?;
     states::refuse(dir)?;
     let stopped = Stopped::open(dir)?;
-    if let Some(result) = earlier(dir, &stopped.survivor, others) {
+    if let Some(result) = earlier(dir, &stopped, others) {
         return Ok(result);
     }
     let (identity, recovery) = prepare(dir, stopped, others, lose_entries, machine)?;
@@ -182,7 +182,7 @@ fn recover_state(
 ) -> Result<Recovered, RecoverError> {
     log_only::refuse(dir)?;
     let stopped = Stopped::open(dir)?;
-    if let Some(result) = earlier(dir, &stopped.survivor, others) {
+    if let Some(result) = earlier(dir, &stopped, others) {
         return Ok(result);
     }
     let (identity, recovery) = prepare_state(dir, stopped, others, lose_entries, engines)?;
@@ -202,7 +202,7 @@ fn prepare<S: StateMachine>(
     let plan = Plan::of(dir, &stopped, others, lose_entries)?;
     let state = State::new(machine);
     let shared = Shared::new(state.clone());
-    replay(dir, &mut stopped, &shared)?;
+    replay(dir, &mut stopped, &shared, u64::MAX)?;
     let last = begin_anew(&state, &shared, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
         write_snapshot(&Part::Snapshots.next(dir)?, shared.freeze())?;
@@ -336,11 +336,11 @@ pub(super) fn write_log(dir: &Path, last: Option<LogId>, identity: &Identity) ->
     parts::mark_log(&log, &identity.owner())
 }
 
-/// The result of an earlier call for this directory, if nothing has happened to it since: its caller may not have seen it.
-fn earlier(dir: &Path, survivor: &Survivor, others: &[Survivor]) -> Option<Recovered> {
-    let Recovery { from, begins, result } = replace::recovery(dir)?;
+/// The result of an earlier call for this directory, if its node is still the only member: its caller may not have seen it.
+fn earlier(dir: &Path, stopped: &Stopped, others: &[Survivor]) -> Option<Recovered> {
+    let (Recovery { from, result, .. }, survivor) = (replace::recovery(dir)?, &stopped.survivor);
     let is_same = survivor.cluster_id == Some(result.cluster_id)
-        && survivor.last_log.is_some_and(|last| last.index == begins)
+        && stopped.membership.nodes().map(|(id, _)| *id).eq([survivor.id])
         && others.iter().all(|other| other.cluster_id == from);
     is_same.then_some(result)
 }
@@ -370,8 +370,13 @@ fn check(
     Err(RecoverError::NotNewest { dir: dir.to_owned(), lacking, advice })
 }
 
-/// Applies the newest snapshot and all later entries.
-fn replay(dir: &Path, stopped: &mut Stopped, shared: &Shared) -> Result<(), RecoverError> {
+/// Applies the newest snapshot, and the later entries up to the index `last`.
+pub(super) fn replay(
+    dir: &Path,
+    stopped: &mut Stopped,
+    shared: &Shared,
+    last: u64,
+) -> Result<(), RecoverError> {
     let mut first = 0;
     if let Some(newest) = stopped.snapshots.newest() {
         shared.install(newest.position.applied, &mut newest.read()).map_err(|error| {
@@ -382,7 +387,10 @@ fn replay(dir: &Path, stopped: &mut Stopped, shared: &Shared) -> Result<(), Reco
         })?;
         first = newest.position.applied.map_or(0, |applied| applied.index.saturating_add(1));
     }
-    let applied = stopped.for_each_entry(first, |entry| shared.apply(entry, false).map(drop));
+    let applied = stopped.for_each_entry(first, |entry| match entry.log_id.index <= last {
+        true => shared.apply(entry, false).map(drop),
+        false => Ok(()),
+    });
     applied.map_err(|error| RecoverError::of(dir, &error))
 }
 
@@ -409,7 +417,7 @@ mod tests {
         assert_eq!((cluster_id, voters.len()), (Some(result.cluster_id), 1));
         assert!(last_log.unwrap().index > 1_000_000_000);
         let state = State::new(0u64);
-        replay(dir, &mut stopped, &Shared::new(state.clone())).unwrap();
+        replay(dir, &mut stopped, &Shared::new(state.clone()), u64::MAX).unwrap();
         assert_eq!(*state.read(), 7);
         for part in ["log", "snapshots"] {
             let folders =

@@ -1,65 +1,96 @@
 //! Takes a further survivor of a fleet into the recovered cluster, with its replicas.
 //!
 //! A [recovery](super::recover) continues the catalog from one node. In a fleet, each other survivor may hold the only copy of a
-//! group, or its newest one. Such a node gives up its copy of the catalog, and joins the new cluster like a node whose join was
+//! group, or its newest one. Such a node forgets the old members, and joins the new cluster like a node whose join was
 //! interrupted. It keeps its id, so the recovered catalog finds its replicas where they were placed. These keep their votes and logs:
-//! to their groups, the node was only away.
+//! to their groups, the node was only away. It also keeps its catalog until the new leader's snapshot replaces that, so it can still be
+//! recovered itself if the first survivor fails.
 //!
 //! A node deletes the replicas that its catalog does not list. So it must not join an unrelated cluster, and the recovered catalog
 //! must not be older than its own. The id of a recovered cluster contains a checksum, by which a survivor verifies both offline.
 
+use std::io;
 use std::path::Path;
 
+use crate::disk::groups::GroupStorage;
 use crate::disk::joining;
+use crate::disk::log::write_snapshot;
 use crate::disk::replace::{Part, Recovered, Recovery};
+use crate::fleet::Limits;
 use crate::offline::inspect::{Stopped, Survivor};
-use crate::offline::recover::{PARTS, RecoverError, close, write_log};
+use crate::offline::recover::{PARTS, RecoverError, close, replay, write_log};
+use crate::state::application::State;
+use crate::state::raft_types::{EntryPayload, Position};
+use crate::state::replicated::Shared;
+use crate::state::state_machine::StateMachine;
 use crate::types::error::StartError;
-use crate::types::member::ClusterId;
+use crate::types::member::{ClusterId, Uid};
 use crate::types::status::LogPosition;
 
-/// Prepares another stopped survivor to join the cluster that [`recover`](crate::fleet::recover) has created. Blocks.
-///
-/// `cluster_id` and `last_log` are from the result of that call. The node keeps its id and its replicas. Start it with
-/// [`join`](crate::Builder::join), and call [`Fleet::recover`](crate::fleet::Fleet::recover) only when all survivors are members:
-/// that call replaces each group that lacks a quorum, and the replicas that return later are deleted.
-///
-/// After an error or a crash, call this again. It does nothing if the directory belongs to the new cluster already.
-///
-/// # Errors
-///
-/// [`RecoverError::OtherRecovery`] if that cluster was not recovered from this node's. [`RecoverError::Newer`] if this node's catalog has
-/// more than `lose_entries` entries that the recovered one lacks.
-pub fn rejoin(
-    dir: impl AsRef<Path>,
-    cluster_id: ClusterId,
-    last_log: LogPosition,
+/// See [`fleet::rejoin`](crate::fleet::rejoin). `catalog` is the state before any command.
+pub(crate) fn rejoin<S: StateMachine>(
+    dir: &Path,
+    (cluster_id, last_log): (ClusterId, LogPosition),
     lose_entries: u64,
+    catalog: S,
 ) -> Result<(), RecoverError> {
-    let dir = dir.as_ref();
-    let stopped = Stopped::open(dir)?;
-    let Survivor { id, cluster_id: from, last_log: own, .. } = stopped.survivor;
+    let mut stopped = Stopped::open(dir)?;
+    let Survivor { id, cluster_id: from, last_log: own, committed, is_damaged, .. } = stopped.survivor;
     if from == Some(cluster_id) {
         return Ok(());
     }
     if cluster_id != recovered_id(cluster_id.0, from, last_log) {
         return Err(RecoverError::OtherRecovery { dir: dir.to_owned() });
     }
-    // A log of a later term may be shorter, and still has at least one entry that the recovered one lacks.
-    let newer = own.filter(|own| *own > last_log);
-    let lost = newer.map_or(0, |own| own.index.saturating_sub(last_log.index).max(1));
+    let mut lost =
+        newer_entries(&mut stopped, last_log).map_err(|error| StartError::io("read", dir, &error))?;
+    if is_damaged {
+        lost = lost.max(newest_replica(dir, stopped.identity.uid())?.saturating_sub(last_log.index));
+    }
     if lost > lose_entries {
         return Err(RecoverError::Newer { dir: dir.to_owned(), lacking: lost });
     }
+    // An entry that the recovered log lacks must not delete a replica. Those of its last leader are known to be in it.
+    let is_prefix = own.is_some_and(|own| (own.term, own.leader) == (last_log.term, last_log.leader));
+    let shared = Shared::new(State::new(catalog));
+    let kept = if is_prefix { last_log.index } else { committed.unwrap_or(0).min(last_log.index) };
+    replay(dir, &mut stopped, &shared, kept)?;
+    let position = Position { members: Default::default(), ..shared.position() };
+    let applied = position.applied;
+    shared.move_to(position);
     let identity = close(stopped).and_then(|identity| {
-        Part::Snapshots.next(dir)?;
-        write_log(dir, None, &identity)?;
+        let snapshots = Part::Snapshots.next(dir)?;
+        applied.map_or(Ok(()), |_| write_snapshot(&snapshots, shared.freeze()))?;
+        write_log(dir, applied, &identity)?;
         joining::set_joining(dir, true)?;
         Ok(identity)
     });
     let identity = identity.map_err(|error| StartError::io("change", dir, &error))?;
     let result = Recovered { id, cluster_id, last_log, unconfirmed: 0, lost };
     Ok(identity.replace(PARTS.to_vec(), Some(Recovery { from, begins: 0, result }))?)
+}
+
+/// Counts the entries after `last_log`, without the blank ones of new leaders.
+fn newer_entries(stopped: &mut Stopped, last_log: LogPosition) -> io::Result<u64> {
+    let covered =
+        stopped.snapshots.newest().and_then(|newest| newest.position.applied).map(LogPosition::from);
+    // A snapshot of a later term may have a smaller index, and still has an entry that the recovered log lacks.
+    let newer = covered.filter(|covered| *covered > last_log);
+    let mut count = newer.map_or(0, |covered| covered.index.saturating_sub(last_log.index).max(1));
+    stopped.for_each_entry(covered.map_or(0, |covered| covered.index.saturating_add(1)), |entry| {
+        let is_lost =
+            LogPosition::from(entry.log_id) > last_log && !matches!(entry.payload, EntryPayload::Blank);
+        count = count.saturating_add(is_lost.into());
+        Ok(())
+    })?;
+    Ok(count)
+}
+
+/// The index of the catalog's entry that has placed the newest replica on this node. A repair has emptied the log, which then tells nothing.
+fn newest_replica(dir: &Path, owner: Uid) -> Result<u64, StartError> {
+    let storage = GroupStorage::open(dir, owner, Limits::default().log_bytes);
+    let storage = storage.map_err(|error| StartError::Storage { cause: error.to_string() })?;
+    Ok(storage.log.groups().iter().map(|replica| replica.key).max().unwrap_or(0))
 }
 
 /// The id of the cluster that continues `from` after `last_log`: the upper 96 bits of `random`, and a checksum of all three.
@@ -72,7 +103,6 @@ pub(super) fn recovered_id(random: u128, from: Option<ClusterId>, last_log: LogP
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::groups::GroupStorage;
     use crate::disk::identity::Identity;
     use crate::{create_cluster, inspect, recover};
 
@@ -93,19 +123,20 @@ mod tests {
 
         let earlier = LogPosition { index: last_log.index - 2, ..last_log };
         for (cluster_id, last_log) in [(other.cluster_id, other.last_log), (cluster_id, earlier)] {
-            let refusal = rejoin(&second, cluster_id, last_log, u64::MAX);
+            let refusal = rejoin(&second, (cluster_id, last_log), u64::MAX, 0u64);
             assert_eq!(refusal, Err(RecoverError::OtherRecovery { dir: second.clone() }));
         }
         let older = recovered_id(cluster_id.0, before.cluster_id, earlier);
-        let refusal = rejoin(&second, older, earlier, 1);
+        let refusal = rejoin(&second, (older, earlier), 1, 0u64);
         assert_eq!(refusal, Err(RecoverError::Newer { dir: second.clone(), lacking: 2 }));
         assert_eq!(inspect(&second).unwrap(), before);
 
         for dir in [&second, &second, &first] {
-            rejoin(dir, cluster_id, last_log, 0).unwrap();
+            rejoin(dir, (cluster_id, last_log), 0, 0u64).unwrap();
         }
         let after = inspect(&second).unwrap();
-        assert_eq!((after.id, after.cluster_id, after.last_log), (2, Some(cluster_id), None));
+        assert_eq!((after.id, after.cluster_id, after.voters.len()), (2, Some(cluster_id), 0));
+        assert_eq!(after.last_log, before.last_log);
         assert_eq!(groups().log.groups().len(), 1);
         assert!(inspect(&first).unwrap().last_log > Some(last_log), "the recovered node is unchanged");
     }

@@ -977,6 +977,11 @@ pub enum ConfigError {
         /// What was asked for.
         what: &'static str,
     },
+    /// A survivor that [rejoins](crate::fleet::rejoin) has no address of its new cluster.
+    #[error(
+        "this survivor has not joined the recovered cluster yet; give the address of the recovered node (--join)"
+    )]
+    RejoinsWithoutAddress,
 }
 
 /// Converts an error to one whose text includes it. Unlike `#[from]`, this does not make it the `source()` too: a report

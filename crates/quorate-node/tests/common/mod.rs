@@ -6,6 +6,7 @@
 
 pub mod book;
 pub mod fleet;
+pub mod machines;
 pub mod timers;
 pub mod world;
 

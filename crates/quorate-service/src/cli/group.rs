@@ -69,7 +69,7 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "ID")]
         ids: Vec<GroupId>,
     },
-    /// Continue the groups whose majority is removed or damaged, from the newest surviving logs; writes that reached no survivor are lost
+    /// Continue the groups whose majority is removed or damaged, from the newest logs on the members; first take all survivors in with `recover --into`, because writes that no member has are lost
     Recover {
         /// New file for the states of these replicas; after an interruption, continue with `group restore --from FILE`
         #[arg(long, value_name = "FILE")]

@@ -152,7 +152,11 @@ async fn restore(
         _ => return Err(upload_gone()),
     };
     state.extend(decode(&last.data)?);
-    let restored = limited(&fleet, &headers)?.restore_group(origin, group, state.into()).await?;
+    // A client that goes away drops this future. Between the removal of the old group and the state of the new one, that would leave neither.
+    let fleet = limited(&fleet, &headers)?;
+    let restoring =
+        TokioRuntime::spawn(async move { fleet.restore_group(origin, group, state.into()).await });
+    let restored = restoring.await.map_err(|error| GroupError::Invalid { cause: error.to_string() })??;
     // After an error, the client may repeat this request.
     upload.discard(last.upload, last.number);
     Ok(Json(restored))

@@ -13,15 +13,21 @@ const STEPS_MAX: usize = 256;
 /// Rounds that should fit into a heartbeat interval.
 const ROUNDS_PER_HEARTBEAT: u32 = 4;
 
+/// Rounds of work in progress from which no new work begins.
+const QUEUED_ROUNDS_MAX: usize = 4;
+/// Interval of the rounds that begin new work regardless.
+const ADMISSION_ROUNDS_MAX: u64 = 16;
+
 pub(super) struct Budget {
     steps: usize,
     /// Steps of all kinds in the current round.
     spent: usize,
+    rounds: u64,
 }
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { steps: STEPS_MAX, spent: 0 }
+        Self { steps: STEPS_MAX, spent: 0, rounds: 0 }
     }
 }
 
@@ -34,6 +40,15 @@ impl Budget {
     /// Maximum elections in flight. With more, each takes so long that the other voters campaign too, and split the votes.
     pub(super) fn campaigns(&self) -> usize {
         self.steps * 2
+    }
+
+    /// Whether a round begins new work, for orders and timers, while this many turns and messages are `queued`.
+    ///
+    /// An election needs several turns on each voter. If each of them waited behind the timers of thousands of groups, or behind the
+    /// commands of all clients, the election would time out and begin again. So new work waits outside. Some rounds take it anyway,
+    /// because the messages of faster nodes can keep the queue long.
+    pub(super) fn admits(&self, queued: usize) -> bool {
+        queued < self.steps * QUEUED_ROUNDS_MAX || self.rounds.is_multiple_of(ADMISSION_ROUNDS_MAX)
     }
 
     pub(super) fn spend(&mut self) {
@@ -58,7 +73,7 @@ impl Budget {
             let steps = (fitting / 2).clamp(self.steps / 4, self.steps + self.steps / 4);
             self.steps = steps.clamp(STEPS_MIN, STEPS_MAX);
         }
-        self.spent = 0;
+        (self.spent, self.rounds) = (0, self.rounds.wrapping_add(1));
     }
 }
 

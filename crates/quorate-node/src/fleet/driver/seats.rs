@@ -54,6 +54,11 @@ impl Opened {
         let mut opened =
             Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark, orphans: Vec::new() };
         for stored in setup.log.groups() {
+            // A salvage has kept its entries without its label. Only the catalog can tell to which group they belong.
+            if stored.label.is_empty() {
+                opened.orphans.push(stored.key);
+                continue;
+            }
             let label =
                 Label::decode(&stored.label).map_err(|cause| format!("a replica cannot be read: {cause}"))?;
             match Replica::open(setup, &label, &stored) {
@@ -67,7 +72,7 @@ impl Opened {
             }
         }
         let keys = setup.snapshots.keys()?.into_iter();
-        for key in keys.filter(|key| !opened.replicas.contains_key(key) && !opened.absent.contains_key(key)) {
+        for key in keys.filter(|key| setup.log.group(*key).is_none()) {
             match watermark {
                 Some(watermark) if key > watermark.lost => setup.snapshots.remove(key)?,
                 _ => opened.orphans.push(key),
@@ -144,18 +149,19 @@ impl Driver {
                 self.wake(key, |replica, _| replica.set_plan(plan.clone()));
             }
         }
-        for key in std::mem::take(&mut self.orphans).into_iter().filter(|key| !self.absent.contains_key(key))
-        {
-            self.shared.delete_snapshot(key);
+        for key in std::mem::take(&mut self.orphans) {
+            if !self.absent.contains_key(&key) {
+                self.delete_files(key, self.shared.setup.log.group(key).is_some())?;
+            }
         }
         Ok(())
     }
 
-    /// Takes the current catalog for the lost watermark. Any of its seats may have had a replica here.
+    /// Takes the current catalog for the lost watermark. Any of its seats from before this start may have had a replica here.
     pub(super) fn restore_watermark(&mut self) -> Result<(), LogError> {
         if self.watermark.is_none() {
             let revision = self.catalog.lock().plans.revision;
-            self.raise_watermark(Watermark { revision, lost: revision })?;
+            self.raise_watermark(Watermark { revision, lost: revision.min(self.known_at_start) })?;
         }
         self.follow_catalog()
     }
@@ -178,12 +184,13 @@ impl Driver {
         let (Label { group, seat, .. }, setup) = (label.clone(), &self.shared.setup);
         let founders = plan.founders.voters.first().into_iter().flatten();
         let is_founder = founders.clone().any(|founder| *founder == seat);
-        if seat.since < restored || seat.since <= lost || plan.is_seeded && is_founder {
-            let illness = match (restored..=lost).contains(&seat.since) {
+        let is_stored = setup.log.group(seat.since).is_some();
+        if is_stored || seat.since < restored || seat.since <= lost || plan.is_seeded && is_founder {
+            let illness = match is_stored || (restored..=lost).contains(&seat.since) {
                 true => Illness::Damaged { cause: "it was lost with a part of the shared log".to_owned() },
                 false => Illness::NoReplica,
             };
-            self.absent.insert(seat.since, Absent::missing(&label, illness));
+            self.absent.insert(seat.since, Absent { is_stored, ..Absent::missing(&label, illness) });
             return Ok(());
         }
         setup.log.create(seat.since, &label.encode())?;
@@ -233,7 +240,12 @@ impl Driver {
         if let Some(replica) = self.replicas.remove(&key) {
             replica.end(&mut self.shared);
         }
-        if self.absent.remove(&key).is_none_or(|absent| absent.is_stored) {
+        let is_stored = self.absent.remove(&key).is_none_or(|absent| absent.is_stored);
+        self.delete_files(key, is_stored)
+    }
+
+    fn delete_files(&mut self, key: Key, is_stored: bool) -> Result<(), LogError> {
+        if is_stored {
             let position = self.shared.setup.log.remove(key)?;
             self.shared.unsynced.push_back((position, key, Synced::Removal));
         } else {
