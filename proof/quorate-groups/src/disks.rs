@@ -144,7 +144,7 @@ impl Play<'_> {
         self.check().await
     }
 
-    /// Damages the last entry of an idle group under a running node. Only the collector of the shared log ever reads it again.
+    /// Damages the last entry of a stopped replica under a running node. No snapshot can replace it, and only the collector of the shared log ever reads it again.
     pub(crate) async fn rot(&mut self, machine: Machine) -> Verdict {
         let Some(&[first, second, ..]) = self.others(machine).as_deref() else { return Ok(()) };
         self.calm().await?;
@@ -152,11 +152,14 @@ impl Play<'_> {
             let placement = Placement::voters([machine, first, second]);
             self.complete(Promise::Serves, machine, group, Change::Create(placement)).await?;
         }
+        record::with(|record| record.poisoned.insert((machine, IDLE)));
         let load = Load::Passing(IDLE_COMMAND.to_owned());
-        drop(answer(self.cluster.clients.write(machine, IDLE, load, false)).await);
+        drop(answer(self.cluster.clients.write(first, IDLE, load, false)).await);
         sleep(Duration::from_millis(200)).await;
         count("entries of idle groups damaged", self.cluster.offline(machine, damage_idle_command)?);
-        self.repairs_while_running(machine, &[BUSY, IDLE]).await?;
+        self.repairs_while_running(machine, &[BUSY]).await?;
+        self.unsettle();
+        self.check().await?;
         self.unsettle();
         for group in [BUSY, IDLE] {
             self.complete(Promise::Serves, machine, group, Change::Remove).await?;

@@ -72,8 +72,7 @@ impl Play<'_> {
         let recovered = self.cluster.offline(survivor, || fleet::recover::<Ledger>(DATA, &[], 0))?;
         self.cluster.start(survivor);
         if let Some(second) = second {
-            // The catalog was at rest, so a longer log has only the blank entries of new leaders.
-            let rejoin = || fleet::rejoin(DATA, recovered.cluster_id, recovered.last_log, u64::MAX);
+            let rejoin = || fleet::rejoin(DATA, recovered.cluster_id, recovered.last_log, 0);
             self.cluster.offline(second, rejoin)?;
             self.cluster.start(second);
             self.until_member(second).await?;
