@@ -144,7 +144,7 @@ impl Play<'_> {
         self.check().await
     }
 
-    /// Damages the last entry of a stopped replica under a running node. No snapshot can replace it, and only the collector of the shared log ever reads it again.
+    /// Damages an entry of a stopped replica under a running node. No snapshot can replace it, and only the collector of the shared log ever reads it again.
     pub(crate) async fn rot(&mut self, machine: Machine) -> Verdict {
         let Some(&[first, second, ..]) = self.others(machine).as_deref() else { return Ok(()) };
         self.calm().await?;
@@ -152,9 +152,14 @@ impl Play<'_> {
             let placement = Placement::voters([machine, first, second]);
             self.complete(Promise::Serves, machine, group, Change::Create(placement)).await?;
         }
+        let (load, clients) = (Load::Passing(IDLE_COMMAND.to_owned()), self.cluster.clients.clone());
+        drop(answer(clients.write(first, IDLE, load, false)).await);
+        // The collector copies recent entries from memory.
+        self.fault(Verb::Kill, machine, 0);
+        self.fault(Verb::Start, machine, 0);
+        self.check().await?;
         record::with(|record| record.poisoned.insert((machine, IDLE)));
-        let load = Load::Passing(IDLE_COMMAND.to_owned());
-        drop(answer(self.cluster.clients.write(first, IDLE, load, false)).await);
+        drop(answer(clients.write(first, IDLE, Load::None, false)).await);
         sleep(Duration::from_millis(200)).await;
         count("entries of idle groups damaged", self.cluster.offline(machine, damage_idle_command)?);
         self.repairs_while_running(machine, &[BUSY]).await?;
