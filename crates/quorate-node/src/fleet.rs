@@ -416,6 +416,7 @@ impl<S: StateMachine> Fleet<S> {
         }
         // A node that lags could otherwise place a group on a member that is removed already.
         self.client.refresh(patience).await?;
+        self.untyped().confirm_catalog().await;
         let members = self.engine().replica().state().members();
         let Some(node) = placement.nodes().find(|node| members.membership.get_node(node).is_none()) else {
             return Ok(());

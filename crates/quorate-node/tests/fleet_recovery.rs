@@ -4,38 +4,34 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use quorate_node::fleet::{self, Fleet, GroupId, Illness, Limits, Placement};
+use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Illness, Limits, Placement};
 use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
-use quorate_node::{BackupFile, NodeId, RecoverError, inspect};
+use quorate_node::{BackupFile, NodeId};
 
 use crate::common::fleet::{Lines, fleets, fleets_with, hasty, ill, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
-use crate::common::{Place, repeat, within, world};
+use crate::common::{DEADLINE, Place, repeat, within, world};
 
-async fn pass(seconds: u64) {
+pub(crate) async fn pass(seconds: u64) {
     World::pass(Duration::from_secs(seconds)).await;
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     Site::default().blocking(work).await.unwrap()
 }
 
-async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {
+pub(crate) async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {
     fleet.create(group, Placement::voters(voters)).await.unwrap();
     write(fleet, group, "first").await;
 }
 
-async fn remove_lost(fleet: &Fleet<Lines>, node: NodeId) {
-    repeat(async || fleet.node().force_remove(node).await, Result::is_ok).await.unwrap();
-}
-
-async fn try_lines(fleet: &Fleet<Lines>, group: GroupId) -> Result<Vec<String>, fleet::GroupError> {
+pub(crate) async fn try_lines(fleet: &Fleet<Lines>, group: GroupId) -> Result<Vec<String>, GroupError> {
     fleet.with_timeout(Duration::from_secs(20)).group(group).read(|lines| lines.0.clone()).await
 }
 
 /// Flips a bit of `text` in the first segment of a folder that has it.
-fn rot(place: &Place, node: NodeId, folder: &str, text: &str) {
+pub(crate) fn rot(place: &Place, node: NodeId, folder: &str, text: &str) {
     for file in fs::list(place.dir(node).join(folder)).unwrap() {
         if !file.name().ends_with(".seg") {
             continue;
@@ -49,31 +45,12 @@ fn rot(place: &Place, node: NodeId, folder: &str, text: &str) {
     panic!("{text} is in no segment");
 }
 
-#[tokio::test(crate = "world")]
-async fn a_survivor_with_a_damaged_catalog_does_not_lose_its_groups_in_a_rejoin() {
-    let place = Place::new();
-    let [one, two, three] = fleets(&place).await;
-    one.shutdown().await;
-    pass(3).await;
-    for group in [8, 9] {
-        create(&two, group, [2]).await;
-    }
-    pass(1).await;
-    tokio::join!(two.abort(), three.abort());
-    rot(&place, 2, "log", "Create");
-    // The start begins a repair, which finds no leader.
-    let two = start(place.builder(2)).await;
-    pass(3).await;
-    two.abort().await;
-    let (first, second) = (place.dir(1), place.dir(2));
-    let rejoined = blocking(move || {
-        let other = inspect(&second).unwrap();
-        assert!(other.is_damaged);
-        let recovered = fleet::recover::<Lines>(first, &[other], 0)?;
-        fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)
-    });
-    let refusal = rejoined.await;
-    assert!(matches!(refusal, Err(RecoverError::Newer { .. })), "{refusal:?}");
+pub(crate) async fn tick() {
+    World::pass(Duration::from_millis(1)).await;
+}
+
+async fn remove_lost(fleet: &Fleet<Lines>, node: NodeId) {
+    repeat(async || fleet.node().force_remove(node).await, Result::is_ok).await.unwrap();
 }
 
 #[tokio::test(crate = "world")]
@@ -261,24 +238,6 @@ async fn a_learner_that_is_ahead_does_not_hide_a_lost_quorum() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_rejoined_survivor_can_be_recovered_if_the_first_one_dies_before_it_has_joined() {
-    let place = Place::new();
-    let all: [_; 3] = fleets(&place).await;
-    create(&all[0], 7, [2]).await;
-    pass(1).await;
-    tokio::join!(all[0].abort(), all[1].abort(), all[2].abort());
-    let (first, second) = (place.dir(1), place.dir(2));
-    let again = blocking(move || {
-        let recovered = fleet::recover::<Lines>(&first, &[], 0).unwrap();
-        fleet::rejoin(&second, recovered.cluster_id, recovered.last_log, 0).unwrap();
-        fs::remove_dir_all(&first).unwrap();
-        fleet::recover::<Lines>(&second, &[], u64::MAX)
-    });
-    again.await.unwrap();
-    assert_eq!(lines(&start(place.builder(2)).await, 7).await, ["first"]);
-}
-
-#[tokio::test(crate = "world")]
 async fn a_recovery_that_the_catalog_refuses_keeps_the_group_and_no_backup_omits_it() {
     let place = Place::new();
     for node in [2, 3] {
@@ -304,17 +263,99 @@ async fn a_recovery_that_the_catalog_refuses_keeps_the_group_and_no_backup_omits
 }
 
 #[tokio::test(crate = "world")]
-async fn a_survivor_can_rejoin_after_the_recovery_was_repeated() {
+async fn a_restore_that_was_cancelled_while_it_stored_a_state_can_be_repeated() {
+    let old = Place::new();
+    let [source] = fleets(&old).await;
+    source.create(7, Placement::voters([1])).await.unwrap();
+    write(&source, 7, "first").await;
+    source.backup_to(old.path("backup")).await.unwrap();
     let place = Place::new();
-    let all: [_; 3] = fleets(&place).await;
-    create(&all[0], 7, [2]).await;
+    let folder = place.dir(1).join("groups");
+    world::machine().mount(&folder).unwrap();
+    let [one] = fleets(&place).await;
+    world::machine().set_sync_time(&folder, Duration::from_millis(20));
+    let stored = async {
+        while !fs::list(&folder).unwrap().iter().any(|file| file.name().ends_with(".snap")) {
+            tick().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = stored => {}
+        done = one.restore(old.path("backup")) => panic!("not reached: {done:?}"),
+    }
+    pass(2).await;
+    let again = one.with_timeout(Duration::from_secs(10)).restore(old.path("backup")).await;
+    let recovered = one.recover(place.path("survivors")).await;
+    assert_eq!(try_lines(&one, 7).await, Ok(vec!["first".to_owned()]), "{again:?}, {recovered:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn the_file_of_a_recovery_does_not_replace_a_survivor_with_a_later_term_and_a_shorter_log() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    write(&one, 7, "first").await;
+    pass(2).await;
+    tokio::join!(two.abort(), three.abort());
+    let quick = hasty(&one).group(7);
+    futures_util::future::join_all((0..20).map(|_| quick.propose("never committed".to_owned()))).await;
+    one.abort().await;
+    let (two, three) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
+    write(&two, 7, "acknowledged").await;
     pass(1).await;
-    tokio::join!(all[0].abort(), all[1].abort(), all[2].abort());
-    let (first, again, second) = (place.dir(1), place.dir(1), place.dir(2));
-    blocking(move || fleet::recover::<Lines>(first, &[], 0)).await.unwrap();
+    tokio::join!(two.abort(), three.abort());
+    let (first, second) = (place.dir(1), place.dir(2));
+    let recovered = blocking(move || fleet::recover::<Lines>(first, &[], 0)).await.unwrap();
     let one = start(place.builder(1)).await;
     pass(3).await;
-    one.shutdown().await;
-    let recovered = blocking(move || fleet::recover::<Lines>(again, &[], 0)).await.unwrap();
+    // From here on as in `the_file_of_an_interrupted_recovery_does_not_replace_a_newer_survivor`.
+    let bytes = one.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
+    let mut file = BackupFile::create(place.path("survivors")).unwrap();
+    file.write_all(&bytes).unwrap();
+    file.finish().unwrap();
     blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
+    let two = start(place.builder(2).join_as_learner(place.addr(1))).await;
+    assert_eq!(write(&one, 7, "acknowledged later").await, 3);
+    pass(1).await;
+    two.abort().await;
+    repeat(async || one.node().force_remove(2).await, Result::is_ok).await.unwrap();
+    pass(3).await;
+    let restored = one.restore(place.path("survivors")).await;
+    one.recover(place.path("second")).await.unwrap();
+    assert_eq!(lines(&one, 7).await, ["first", "acknowledged", "acknowledged later"], "{restored:?}");
+}
+
+/// Node 3 applies a `Create` before its own catalog log has it. Returns what the group shows without node 1.
+async fn lost_replica() -> Result<Vec<String>, GroupError> {
+    let place = Place::new();
+    world::machine().mount(place.dir(3).join("log")).unwrap();
+    let [one, two] = fleets(&place).await;
+    let (process, builder) = (world::machine().start(), place.builder(3).join(place.addr(1)));
+    let three = process.run(async move { start(builder).await }).await.unwrap();
+    one.node().promote_within(3, DEADLINE).await.unwrap();
+    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
+    pass(2).await;
+    four.abort().await;
+    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_secs(2));
+    one.create(6, Placement::voters([1])).await.unwrap();
+    World::pass(Duration::from_millis(50)).await;
+    one.create(7, Placement::voters([1, 3, 4]).preferring(1)).await.unwrap();
+    write(&one, 7, "acknowledged").await;
+    process.kill();
+    drop(three);
+    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_millis(1));
+    tokio::join!(one.abort(), two.abort());
+    // As the guide says, to declare the replicas lost.
+    fs::remove_dir_all(place.dir(3).join("groups")).unwrap();
+    fs::remove_file(place.dir(3).join("fleet")).unwrap();
+    let _three = start(place.builder(3)).await;
+    let (_two, four) = tokio::join!(start(place.builder(2)), start(place.builder(4)));
+    pass(15).await;
+    try_lines(&four, 7).await
+}
+
+#[tokio::test(crate = "world")]
+async fn a_lost_replica_does_not_return_empty_if_the_catalog_was_applied_before_it_was_durable() {
+    assert_ne!(lost_replica().await, Ok(vec![]), "the acknowledged line is gone");
 }

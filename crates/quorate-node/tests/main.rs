@@ -19,6 +19,7 @@ mod fleet_limits;
 mod fleet_members;
 mod fleet_overload;
 mod fleet_recovery;
+mod fleet_rejoin;
 mod fleet_salvage;
 mod history;
 mod identity;

@@ -66,8 +66,8 @@ pub struct Salvage {
 /// record was no vote and no truncation, and marks no group. It may have been a purge up to that index, which is then undone.
 ///
 /// A marked group keeps its label, its last readable purge mark and committed index, and its intact entries, except those that a lost
-/// truncation may have deleted, or that follow a very large hole. If that truncation was the only lost record, and the last one of its
-/// group, the entries that it has deleted return. For this, the caller must never truncate a committed entry, or use a
+/// truncation may have deleted, or that follow a very large hole. If that truncation was the only lost record, and no entry of its
+/// group follows it, the entries that it has deleted return. For this, the caller must never truncate a committed entry, or use a
 /// key again.
 ///
 /// **The note becomes empty** if it may be lost, or if a whole group may be missing.

@@ -29,6 +29,9 @@ pub struct SavedGroup {
     pub generation: u64,
     pub placement: Placement,
     pub index: u64,
+    /// The term of the entry at that index, in the file of a recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub term: Option<u64>,
 }
 
 /// What a file is for.

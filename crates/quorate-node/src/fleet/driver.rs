@@ -66,8 +66,8 @@ pub(super) enum Order {
     Seed(Box<Seed>),
     /// The seats of the replicas that are damaged or lost. `None` until [`Order::CatalogIsCurrent`], if damage has taken the watermark.
     Damaged(oneshot::Sender<Option<Vec<(GroupId, Seat)>>>),
-    /// This node's catalog has all changes from before its start.
-    CatalogIsCurrent,
+    /// At this revision, this node's catalog had all changes from before its start.
+    CatalogIsCurrent(u64),
     Status(oneshot::Sender<FleetStatus>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
     /// Hands all leaderships over. The response tells whether some are still in progress.
@@ -82,8 +82,6 @@ pub(super) struct Driver {
     seats: BTreeSet<(GroupId, Key)>,
     /// `None` if it was lost to damage.
     watermark: Option<Watermark>,
-    /// The last index of the catalog when this node started. Later seats cannot have had a replica here.
-    known_at_start: u64,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
     /// Snapshots of removed replicas whose deletion is repeated at the next beat.
@@ -157,11 +155,6 @@ impl Driver {
             news.is_raised.store(true, Ordering::Release);
             news.waker.wake();
         });
-        // A repair begins with an empty log.
-        let known_at_start = match engine.repair().is_running() {
-            true => u64::MAX,
-            false => engine.replica().metrics().last_log_index.unwrap_or(u64::MAX),
-        };
         let mut due = Line::default();
         opened.replicas.keys().for_each(|key| due.push(*key));
         let shared = Shared {
@@ -186,7 +179,6 @@ impl Driver {
             absent: opened.absent,
             seats,
             watermark: opened.watermark,
-            known_at_start,
             orphans: opened.orphans,
             undeleted: Vec::new(),
             members: Arc::default(),
@@ -385,7 +377,7 @@ impl Driver {
             },
             Order::Seed(seed) => self.plant(*seed)?,
             Order::Damaged(caller) => drop(caller.send(self.damaged())),
-            Order::CatalogIsCurrent => self.restore_watermark()?,
+            Order::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
             Order::Status(caller) => drop(caller.send(self.status())),
             Order::GroupStatus(key, caller) => {
                 if let Some(status) = self.group_status(key) {

@@ -90,7 +90,9 @@ impl<'a> OrderedReads<'a> {
         match self.read(group, generation).await {
             Ok(Some(GroupSnapshot { index, state })) => {
                 let placement = self.fleet.plan_of(group, generation).unwrap_or(plan).placement.clone();
-                writer.write_group(SavedGroup { id: group, generation, placement, index }, state).await?;
+                writer
+                    .write_group(SavedGroup { id: group, generation, placement, index, term: None }, state)
+                    .await?;
                 self.saved.insert(group, (generation, index));
                 // Entry 0 is never a command.
                 return Ok(index > 0);

@@ -25,6 +25,15 @@ impl Fleet<()> {
         self.engine().replica().life().spawn(async move {
             let mut reported = None;
             while let Some(fleet) = fleet.upgrade() {
+                if fleet.client.order(Order::Damaged).await == Some(None) {
+                    // Damage has taken the watermark. Until it is back, a new group on this node counts as damaged. So do not pause for long.
+                    if fleet.read_catalog().await.is_ok() {
+                        fleet.confirm_catalog().await;
+                    }
+                    drop(fleet);
+                    sleep(interval / 100).await;
+                    continue;
+                }
                 let blocking = fleet.renew_seats().await.err();
                 if let Some(node) = blocking.filter(|_| blocking != reported) {
                     tracing::warn!(node, "damaged replicas wait for a member to confirm that it can repair them; start it with this version, or remove it");
@@ -39,13 +48,7 @@ impl Fleet<()> {
     /// Asks for a new seat for each damaged replica. Fails with a member that may be unable to read that change.
     async fn renew_seats(&self) -> Result<(), NodeId> {
         let client = &self.client;
-        let mut damaged = client.order(Order::Damaged).await;
-        if damaged == Some(None) && self.read_catalog().await.is_ok() {
-            // If the driver has ended, so has the next order.
-            drop(client.orders.send(Order::CatalogIsCurrent).await);
-            damaged = client.order(Order::Damaged).await;
-        }
-        let mut damaged = damaged.flatten().unwrap_or_default();
+        let mut damaged = client.order(Order::Damaged).await.flatten().unwrap_or_default();
         // A sole replica has nothing to be rebuilt from.
         let needs_seat = |(group, seat): &(GroupId, Seat)| {
             self.catalog().plan(*group).is_some_and(|plan| plan.is_placed(*seat) && plan.seats.len() > 1)
@@ -66,6 +69,13 @@ impl Fleet<()> {
         };
         stream::iter(damaged).for_each_concurrent(RENEWALS_IN_FLIGHT_MAX, renew).await;
         Ok(())
+    }
+
+    /// Tells the driver that the catalog has just been read, so that it can replace a watermark that damage has taken.
+    pub(super) async fn confirm_catalog(&self) {
+        let revision = self.catalog().lock().plans.revision;
+        // If the driver has ended, the caller's next order fails.
+        drop(self.client.orders.send(Order::CatalogIsCurrent(revision)).await);
     }
 
     /// Checks that all members read version 2 of the catalog. One that does not would stop at the first renewal.

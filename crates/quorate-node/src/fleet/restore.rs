@@ -14,7 +14,7 @@ use super::backup::{SavedGroup, blocking, store};
 use super::catalog::{CatalogMachine, Plan};
 use super::error::GroupError;
 use super::placements::voters_in_zone_of;
-use super::types::{GroupId, GroupSnapshot, Placement};
+use super::types::{GroupId, GroupSnapshot, Limits, Placement};
 use crate::disk::backup::{BackupError, BackupFile, open_file};
 use crate::disk::group_backup::{Decoder, End, Record, Verified, verify};
 use crate::disk::replace::Recovered;
@@ -185,7 +185,13 @@ pub fn rejoin(
     lose_entries: u64,
 ) -> Result<(), RecoverError> {
     let catalog = CatalogMachine::<()>::default();
-    crate::offline::rejoin::rejoin(dir.as_ref(), (cluster_id, last_log), lose_entries, catalog)
+    crate::offline::rejoin::rejoin(
+        dir.as_ref(),
+        (cluster_id, last_log),
+        lose_entries,
+        catalog,
+        Limits::default().log_bytes,
+    )
 }
 
 impl Fleet<()> {
@@ -249,7 +255,7 @@ impl Fleet<()> {
     async fn gives_way(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<bool, String> {
         let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
         if origin.is_stale && is_ours && plan.generation == saved.generation {
-            return self.is_recovered_by(id, plan, saved.index).await;
+            return self.is_recovered_by(saved, plan).await;
         }
         // The node that was to create it may have crashed before it had stored the state.
         if is_unfinished(plan) {

@@ -70,8 +70,9 @@ impl Fleet<()> {
                 Salvage::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
                 Salvage::State(Rebuilt { last, is_whole, .. }, state) => {
                     let (generation, placement) = (plan.generation, plan.placement.clone());
-                    let index = last.map_or(0, |last| last.index);
-                    writer.write_group(SavedGroup { id, generation, placement, index }, state).await?;
+                    let (index, term) =
+                        (last.map_or(0, |last| last.index), last.map(|last| last.leader_id.term));
+                    writer.write_group(SavedGroup { id, generation, placement, index, term }, state).await?;
                     end.groups = end.groups.saturating_add(1);
                     end.truncated.extend((!is_whole).then_some(id));
                 }
@@ -103,18 +104,17 @@ impl Fleet<()> {
         Ok(best.map_or(Salvage::Lost, |(rebuilt, state)| Salvage::State(rebuilt, state)))
     }
 
-    /// Whether a state that a recovery has saved at this `index` must replace its group: that still has no quorum.
+    /// Whether a state that a recovery has saved must replace its group: that still has no quorum.
     ///
     /// Fails if a survivor has a newer state. After the file was written, another survivor may have joined, or the group may have run.
-    pub(super) async fn is_recovered_by(
-        &self,
-        group: GroupId,
-        plan: &Plan,
-        index: u64,
-    ) -> Result<bool, String> {
-        let backoff = &Backoff::default();
+    pub(super) async fn is_recovered_by(&self, saved: &SavedGroup, plan: &Plan) -> Result<bool, String> {
+        let (group, backoff) = (saved.id, &Backoff::default());
         let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(false) };
-        let is_newer = |last: Option<LogId>| last.is_some_and(|last| last.index > index);
+        let is_newer = |last: Option<LogId>| {
+            last.is_some_and(|LogId { leader_id, index }| {
+                (leader_id.term, index) > (saved.term.unwrap_or(leader_id.term), saved.index)
+            })
+        };
         // The saved state also ends early if the next entry cannot be applied.
         if survivors.iter().any(|survivor| is_newer(survivor.log.last))
             && let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
@@ -235,6 +235,9 @@ impl Fleet<()> {
             return Err(self.client.stopped());
         }
         let restored = self.catalog().lock().plans.restored;
+        // `create_from` was interrupted. It may have left a snapshot, which no replica has ever used.
+        let is_unplanted = seat.since >= restored
+            && status.as_ref().is_some_and(|it| it.illness == Some(Illness::NoReplica));
         let may_vote = match status.as_ref().map(|status| &status.illness) {
             // `create_from` may be about to store the first state.
             Some(Some(Illness::NoReplica)) => is_unfinished(&plan) && seat.since >= restored,
@@ -248,7 +251,8 @@ impl Fleet<()> {
         let is_sound = |status: GroupStatus| {
             matches!(status.illness, Some(Illness::NoReplica | Illness::NoLeader) | None)
         };
-        let is_empty = log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
+        let is_empty =
+            is_unplanted || log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
         Ok(SeatReport { may_vote, is_empty, log })
     }
 

@@ -151,6 +151,11 @@ impl Stopped {
 }
 
 impl Survivor {
+    /// Whether this log is known to have an entry, or to have had it before its snapshot.
+    pub(crate) fn holds(&self, entry: LogPosition) -> bool {
+        self.ends.get(&(entry.term, entry.leader)).is_some_and(|end| *end >= entry.index)
+    }
+
     /// Number of entries in the log of `other` that this one lacks.
     pub(crate) fn lacks(&self, other: &Self) -> u64 {
         // Logs that share an entry share all entries before it.

@@ -11,28 +11,29 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::disk::groups::GroupStorage;
 use crate::disk::joining;
 use crate::disk::log::write_snapshot;
 use crate::disk::replace::{Part, Recovered, Recovery};
-use crate::fleet::Limits;
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::recover::{PARTS, RecoverError, close, replay, write_log};
 use crate::state::application::State;
-use crate::state::raft_types::{EntryPayload, Position};
+use crate::state::raft_types::{EntryPayload, KnownMembers, Position};
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
 use crate::types::error::StartError;
 use crate::types::member::{ClusterId, Uid};
 use crate::types::status::LogPosition;
 
-/// See [`fleet::rejoin`](crate::fleet::rejoin). `catalog` is the state before any command.
+/// See [`fleet::rejoin`](crate::fleet::rejoin). `catalog` is the state before any command, and `groups_log_bytes` the limit of the shared log.
 pub(crate) fn rejoin<S: StateMachine>(
     dir: &Path,
     (cluster_id, last_log): (ClusterId, LogPosition),
     lose_entries: u64,
     catalog: S,
+    groups_log_bytes: u64,
 ) -> Result<(), RecoverError> {
     let mut stopped = Stopped::open(dir)?;
     let Survivor { id, cluster_id: from, last_log: own, committed, is_damaged, .. } = stopped.survivor;
@@ -42,20 +43,28 @@ pub(crate) fn rejoin<S: StateMachine>(
     if cluster_id != recovered_id(cluster_id.0, from, last_log) {
         return Err(RecoverError::OtherRecovery { dir: dir.to_owned() });
     }
-    let mut lost =
-        newer_entries(&mut stopped, last_log).map_err(|error| StartError::io("read", dir, &error))?;
-    if is_damaged {
-        lost = lost.max(newest_replica(dir, stopped.identity.uid())?.saturating_sub(last_log.index));
-    }
+    // Entries of the last leader of the recovered log are in that log, up to its end.
+    let is_prefix = own.is_some_and(|own| (own.term, own.leader) == (last_log.term, last_log.leader));
+    let uid = stopped.identity.uid();
+    let newest = if is_prefix && !is_damaged { 0 } else { newest_replica(dir, uid, groups_log_bytes)? };
+    let lost = newer_entries(&mut stopped, last_log).map_err(|error| StartError::io("read", dir, &error))?;
+    let lost = lost.max(newest.saturating_sub(last_log.index));
     if lost > lose_entries {
         return Err(RecoverError::Newer { dir: dir.to_owned(), lacking: lost });
     }
-    // An entry that the recovered log lacks must not delete a replica. Those of its last leader are known to be in it.
-    let is_prefix = own.is_some_and(|own| (own.term, own.leader) == (last_log.term, last_log.leader));
+    // An entry that the recovered log lacks must not delete a replica, so the kept catalog has only entries that are known to be
+    // there or committed. A damaged catalog is not kept: without its mark, a later recovery would take it for complete.
     let shared = Shared::new(State::new(catalog));
-    let kept = if is_prefix { last_log.index } else { committed.unwrap_or(0).min(last_log.index) };
-    replay(dir, &mut stopped, &shared, kept)?;
-    let position = Position { members: Default::default(), ..shared.position() };
+    if !is_damaged {
+        let kept =
+            if is_prefix { last_log.index } else { committed.unwrap_or(0).max(newest).min(last_log.index) };
+        replay(dir, &mut stopped, &shared, kept)?;
+    }
+    // The tombstones of its own earlier ids tell which further replicas are its own.
+    let mut tombstones = shared.members().tombstones.clone();
+    tombstones.retain(|_, gone| gone.uid == uid);
+    let members = Arc::new(KnownMembers { tombstones, ..KnownMembers::default() });
+    let position = Position { members, ..shared.position() };
     let applied = position.applied;
     shared.move_to(position);
     let identity = close(stopped).and_then(|identity| {
@@ -83,12 +92,15 @@ fn newer_entries(stopped: &mut Stopped, last_log: LogPosition) -> io::Result<u64
         count = count.saturating_add(is_lost.into());
         Ok(())
     })?;
-    Ok(count)
+    // A newer log without that entry has diverged before it. Its blank entry may have committed entries of an earlier term.
+    let has_diverged = stopped.survivor.last_log > Some(last_log) && !stopped.survivor.holds(last_log);
+    Ok(count.max(has_diverged.into()))
 }
 
-/// The index of the catalog's entry that has placed the newest replica on this node. A repair has emptied the log, which then tells nothing.
-fn newest_replica(dir: &Path, owner: Uid) -> Result<u64, StartError> {
-    let storage = GroupStorage::open(dir, owner, Limits::default().log_bytes);
+/// The index of the catalog's entry that has placed the newest replica on this node. That entry is committed, whatever the node's
+/// own log still tells.
+fn newest_replica(dir: &Path, owner: Uid, log_bytes: u64) -> Result<u64, StartError> {
+    let storage = GroupStorage::open(dir, owner, log_bytes);
     let storage = storage.map_err(|error| StartError::Storage { cause: error.to_string() })?;
     Ok(storage.log.groups().iter().map(|replica| replica.key).max().unwrap_or(0))
 }
@@ -123,16 +135,16 @@ mod tests {
 
         let earlier = LogPosition { index: last_log.index - 2, ..last_log };
         for (cluster_id, last_log) in [(other.cluster_id, other.last_log), (cluster_id, earlier)] {
-            let refusal = rejoin(&second, (cluster_id, last_log), u64::MAX, 0u64);
+            let refusal = rejoin(&second, (cluster_id, last_log), u64::MAX, 0u64, 0);
             assert_eq!(refusal, Err(RecoverError::OtherRecovery { dir: second.clone() }));
         }
         let older = recovered_id(cluster_id.0, before.cluster_id, earlier);
-        let refusal = rejoin(&second, (older, earlier), 1, 0u64);
+        let refusal = rejoin(&second, (older, earlier), 1, 0u64, 0);
         assert_eq!(refusal, Err(RecoverError::Newer { dir: second.clone(), lacking: 2 }));
         assert_eq!(inspect(&second).unwrap(), before);
 
         for dir in [&second, &second, &first] {
-            rejoin(dir, (cluster_id, last_log), 0, 0u64).unwrap();
+            rejoin(dir, (cluster_id, last_log), 0, 0u64, 0).unwrap();
         }
         let after = inspect(&second).unwrap();
         assert_eq!((after.id, after.cluster_id, after.voters.len()), (2, Some(cluster_id), 0));

@@ -211,10 +211,11 @@ pub(crate) fn begin_anew<S: StateMachine>(
     member: Member,
     last: (u64, u64),
 ) -> Result<LogId, StartError> {
+    let own = member.uid;
     let (last, mut position) = position_beyond(id, member, last)?;
     // A directory that has joined again under a new id may still run replicas under its former one. Only the tombstone tells that.
     let old = shared.members();
-    let is_member = |uid| old.membership.nodes().any(|(_, member)| member.uid == uid);
+    let is_member = |uid| uid == own || old.membership.nodes().any(|(_, member)| member.uid == uid);
     let returned =
         old.tombstones.values().filter(|gone| is_member(gone.uid)).map(|gone| (gone.id, gone.clone()));
     Arc::make_mut(&mut position.members).tombstones.extend(returned);

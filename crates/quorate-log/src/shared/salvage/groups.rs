@@ -2,7 +2,7 @@
 //!
 //! Unlike the [replay](crate::shared::replay) of an intact log, it allows holes among the entries of a group: a later purge,
 //! truncation or copy may close them. Each entry that it holds is one that the group had at that point of the log, except that a
-//! truncation may be missing after the group's last record.
+//! truncation may be missing after the group's last entry.
 //!
 //! A group whose end advances by exactly one without a record *explains* one lost record: that was an entry, or a purge up to that
 //! index, and so neither a vote nor a truncation. A larger step explains nothing, because one purge can cause it.

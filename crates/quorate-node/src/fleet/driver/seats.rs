@@ -157,11 +157,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Takes the current catalog for the lost watermark. Any of its seats from before this start may have had a replica here.
-    pub(super) fn restore_watermark(&mut self) -> Result<(), LogError> {
+    /// Takes a current revision of the catalog for the lost watermark. Any seat up to it may have had a replica here.
+    ///
+    /// The end of this node's own log at its start is no such bound: it may have applied entries that it had not stored.
+    pub(super) fn restore_watermark(&mut self, revision: u64) -> Result<(), LogError> {
         if self.watermark.is_none() {
-            let revision = self.catalog.lock().plans.revision;
-            self.raise_watermark(Watermark { revision, lost: revision.min(self.known_at_start) })?;
+            self.raise_watermark(Watermark { revision, lost: revision })?;
         }
         self.follow_catalog()
     }
