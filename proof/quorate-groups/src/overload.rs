@@ -19,8 +19,9 @@ use crate::record::{count, note};
 const FAILOVER_MAX: Duration = Duration::from_secs(4);
 /// Steps of a replica for which each lost leader adds time to that. An election takes about a third of them on each survivor.
 const STEPS_PER_ELECTION_MAX: u32 = 40;
-/// Maximum elections for each lost leader, and further ones for the luck of small numbers.
-const ELECTIONS_PER_LEADER_MAX: u64 = 2;
+/// Maximum elections for each lost leader, and further ones for the luck of small numbers. The CPU becomes short at the moment of the
+/// loss, before the drivers have adapted. So both survivors may campaign in all groups at once, and some must repeat that.
+const ELECTIONS_PER_LEADER_MAX: u64 = 3;
 const ELECTIONS_EXTRA_MAX: u64 = 20;
 /// Interval at which the leaders are counted.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
