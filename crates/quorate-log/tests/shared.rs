@@ -157,6 +157,24 @@ fn a_damaged_entry_is_not_copied_and_its_group_is_named() {
     assert_eq!((log.pinning(), disk.file_len(name)), (Vec::new(), None));
 }
 
+/// Otherwise the collector would name this entry as damaged, and its owner, which reads it alone, would find nothing to repair.
+#[test]
+fn an_entry_that_is_intact_in_memory_does_not_fail_the_read_of_its_neighbour() {
+    let disk = SimDisk::new(1);
+    let Opened { log, mut writer, .. } = open(&disk);
+    log.create(5, b"").unwrap();
+    log.append(5, 0, &["on the disk".into()]).unwrap();
+    writer.step().unwrap();
+    let disk = copy_of(files(&disk));
+    let Opened { log, mut writer, .. } = try_open(&disk, OWNER).unwrap();
+    log.append(5, 1, &["damaged".into()]).unwrap();
+    writer.step().unwrap();
+    let name = "log-0000000000000001.seg";
+    let at = disk.contents(name).unwrap().windows(7).position(|bytes| bytes == b"damaged").unwrap();
+    disk.rot(name, at as u64, |byte| byte ^ 1);
+    assert_eq!(log.read(5, 0..2, u64::MAX).unwrap(), ["on the disk", "damaged"]);
+}
+
 #[test]
 fn votes_go_on_without_end_on_a_disk_that_others_have_filled() {
     let disk = SimDisk::new(1);

@@ -32,9 +32,15 @@ pub(super) fn entries<D: Directory>(
     shared: &Shared<D>,
     places: &[Place],
 ) -> Result<Vec<Bytes>, (usize, LogError)> {
-    let mut entries = Vec::with_capacity(places.len());
+    let (mut entries, mut count_max) = (Vec::with_capacity(places.len()), places.len());
     while let Some(rest) = places.get(entries.len()..).filter(|rest| !rest.is_empty()) {
-        read_some(shared, rest, &mut entries).map_err(|error| (entries.len(), error))?;
+        let some = rest.get(..count_max).unwrap_or(rest);
+        match read_some(shared, some, &mut entries) {
+            // An entry counts as damaged only if it cannot be read alone. A bad sector fails the read of its neighbours too, and a
+            // neighbour may have an intact copy in memory. The collector would name an entry that its owner can read, and never pass it.
+            Err(error) if error.is_damage() && some.len() > 1 => count_max = 1,
+            read => read.map_err(|error| (entries.len(), error))?,
+        }
     }
     Ok(entries)
 }
