@@ -136,6 +136,13 @@ async fn create(nodes: &impl Nodes, groups: u64) {
         .await;
     all_lead(nodes, &[1, 2, 3], groups).await;
     print("all groups are created and lead after", begun.elapsed().as_secs_f64(), 2, "s");
+    // A fleet may still hand groups over to their preferred nodes. That would count as idle work, or as lost leaderships.
+    let preferred =
+        [1, 2, 3].map(|node| (0..groups).filter(|group| leader_of(*group) == node).count() as u64);
+    let leading = async || future::join_all([1, 2, 3].map(|node| nodes.leading(node))).await;
+    while nodes.changes(1).await.is_some() && leading().await != preferred {
+        sleep(POLL).await;
+    }
     sleep(SETTLE).await;
 }
 

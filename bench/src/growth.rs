@@ -22,7 +22,8 @@ const WRITERS: usize = 500;
 
 /// Prints the CPU time of one server for a request. `program` is another build of `quorate`, to compare with.
 pub fn run(program: Option<&String>) -> ExitCode {
-    let program = program.map_or_else(crate::cluster::server, |program| std::path::absolute(program).unwrap());
+    let program =
+        program.map_or_else(crate::cluster::server, |program| std::path::absolute(program).unwrap());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         for deleted in [10_000, 100_000] {
             let [beside, among] = ranges(&program, deleted).await;
