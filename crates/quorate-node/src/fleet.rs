@@ -62,6 +62,7 @@ mod replica;
 mod restore;
 mod shared;
 mod start;
+mod superseded;
 mod survey;
 mod survivors;
 mod turns;
@@ -167,6 +168,7 @@ impl<S: StateMachine> Fleet<S> {
         let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
         node.engine().replica().fleet().set_placements(Box::new(placements));
         node.engine().backups().leave_to_fleet();
+        let dir = builder.data_dir.clone();
         match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
             Ok(client) => {
                 let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
@@ -174,6 +176,7 @@ impl<S: StateMachine> Fleet<S> {
                 fleet.untyped().watch_illness();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();
+                fleet.untyped().save_superseded(dir);
                 if let Some(within) = node.engine().joining().deferred_promotion() {
                     node.engine().vote_when_ready(within).await;
                 }
@@ -240,7 +243,7 @@ impl<S: StateMachine> Fleet<S> {
         self.create_in_place_of(None, id, placement, snapshot).await
     }
 
-    /// As [`create_from`](Self::create_from). The group `old` is abandoned only after the new one has passed all checks.
+    /// As [`create_from`](Self::create_from). The group `old` is replaced only after the new one has passed all checks.
     async fn create_in_place_of(
         &self,
         old: Option<&Plan>,
@@ -263,16 +266,14 @@ impl<S: StateMachine> Fleet<S> {
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
-        // The catalog's leader accepts a removal when it refuses a creation, for example on full disks. `Exists` shows that it accepts
-        // this one, so the old group is not removed for nothing.
-        let change = Change::Create { group: id, placement: placement.clone(), seeded_on: Some(node) };
-        let since = match (client.change(&change, &patience).await, old) {
-            (Err(GroupError::Exists { .. }), Some(old)) => {
-                self.drop_plan(id, old, &mut patience).await?;
-                client.change(&change, &patience).await?
+        let change = match old {
+            None => Change::Create { group: id, placement: placement.clone(), seeded_on: Some(node) },
+            Some(&Plan { generation, .. }) => {
+                Change::Replace { group: id, generation, placement: placement.clone(), seeded_on: node }
             }
-            (created, _) => created?,
         };
+        let since = client.change(&change, &patience).await?;
+        client.until((id, since), &mut patience, |_| Some(())).await.ok_or_else(|| patience.unknown(id))?;
         let label = Plan::new(since, placement, Some(node)).label(id, Seat { node, since });
         let snapshots = client.setup.snapshots.clone();
         let stored = client.setup.site.blocking(move || {
@@ -284,13 +285,14 @@ impl<S: StateMachine> Fleet<S> {
         });
         let seed = match stored.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(seed) => seed,
+            // The group stays in the catalog without a state. So the status names it, until the restore is repeated.
+            Err(cause) if old.is_some() => return Err(GroupError::Failed { group: id, cause }),
             Err(cause) => {
                 let removed =
                     client.change(&Change::Remove { group: id, generation: since }, &patience).await;
                 return Err(removed.map_or_else(|_| patience.unknown(id), |_| GroupError::Invalid { cause }));
             }
         };
-        client.until((id, since), &mut patience, |_| Some(())).await.ok_or_else(|| patience.unknown(id))?;
         client.orders.send(Order::Seed(seed)).await.map_err(|_| patience.unknown(id))?;
         self.until_placed(id, since, &mut patience).await.map(|()| self.group(id))
     }

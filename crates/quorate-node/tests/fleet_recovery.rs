@@ -4,53 +4,22 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Illness, Limits, Placement};
-use quorate_node::site::{Site, fs};
+use quorate_node::BackupFile;
+use quorate_node::fleet::{self, Fleet, GroupError, Illness, Limits, Placement};
+use quorate_node::site::fs;
 use quorate_node::testing::World;
-use quorate_node::{BackupFile, NodeId};
 
 use crate::common::fleet::{Lines, fleets, fleets_with, hasty, ill, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
-use crate::common::{DEADLINE, Place, repeat, within, world};
+use crate::common::recovery::{blocking, create, pass, remove_lost, rot, tick, try_lines};
+use crate::common::{DEADLINE, Place, within, world};
 
-pub(crate) async fn pass(seconds: u64) {
-    World::pass(Duration::from_secs(seconds)).await;
-}
-
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    Site::default().blocking(work).await.unwrap()
-}
-
-pub(crate) async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {
-    fleet.create(group, Placement::voters(voters)).await.unwrap();
-    write(fleet, group, "first").await;
-}
-
-pub(crate) async fn try_lines(fleet: &Fleet<Lines>, group: GroupId) -> Result<Vec<String>, GroupError> {
-    fleet.with_timeout(Duration::from_secs(20)).group(group).read(|lines| lines.0.clone()).await
-}
-
-/// Flips a bit of `text` in the first segment of a folder that has it.
-pub(crate) fn rot(place: &Place, node: NodeId, folder: &str, text: &str) {
-    for file in fs::list(place.dir(node).join(folder)).unwrap() {
-        if !file.name().ends_with(".seg") {
-            continue;
-        }
-        let mut bytes = fs::read(&file.path).unwrap();
-        if let Some(at) = bytes.windows(text.len()).position(|part| part == text.as_bytes()) {
-            bytes[at] ^= 1;
-            return fs::write(&file.path, &bytes).unwrap();
-        }
-    }
-    panic!("{text} is in no segment");
-}
-
-pub(crate) async fn tick() {
-    World::pass(Duration::from_millis(1)).await;
-}
-
-async fn remove_lost(fleet: &Fleet<Lines>, node: NodeId) {
-    repeat(async || fleet.node().force_remove(node).await, Result::is_ok).await.unwrap();
+/// Writes the file of a recovery, as `group recover` does before it changes any group.
+async fn write_survivors(fleet: &Fleet<Lines>, place: &Place) {
+    let bytes = fleet.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
+    let mut file = BackupFile::create(place.path("survivors")).unwrap();
+    file.write_all(&bytes).unwrap();
+    file.finish().unwrap();
 }
 
 #[tokio::test(crate = "world")]
@@ -153,10 +122,7 @@ async fn the_file_of_an_interrupted_recovery_does_not_replace_a_newer_survivor()
     let one = start(place.builder(1)).await;
     pass(3).await;
     // `group recover --to FILE` is interrupted after its download: the operator remembers node 2.
-    let bytes = one.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
-    let mut file = BackupFile::create(place.path("survivors")).unwrap();
-    file.write_all(&bytes).unwrap();
-    file.finish().unwrap();
+    write_survivors(&one, &place).await;
     blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
     let two = start(place.builder(2).join_as_learner(place.addr(1))).await;
     assert_eq!(write(&one, 7, "acknowledged later").await, 2);
@@ -171,7 +137,7 @@ async fn the_file_of_an_interrupted_recovery_does_not_replace_a_newer_survivor()
 }
 
 #[tokio::test(crate = "world")]
-async fn entries_of_a_survivor_with_a_damaged_snapshot_are_reported() {
+async fn entries_behind_a_damaged_snapshot_continue_the_state_of_another_survivor() {
     let place = Place::new();
     let [one, two, three] =
         fleets_with(&place, Limits::default(), |builder| builder.snapshot_every(10).snapshot_keep(0)).await;
@@ -201,7 +167,7 @@ async fn entries_of_a_survivor_with_a_damaged_snapshot_are_reported() {
     pass(5).await;
     let recovered = one.recover(place.path("survivors")).await.unwrap();
     let kept = lines(&one, 7).await;
-    assert_eq!((&kept[..], recovered.truncated), (&written[..written.len() - 1], vec![7]));
+    assert_eq!((&kept[..], recovered.truncated), (&written[..], vec![]));
 }
 
 #[tokio::test(crate = "world")]
@@ -309,17 +275,13 @@ async fn the_file_of_a_recovery_does_not_replace_a_survivor_with_a_later_term_an
     let recovered = blocking(move || fleet::recover::<Lines>(first, &[], 0)).await.unwrap();
     let one = start(place.builder(1)).await;
     pass(3).await;
-    // From here on as in `the_file_of_an_interrupted_recovery_does_not_replace_a_newer_survivor`.
-    let bytes = one.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
-    let mut file = BackupFile::create(place.path("survivors")).unwrap();
-    file.write_all(&bytes).unwrap();
-    file.finish().unwrap();
+    write_survivors(&one, &place).await;
     blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
     let two = start(place.builder(2).join_as_learner(place.addr(1))).await;
     assert_eq!(write(&one, 7, "acknowledged later").await, 3);
     pass(1).await;
     two.abort().await;
-    repeat(async || one.node().force_remove(2).await, Result::is_ok).await.unwrap();
+    remove_lost(&one, 2).await;
     pass(3).await;
     let restored = one.restore(place.path("survivors")).await;
     one.recover(place.path("second")).await.unwrap();
@@ -358,4 +320,24 @@ async fn lost_replica() -> Result<Vec<String>, GroupError> {
 #[tokio::test(crate = "world")]
 async fn a_lost_replica_does_not_return_empty_if_the_catalog_was_applied_before_it_was_durable() {
     assert_ne!(lost_replica().await, Ok(vec![]), "the acknowledged line is gone");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_stays_in_the_catalog_while_it_is_recovered() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, [1, 3]).await;
+    three.abort().await;
+    remove_lost(&one, 3).await;
+    world::slow_down();
+    let unlisted = async {
+        while two.groups() == [7] {
+            tick().await;
+        }
+    };
+    tokio::select! {
+        () = unlisted => panic!("a crash now would leave a cluster that does not miss the group"),
+        recovered = one.recover(place.path("survivors")) => assert_eq!(recovered.unwrap().created, 1),
+    }
+    assert_eq!(lines(&one, 7).await, ["first"]);
 }

@@ -8,8 +8,8 @@ use quorate_node::{NodeId, RecoverError, inspect};
 
 use crate::common::fleet::{Lines, fleets, fleets_with, hasty, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines};
+use crate::common::recovery::{blocking, create, pass, rot, tick, try_lines};
 use crate::common::{DEADLINE, Place, world};
-use crate::fleet_recovery::{blocking, create, pass, rot, tick, try_lines};
 
 async fn look(place: &Place, node: NodeId) -> quorate_node::Survivor {
     let dir = place.dir(node);

@@ -33,8 +33,8 @@ verbs! {
     Roll "roll" 1,
     /// A minority of the nodes; whether they are replaced before the groups are recovered.
     Lose "lose" 2,
-    /// The node that keeps its disk, and a second one.
-    Survive "survive" 2,
+    /// The node that keeps its disk, a second one, and whether that rejoins only after the recovery of the groups.
+    Survive "survive" 3,
     /// Group, voters, learners, preferred leader.
     Create "create" 4,
     /// Number of groups, voters, preferred leader.

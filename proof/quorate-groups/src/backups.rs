@@ -89,10 +89,8 @@ impl Play<'_> {
 
     /// Restores a backup, and compares it with the model. `None` if it is not complete, which needs a fault or a change.
     pub(crate) async fn restore(&self, backup: Backup, was_calm: bool) -> Result<Option<States>, Violation> {
-        let stored = answer(backup).await.and_then(|Taken { bytes, groups }| {
-            let stored = self.cluster.machine(ARCHIVE).with(|| store(&bytes));
-            stored.map(|()| groups).map_err(|error| error.to_string())
-        });
+        let stored =
+            answer(backup).await.and_then(|Taken { bytes, groups }| self.archive(&bytes).map(|()| groups));
         let groups = match stored {
             Ok(groups) => groups,
             Err(why) => {
@@ -102,13 +100,8 @@ impl Play<'_> {
                     .map(|()| None);
             }
         };
-        let process = self.cluster.machine(ARCHIVE).start();
-        let states = process.run(async { read_restored().await.map_err(|error| error.to_string()) }).await;
-        process.kill();
-        self.cluster.erase(ARCHIVE)?;
-        self.cluster.offline(ARCHIVE, || quorate_node::site::fs::remove_file(FILE))?;
         let broken = |why| Violation(Promise::Restores, format!("a complete backup: {why}"));
-        let states = states.unwrap_or_else(|| Err("its node has died".to_owned())).map_err(broken)?;
+        let states = self.restore_archived().await?.map_err(broken)?;
         for (before, has_lasted) in groups {
             match states.get(&before.group) {
                 Some((view, _)) => {
@@ -120,6 +113,21 @@ impl Play<'_> {
         }
         count("backups restored", 1);
         Ok(Some(states))
+    }
+
+    /// Stores the bytes of a backup on the machine [`ARCHIVE`].
+    pub(crate) fn archive(&self, bytes: &[u8]) -> Result<(), String> {
+        self.cluster.machine(ARCHIVE).with(|| store(bytes)).map_err(|error| error.to_string())
+    }
+
+    /// Restores the stored backup there, and returns its states, or why that fails. Leaves the machine empty.
+    pub(crate) async fn restore_archived(&self) -> Result<Result<States, String>, Violation> {
+        let process = self.cluster.machine(ARCHIVE).start();
+        let states = process.run(async { read_restored().await.map_err(|error| error.to_string()) }).await;
+        process.kill();
+        self.cluster.erase(ARCHIVE)?;
+        self.cluster.offline(ARCHIVE, || quorate_node::site::fs::remove_file(FILE))?;
+        Ok(states.unwrap_or_else(|| Err("its node has died".to_owned())))
     }
 }
 

@@ -19,6 +19,8 @@ use crate::record::{self, count};
 
 /// Maximum time until something holds: 15 election timeouts.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// Time for which a leader leads before it hands over to the preferred voter. It doubles with each handover, up to six times.
+const HANDOVER_DELAY: Duration = Duration::from_secs(4);
 /// Maximum time of a call in a calm cluster. An election, or a second attempt after a timeout, takes longer.
 const PROMPT: Duration = Duration::from_millis(400);
 /// Time for which idle groups are watched. It exceeds each election timeout and lease.
@@ -33,14 +35,22 @@ pub(crate) type Catalog = BTreeMap<GroupId, Placement>;
 /// Repeats an attempt until it succeeds. The promise is broken if that takes too long.
 pub(crate) async fn until<T>(
     promise: Promise,
+    attempt: impl AsyncFnMut() -> Result<T, String>,
+) -> Result<T, Violation> {
+    within(PATIENCE, promise, attempt).await
+}
+
+async fn within<T>(
+    time: Duration,
+    promise: Promise,
     mut attempt: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, Violation> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + time;
     loop {
         match attempt().await {
             Ok(result) => return Ok(result),
             Err(why) if Instant::now() >= end => {
-                return Err(Violation(promise, format!("after {PATIENCE:?}, {why}")));
+                return Err(Violation(promise, format!("after {time:?}, {why}")));
             }
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
@@ -287,14 +297,22 @@ impl Play<'_> {
         for node in nodes {
             let has_moved = async || {
                 let status = self.group_status(node, group).await?;
-                let is_led = status.leader.is_some()
-                    && placement.preferred.is_none_or(|node| status.leader == Some(node));
                 let is_placed = status.voters == placement.voters && status.learners == placement.learners;
-                unless(is_led && is_placed && !status.is_moving, || {
-                    format!("node {node} has not reached {placement:?}")
-                })
+                let has_moved = status.leader.is_some() && is_placed && !status.is_moving;
+                unless(has_moved, || format!("node {node} has not reached {placement:?}")).map(|()| status)
             };
-            self.explained(group, until(Promise::Moves, has_moved).await).await?;
+            let status = self.explained(group, until(Promise::Moves, has_moved).await).await?;
+            if placement.preferred.is_some_and(|preferred| status.leader != Some(preferred)) {
+                let is_preferred = async || {
+                    let leader = self.group_status(node, group).await?.leader;
+                    unless(leader == placement.preferred, || {
+                        format!("the preferred voter of {placement:?} does not lead")
+                    })
+                };
+                // Between two handovers of one replica, it has won another term.
+                let time = PATIENCE.max(HANDOVER_DELAY * (1 << (status.term / 2).min(6)) + HANDOVER_DELAY);
+                self.explained(group, within(time, Promise::Moves, is_preferred).await).await?;
+            }
             let has_all = async || {
                 let seen = answer(self.cluster.clients.read(node, group, Read::Stale)).await?;
                 let view = written.unwrap_or(seen);

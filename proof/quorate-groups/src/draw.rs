@@ -275,7 +275,8 @@ impl Draw {
                 // Only a group of the survivor alone remembers the commands of former nodes.
                 self.add(Verb::Move, &[group, node]);
                 let second = self.nodes.iter().copied().find(|other| *other != node).unwrap_or(0);
-                self.add(Verb::Survive, &[node, second * flag]);
+                let (second, is_late) = self.random.pick([(0, 0), (second, 0), (second, 1)]);
+                self.add(Verb::Survive, &[node, second, is_late]);
             }
             7 | 8 => self.full_followers(node, group),
             9 => self.add(Verb::Overflow, &[node]),

@@ -126,7 +126,7 @@ impl Play<'_> {
             Verb::MountLate => self.mount_late(first, Duration::from_millis(second)).await?,
             Verb::Roll => self.roll(first > 0).await?,
             Verb::Lose => self.lose(first, second > 0).await?,
-            Verb::Survive => self.survive(first, second).await?,
+            Verb::Survive => self.survive(first, second, third > 0).await?,
             Verb::Create => self.change(first, Change::Create(self.placement(second, third, fourth))),
             Verb::Crowd => self.crowd(first, self.placement(second, 0, third)).await,
             Verb::Copy => {

@@ -1,16 +1,19 @@
 //! Losses after which groups have no quorum, and what their recovery must keep.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_node::Recovered;
 use quorate_node::fleet::{self, GroupId, Placement};
 use quorate_node::site::fs;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::acts::{Verb, digits};
 use crate::checks::{Catalog, answer, settled_groups, unless, until};
-use crate::clients::CHANGE_TIMEOUT;
+use crate::clients::{CHANGE_TIMEOUT, Call, Read};
 use crate::ledger::{Ledger, Load};
 use crate::model::{Change, Promise, Verdict, View, Violation, ensure};
 use crate::play::{Play, pick};
@@ -21,6 +24,8 @@ use crate::record::{self, count};
 const SURVIVORS: &str = "/survivors";
 /// Time after which the survivors have stored all that was sent to them.
 const IN_FLIGHT_MAX: Duration = Duration::from_millis(200);
+/// Time in which a recovery replaces its first groups, once its file is written, in milliseconds.
+const REPLACEMENT_MS: u64 = 16;
 
 /// A group that has no quorum without the lost machines.
 pub(crate) struct Endangered {
@@ -61,22 +66,22 @@ impl Play<'_> {
     }
 
     /// All machines but one lose their disks, or all but two. The survivor becomes a new cluster, which the `second` one rejoins with
-    /// its replicas. The others join too; without ids by machine, they have their former ids.
-    pub(crate) async fn survive(&mut self, survivor: Machine, second: Machine) -> Verdict {
+    /// its replicas: before the groups are recovered, or if it `is_late`, afterwards. The others join too; without ids by machine, they
+    /// have their former ids.
+    pub(crate) async fn survive(&mut self, survivor: Machine, second: Machine, is_late: bool) -> Verdict {
         let Some(mut others) = self.others(survivor) else { return Ok(()) };
         let second = Some(second).filter(|second| others.contains(second) && others.len() > 1);
+        let (early, late) = if is_late { (None, second) } else { (second, None) };
+        let lost: BTreeSet<_> = others.iter().copied().filter(|machine| Some(*machine) != early).collect();
         others.retain(|machine| Some(*machine) != second);
-        let endangered = self.fail_after_commands(&others.iter().copied().collect()).await?;
-        self.vacate(others.iter().copied());
-        second.into_iter().chain([survivor]).for_each(|machine| self.cluster.kill(machine));
+        let superseded = self.stored_views(late, &lost).await?;
+        let endangered = self.fail_after_commands(&lost).await?;
+        self.vacate(lost);
+        early.into_iter().chain([survivor]).for_each(|machine| self.cluster.kill(machine));
         let recovered = self.cluster.offline(survivor, || fleet::recover::<Ledger>(DATA, &[], 0))?;
         self.cluster.start(survivor);
-        if let Some(second) = second {
-            let rejoin = || fleet::rejoin(DATA, recovered.cluster_id, recovered.last_log, 0);
-            self.cluster.offline(second, rejoin)?;
-            self.cluster.start(second);
-            self.until_member(second).await?;
-            count("survivors that rejoined", 1);
+        if let Some(early) = early {
+            self.rejoin(early, &recovered).await?;
         }
         for machine in &others {
             self.cluster.erase(*machine)?;
@@ -85,6 +90,10 @@ impl Play<'_> {
         }
         self.recover(survivor, &endangered).await?;
         count("clusters recovered", 1);
+        if let Some(late) = late {
+            self.rejoin(late, &recovered).await?;
+            self.has_saved(late, superseded).await?;
+        }
         // A group of the survivor alone was not created again, so it remembers the commands of the former nodes.
         let kept = settled_groups().into_iter().filter(|(_, placed)| placed.voters.iter().eq([&survivor]));
         for (group, _) in kept {
@@ -97,6 +106,57 @@ impl Play<'_> {
             }
         }
         self.check().await
+    }
+
+    async fn rejoin(&mut self, machine: Machine, recovered: &Recovered) -> Verdict {
+        self.cluster.offline(machine, || fleet::rejoin(DATA, recovered.cluster_id, recovered.last_log, 0))?;
+        self.cluster.start(machine);
+        count("survivors that rejoined", 1);
+        self.until_member(machine).await
+    }
+
+    /// What a machine has stored of the groups that have no quorum without the `lost` ones.
+    async fn stored_views(
+        &mut self,
+        machine: Option<Machine>,
+        lost: &BTreeSet<Machine>,
+    ) -> Result<Vec<View>, Violation> {
+        let (Some(machine), mut views) = (machine, Vec::new()) else { return Ok(Vec::new()) };
+        self.calm().await?;
+        for (group, placement) in settled_groups() {
+            if placement.nodes().any(|at| at == machine) && !has_quorum_without(&placement, lost) {
+                let read = async || answer(self.cluster.clients.read(machine, group, Read::Stale)).await;
+                views.push(until(Promise::Serves, read).await?);
+            }
+        }
+        sleep(IN_FLIGHT_MAX).await;
+        Ok(views)
+    }
+
+    /// A node that has rejoined too late for the recovery writes its replicas to a file, from which they can be restored.
+    async fn has_saved(&mut self, machine: Machine, superseded: Vec<View>) -> Verdict {
+        if superseded.is_empty() {
+            return Ok(());
+        }
+        let take_file = || {
+            let is_saved = |name: &str| name.starts_with("superseded-") && name.ends_with(".backup");
+            let file = fs::list(DATA)?.into_iter().find(|file| is_saved(&file.name()));
+            let path = file.ok_or(io::ErrorKind::NotFound)?.path;
+            fs::read(&path).and_then(|bytes| fs::remove_file(&path).map(|()| bytes))
+        };
+        let take = async || {
+            let taken: io::Result<_> = self.cluster.machine(machine).with(take_file);
+            taken.map_err(|error| format!("node {machine} has no file of its superseded replicas: {error}"))
+        };
+        let broken =
+            |why| Violation(Promise::Recovers, format!("the superseded replicas of node {machine}: {why}"));
+        self.archive(&until(Promise::Recovers, take).await?).map_err(broken)?;
+        let states = self.restore_archived().await?.map_err(broken)?;
+        count("superseded replicas saved", superseded.len() as u64);
+        superseded.into_iter().try_for_each(|kept| match states.get(&kept.group) {
+            Some((view, _)) => record::model(|model| model.recovered(kept, *view)),
+            None => Err(broken(format!("the file lacks group {}", kept.group))),
+        })
     }
 
     /// Ends all calls, and finds the groups that depend on these machines.
@@ -127,9 +187,12 @@ impl Play<'_> {
     pub(crate) async fn recover(&mut self, at: Machine, endangered: &[Endangered]) -> Verdict {
         self.unsettle();
         record::model(|model| model.recovering = endangered.iter().map(|it| it.kept.group).collect());
+        if !endangered.is_empty() && self.random.below(2) == 0 {
+            self.interrupt_recovery(at, endangered).await?;
+        }
         let (mut lost, clients) = (BTreeSet::new(), &self.cluster.clients);
         let attempt = async || {
-            lost.extend(self.recover_once(at).await?);
+            lost.extend(answer(self.recover_once(at)).await?);
             let others = endangered.iter().filter(|it| !lost.contains(&it.kept.group));
             let write = async |it: &Endangered| {
                 let written = answer(clients.write(at, it.kept.group, Load::None, false)).await;
@@ -153,9 +216,30 @@ impl Play<'_> {
         Ok(())
     }
 
+    /// Lets the power of the recovering node fail while it replaces the groups. The catalog must still list each of them.
+    async fn interrupt_recovery(&mut self, at: Machine, endangered: &[Endangered]) -> Verdict {
+        let mut call = pin!(self.recover_once(at));
+        while !self.cluster.machine(at).with(|| fs::exists(SURVIVORS)) {
+            if timeout(Duration::from_millis(1), &mut call).await.is_ok() {
+                return Ok(());
+            }
+        }
+        sleep(Duration::from_millis(self.random.below(REPLACEMENT_MS))).await;
+        self.fault(Verb::PowerFail, at, 0);
+        self.fault(Verb::Start, at, 0);
+        self.until_member(at).await?;
+        count("recoveries that a crash interrupted", 1);
+        let fetch = || self.cluster.clients.call(at, |fleet| async move { fleet.fetch_groups().await });
+        let listed = Catalog::from_iter(until(Promise::Serves, async || answer(fetch()).await).await?);
+        let missing = endangered.iter().map(|it| it.kept.group).find(|group| !listed.contains_key(group));
+        ensure(missing.is_none(), Promise::Recovers, || {
+            format!("after a crash during its recovery, the catalog lacks group {missing:?}")
+        })
+    }
+
     /// Continues from the file if the last attempt has left one. Returns the groups that are lost.
-    async fn recover_once(&self, at: Machine) -> Result<Vec<GroupId>, String> {
-        let call = self.cluster.clients.call(at, |fleet| async move {
+    fn recover_once(&self, at: Machine) -> Call<Result<Vec<GroupId>, String>> {
+        self.cluster.clients.call(at, |fleet| async move {
             let fleet = fleet.with_timeout(CHANGE_TIMEOUT);
             let restored = if fs::exists(SURVIVORS) {
                 fleet.restore(SURVIVORS).await
@@ -164,8 +248,7 @@ impl Play<'_> {
             };
             let lost = restored.map_err(|error| error.to_string())?.lost;
             fs::remove_file(SURVIVORS).and(fs::sync("/")).map(|()| lost).map_err(|error| error.to_string())
-        });
-        answer(call).await
+        })
     }
 
     /// Lets each machine write to each group. The power of the `lost` ones fails as soon as one of their commands is acknowledged, so

@@ -6,16 +6,21 @@
 //! The file `replaced` names a node whose place another node of the same machine has taken, while this directory was missing. The
 //! cluster never accepts that id again, so the directory [gets a new one](crate::id_on_machine) and joins again. It keeps its log
 //! and its vote. That is safe: the old id is in no later membership, and the new one counts only once the leader has promoted it.
+//!
+//! The file `returning` exists from before a node with groups joins with its old replicas, until it has saved those that the cluster has
+//! given up in its absence.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crate::disk::parts::GROUPS;
 use crate::site::files::{read_text, remove_file, replace_file, sync};
 use crate::site::fs;
 use crate::types::member::NodeId;
 
 const JOINING: &str = "joining";
 const REPLACED: &str = "replaced";
+const RETURNING: &str = "returning";
 
 /// Whether the node wants to become a voter, and is not known to be one.
 pub(crate) fn is_joining(dir: &Path) -> io::Result<bool> {
@@ -33,10 +38,32 @@ pub(crate) fn set_joining(dir: &Path, wanted: bool) -> io::Result<()> {
 
 /// Stores that another node of the same machine has replaced this one.
 pub(crate) fn note_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
+    begin_return(dir)?;
     replace_file(dir, REPLACED, format!("{id}\n").as_bytes())
 }
 
 /// Whether this node was replaced. The note means nothing once the directory has another id.
 pub(crate) fn is_replaced(dir: &Path, id: NodeId) -> bool {
     read_text(&dir.join(REPLACED)).is_ok_and(|noted| noted.trim().parse() == Ok(id))
+}
+
+/// Stores that a node is about to join with replicas, if it has groups.
+pub(crate) fn begin_return(dir: &Path) -> io::Result<()> {
+    if !fs::try_exists(dir.join(GROUPS))? {
+        return Ok(());
+    }
+    replace_file(dir, RETURNING, b"This node has not compared its replicas with the cluster that it joins.\n")
+}
+
+/// Whether the node may have replicas of groups that were removed or replaced while it was no member.
+pub(crate) fn is_returning(dir: &Path) -> io::Result<bool> {
+    fs::try_exists(returning_file(dir))
+}
+
+pub(crate) fn end_return(dir: &Path) -> io::Result<()> {
+    remove_file(&returning_file(dir)).and_then(|()| sync(dir))
+}
+
+pub(crate) fn returning_file(dir: &Path) -> PathBuf {
+    dir.join(RETURNING)
 }

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 
 use super::Fleet;
 use super::catalog::Plan;
+use super::machine::Position;
 use super::ordered_reads::OrderedReads;
 use super::survey::{PIECE_BYTES, pieces};
 use super::types::{GroupId, Placement};
@@ -136,23 +137,27 @@ impl Fleet<()> {
         self.save(Saving::Survivors, Counts::WhenStored).await
     }
 
-    async fn save(&self, saving: Saving, counts: Counts) -> Result<BoxStream<'static, Bytes>, BackupError> {
+    /// The first record of a file. Brings this node's catalog up to date.
+    pub(super) async fn file_head(&self, is_stale: bool) -> Result<Head, BackupError> {
         let ((), index) = self.node().read_at(|()| ()).await?;
         let cluster_id = self.node().cluster_id().ok_or(ReadError::Uninitialized)?;
         let members = self.engine().replica().state().members();
         let members =
             members.membership.nodes().map(|(id, member)| (*id, member.peer_addr.clone())).collect();
-        let head = Head { cluster_id, index, members, is_stale: saving == Saving::Survivors };
-        let (fleet, (out, mut bytes)) = (self.clone(), mpsc::channel(1));
+        Ok(Head { cluster_id, index, members, is_stale })
+    }
+
+    async fn save(&self, saving: Saving, counts: Counts) -> Result<BoxStream<'static, Bytes>, BackupError> {
+        let head = self.file_head(saving == Saving::Survivors).await?;
+        let (fleet, (mut writer, bytes)) = (self.clone(), Writer::new());
         self.engine().replica().life().spawn(async move {
-            let mut writer = Writer { encoder: Encoder::default(), out };
             let last = fleet.write_groups(saving, head, &mut writer).await.unwrap_or_else(Record::Failed);
             let is_sent = writer.write(&last, Bytes::new()).await.is_ok();
             if is_sent && counts == Counts::WhenSent && matches!(last, Record::End(_)) {
                 fleet.node().note_backup(Duration::ZERO);
             }
         });
-        Ok(stream::poll_fn(move |cx| bytes.poll_recv(cx)).boxed())
+        Ok(bytes)
     }
 
     /// Writes all records but the last one, and returns that.
@@ -196,11 +201,30 @@ impl Fleet<()> {
 }
 
 impl Writer {
+    /// A writer, and the bytes that it produces.
+    pub(super) fn new() -> (Self, BoxStream<'static, Bytes>) {
+        let (out, mut bytes) = mpsc::channel(1);
+        (Self { encoder: Encoder::default(), out }, stream::poll_fn(move |cx| bytes.poll_recv(cx)).boxed())
+    }
+
+    /// Writes one generation of a group from the snapshot of a [rebuilt](super::rebuild) replica.
+    pub(super) async fn write_rebuilt(
+        &mut self,
+        (id, generation): (GroupId, u64),
+        placement: Placement,
+        snapshot: &Bytes,
+    ) -> Result<(), String> {
+        let (Position { applied, .. }, state) = Position::of(snapshot)?;
+        let (index, term) = (applied.map_or(0, |last| last.index), applied.map(|last| last.leader_id.term));
+        self.write_group(SavedGroup { id, generation, placement, index, term }, snapshot.slice_ref(state))
+            .await
+    }
+
     pub(super) async fn write_group(&mut self, group: SavedGroup, state: Bytes) -> Result<(), String> {
         self.write(&Record::Group(group), state).await
     }
 
-    async fn write(&mut self, record: &Record<SavedGroup>, data: Bytes) -> Result<(), String> {
+    pub(super) async fn write(&mut self, record: &Record<SavedGroup>, data: Bytes) -> Result<(), String> {
         let begin = self.encoder.begin(record, data.len()).map_err(|error| error.to_string())?;
         self.send(begin).await?;
         for piece in pieces(data) {

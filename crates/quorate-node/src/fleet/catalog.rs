@@ -22,7 +22,7 @@ use crate::types::member::NodeId;
 /// Maximum groups in a cluster. Each node holds the plans of all.
 pub(super) const GROUPS_MAX: usize = 1_000_000;
 
-/// The newest version of the catalog. Version 2 adds [`Change::Renew`], and is written only after the first one.
+/// The newest version of the catalog. Version 2 adds [`Change::Renew`] and [`Change::Replace`], and is written only after the first of these.
 pub(super) const VERSION: u32 = 2;
 
 /// The first line of a snapshot of the catalog, in versions 1 and 2.
@@ -49,9 +49,9 @@ pub(crate) struct Plans {
     /// The index at which the catalog was restored or recovered. Older seats may have had a replica that is lost.
     pub(super) restored: u64,
     pub(super) groups: BTreeMap<GroupId, Arc<Plan>>,
-    /// Whether all members have confirmed that they read version 2. The head of a snapshot tells it.
+    /// Whether a change of version 2 was applied. The head of a snapshot tells it.
     #[serde(skip)]
-    pub(super) has_renewed: bool,
+    pub(super) is_version_2: bool,
 }
 
 /// One group in the catalog.
@@ -100,6 +100,14 @@ pub(crate) enum Change {
         group: GroupId,
         node: NodeId,
         since: u64,
+    },
+    /// Removes one generation of a group, and creates the next from a state. In two changes, a crash between them would leave a
+    /// cluster that looks healthy and lacks the group.
+    Replace {
+        group: GroupId,
+        generation: u64,
+        placement: Placement,
+        seeded_on: NodeId,
     },
 }
 
@@ -164,13 +172,18 @@ impl Plans {
                 Ok(index)
             }
             Change::Renew { group, node, since } => {
-                self.has_renewed = true;
+                self.is_version_2 = true;
                 let plan = self.plan_mut(group)?;
                 if plan.is_placed(Seat { node, since }) {
                     plan.seats.push(Seat { node, since: index });
                     (plan.revision, plan.is_moving) = (index, true);
                 }
                 Ok(plan.revision)
+            }
+            Change::Replace { group, generation, placement, seeded_on } => {
+                self.is_version_2 = true;
+                self.apply(index, Change::Remove { group, generation })?;
+                self.apply(index, Change::Create { group, placement, seeded_on: Some(seeded_on) })
             }
         }
     }
@@ -270,7 +283,8 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
         | Change::Place { group, .. }
         | Change::Settle { group, .. }
         | Change::Remove { group, .. }
-        | Change::Renew { group, .. }) = change;
+        | Change::Renew { group, .. }
+        | Change::Replace { group, .. }) = change;
         self.catalog.change(Some(group), |plans| plans.apply(index, change))
     }
 
@@ -280,7 +294,7 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
 
     /// Moves and removals are how a full disk is emptied.
     fn frees_space(change: &Change) -> bool {
-        !matches!(change, Change::Create { .. })
+        !matches!(change, Change::Create { .. } | Change::Replace { .. })
     }
 }
 
@@ -293,7 +307,7 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
 
     fn write_snapshot(plans: Plans, out: &mut dyn Write) -> io::Result<()> {
         let [first, second] = SNAPSHOT_HEADS;
-        out.write_all(if plans.has_renewed { second } else { first })?;
+        out.write_all(if plans.is_version_2 { second } else { first })?;
         Ok(serde_json::to_writer(out, &plans)?)
     }
 
@@ -304,7 +318,7 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
         let json = first
             .or(second)
             .ok_or_else(|| invalid("it is no catalog of groups, or that of a later version"))?;
-        let read = Plans { has_renewed: second.is_some(), ..serde_json::from_slice(json)? };
+        let read = Plans { is_version_2: second.is_some(), ..serde_json::from_slice(json)? };
         self.catalog.change(None, |plans| *plans = read);
         Ok(Self { catalog: self.catalog.clone(), groups: PhantomData })
     }
@@ -349,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_removal_leaves_the_next_group_of_that_id() {
+    fn a_late_removal_or_replacement_leaves_the_next_group_of_that_id() {
         let (plans, remove) = (&mut Plans::default(), || Change::Remove { group: 7, generation: 10 });
         let create = || Change::Create { group: 7, placement: Placement::voters([1]), seeded_on: None };
         plans.apply(10, create()).unwrap();
@@ -358,5 +372,9 @@ mod tests {
         assert_eq!(plans.apply(13, place([1, 2])), Err(GroupError::NotFound { group: 7 }));
         plans.apply(14, create()).unwrap();
         assert_eq!(seats_after(plans, 15, remove()), [(1, 14)]);
+        let replace =
+            || Change::Replace { group: 7, generation: 14, placement: Placement::voters([2]), seeded_on: 2 };
+        assert_eq!(seats_after(plans, 16, replace()), [(2, 16)]);
+        assert_eq!(plans.apply(17, replace()), Err(GroupError::Exists { group: 7 }));
     }
 }

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use futures_util::task::AtomicWaker;
 use quorate_core::Time;
 use tokio::sync::{mpsc, oneshot};
@@ -30,7 +31,7 @@ use self::budget::Budget;
 use self::seats::Watermark;
 pub(super) use self::seats::{Opened, Seed};
 use super::catalog::Catalog;
-use super::entry::{Key, Seat};
+use super::entry::{Key, Label, Seat};
 use super::failure::Failure;
 use super::links::{Arrival, Asked, Links};
 use super::machine::EXPIRY_INTERVAL;
@@ -68,6 +69,9 @@ pub(super) enum Order {
     Damaged(oneshot::Sender<Option<Vec<(GroupId, Seat)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
     CatalogIsCurrent(u64),
+    /// The [superseded](super::superseded) replicas, which the driver keeps until [`Order::DeleteSuperseded`].
+    Superseded(oneshot::Sender<Vec<Label>>),
+    DeleteSuperseded,
     Status(oneshot::Sender<FleetStatus>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
     /// Hands all leaderships over. The response tells whether some are still in progress.
@@ -84,6 +88,8 @@ pub(super) struct Driver {
     watermark: Option<Watermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
+    /// The replicas that wait to be saved before their deletion. `None` unless the node is returning.
+    superseded: Option<BTreeMap<Key, Label>>,
     /// Snapshots of removed replicas whose deletion is repeated at the next beat.
     undeleted: Vec<Key>,
     /// The members by which the hosts of seats were last found.
@@ -180,6 +186,7 @@ impl Driver {
             seats,
             watermark: opened.watermark,
             orphans: opened.orphans,
+            superseded: shared.setup.is_returning.then(BTreeMap::new),
             undeleted: Vec::new(),
             members: Arc::default(),
             has_local_link: false,
@@ -238,7 +245,7 @@ impl Driver {
             }
             // The tasks of the connections may share this thread. They send the frames of this round, with the beats, before the next.
             if self.has_work_left() || self.budget.is_busy() {
-                tokio::task::yield_now().await;
+                yield_to_io().await;
             }
             let time = self.origin.elapsed().saturating_sub(self.shared.now.0);
             self.budget.end_round(time, self.shared.setup.options.heartbeat_interval);
@@ -378,6 +385,10 @@ impl Driver {
             Order::Seed(seed) => self.plant(*seed)?,
             Order::Damaged(caller) => drop(caller.send(self.damaged())),
             Order::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
+            Order::Superseded(caller) => {
+                drop(caller.send(self.superseded.iter().flat_map(BTreeMap::values).cloned().collect()))
+            }
+            Order::DeleteSuperseded => self.delete_superseded()?,
             Order::Status(caller) => drop(caller.send(self.status())),
             Order::GroupStatus(key, caller) => {
                 if let Some(status) = self.group_status(key) {
@@ -475,4 +486,12 @@ impl Driver {
             self.replicas.values().for_each(|replica| replica.expire_responses());
         }
     }
+}
+
+/// Yields until the runtime has polled its sockets and timers.
+///
+/// `yield_now` alone also ends when anything else wakes the task, as the log and the workers of a busy driver do all the time. Dozens of
+/// rounds could then pass in which no beat is read. Here it has a waker of its own.
+async fn yield_to_io() {
+    FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;
 }

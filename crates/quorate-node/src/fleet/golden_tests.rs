@@ -170,6 +170,17 @@ fn a_catalog_with_a_renewed_seat_is_written_as_in_version_2() {
 }
 
 #[test]
+fn a_replacement_is_written_as_in_version_2() {
+    let replace =
+        Change::Replace { group: 7, generation: 1, placement: Placement::voters([1]), seeded_on: 2 };
+    let json = r#"{"Replace":{"group":7,"generation":1,"placement":{"voters":[1],"learners":[],"preferred":null},"seeded_on":2}}"#;
+    assert_eq!(serde_json::from_str::<Change>(json).unwrap(), replace);
+    let mut catalog = CatalogMachine::<u64>::default();
+    catalog.apply(5, replace).unwrap();
+    assert!(catalog_snapshot(&catalog).starts_with(b"quorate catalog 2\n"));
+}
+
+#[test]
 fn later_versions_are_refused_by_their_number() {
     assert!(Label::decode(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
     assert!(machine().install(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));

@@ -37,6 +37,9 @@ impl Placements for CatalogPlacements {
     fn targets_of(&self, command: &Command) -> Vec<NodeId> {
         match command.decode() {
             Ok(Change::Create { placement, seeded_on, .. }) => placement.nodes().chain(seeded_on).collect(),
+            Ok(Change::Replace { placement, seeded_on, .. }) => {
+                placement.nodes().chain([seeded_on]).collect()
+            }
             Ok(Change::Place { placement, .. }) => placement.nodes().collect(),
             _ => Vec::new(),
         }

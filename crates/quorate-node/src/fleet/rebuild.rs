@@ -14,6 +14,7 @@ use super::entry::{Head, Key, Kind, LogId, Members};
 use super::machine::{Machine, Position};
 use super::shared::{APPEND_BYTES_MAX, Setup};
 use super::types::GroupId;
+use crate::state::command::decode;
 
 /// Maximum attempts to read a replica whose log is purged during the read.
 const ATTEMPTS_MAX: usize = 4;
@@ -26,6 +27,8 @@ pub(super) struct StoredReplica {
     pub(super) founders: Members,
     /// Its state in memory, if it runs. That replaces a damaged snapshot, and damaged entries that it has applied.
     pub(super) running: Option<Arc<Machine>>,
+    /// A snapshot from another survivor. It replaces the same, if this log continues it.
+    pub(super) base: Option<Bytes>,
 }
 
 /// How far a replica can be read.
@@ -56,7 +59,7 @@ impl StoredReplica {
         self.read_stable(|stored| Ok(self.best_start(stored)?.1))
     }
 
-    /// The application's state after the last entry that can be read and applied.
+    /// A snapshot of the state after the last entry that can be read and applied.
     pub(super) fn rebuild(&self) -> Result<(Rebuilt, Bytes), String> {
         self.read_stable(|stored| {
             let (snapshot, log_end) = self.best_start(stored)?;
@@ -79,7 +82,7 @@ impl StoredReplica {
                 }
                 let is_whole = log_end.is_whole && last == log_end.last;
                 let rebuilt = Rebuilt { last, is_whole, is_sealed: machine.is_sealed() };
-                return Ok((rebuilt, machine.freeze()?.export()?.state));
+                return Ok((rebuilt, machine.freeze()?.snapshot()?.into()));
             }
         })
     }
@@ -101,15 +104,25 @@ impl StoredReplica {
     fn best_start(&self, stored: &StoredGroup) -> Result<(Option<Bytes>, LogEnd), String> {
         let file = self.readable(self.setup.snapshots.load(self.key))?.flatten();
         let file = file.filter(|snapshot| Position::of(snapshot).is_ok());
-        let of_file = self.scan(stored, file.as_deref())?;
-        let running = self.running.as_ref().filter(|_| !of_file.is_whole);
-        if let Some(snapshot) = running.and_then(|machine| machine.freeze().ok()?.snapshot().ok()) {
-            let of_memory = self.scan(stored, Some(&snapshot))?;
-            if of_memory.last > of_file.last {
-                return Ok((Some(snapshot.into()), of_memory));
+        let mut best = (file.clone(), self.scan(stored, file.as_deref())?);
+        if best.1.is_whole {
+            return Ok(best);
+        }
+        let running = self.running.as_ref().and_then(|machine| machine.freeze().ok()?.snapshot().ok());
+        // Unlike a snapshot of this replica, the state of another survivor may end with an entry that was never committed. So this log
+        // must still know its own entry at that index.
+        let purged = stored.purged.as_ref().and_then(|(_, id)| decode::<LogId>(id).ok());
+        let is_comparable = |snapshot: &Bytes| {
+            let last = Position::of(snapshot).ok().and_then(|(position, _)| position.applied);
+            last.is_some_and(|last| last.index >= stored.first || Some(last) == purged)
+        };
+        for snapshot in running.map(Bytes::from).into_iter().chain(self.base.clone().filter(is_comparable)) {
+            let log_end = self.scan(stored, Some(&snapshot))?;
+            if log_end.last > best.1.last {
+                best = (Some(snapshot), log_end);
             }
         }
-        Ok((file, of_file))
+        Ok(best)
     }
 
     /// Follows the log from a snapshot, or from its beginning.

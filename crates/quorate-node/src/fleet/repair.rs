@@ -4,6 +4,8 @@
 //! for a new seat, and the group moves there like to any other node: the new replica catches up as a learner, and replaces the old one in
 //! a joint configuration. That needs a quorum of the other voters. The damaged data is deleted only afterwards, with its seat.
 
+use std::collections::BTreeMap;
+
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
@@ -57,7 +59,10 @@ impl Fleet<()> {
         if damaged.is_empty() {
             return Ok(());
         }
-        self.check_readers().await?;
+        // A member that does not read version 2 would stop at the first renewal.
+        if let Some(node) = self.unconfirmed_readers().await.into_keys().next() {
+            return Err(node);
+        }
         let renew = |(group, Seat { node, since })| async move {
             let change = Change::Renew { group, node, since };
             match client.change(&change, &client.patience(self.timeout)).await {
@@ -78,15 +83,14 @@ impl Fleet<()> {
         drop(self.client.orders.send(Order::CatalogIsCurrent(revision)).await);
     }
 
-    /// Checks that all members read version 2 of the catalog. One that does not would stop at the first renewal.
-    async fn check_readers(&self) -> Result<(), NodeId> {
-        if self.catalog().lock().plans.has_renewed {
-            return Ok(());
+    /// The members that are not known to read version 2 of the catalog, with the version of those that respond. None once it is in use.
+    pub(super) async fn unconfirmed_readers(&self) -> BTreeMap<NodeId, Option<u32>> {
+        if self.catalog().lock().plans.is_version_2 {
+            return BTreeMap::new();
         }
         let (survey, members) = (self.survey().await, self.engine().replica().state().members());
-        let reads = |node: &NodeId| {
-            survey.nodes.get(node).is_some_and(|status| status.catalog_version >= catalog::VERSION)
-        };
-        members.membership.nodes().map(|(node, _)| *node).find(|node| !reads(node)).map_or(Ok(()), Err)
+        let version = |node| survey.nodes.get(node).map(|status| status.catalog_version);
+        let versions = members.membership.nodes().map(|(node, _)| (*node, version(node)));
+        versions.filter(|(_, version)| *version < Some(catalog::VERSION)).collect()
     }
 }

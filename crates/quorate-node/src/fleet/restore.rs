@@ -133,7 +133,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// First [remove](crate::Node::force_remove) the lost nodes from the cluster, and let their successors join. A voter is lost if no
     /// member has its data directory, or if its replica is damaged or gone. Groups that wait for a member that is down, or for the restart
-    /// of a failed replica, are not touched. The nodes with survivors must run this version or a later one. If the cluster itself has lost
+    /// of a failed replica, are not touched. All members must run this version or a later one. If the cluster itself has lost
     /// its quorum, begin with [`fleet::recover`](super::recover).
     ///
     /// The states are written to `file` before any group is changed. If that exists after an error or a crash, continue with
@@ -170,7 +170,8 @@ pub fn recover<S: StateMachine>(
 ///
 /// `cluster_id` and `last_log` are from the result of that call. The node keeps its id and its replicas. Start it with
 /// [`join`](crate::Builder::join), and call [`Fleet::recover`](crate::fleet::Fleet::recover) only when all survivors are members:
-/// that call replaces each group that lacks a quorum, and the replicas that return later are deleted.
+/// that call replaces each group that lacks a quorum. A node that joins later [saves](crate::docs::groups#when-a-group-is-ill) its
+/// replicas of these groups in a file, and raises an alarm.
 ///
 /// After an error or a crash, call this again. It does nothing if the directory belongs to the new cluster already.
 ///
@@ -214,10 +215,21 @@ impl Fleet<()> {
             }
             return Ok(Restored { existing: 1, ..Restored::default() });
         }
+        if old.is_some() {
+            self.check_upgraded().await?;
+        }
         let placement = adapt(id, &saved.placement, &self.candidates().await);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
         self.create_in_place_of(old.as_deref(), id, placement, GroupSnapshot { index, state }).await?;
         Ok(Restored { created: 1, shrunk, ..Restored::default() })
+    }
+
+    /// Fails if a member responds that would stop at the replacement of a group. A recovery cannot wait for one that is down.
+    async fn check_upgraded(&self) -> Result<(), GroupError> {
+        let readers = self.unconfirmed_readers().await;
+        readers.into_iter().find(|(_, version)| version.is_some()).map_or(Ok(()), |(node, _)| {
+            Err(GroupError::Invalid { cause: format!("node {node} runs an earlier version; upgrade it") })
+        })
     }
 
     async fn candidates(&self) -> Candidates {

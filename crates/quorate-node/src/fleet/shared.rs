@@ -43,6 +43,8 @@ pub(super) struct Setup {
     pub(super) new_state: NewState,
     pub(super) log: SharedLog<SiteDirectory>,
     pub(super) snapshots: GroupSnapshots,
+    /// Whether the node may have [superseded](super::superseded) replicas.
+    pub(super) is_returning: bool,
 }
 
 /// Everything in the driver but the replicas.

@@ -17,6 +17,7 @@ use super::machine::NewState;
 use super::shared::{Setup, options_of};
 use super::types::Limits;
 use crate::disk::groups::{GroupStorage, OpenError};
+use crate::disk::joining::is_returning;
 use crate::node::Node;
 use crate::start::when_free;
 use crate::types::builder::Builder;
@@ -40,9 +41,22 @@ pub(super) async fn start(
         return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
     }
     let (site, engine) = (builder.site.clone(), node.engine().clone());
+    let dir = builder.data_dir.clone();
+    let is_returning =
+        site.blocking(move || is_returning(&dir).map_err(|error| StartError::io("read", &dir, &error))).await;
+    let is_returning = is_returning.map_err(|error| StartError::Storage { cause: error.to_string() })??;
     let storage = open_storage(&builder, node.member().uid, limits).await?;
     let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
-    let setup = Setup { node: builder.id, site: site.clone(), options, limits, new_state, log, snapshots };
+    let setup = Setup {
+        node: builder.id,
+        site: site.clone(),
+        options,
+        limits,
+        new_state,
+        log,
+        snapshots,
+        is_returning,
+    };
     let opened = match open_replicas(&setup, builder.bind_timeout).await {
         Ok(opened) => opened,
         Err(cause) => {

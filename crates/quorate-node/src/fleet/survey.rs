@@ -90,6 +90,11 @@ enum Question {
         group: GroupId,
         seat: Seat,
     },
+    Continued {
+        group: GroupId,
+        seat: Seat,
+        base: Seat,
+    },
 }
 
 /// What precedes the pieces of a state.
@@ -192,7 +197,7 @@ impl Fleet<()> {
         Ok(self.ask(node, Question::Seat { group, seat }).await?.0)
     }
 
-    /// The state that a node builds from all that it stores for a seat.
+    /// A snapshot of the state that a node builds from all that it stores for a seat.
     pub(super) async fn rebuilt_on(
         &self,
         node: NodeId,
@@ -200,9 +205,23 @@ impl Fleet<()> {
         seat: Seat,
     ) -> Result<(Rebuilt, Bytes), Silence> {
         if node == self.engine().replica().id() {
-            return Ok(self.rebuilt_here(group, seat).await?);
+            return Ok(self.rebuilt_here(group, seat, None).await?);
         }
         self.fetch(node, Question::Rebuilt { group, seat }).await
+    }
+
+    /// As [`rebuilt_on`](Self::rebuilt_on), but the node begins with the state of the survivor `base`.
+    pub(super) async fn continued_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        seat: Seat,
+        base: Seat,
+    ) -> Result<(Rebuilt, Bytes), Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.continued_here(group, seat, base).await?);
+        }
+        self.fetch(node, Question::Continued { group, seat, base }).await
     }
 
     /// The current state of one generation of a group, from the replica on a node.
@@ -326,7 +345,12 @@ async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: Pipe) -> Result
         Question::Status => send(&pipe, &fleet.status().await),
         Question::Replica(group) => send(&pipe, &fleet.group(group).status().await),
         Question::Seat { group, seat } => send(&pipe, &fleet.seat_here(group, seat).await),
-        Question::Rebuilt { group, seat } => send_state(pipe, fleet.rebuilt_here(group, seat).await).await,
+        Question::Rebuilt { group, seat } => {
+            send_state(pipe, fleet.rebuilt_here(group, seat, None).await).await
+        }
+        Question::Continued { group, seat, base } => {
+            send_state(pipe, fleet.continued_here(group, seat, base).await).await
+        }
         Question::State { group, is_stale, generation } => {
             send_state(pipe, fleet.state_here(group, is_stale, generation).await).await
         }

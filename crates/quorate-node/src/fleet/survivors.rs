@@ -51,6 +51,7 @@ enum Salvage {
     /// It has a quorum, or may get one.
     Intact,
     Lost,
+    /// With the snapshot of the rebuilt state.
     State(Rebuilt, Bytes),
 }
 
@@ -68,11 +69,8 @@ impl Fleet<()> {
                 Salvage::Intact => {}
                 Salvage::Lost => end.lost.push(id),
                 Salvage::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
-                Salvage::State(Rebuilt { last, is_whole, .. }, state) => {
-                    let (generation, placement) = (plan.generation, plan.placement.clone());
-                    let (index, term) =
-                        (last.map_or(0, |last| last.index), last.map(|last| last.leader_id.term));
-                    writer.write_group(SavedGroup { id, generation, placement, index, term }, state).await?;
+                Salvage::State(Rebuilt { is_whole, .. }, snapshot) => {
+                    writer.write_rebuilt((id, plan.generation), plan.placement.clone(), &snapshot).await?;
                     end.groups = end.groups.saturating_add(1);
                     end.truncated.extend((!is_whole).then_some(id));
                 }
@@ -83,25 +81,34 @@ impl Fleet<()> {
 
     async fn salvage_group(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> Result<Salvage, String> {
         let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Salvage::Intact) };
-        let damaged = survivors.iter().filter(|survivor| !survivor.log.is_whole);
-        let damaged_end = damaged.map(|survivor| survivor.log.stored_end).max().unwrap_or(0);
-        let mut best: Option<(Rebuilt, Bytes)> = None;
+        let mut best: Option<(Seat, Rebuilt, Bytes)> = None;
         // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
-        for SurvivingReplica { host, seat, log } in survivors {
-            let reached = best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
+        for &SurvivingReplica { host, seat, ref log } in &survivors {
+            let reached = best.as_ref().and_then(|(_, rebuilt, _)| rebuilt.last);
             if reached >= log.last {
                 break;
             }
             let rebuilt = self.rebuilt_on(host, group, seat).await;
-            let (mut rebuilt, state) = rebuilt.map_err(|error| format!("node {host}: {error}"))?;
-            rebuilt.is_whole &= best.as_ref().is_none_or(|(newer, _)| newer.is_whole);
-            // A replica that looks older may have newer entries behind its damage.
-            rebuilt.is_whole &= next_index(rebuilt.last.as_ref()) >= damaged_end;
+            let (mut rebuilt, snapshot) = rebuilt.map_err(|error| format!("node {host}: {error}"))?;
+            rebuilt.is_whole &= best.as_ref().is_none_or(|(_, newer, _)| newer.is_whole);
             if best.is_none() || rebuilt.last > reached {
-                best = Some((rebuilt, state));
+                best = Some((seat, rebuilt, snapshot));
             }
         }
-        Ok(best.map_or(Salvage::Lost, |(rebuilt, state)| Salvage::State(rebuilt, state)))
+        let Some((base, mut rebuilt, mut snapshot)) = best else { return Ok(Salvage::Lost) };
+        // A replica that looks older may have newer entries behind its damage, and these may continue the best state.
+        let damaged = || survivors.iter().filter(|survivor| !survivor.log.is_whole);
+        for &SurvivingReplica { host, seat, ref log } in damaged().filter(|survivor| survivor.seat != base) {
+            if log.stored_end > next_index(rebuilt.last.as_ref()) {
+                let continued = self.continued_on(host, group, seat, base).await;
+                let continued = continued.map_err(|error| format!("node {host}: {error}"))?;
+                if continued.0.last > rebuilt.last {
+                    (rebuilt, snapshot) = continued;
+                }
+            }
+        }
+        rebuilt.is_whole &= damaged().all(|it| it.log.stored_end <= next_index(rebuilt.last.as_ref()));
+        Ok(Salvage::State(rebuilt, snapshot))
     }
 
     /// Whether a state that a recovery has saved must replace its group: that still has no quorum.
@@ -256,14 +263,28 @@ impl Fleet<()> {
         Ok(SeatReport { may_vote, is_empty, log })
     }
 
-    /// Builds the state of a replica that this node hosts.
+    /// Builds the state of a replica that this node hosts, from its own snapshot or from the snapshot `base`.
     pub(super) async fn rebuilt_here(
         &self,
         group: GroupId,
         seat: Seat,
+        base: Option<Bytes>,
     ) -> Result<(Rebuilt, Bytes), GroupError> {
-        let (_, stored) = self.stored_replica(group, seat).await?;
+        let stored = StoredReplica { base, ..self.stored_replica(group, seat).await?.1 };
         self.on_blocking_thread(group, move || stored.rebuild()).await
+    }
+
+    /// Applies the entries of a replica that this node hosts to the state of the survivor `base`.
+    pub(super) async fn continued_here(
+        &self,
+        group: GroupId,
+        seat: Seat,
+        base: Seat,
+    ) -> Result<(Rebuilt, Bytes), GroupError> {
+        let host = self.host_of(base.node).unwrap_or(base.node);
+        let rebuilt = self.rebuilt_on(host, group, base).await;
+        let failed = |error| GroupError::Invalid { cause: format!("node {host}: {error}") };
+        self.rebuilt_here(group, seat, Some(rebuilt.map_err(failed)?.1)).await
     }
 
     async fn stored_replica(
@@ -278,10 +299,10 @@ impl Fleet<()> {
         let (setup, key, founders) = (self.client.setup.clone(), seat.since, plan.founders.clone());
         let running =
             self.client.order(|reader| Order::Read { key, end: 0, reader }).await.and_then(Result::ok);
-        Ok((plan, StoredReplica { setup, group, key, founders, running }))
+        Ok((plan, StoredReplica { setup, group, key, founders, running, base: None }))
     }
 
-    async fn on_blocking_thread<T: Send + 'static>(
+    pub(super) async fn on_blocking_thread<T: Send + 'static>(
         &self,
         group: GroupId,
         work: impl FnOnce() -> Result<T, String> + Send + 'static,

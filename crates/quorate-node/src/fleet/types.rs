@@ -24,7 +24,8 @@ pub struct Placement {
     /// Nodes that hold the state and serve reads, but do not vote.
     #[serde(default)]
     pub learners: BTreeSet<NodeId>,
-    /// The voter that should lead. Another leader hands over to it once it has caught up.
+    /// The voter that should lead. Another leader hands over to it once it has caught up, but first leads for four election timeouts.
+    /// That time doubles with each of its recent handovers, up to 64 times.
     #[serde(default)]
     pub preferred: Option<NodeId>,
 }

@@ -72,6 +72,7 @@ pub(crate) fn rejoin<S: StateMachine>(
         applied.map_or(Ok(()), |_| write_snapshot(&snapshots, shared.freeze()))?;
         write_log(dir, applied, &identity)?;
         joining::set_joining(dir, true)?;
+        joining::begin_return(dir)?;
         Ok(identity)
     });
     let identity = identity.map_err(|error| StartError::io("change", dir, &error))?;

@@ -7,6 +7,7 @@
 pub mod book;
 pub mod fleet;
 pub mod machines;
+pub mod recovery;
 pub mod timers;
 pub mod world;
 

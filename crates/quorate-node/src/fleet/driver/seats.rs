@@ -134,7 +134,9 @@ impl Driver {
                 self.seats.range((group, 0)..=(group, Key::MAX)).filter_map(|(_, key)| self.seat_of(*key));
             for seat in present.filter(|seat| !seats.contains(seat)).collect::<Vec<_>>() {
                 self.raise_watermark(watermark)?;
-                self.delete(group, seat.since)?;
+                if !self.keep_superseded(seat.since, plan.as_deref()) {
+                    self.delete(group, seat.since)?;
+                }
             }
             let Some(plan) = &plan else { continue };
             for &seat in seats.iter().filter(is_hosted) {
@@ -155,6 +157,30 @@ impl Driver {
             }
         }
         Ok(())
+    }
+
+    /// Stops a replica that the catalog does not list, and keeps its data, if it is [superseded](crate::fleet::superseded).
+    fn keep_superseded(&mut self, key: Key, plan: Option<&Plan>) -> bool {
+        let Some(superseded) = &mut self.superseded else { return false };
+        let label = self.shared.setup.log.group(key).and_then(|stored| Label::decode(&stored.label).ok());
+        // A group that has moved has all that this replica has committed. But a recovered catalog may lack the move to this replica.
+        let has_moved = |label: &Label| {
+            plan.is_some_and(|plan| plan.generation == label.generation && plan.revision >= key)
+        };
+        let Some(label) = label.filter(|label| !has_moved(label)) else { return false };
+        superseded.insert(key, label);
+        let cause = "its group was recovered or removed while this node was no member; it is deleted once it is saved";
+        self.stop_replica(key, Failure::Fatal(cause.to_owned()));
+        true
+    }
+
+    /// From now on, this node is asked before a recovery replaces one of its groups.
+    pub(super) fn delete_superseded(&mut self) -> Result<(), LogError> {
+        self.superseded
+            .take()
+            .into_iter()
+            .flatten()
+            .try_for_each(|(key, label)| self.delete(label.group, key))
     }
 
     /// Takes a current revision of the catalog for the lost watermark. Any seat up to it may have had a replica here.
