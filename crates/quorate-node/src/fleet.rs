@@ -52,6 +52,7 @@ mod health;
 mod hosts;
 mod links;
 mod machine;
+mod merge;
 mod ordered_reads;
 mod placements;
 mod prometheus;

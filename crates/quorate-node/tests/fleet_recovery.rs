@@ -11,7 +11,9 @@ use quorate_node::testing::World;
 
 use crate::common::fleet::{Lines, fleets, fleets_with, hasty, ill, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
-use crate::common::recovery::{blocking, create, pass, remove_lost, rot, tick, try_lines};
+use crate::common::recovery::{
+    blocking, create, pass, recover_node, rejoin, remove_lost, rot, rot_snapshots, tick, try_lines,
+};
 use crate::common::{DEADLINE, Place, within, world};
 
 /// Writes the file of a recovery, as `group recover` does before it changes any group.
@@ -152,11 +154,7 @@ async fn entries_behind_a_damaged_snapshot_continue_the_state_of_another_survivo
     three.abort().await;
     one.shutdown().await;
     let files = fs::list(place.dir(1).join("groups")).unwrap();
-    for file in files.iter().filter(|file| file.name().ends_with(".snap")) {
-        let mut bytes = fs::read(&file.path).unwrap();
-        *bytes.last_mut().unwrap() ^= 1;
-        fs::write(&file.path, &bytes).unwrap();
-    }
+    rot_snapshots(&place, 1);
     let in_log = |file: &std::path::Path| {
         String::from_utf8_lossy(&fs::read(file).unwrap()).contains("on nodes 1 and 3")
     };
@@ -251,6 +249,7 @@ async fn a_restore_that_was_cancelled_while_it_stored_a_state_can_be_repeated() 
         done = one.restore(old.path("backup")) => panic!("not reached: {done:?}"),
     }
     pass(2).await;
+    assert_eq!(one.recover(place.path("too early")).await.unwrap().stateless, [7]);
     let again = one.with_timeout(Duration::from_secs(10)).restore(old.path("backup")).await;
     let recovered = one.recover(place.path("survivors")).await;
     assert_eq!(try_lines(&one, 7).await, Ok(vec!["first".to_owned()]), "{again:?}, {recovered:?}");
@@ -340,4 +339,81 @@ async fn a_group_stays_in_the_catalog_while_it_is_recovered() {
         recovered = one.recover(place.path("survivors")) => assert_eq!(recovered.unwrap().created, 1),
     }
     assert_eq!(lines(&one, 7).await, ["first"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_does_not_prefer_uncommitted_entries_to_acknowledged_ones() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    for line in ["first", "rotten", "third", "fourth"] {
+        write(&one, 7, line).await;
+    }
+    pass(2).await;
+    tokio::join!(two.abort(), three.abort());
+    let quick = hasty(&one).group(7);
+    futures_util::future::join_all((0..20).map(|_| quick.propose("never committed".to_owned()))).await;
+    one.abort().await;
+    let (two, three) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
+    write(&two, 7, "acknowledged").await;
+    pass(1).await;
+    three.abort().await;
+    two.shutdown().await;
+    rot(&place, 2, "groups", "rotten");
+    let (one, two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
+    ill(&two, 7, |illness| matches!(illness, Illness::Damaged { .. })).await;
+    remove_lost(&one, 3).await;
+    pass(5).await;
+    let recovered = one.recover(place.path("survivors")).await.unwrap();
+    let kept = lines(&one, 7).await;
+    assert_eq!(kept, ["first", "rotten", "third", "fourth", "acknowledged"], "{recovered:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn the_file_of_a_recovery_does_not_replace_a_damaged_survivor_that_continues_it() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, [1, 2, 3]).await;
+    for line in ["rotten", "third", "fourth"] {
+        write(&one, 7, line).await;
+    }
+    pass(1).await;
+    one.abort().await;
+    write(&two, 7, "not on node 1").await;
+    pass(1).await;
+    three.abort().await;
+    two.shutdown().await;
+    rot(&place, 2, "groups", "rotten");
+    let (one, recovered) = recover_node(&place, 1).await;
+    write_survivors(&one, &place).await;
+    let _two = rejoin(&place, &recovered, 0).await;
+    pass(10).await;
+    let fresh = one.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
+    assert!(String::from_utf8_lossy(&fresh).contains("not on node 1"), "not reached");
+    let restored = one.restore(place.path("survivors")).await;
+    one.recover(place.path("second")).await.unwrap();
+    let kept = lines(&one, 7).await;
+    assert!(kept.iter().any(|it| it == "not on node 1"), "{restored:?} {kept:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn two_damaged_survivors_fill_all_gaps_of_each_other() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, [1, 2, 3]).await;
+    for line in 10..30 {
+        write(&one, 7, format!("line {line}")).await;
+    }
+    let written = lines(&one, 7).await;
+    pass(1).await;
+    three.abort().await;
+    tokio::join!(one.shutdown(), two.shutdown());
+    rot(&place, 1, "groups", "line 12");
+    rot(&place, 2, "groups", "line 17");
+    rot(&place, 1, "groups", "line 22");
+    let (one, _two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
+    remove_lost(&one, 3).await;
+    pass(5).await;
+    let recovered = one.recover(place.path("survivors")).await.unwrap();
+    assert_eq!(lines(&one, 7).await, written, "{recovered:?}");
 }

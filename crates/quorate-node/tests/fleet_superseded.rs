@@ -1,14 +1,16 @@
 //! A node that joins with replicas of groups that were recovered or removed without it saves them before it deletes them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use quorate_node::fleet::{self, Fleet};
+use quorate_node::fleet::{self, Fleet, GroupId, Illness, Limits, Placement};
 use quorate_node::site::fs;
+use quorate_node::testing::World;
 
-use crate::common::fleet::{Lines, eventually, fleets, lines, start, write};
+use crate::common::fleet::{Lines, eventually, fleets, fleets_with, hasty, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, three_machines, until_three_voters};
-use crate::common::recovery::{blocking, create, pass};
-use crate::common::{Place, within, world};
+use crate::common::recovery::{blocking, create, pass, recover_node, rejoin, rot, rot_snapshots, tick};
+use crate::common::{DEADLINE, Place, within, world};
 
 fn files(place: &Place, node: u64) -> Vec<PathBuf> {
     let entries = fs::list(place.dir(node)).unwrap().into_iter();
@@ -29,10 +31,7 @@ async fn recovered_without_node_2(place: &Place) -> Fleet<Lines> {
     one.abort().await;
     write(&two, 7, "not on node 1").await;
     tokio::join!(two.abort(), three.abort());
-    let (first, second) = (place.dir(1), place.dir(2));
-    let recovered = blocking(move || fleet::recover::<Lines>(first, &[], 0)).await.unwrap();
-    let one = start(place.builder(1)).await;
-    pass(3).await;
+    let ((one, recovered), second) = (recover_node(place, 1).await, place.dir(2));
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().lost, [8]);
     one.abandon(8).await.unwrap();
     blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
@@ -73,17 +72,22 @@ async fn a_late_survivor_saves_its_replicas_and_raises_an_alarm_until_the_file_i
 }
 
 #[tokio::test(crate = "world")]
-async fn replicas_that_cannot_be_saved_are_kept_also_over_a_restart() {
+async fn a_replica_that_cannot_be_saved_is_kept_over_a_restart_and_holds_no_other_back() {
     let place = Place::new();
     let one = recovered_without_node_2(&place).await;
     let builder = || place.builder(2).join_as_learner(place.addr(1));
     // Without its state machine, no state can be built.
     let unfit = |group| if group == 8 { panic!("no state") } else { Lines::default() };
     let two = within(Fleet::start(builder(), unfit)).await.unwrap();
-    until_alarm(&two, "cannot save its copies", true).await;
-    assert_eq!((two.status().await.unwrap().replicas, files(&place, 2).len()), (2, 0));
+    until_alarm(&two, "cannot save all its copies", true).await;
+    assert_saved(&place, 2, "not on node 1");
+    assert_eq!(two.status().await.unwrap().replicas, 1);
     two.abort().await;
-    go_back(&place, &one, &start(builder()).await).await;
+    let two = start(builder()).await;
+    eventually(async || two.status().await.unwrap(), |status| status.replicas == 0).await;
+    assert_saved(&place, 2, "not on node 1");
+    assert_eq!(one.restore(files(&place, 2).into_iter().max().unwrap()).await.unwrap().created, 1);
+    assert_eq!(lines(&two, 8).await, ["first"]);
 }
 
 #[tokio::test(crate = "world")]
@@ -110,4 +114,195 @@ async fn a_disk_that_returns_under_a_new_id_saves_the_group_that_was_abandoned_w
     let restored = back.restore(files(&place, 3).pop().unwrap()).await.unwrap();
     assert_eq!((restored.created, restored.existing), (1, 0), "group 8 has only moved");
     assert_eq!(write(&back, 7, "second").await, 2);
+}
+
+fn assert_saved(place: &Place, node: u64, text: &str) {
+    let has_text = |file: &PathBuf| String::from_utf8_lossy(&fs::read(file).unwrap()).contains(text);
+    assert!(files(place, node).iter().any(has_text), "{text:?} is in none of {:?}", files(place, node));
+}
+
+#[tokio::test(crate = "world")]
+async fn the_recovered_node_saves_a_group_whose_creation_it_had_applied_and_not_stored() {
+    let place = Place::new();
+    world::machine().mount(place.dir(3).join("log")).unwrap();
+    let [one, two] = fleets(&place).await;
+    let (process, builder) = (world::machine().start(), place.builder(3).join(place.addr(1)));
+    let three = process.run(async move { start(builder).await }).await.unwrap();
+    one.node().promote_within(3, DEADLINE).await.unwrap();
+    pass(2).await;
+    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_secs(2));
+    one.create(6, Placement::voters([1])).await.unwrap();
+    World::pass(Duration::from_millis(50)).await;
+    one.create(7, Placement::voters([3])).await.unwrap();
+    write(&one, 7, "acknowledged").await;
+    process.kill();
+    drop(three);
+    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_millis(1));
+    tokio::join!(one.abort(), two.abort());
+    let (three, _) = recover_node(&place, 3).await;
+    assert!(!three.groups().contains(&7), "not reached");
+    assert_saved(&place, 3, "acknowledged");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_later_placement_does_not_hide_a_move_that_the_recovered_catalog_lacks() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, [3]).await;
+    pass(1).await;
+    one.shutdown().await;
+    pass(3).await;
+    two.place(7, Placement::voters([2])).await.unwrap();
+    write(&two, 7, "only copy").await;
+    pass(1).await;
+    tokio::join!(two.abort(), three.abort());
+    let (one, recovered) = recover_node(&place, 1).await;
+    for group in 0..10 {
+        one.create(1000 + group, Placement::voters([1])).await.unwrap();
+    }
+    // The operator moves the groups away from the lost node.
+    _ = hasty(&one).place(7, Placement::voters([1])).await;
+    let _two = rejoin(&place, &recovered, u64::MAX).await;
+    pass(20).await;
+    assert_saved(&place, 2, "only copy");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_late_survivor_saves_the_last_copy_of_a_group_that_moved_to_a_lost_node() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, [1, 2, 3]).await;
+    write(&one, 7, "last copy").await;
+    pass(1).await;
+    two.abort().await;
+    one.place(7, Placement::voters([3])).await.unwrap();
+    pass(2).await;
+    tokio::join!(one.abort(), three.abort());
+    let (one, recovered) = recover_node(&place, 1).await;
+    assert_eq!(one.recover(place.path("survivors")).await.unwrap().lost, [7]);
+    let _two = rejoin(&place, &recovered, 0).await;
+    pass(20).await;
+    assert_saved(&place, 2, "last copy");
+}
+
+const MARKED: GroupId = 0x1234_5678_9abc;
+
+/// Flips a bit in the record with the label of the group `MARKED`.
+fn rot_label(place: &Place, node: u64) {
+    let (mut varint, mut rest) = (Vec::new(), MARKED);
+    while rest >= 0x80 {
+        varint.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    let mut count = 0;
+    for file in
+        fs::list(place.dir(node).join("groups")).unwrap().iter().filter(|it| it.name().ends_with(".seg"))
+    {
+        let mut bytes = fs::read(&file.path).unwrap();
+        while let Some(at) = bytes.windows(varint.len()).position(|part| part == varint) {
+            bytes[at] ^= 1;
+            count += 1;
+        }
+        fs::write(&file.path, &bytes).unwrap();
+    }
+    assert!(count > 0, "not reached: no label");
+}
+
+async fn without_label(is_late: bool) {
+    let place = Place::new();
+    let [one, two, three] = fleets_with(&place, Limits::default(), |it| it.snapshot_every(5)).await;
+    create(&one, MARKED, [2]).await;
+    for _ in 0..8 {
+        write(&one, MARKED, "only copy").await;
+    }
+    replica(&two, MARKED, |status| status.snapshot_bytes > 0).await;
+    pass(1).await;
+    two.shutdown().await;
+    tokio::join!(one.abort(), three.abort());
+    rot_label(&place, 2);
+    let (one, recovered) = recover_node(&place, 1).await;
+    if is_late {
+        assert_eq!(one.recover(place.path("survivors")).await.unwrap().lost, [MARKED]);
+        one.abandon(MARKED).await.unwrap();
+    }
+    let two = rejoin(&place, &recovered, 0).await;
+    pass(20).await;
+    if is_late {
+        until_alarm(&two, "has lost the record that names its group", true).await;
+        return assert!(
+            fs::list(place.dir(2).join("groups")).unwrap().iter().any(|it| it.name().ends_with(".snap"))
+        );
+    }
+    one.recover(place.path("survivors")).await.unwrap();
+    assert_eq!(lines(&two, MARKED).await.len(), 9);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_replica_without_its_label_is_recovered() {
+    without_label(false).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_late_survivor_keeps_a_replica_without_its_label() {
+    without_label(true).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_late_survivor_keeps_a_replica_with_a_damaged_snapshot_until_it_is_given_up() {
+    let place = Place::new();
+    let [one, two, three] =
+        fleets_with(&place, Limits::default(), |builder| builder.snapshot_every(10).snapshot_keep(0)).await;
+    create(&one, 7, [1, 2, 3]).await;
+    for line in 0..11 {
+        write(&one, 7, line).await;
+    }
+    pass(1).await;
+    one.abort().await;
+    write(&two, 7, "not on node 1").await;
+    pass(1).await;
+    tokio::join!(two.abort(), three.abort());
+    rot_snapshots(&place, 2);
+    let (one, recovered) = recover_node(&place, 1).await;
+    one.recover(place.path("survivors")).await.unwrap();
+    let two = rejoin(&place, &recovered, 0).await;
+    until_alarm(&two, "group 7: its snapshot", true).await;
+    assert_eq!(two.status().await.unwrap().ill[0].illness, Some(Illness::Superseded));
+    two.shutdown().await;
+    fs::remove_file(place.dir(2).join("returning")).unwrap();
+    let two = start(place.builder(2)).await;
+    eventually(async || two.status().await.unwrap(), |status| status.replicas == 0).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn the_file_of_a_node_with_two_replicas_of_a_group_restores_the_newer_one() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    one.create(7, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
+    for line in ["first", "rotten", "third", "fourth"] {
+        write(&one, 7, line).await;
+    }
+    pass(1).await;
+    two.shutdown().await;
+    rot(&place, 2, "groups", "rotten");
+    world::current().set_delay(Duration::from_millis(30));
+    let two = start(place.builder(2)).await;
+    within(async {
+        while two.group(7).read_stale(|lines| lines.0.len()).await != Ok(4) {
+            tick().await;
+        }
+    })
+    .await;
+    World::pass(Duration::from_millis(10)).await;
+    assert_eq!(two.status().await.unwrap().replicas, 2, "not reached");
+    tokio::join!(one.abort(), two.abort(), three.abort());
+    world::current().set_delay(Duration::from_millis(1));
+    let (one, recovered) = recover_node(&place, 1).await;
+    one.recover(place.path("survivors")).await.unwrap();
+    let _two = rejoin(&place, &recovered, u64::MAX).await;
+    pass(20).await;
+    one.remove(7).await.unwrap();
+    let file = files(&place, 2).pop().unwrap();
+    let (first, again) = (one.restore(&file).await, one.restore(&file).await);
+    let kept = lines(&one, 7).await;
+    assert!(first.is_ok() && kept.len() == 4, "{first:?} {again:?} {kept:?}");
 }

@@ -115,7 +115,7 @@ impl From<FleetSurvey> for GroupsReply {
         }
         has_more |= ill.len() > ILL_MAX;
         let ill = ill.into_iter().take(ILL_MAX).map(|((illness, id), nodes)| {
-            let unseen = || "no node with a replica responds; start one".to_owned();
+            let unseen = || "no node with a replica responds; start one, or if all are lost, see \"Recovery\" in the guide".to_owned();
             IllGroup { id, nodes, text: illness.map_or_else(unseen, |illness| illness.to_string()) }
         });
         Self { groups, without_quorum, under_replicated, nodes, ill: ill.collect(), has_more }

@@ -212,6 +212,8 @@ async fn a_second_survivor_joins_the_recovered_cluster_with_its_groups() {
     let recover = async |line: String| Process::start(service(), &format!("recover {line}")).ended().await;
     let (_, text) = recover(format!("--data {dir}/1")).await;
     let name = text.split_once("--into ").and_then(|(_, rest)| rest.lines().next()).expect(&text);
+    let (_, shown) = Process::start(service(), &format!("inspect {dir}/1")).ended().await;
+    assert!(shown.contains(&format!("--into {name}")), "{shown}");
     let (exit, text) = recover(format!("--data {dir}/2 --into {name}0")).await;
     assert!(exit == 1 && text.contains("nothing was changed"), "{text}");
     let (exit, text) = recover(format!("--data {dir}/2 --into {name}")).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_node::fleet::{FleetStatus, GroupError, GroupId, GroupStatus, Placement};
 use quorate_node::site::fs;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::acts::Verb;
 use crate::clients::{Call, Read};
@@ -23,6 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(15);
 const HANDOVER_DELAY: Duration = Duration::from_secs(4);
 /// Maximum time of a call in a calm cluster. An election, or a second attempt after a timeout, takes longer.
 const PROMPT: Duration = Duration::from_millis(400);
+/// Time after a fault in which a connection may still be missing: an attempt that met the fault runs into its timeout of 2 s.
+const CONNECT_MAX: Duration = Duration::from_millis(2500);
 /// Time for which idle groups are watched. It exceeds each election timeout and lease.
 const IDLE: Duration = Duration::from_millis(1200);
 /// Maximum messages that an idle node sends to another one in that time: 13 beats, and 13 responses.
@@ -142,6 +144,7 @@ impl Play<'_> {
         let was_calm = self.is_undisturbed();
         self.is_busy.set(false);
         self.fault(Verb::Heal, 0, 0);
+        let connected = Instant::now() + if was_calm { Duration::ZERO } else { CONNECT_MAX };
         self.drain().await?;
         for backup in std::mem::take(&mut self.backups) {
             self.restore(backup, was_calm).await?;
@@ -178,7 +181,8 @@ impl Play<'_> {
             let found = catalog.remove(&group).zip(views.remove(&group));
             record::model(|model| model.settled(group, found))?;
         }
-        record::model(|model| model.vacated.clear());
+        record::model(|model| (model.vacated, model.voters_max) = Default::default());
+        sleep_until(connected).await;
         (self.is_calm, self.is_settled) = (true, true);
         self.prompt().await
     }

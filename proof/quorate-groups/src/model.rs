@@ -59,6 +59,8 @@ pub(crate) struct Model {
     commands: BTreeMap<u64, Option<View>>,
     /// The machines whose replicas the product may have given to others since the last check.
     pub(crate) vacated: BTreeSet<u64>,
+    /// The members during a recovery since the last check, if that had too few for some groups.
+    pub(crate) voters_max: Option<usize>,
     /// The groups that a recovery may create again.
     pub(crate) recovering: BTreeSet<GroupId>,
     /// The state from which a recovery has continued, for each life that began so.
@@ -307,12 +309,13 @@ impl Model {
 
     /// The catalog has this placement, and no change is in flight.
     pub(crate) fn listed(&mut self, group: GroupId, found: Option<&Placement>) -> Verdict {
-        let vacated = self.vacated.clone();
+        let (vacated, voters_max) = (self.vacated.clone(), self.voters_max.unwrap_or(usize::MAX));
         let known = self.group(group);
         let possible: Vec<_> = known.changes.values().map(|(placement, _)| placement.as_ref()).collect();
         let may_lack = found.is_none() && known.changes.values().all(|(_, end)| end.is_none());
-        let is_refilled =
-            |old: &Option<&Placement>| old.zip(found).is_some_and(|(old, new)| refills(old, new, &vacated));
+        let is_refilled = |old: &Option<&Placement>| {
+            old.zip(found).is_some_and(|(old, new)| refills(old, new, &vacated, voters_max))
+        };
         ensure(
             may_lack || possible.contains(&found) || possible.iter().any(is_refilled),
             Promise::Catalog,
@@ -361,9 +364,9 @@ impl Change {
 }
 
 /// Whether other machines have taken the places of the `vacated` ones, and the rest is unchanged. A learner may have become a voter.
-fn refills(old: &Placement, new: &Placement, vacated: &BTreeSet<u64>) -> bool {
+fn refills(old: &Placement, new: &Placement, vacated: &BTreeSet<u64>, voters_max: usize) -> bool {
     old.nodes().any(|machine| vacated.contains(&machine))
-        && new.voters.len() == old.voters.len()
+        && [old.voters.len(), old.voters.len().min(voters_max)].contains(&new.voters.len())
         && (&old.voters - vacated).is_subset(&new.voters)
         && (&old.learners - vacated).is_subset(&new.nodes().collect())
 }

@@ -5,11 +5,11 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 use quorate_node::Recovered;
 use quorate_node::fleet::{self, GroupId, Placement};
 use quorate_node::site::fs;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::acts::{Verb, digits};
 use crate::checks::{Catalog, answer, settled_groups, unless, until};
@@ -24,8 +24,6 @@ use crate::record::{self, count};
 const SURVIVORS: &str = "/survivors";
 /// Time after which the survivors have stored all that was sent to them.
 const IN_FLIGHT_MAX: Duration = Duration::from_millis(200);
-/// Time in which a recovery replaces its first groups, once its file is written, in milliseconds.
-const REPLACEMENT_MS: u64 = 16;
 
 /// A group that has no quorum without the lost machines.
 pub(crate) struct Endangered {
@@ -91,6 +89,7 @@ impl Play<'_> {
         self.recover(survivor, &endangered).await?;
         count("clusters recovered", 1);
         if let Some(late) = late {
+            record::model(|model| model.voters_max = Some(others.len() + 1));
             self.rejoin(late, &recovered).await?;
             self.has_saved(late, superseded).await?;
         }
@@ -218,13 +217,16 @@ impl Play<'_> {
 
     /// Lets the power of the recovering node fail while it replaces the groups. The catalog must still list each of them.
     async fn interrupt_recovery(&mut self, at: Machine, endangered: &[Endangered]) -> Verdict {
-        let mut call = pin!(self.recover_once(at));
-        while !self.cluster.machine(at).with(|| fs::exists(SURVIVORS)) {
-            if timeout(Duration::from_millis(1), &mut call).await.is_ok() {
-                return Ok(());
+        let first_change = self.cluster.clients.call(at, |fleet| async move {
+            let (before, end) = (fleet.node().status().last_log, Instant::now() + CHANGE_TIMEOUT);
+            while fleet.node().status().last_log == before && Instant::now() < end {
+                sleep(Duration::from_millis(1)).await;
             }
+        });
+        if let Either::Right(_) = select(pin!(first_change), pin!(self.recover_once(at))).await {
+            return Ok(());
         }
-        sleep(Duration::from_millis(self.random.below(REPLACEMENT_MS))).await;
+        sleep(Duration::from_millis(self.random.pick([0, 0, 1, 3, 8]))).await;
         self.fault(Verb::PowerFail, at, 0);
         self.fault(Verb::Start, at, 0);
         self.until_member(at).await?;

@@ -67,6 +67,9 @@ pub(crate) struct End {
     /// The groups without a quorum whose removal had begun.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) sealed: Vec<u64>,
+    /// The groups that an interrupted restore or recovery has left without a state.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) stateless: Vec<u64>,
     /// The recovered groups whose survivor has a damaged log, or an entry that cannot be applied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) truncated: Vec<u64>,

@@ -7,8 +7,8 @@
 //! cluster never accepts that id again, so the directory [gets a new one](crate::id_on_machine) and joins again. It keeps its log
 //! and its vote. That is safe: the old id is in no later membership, and the new one counts only once the leader has promoted it.
 //!
-//! The file `returning` exists from before a node with groups joins with its old replicas, until it has saved those that the cluster has
-//! given up in its absence.
+//! The file `returning` exists from before a node with groups is recovered or joins with its old replicas, until it has saved those that
+//! the catalog does not list.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ pub(crate) fn is_replaced(dir: &Path, id: NodeId) -> bool {
     read_text(&dir.join(REPLACED)).is_ok_and(|noted| noted.trim().parse() == Ok(id))
 }
 
-/// Stores that a node is about to join with replicas, if it has groups.
+/// Stores that a node is about to be recovered, or to join with its replicas, if it has groups.
 pub(crate) fn begin_return(dir: &Path) -> io::Result<()> {
     if !fs::try_exists(dir.join(GROUPS))? {
         return Ok(());

@@ -10,6 +10,7 @@ mod budget;
 mod damage;
 mod seats;
 mod status;
+mod superseded;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -31,12 +32,13 @@ use self::budget::Budget;
 use self::seats::Watermark;
 pub(super) use self::seats::{Opened, Seed};
 use super::catalog::Catalog;
-use super::entry::{Key, Label, Seat};
+use super::entry::{Key, Seat};
 use super::failure::Failure;
 use super::links::{Arrival, Asked, Links};
 use super::machine::EXPIRY_INTERVAL;
 use super::replica::{CAMPAIGNS_MAX, Reception, Replica};
 use super::shared::{Caller, Done, Reader, Setup, Shared, Synced};
+use super::superseded::Superseded;
 use super::turns::{Gate, Line, Workers};
 use super::types::{FleetStatus, GroupId, GroupStatus, Illness};
 use super::wire::{Ask, Call, Outcome};
@@ -69,9 +71,9 @@ pub(super) enum Order {
     Damaged(oneshot::Sender<Option<Vec<(GroupId, Seat)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
     CatalogIsCurrent(u64),
-    /// The [superseded](super::superseded) replicas, which the driver keeps until [`Order::DeleteSuperseded`].
-    Superseded(oneshot::Sender<Vec<Label>>),
-    DeleteSuperseded,
+    /// The [superseded](super::superseded) replicas that the driver keeps. Follows [`Order::CatalogIsCurrent`].
+    Superseded(oneshot::Sender<Vec<Superseded>>),
+    DeleteSuperseded(Vec<Key>),
     Status(oneshot::Sender<FleetStatus>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
     /// Hands all leaderships over. The response tells whether some are still in progress.
@@ -88,8 +90,10 @@ pub(super) struct Driver {
     watermark: Option<Watermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
-    /// The replicas that wait to be saved before their deletion. `None` unless the node is returning.
-    superseded: Option<BTreeMap<Key, Label>>,
+    /// Whether the node is returning, and has not seen a current catalog yet. Until then, it deletes no replica.
+    keeps_unlisted: bool,
+    /// The replicas that it has kept.
+    superseded: BTreeSet<Key>,
     /// Snapshots of removed replicas whose deletion is repeated at the next beat.
     undeleted: Vec<Key>,
     /// The members by which the hosts of seats were last found.
@@ -172,6 +176,7 @@ impl Driver {
             building: Gate::new(setup.limits.snapshots),
             sending: Gate::new(setup.limits.snapshots),
             campaigning: Gate::new(CAMPAIGNS_MAX),
+            ended: Vec::new(),
             counters: Default::default(),
             is_stalled: false,
             is_leaving: false,
@@ -186,7 +191,8 @@ impl Driver {
             seats,
             watermark: opened.watermark,
             orphans: opened.orphans,
-            superseded: shared.setup.is_returning.then(BTreeMap::new),
+            keeps_unlisted: shared.setup.is_returning,
+            superseded: BTreeSet::new(),
             undeleted: Vec::new(),
             members: Arc::default(),
             has_local_link: false,
@@ -218,7 +224,8 @@ impl Driver {
                 life.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
             }
         }
-        let (site, replicas) = (self.shared.setup.site.clone(), std::mem::take(&mut self.replicas));
+        let site = self.shared.setup.site.clone();
+        let replicas = (std::mem::take(&mut self.replicas), std::mem::take(&mut self.shared.ended));
         let mut workers = self.into_workers();
         // The runtime's thread may serve other nodes, or the application.
         let _ = tokio::time::timeout(JOBS_STOP_MAX, site.blocking(move || drop(replicas))).await;
@@ -384,11 +391,12 @@ impl Driver {
             },
             Order::Seed(seed) => self.plant(*seed)?,
             Order::Damaged(caller) => drop(caller.send(self.damaged())),
-            Order::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
-            Order::Superseded(caller) => {
-                drop(caller.send(self.superseded.iter().flat_map(BTreeMap::values).cloned().collect()))
+            Order::CatalogIsCurrent(revision) => {
+                self.restore_watermark(revision)?;
+                self.end_keeping();
             }
-            Order::DeleteSuperseded => self.delete_superseded()?,
+            Order::Superseded(caller) => drop(caller.send(self.superseded())),
+            Order::DeleteSuperseded(keys) => self.delete_superseded(keys)?,
             Order::Status(caller) => drop(caller.send(self.status())),
             Order::GroupStatus(key, caller) => {
                 if let Some(status) = self.group_status(key) {
@@ -463,6 +471,7 @@ impl Driver {
         self.next_beat = now + options.heartbeat_interval;
         self.follow_hosts();
         self.undeleted.drain(..).for_each(|key| self.shared.delete_snapshot(key));
+        self.shared.dispose_of_ended();
         self.end_silent(lease);
         self.shared.counters.beats += self.shared.links.beat(now);
         let is_stalled = self.disk_waits_since.is_some_and(|since| now >= since + stall_max);

@@ -2,6 +2,7 @@
 //!
 //! Entries that are not known to be committed count too: the lost leader may have acknowledged them. Nothing on the disk is changed.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +12,8 @@ use quorate_log::shared::StoredGroup;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Head, Key, Kind, LogId, Members};
-use super::machine::{Machine, Position};
+use super::machine::{Machine, NewState, Position};
+use super::merge::Remains;
 use super::shared::{APPEND_BYTES_MAX, Setup};
 use super::types::GroupId;
 use crate::state::command::decode;
@@ -27,8 +29,6 @@ pub(super) struct StoredReplica {
     pub(super) founders: Members,
     /// Its state in memory, if it runs. That replaces a damaged snapshot, and damaged entries that it has applied.
     pub(super) running: Option<Arc<Machine>>,
-    /// A snapshot from another survivor. It replaces the same, if this log continues it.
-    pub(super) base: Option<Bytes>,
 }
 
 /// How far a replica can be read.
@@ -38,6 +38,8 @@ pub(super) struct LogEnd {
     pub(super) last: Option<LogId>,
     /// The newest membership up to that entry.
     pub(super) members: Members,
+    /// The last entry that can be read, also behind a gap.
+    pub(super) stored_last: Option<LogId>,
     /// The index after the last entry in its log, readable or not.
     pub(super) stored_end: u64,
     /// Whether the replica is known to have stored nothing after that entry.
@@ -54,6 +56,46 @@ pub(super) struct Rebuilt {
     pub(super) is_sealed: bool,
 }
 
+/// Builds a state of a group from a snapshot and entries.
+pub(super) struct Replay {
+    pub(super) new_state: NewState,
+    pub(super) group: GroupId,
+    pub(super) founders: Members,
+}
+
+impl Replay {
+    /// Applies the entries below `end` to a snapshot, up to the first one that cannot be applied. `each_entry` visits a range of them.
+    pub(super) fn run(
+        &self,
+        snapshot: Option<&[u8]>,
+        mut end: u64,
+        each_entry: impl Fn(Range<u64>, &mut dyn FnMut(&Bytes) -> bool) -> Result<(), String>,
+    ) -> Result<Machine, String> {
+        loop {
+            let machine = Machine::new(&self.new_state, self.group, self.founders.clone())?;
+            snapshot.map_or(Ok(()), |snapshot| machine.install(snapshot))?;
+            let (first, mut failure) = (next_index(machine.position().applied.as_ref()), None);
+            each_entry(first..end, &mut |entry| {
+                failure = machine.apply(std::slice::from_ref(entry), &mut Vec::new()).err();
+                failure.is_none()
+            })?;
+            let Some(cause) = failure else { return Ok(machine) };
+            // A panic leaves the state half changed. So build it again, and stop before this entry.
+            tracing::warn!(group = self.group, cause, "the recovered state ends before this entry");
+            end = next_index(machine.position().applied.as_ref());
+        }
+    }
+}
+
+impl Rebuilt {
+    /// Describes a state, and takes its snapshot. It is whole if it has reached the entry `goal`.
+    pub(super) fn of(machine: &Machine, goal: Option<LogId>) -> Result<(Self, Bytes), String> {
+        let last = machine.position().applied;
+        let rebuilt = Self { last, is_whole: goal.is_some() && last == goal, is_sealed: machine.is_sealed() };
+        Ok((rebuilt, machine.freeze()?.snapshot()?.into()))
+    }
+}
+
 impl StoredReplica {
     pub(super) fn log_end(&self) -> Result<LogEnd, String> {
         self.read_stable(|stored| Ok(self.best_start(stored)?.1))
@@ -63,27 +105,35 @@ impl StoredReplica {
     pub(super) fn rebuild(&self) -> Result<(Rebuilt, Bytes), String> {
         self.read_stable(|stored| {
             let (snapshot, log_end) = self.best_start(stored)?;
-            let mut end = next_index(log_end.last.as_ref());
-            loop {
-                let machine = Machine::new(&self.setup.new_state, self.group, self.founders.clone())?;
-                snapshot.as_deref().map_or(Ok(()), |snapshot| machine.install(snapshot))?;
-                let mut failure = None;
-                let first = next_index(machine.position().applied.as_ref());
-                self.each_entry(first, end, |entry| {
-                    failure = machine.apply(std::slice::from_ref(entry), &mut Vec::new()).err();
-                    failure.is_none()
+            let end = next_index(log_end.last.as_ref());
+            let replay = Replay {
+                new_state: self.setup.new_state.clone(),
+                group: self.group,
+                founders: self.founders.clone(),
+            };
+            let machine = replay.run(snapshot.as_deref(), end, |indexes, visit| {
+                self.each_entry(indexes.start, indexes.end, visit)
+            })?;
+            Rebuilt::of(&machine, log_end.last.filter(|_| log_end.is_whole))
+        })
+    }
+
+    /// All that can be read, also behind damage.
+    pub(super) fn remains(&self) -> Result<Remains, String> {
+        self.read_stable(|stored| {
+            let snapshots = self.stored_snapshot()?.into_iter().chain(self.running_snapshot()).collect();
+            let (mut entries, mut next) = (Vec::new(), stored.first);
+            while next < stored.end {
+                let count = entries.len();
+                self.each_entry(next, stored.end, |entry| {
+                    entries.push(entry.clone());
+                    true
                 })?;
-                let last = machine.position().applied;
-                if let Some(cause) = failure {
-                    // A panic leaves the state half changed. So build it again, and stop before this entry.
-                    tracing::warn!(group = self.group, cause, "the recovered state ends before this entry");
-                    end = next_index(last.as_ref());
-                    continue;
-                }
-                let is_whole = log_end.is_whole && last == log_end.last;
-                let rebuilt = Rebuilt { last, is_whole, is_sealed: machine.is_sealed() };
-                return Ok((rebuilt, machine.freeze()?.snapshot()?.into()));
+                // Continue behind the entry that cannot be read.
+                next = next.saturating_add(entries.len().saturating_sub(count) as u64).saturating_add(1);
             }
+            let purged = stored.purged.as_ref().and_then(|(_, id)| decode(id).ok());
+            Ok(Remains { snapshots, purged, entries, has_lost_records: has_lost_records(stored) })
         })
     }
 
@@ -102,27 +152,24 @@ impl StoredReplica {
 
     /// The snapshot from which the most entries can be reached, and the end of these.
     fn best_start(&self, stored: &StoredGroup) -> Result<(Option<Bytes>, LogEnd), String> {
-        let file = self.readable(self.setup.snapshots.load(self.key))?.flatten();
-        let file = file.filter(|snapshot| Position::of(snapshot).is_ok());
-        let mut best = (file.clone(), self.scan(stored, file.as_deref())?);
-        if best.1.is_whole {
-            return Ok(best);
-        }
-        let running = self.running.as_ref().and_then(|machine| machine.freeze().ok()?.snapshot().ok());
-        // Unlike a snapshot of this replica, the state of another survivor may end with an entry that was never committed. So this log
-        // must still know its own entry at that index.
-        let purged = stored.purged.as_ref().and_then(|(_, id)| decode::<LogId>(id).ok());
-        let is_comparable = |snapshot: &Bytes| {
-            let last = Position::of(snapshot).ok().and_then(|(position, _)| position.applied);
-            last.is_some_and(|last| last.index >= stored.first || Some(last) == purged)
-        };
-        for snapshot in running.map(Bytes::from).into_iter().chain(self.base.clone().filter(is_comparable)) {
-            let log_end = self.scan(stored, Some(&snapshot))?;
-            if log_end.last > best.1.last {
-                best = (Some(snapshot), log_end);
+        let file = self.stored_snapshot()?;
+        let of_file = self.scan(stored, file.as_deref())?;
+        if let Some(snapshot) = (!of_file.is_whole).then(|| self.running_snapshot()).flatten() {
+            let of_memory = self.scan(stored, Some(&snapshot))?;
+            if of_memory.last > of_file.last {
+                return Ok((Some(snapshot), of_memory));
             }
         }
-        Ok(best)
+        Ok((file, of_file))
+    }
+
+    fn stored_snapshot(&self) -> Result<Option<Bytes>, String> {
+        let file = self.readable(self.setup.snapshots.load(self.key))?.flatten();
+        Ok(file.filter(|snapshot| Position::of(snapshot).is_ok()))
+    }
+
+    fn running_snapshot(&self) -> Option<Bytes> {
+        Some(self.running.as_ref()?.freeze().ok()?.snapshot().ok()?.into())
     }
 
     /// Follows the log from a snapshot, or from its beginning.
@@ -134,13 +181,15 @@ impl StoredReplica {
         // last one were never committed. If that entry is unreadable, only a successor from the same leader is known to fit.
         let mut is_linked = true;
         if let Some(covered) = last.filter(|last| (stored.first..stored.end).contains(&last.index)) {
-            let mut found = None;
-            self.each_entry(covered.index, covered.index.saturating_add(1), |entry| {
-                found = Head::of(entry).ok().map(|(head, _)| head.id);
-                true
-            })?;
+            let found = self.id_at(covered.index)?;
             if found.is_some_and(|found| found != covered) {
-                return Ok(LogEnd { last, members, stored_end: stored.end, is_whole: true });
+                return Ok(LogEnd {
+                    last,
+                    members,
+                    stored_last: last,
+                    stored_end: stored.end,
+                    is_whole: true,
+                });
             }
             is_linked = found.is_some();
         }
@@ -156,10 +205,25 @@ impl StoredReplica {
             (last, is_linked) = (Some(id), true);
             true
         })?;
-        // Damage to the shared log may have taken the last entries, or the whole replica. An empty vote marks the former.
-        let has_lost_records = stored.label.is_empty() || stored.vote.as_ref().is_some_and(Bytes::is_empty);
-        let is_whole = !has_lost_records && next_index(last.as_ref()) >= stored.end;
-        Ok(LogEnd { last, members, stored_end: stored.end, is_whole })
+        let mut stored_last = None;
+        for index in (next_index(last.as_ref()).max(stored.first)..stored.end).rev() {
+            stored_last = self.id_at(index)?;
+            if stored_last.is_some() {
+                break;
+            }
+        }
+        let is_whole = !has_lost_records(stored) && next_index(last.as_ref()) >= stored.end;
+        Ok(LogEnd { last, members, stored_last: stored_last.max(last), stored_end: stored.end, is_whole })
+    }
+
+    /// The id of an entry, if it can be read.
+    fn id_at(&self, index: u64) -> Result<Option<LogId>, String> {
+        let mut found = None;
+        self.each_entry(index, index.saturating_add(1), |entry| {
+            found = Head::of(entry).ok().map(|(head, _)| head.id);
+            true
+        })?;
+        Ok(found)
     }
 
     /// Visits the entries from `next` to before `end`, until one is absent or damaged, or `visit` returns false.
@@ -195,4 +259,9 @@ impl StoredReplica {
             Err(error) => Err(error.to_string()),
         }
     }
+}
+
+/// Damage to the shared log may have taken the last entries, or the whole replica. An empty vote marks the former.
+fn has_lost_records(stored: &StoredGroup) -> bool {
+    stored.label.is_empty() || stored.vote.as_ref().is_some_and(Bytes::is_empty)
 }

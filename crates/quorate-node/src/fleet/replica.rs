@@ -247,6 +247,7 @@ impl Replica {
         let askers = self.answers.iter().map(|(_, asker, _)| *asker);
         askers.chain(self.snapshots.sender).for_each(|asker| shared.answer(asker, Answer::Refused));
         self.end_campaign();
+        shared.ended.push((self.key(), self.machine.clone()));
         shared.dispose(self.key(), self);
     }
 

@@ -42,9 +42,11 @@ pub struct Restored {
     pub existing: u64,
     /// Groups that have no surviving replica. [Abandon](Fleet::abandon) them, and [restore](Fleet::restore_only) them from a backup.
     pub lost: Vec<GroupId>,
+    /// Groups that an interrupted restore or recovery has left without a state. [Restore](Fleet::restore) the file of that attempt.
+    pub stateless: Vec<GroupId>,
     /// Groups that the file lacks, because it is a [partial backup](Fleet::partial_backup). Restore them from another one.
     pub missing: Vec<GroupId>,
-    /// Recovered groups whose survivor has a damaged log, or an entry that cannot be applied. The entries from there on are lost.
+    /// Recovered groups that may lack entries of a survivor, because one before them cannot be read anywhere, or cannot be applied.
     pub truncated: Vec<GroupId>,
     /// Groups that lost their quorum during their [removal](Fleet::remove), and are not recovered. [Abandon](Fleet::abandon) them.
     pub sealed: Vec<GroupId>,
@@ -129,7 +131,8 @@ impl<S: StateMachine> Fleet<S> {
 
     /// Replaces the groups that have lost a majority of their voters by new ones. Each continues from the surviving replica with the
     /// newest log, with all entries that this has on its disk, committed or not. **Commands that reached no survivor are lost, even
-    /// acknowledged ones.** A damaged replica counts up to its first entry that cannot be read or applied.
+    /// acknowledged ones.** The other survivors fill the gaps of a damaged log. The state ends before the first entry that none of them can
+    /// read, or that cannot be applied.
     ///
     /// First [remove](crate::Node::force_remove) the lost nodes from the cluster, and let their successors join. A voter is lost if no
     /// member has its data directory, or if its replica is damaged or gone. Groups that wait for a member that is down, or for the restart
@@ -152,7 +155,7 @@ impl<S: StateMachine> Fleet<S> {
 
 /// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
-/// The node keeps its replicas. Start it, let the other survivors [`rejoin`](super::rejoin) with theirs, let new nodes join, and call
+/// The node keeps its replicas, and [saves](crate::docs::groups#when-a-group-is-ill) those that its catalog does not list. Start it, let the other survivors [`rejoin`](super::rejoin) with theirs, let new nodes join, and call
 /// [`Fleet::recover`]. While the node is the only member, a further call returns the same result.
 ///
 /// # Errors
@@ -216,7 +219,7 @@ impl Fleet<()> {
             return Ok(Restored { existing: 1, ..Restored::default() });
         }
         if old.is_some() {
-            self.check_upgraded().await?;
+            self.check_upgraded(origin).await?;
         }
         let placement = adapt(id, &saved.placement, &self.candidates().await);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
@@ -224,12 +227,17 @@ impl Fleet<()> {
         Ok(Restored { created: 1, shrunk, ..Restored::default() })
     }
 
-    /// Fails if a member responds that would stop at the replacement of a group. A recovery cannot wait for one that is down.
-    async fn check_upgraded(&self) -> Result<(), GroupError> {
-        let readers = self.unconfirmed_readers().await;
-        readers.into_iter().find(|(_, version)| version.is_some()).map_or(Ok(()), |(node, _)| {
-            Err(GroupError::Invalid { cause: format!("node {node} runs an earlier version; upgrade it") })
-        })
+    /// Fails if a member would stop at the replacement of a group. Only a recovery does not wait for one that is down.
+    async fn check_upgraded(&self, origin: Origin) -> Result<(), GroupError> {
+        let mut readers = self.unconfirmed_readers().await.into_iter();
+        let cause = match readers.find(|(_, version)| version.is_some() || !origin.is_stale) {
+            None => return Ok(()),
+            Some((node, Some(_))) => format!("node {node} runs an earlier version; upgrade it"),
+            Some((node, None)) => {
+                format!("node {node} does not respond; start it with this version, or remove it")
+            }
+        };
+        Err(GroupError::Invalid { cause })
     }
 
     async fn candidates(&self) -> Candidates {
@@ -329,11 +337,11 @@ impl SavedGroups {
     pub async fn open(path: PathBuf) -> Result<Self, BackupError> {
         blocking(move || {
             let file = open_file(&path)?;
-            let Verified { end: End { groups, lost, sealed, truncated }, missing, .. } =
+            let Verified { end: End { groups, lost, sealed, stateless, truncated }, missing, .. } =
                 verify(&path, file.clone())?;
             let (decoder, head, annex) = Decoder::open(&path, file)?;
             let origin = Origin { cluster_id: head.cluster_id, is_stale: head.is_stale };
-            let named = Restored { lost, missing, truncated, sealed, ..Restored::default() };
+            let named = Restored { lost, missing, truncated, sealed, stateless, ..Restored::default() };
             Ok(Self { origin, count: groups, annex, named, decoder })
         })
         .await

@@ -62,6 +62,9 @@ pub(super) struct Shared {
     pub(super) building: Gate,
     pub(super) sending: Gate,
     pub(super) campaigning: Gate,
+    /// The states of replicas that have ended. A reader may still hold one, and would free it on a thread of the runtime if it held the
+    /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
+    pub(super) ended: Vec<(Key, Arc<Machine>)>,
     pub(super) counters: Counters,
     /// The disk hangs. No group may keep its followers from electing another leader.
     pub(super) is_stalled: bool,
@@ -162,6 +165,12 @@ impl Shared {
             }
             Ok(Done::Nothing)
         });
+    }
+
+    pub(super) fn dispose_of_ended(&mut self) {
+        let unused: Vec<_> =
+            self.ended.extract_if(.., |(_, machine)| Arc::strong_count(machine) == 1).collect();
+        unused.into_iter().for_each(|(key, machine)| self.dispose(key, machine));
     }
 
     /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.

@@ -1,171 +1,315 @@
-//! Saves the replicas of groups that were removed or replaced while their node was no member.
+//! Saves the replicas that the catalog has given up while their node was no member.
 //!
 //! A recovery asks only members for their logs. A survivor that rejoins after it, or a disk that returns after it under a new id, may
-//! hold acknowledged commands that the recovered group lacks, or the only copy of a group that was abandoned. The two histories cannot be
-//! merged. So such a node writes these superseded replicas to a file before it deletes them, and the operator chooses.
+//! hold acknowledged commands that the recovered group lacks, or the only copy of a group that was abandoned. A recovered catalog may also
+//! lack the entry that has placed a replica. Two histories cannot be merged. So such a node writes these superseded replicas to a file
+//! before it deletes them, and the operator chooses.
 //!
-//! The data directory is [marked](joining::is_returning) until the file is durable, and no superseded replica is deleted while it is.
-//! So after a crash, the node writes the file again.
+//! The data directory is [marked](joining::is_returning) while one of them is neither saved nor known to be dispensable. So after a crash,
+//! the node begins again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
-use tokio::time::sleep;
+use futures_util::{StreamExt as _, stream};
+use tokio::time::{Instant, sleep};
 
 use super::Fleet;
-use super::backup::{Writer, blocking, store};
+use super::backup::{SavedGroup, Writer, blocking, store};
 use super::driver::Order;
-use super::entry::Label;
-use super::rebuild::StoredReplica;
+use super::entry::{Key, Label};
+use super::rebuild::{LogEnd, StoredReplica};
 use super::types::{GroupId, Placement};
-use crate::disk::backup::{BackupError, BackupFile};
-use crate::disk::group_backup::{End, Head, Record};
+use crate::disk::backup::{BackupError, BackupFile, open_file};
+use crate::disk::group_backup::{Decoder, End, Head, Record};
 use crate::disk::joining;
 use crate::show::quoted;
 use crate::site::fs;
 use crate::types::alarm::AlarmKind;
+use crate::types::error::{GROUPS_NAMED_MAX, Groups};
 
-/// The name of a file has the index of the catalog between these.
+/// The name of a file has a number between these.
 const FILE_PREFIX: &str = "superseded-";
 const FILE_SUFFIX: &str = ".backup";
 
-/// Interval between the attempts to write the file, and between the checks whether the operator has removed it.
+/// Interval between the checks whether the operator has removed the files, and the first pause between two attempts to write one.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum pause between two attempts. Each builds the states again.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// Maximum groups that are asked at once whether they run, and the wait for each in election timeouts.
+const PROBES_IN_FLIGHT_MAX: usize = 64;
+const PROBE_TIMEOUTS: u32 = 4;
+
+/// A replica that the driver keeps.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Superseded {
+    pub(super) key: Key,
+    /// Its group and generation. `None` if damage has taken its label.
+    pub(super) group: Option<(GroupId, u64)>,
+}
+
+/// A superseded replica with a state.
+struct Savable {
+    key: Key,
+    generation: u64,
+    log: LogEnd,
+    /// Further replicas of the same group on this node.
+    older: Vec<Key>,
+}
+
+/// What an attempt has found out about the superseded replicas.
+#[derive(Default)]
+struct Triage {
+    /// The newest one of each group.
+    savable: BTreeMap<GroupId, Savable>,
+    /// Those that are saved, and those of which a newer copy exists.
+    deletable: Vec<Key>,
+    /// Why each of the others is kept.
+    causes: Vec<String>,
+}
 
 impl Fleet<()> {
-    /// Saves the superseded replicas if the node is returning. Then raises an alarm while the data directory has a file of such replicas.
+    /// Saves the superseded replicas if the node is returning. Raises an alarm while one is kept, or the data directory has a file of them.
     pub(super) fn save_superseded(&self, dir: PathBuf) {
-        let is_returning = self.client.setup.is_returning;
         let (fleet, alarm) = (self.downgrade(), Arc::new(Mutex::new(None::<String>)));
-        let shown = alarm.clone();
+        let (shown, mut is_returning) = (alarm.clone(), self.client.setup.is_returning);
         self.node().raise_while(AlarmKind::IllGroups, move || {
             shown.lock().unwrap_or_else(PoisonError::into_inner).clone()
         });
-        let show = move |text| *alarm.lock().unwrap_or_else(PoisonError::into_inner) = text;
         self.engine().replica().life().spawn(async move {
-            while let Some(fleet) = fleet.upgrade().filter(|_| is_returning) {
-                let pause = match fleet.file_head(true).await {
-                    Err(_) => fleet.client.setup.options.heartbeat_interval,
-                    Ok(head) => match fleet.finish_return(&dir, head).await {
-                        Ok(()) => break,
-                        Err(error) => {
-                            show(Some(unsaved_text(&dir, &error)));
-                            INTERVAL
-                        }
-                    },
-                };
-                drop(fleet);
-                sleep(pause).await;
-            }
-            loop {
-                if let Ok(file) = first_file(dir.clone()).await {
-                    show(file.as_deref().map(saved_text));
-                    if file.is_none() {
-                        return;
+            let (mut next_attempt, mut pause) = (Instant::now(), INTERVAL);
+            let (mut unsaved, mut saved) = (None, None);
+            while let Some(fleet) = fleet.upgrade() {
+                let mut wait = INTERVAL;
+                if is_returning && Instant::now() >= next_attempt {
+                    if let Ok(head) = fleet.file_head(true).await {
+                        unsaved =
+                            fleet.end_return(&dir, head).await.err().map(|cause| unsaved_text(&dir, &cause));
+                        is_returning = unsaved.is_some();
+                        (next_attempt, pause) =
+                            (Instant::now() + pause, pause.saturating_mul(2).min(PAUSE_MAX));
+                    } else {
+                        wait = fleet.client.setup.options.heartbeat_interval;
                     }
                 }
-                sleep(INTERVAL).await;
+                drop(fleet);
+                let is_listed = find_file(dir.clone(), &mut saved).await.is_ok();
+                let texts = unsaved.iter().chain(saved.iter().map(|(_, text)| text)).cloned();
+                *alarm.lock().unwrap_or_else(PoisonError::into_inner) =
+                    texts.reduce(|one, two| format!("{one}. Also, {two}"));
+                if is_listed && saved.is_none() && !is_returning {
+                    return;
+                }
+                sleep(wait).await;
             }
         });
     }
 
-    /// Writes the file unless it would be empty, and lets the driver delete the replicas. This node's catalog must be up to date.
-    async fn finish_return(&self, dir: &Path, head: Head) -> Result<(), BackupError> {
-        let failed = |cause: String| BackupError::Incomplete { cause };
+    /// Saves and deletes as many superseded replicas as possible. Fails if one is left. This node's catalog must be up to date.
+    async fn end_return(&self, dir: &Path, head: Head) -> Result<(), String> {
         self.confirm_catalog().await;
-        let labels = self.client.order(Order::Superseded).await;
-        let labels = labels.ok_or_else(|| failed(self.client.stopped().to_string()))?;
-        let replicas = self.with_placements(labels).await.map_err(failed)?;
-        if !replicas.is_empty() {
-            let file = dir.join(format!("{FILE_PREFIX}{}{FILE_SUFFIX}", head.index));
-            let groups: Vec<GroupId> = replicas.iter().map(|(label, _)| label.group).collect();
-            let (writer, bytes) = Writer::new();
-            let written = self.write_superseded(writer, head, replicas);
-            join(written, store(bytes, file.clone(), BackupFile::finish)).await.1?;
-            tracing::error!(?groups, "{}", saved_text(&file));
+        let replicas =
+            self.client.order(Order::Superseded).await.ok_or_else(|| self.client.stopped().to_string())?;
+        let mut triage = self.triage(replicas).await;
+        if !triage.savable.is_empty()
+            && let Err(error) = self.write_file(dir, head, &mut triage).await
+        {
+            // A file without any group is refused as damaged. Then each group has a cause of its own.
+            let at = if matches!(error, BackupError::Damaged { .. }) { triage.causes.len() } else { 0 };
+            triage.causes.insert(at, error.to_string());
+        }
+        // If the driver has ended, the next start deletes them.
+        drop(self.client.orders.send(Order::DeleteSuperseded(triage.deletable)).await);
+        if let Some(cause) = triage.causes.into_iter().next() {
+            return Err(cause);
         }
         let dir = dir.to_owned();
-        blocking(move || joining::end_return(&dir).map_err(|error| BackupError::io("write", &dir, &error)))
-            .await?;
-        // If the driver has ended, the next start deletes them.
-        drop(self.client.orders.send(Order::DeleteSuperseded).await);
+        let ended = blocking(move || {
+            joining::end_return(&dir).map_err(|error| BackupError::io("write", &dir, &error))
+        });
+        ended.await.map_err(|error| error.to_string())
+    }
+
+    async fn triage(&self, replicas: Vec<Superseded>) -> Triage {
+        let probe = |replica: Superseded| async move { (replica, self.has_moved(replica).await) };
+        let probed: Vec<_> = stream::iter(replicas).map(probe).buffered(PROBES_IN_FLIGHT_MAX).collect().await;
+        let mut triage = Triage::default();
+        for (Superseded { key, group }, has_moved) in probed {
+            if has_moved {
+                triage.deletable.push(key);
+                continue;
+            }
+            let Some((group, generation)) = group else {
+                triage.causes.push(format!("the replica {key} has lost the record that names its group"));
+                continue;
+            };
+            let stored = self.stopped_replica(group, key);
+            match self.on_blocking_thread(group, move || stored.log_end()).await {
+                Ok(log) if log.last.is_some() => {
+                    triage.add(group, Savable { key, generation, log, older: Vec::new() })
+                }
+                Ok(log) if log.stored_end == 0 => triage.deletable.push(key),
+                Ok(_) => {
+                    triage.causes.push(format!("group {group}: its snapshot or its first entry is damaged"))
+                }
+                Err(error) => triage.causes.push(error.to_string()),
+            }
+        }
+        triage
+    }
+
+    /// Whether the same generation of the group has a leader with a quorum. That has every entry that the replica knows to be committed.
+    async fn has_moved(&self, replica: Superseded) -> bool {
+        let Some((group, generation)) = replica.group else { return false };
+        let Some(plan) = self.plan_of(group, generation) else { return false };
+        self.has_quorum(
+            group,
+            plan,
+            self.client.setup.options.election_timeout_max.saturating_mul(PROBE_TIMEOUTS),
+        )
+        .await
+    }
+
+    /// Writes the savable replicas to a new file. One whose state cannot be built does not keep the others out of it.
+    async fn write_file(&self, dir: &Path, head: Head, triage: &mut Triage) -> Result<(), BackupError> {
+        let (file, (mut writer, bytes)) = (new_file(dir.to_owned()).await?, Writer::new());
+        let Triage { savable, deletable, causes } = triage;
+        // If the file fails, so do all further writes, and `store` returns the cause.
+        let write = async move {
+            drop(writer.write(&Record::Head(head), Bytes::new()).await);
+            let (mut end, mut keys) = (End::default(), Vec::<Key>::new());
+            for (&group, replica) in savable.iter() {
+                match self.write_replica(&mut writer, &mut end, group, replica).await {
+                    Ok(()) => keys.extend(replica.older.iter().chain([&replica.key])),
+                    Err(cause) => causes.push(format!("group {group}: {cause}")),
+                }
+            }
+            // Without its end, no file appears.
+            if end.groups > 0 {
+                drop(writer.write(&Record::End(end), Bytes::new()).await);
+            }
+            keys
+        };
+        let (keys, stored) = join(write, store(bytes, file, BackupFile::finish)).await;
+        stored.map(|_| deletable.extend(keys))
+    }
+
+    async fn write_replica(
+        &self,
+        writer: &mut Writer,
+        end: &mut End,
+        group: GroupId,
+        Savable { key, generation, log, .. }: &Savable,
+    ) -> Result<(), String> {
+        let stored = self.stopped_replica(group, *key);
+        let rebuilt = self.on_blocking_thread(group, move || stored.rebuild()).await;
+        let (rebuilt, snapshot) = rebuilt.map_err(|error| error.to_string())?;
+        // The file must leave space for the entries of the groups that run.
+        if !self.client.setup.log.has_space_for_snapshot(snapshot.len() as u64, 0) {
+            return Err("the disk has no space for it".to_owned());
+        }
+        let voters: BTreeSet<_> =
+            log.members.voters.last().into_iter().flatten().map(|seat| seat.node).collect();
+        let placement =
+            Placement::voters(if voters.is_empty() { [self.client.setup.node].into() } else { voters });
+        writer.write_rebuilt((group, *generation), placement, &snapshot).await?;
+        end.groups = end.groups.saturating_add(1);
+        end.truncated.extend((!rebuilt.is_whole).then_some(group));
         Ok(())
     }
 
-    /// The replicas that have a state, each with the voters that it knew last.
-    async fn with_placements(&self, labels: Vec<Label>) -> Result<Vec<(Label, Placement)>, String> {
-        let mut replicas = Vec::new();
-        for label in labels {
-            let stored = self.stopped_replica(&label);
-            let log = self.on_blocking_thread(label.group, move || stored.log_end()).await;
-            let log = log.map_err(|error| error.to_string())?;
-            let voters = log.members.voters.last().into_iter().flatten().map(|seat| seat.node);
-            replicas.extend(log.last.map(|_| (label, Placement::voters(voters))));
-        }
-        Ok(replicas)
-    }
-
-    /// An error is written to the file, whose verification then fails with it.
-    async fn write_superseded(&self, mut writer: Writer, head: Head, replicas: Vec<(Label, Placement)>) {
-        let write_groups = async {
-            writer.write(&Record::Head(head), Bytes::new()).await?;
-            let mut end = End::default();
-            for (label, placement) in replicas {
-                let stored = self.stopped_replica(&label);
-                let rebuilt = self.on_blocking_thread(label.group, move || stored.rebuild()).await;
-                let (rebuilt, snapshot) = rebuilt.map_err(|error| error.to_string())?;
-                // The file must leave space for the entries of the groups that run.
-                if !self.client.setup.log.has_space_for_snapshot(snapshot.len() as u64, 0) {
-                    return Err("the disk has no space for them".to_owned());
-                }
-                writer.write_rebuilt((label.group, label.generation), placement, &snapshot).await?;
-                end.groups = end.groups.saturating_add(1);
-                end.truncated.extend((!rebuilt.is_whole).then_some(label.group));
-            }
-            Ok(Record::End(end))
-        };
-        let last = write_groups.await.unwrap_or_else(Record::Failed);
-        drop(writer.write(&last, Bytes::new()).await);
-    }
-
-    fn stopped_replica(&self, label: &Label) -> StoredReplica {
-        let (setup, founders) = (self.client.setup.clone(), label.founders.clone());
+    fn stopped_replica(&self, group: GroupId, key: Key) -> StoredReplica {
+        let setup = self.client.setup.clone();
+        let label = setup.log.group(key).and_then(|stored| Label::decode(&stored.label).ok());
         StoredReplica {
             setup,
-            group: label.group,
-            key: label.seat.since,
-            founders,
+            group,
+            key,
+            founders: label.map(|label| label.founders).unwrap_or_default(),
             running: None,
-            base: None,
         }
     }
 }
 
-/// A file of superseded replicas in a data directory.
-async fn first_file(dir: PathBuf) -> Result<Option<PathBuf>, BackupError> {
+impl Triage {
+    /// A node has two replicas of a group while it replaces one. A file with both could not be restored, so only the newer one is saved.
+    fn add(&mut self, group: GroupId, mut replica: Savable) {
+        let age = |replica: &Savable| (replica.generation, replica.log.last);
+        match self.savable.get_mut(&group) {
+            None => drop(self.savable.insert(group, replica)),
+            Some(other) => {
+                if age(other) < age(&replica) {
+                    std::mem::swap(other, &mut replica);
+                }
+                other.older.push(replica.key);
+                other.older.append(&mut replica.older);
+            }
+        }
+    }
+}
+
+/// The first name that no file in a data directory has. The next attempt replaces what a crash has left of that file.
+async fn new_file(dir: PathBuf) -> Result<PathBuf, BackupError> {
     blocking(move || {
-        let entries = fs::list(&dir).map_err(|error| BackupError::io("read", &dir, &error))?;
-        let is_saved = |name: &str| name.starts_with(FILE_PREFIX) && name.ends_with(FILE_SUFFIX);
-        Ok(entries.into_iter().filter(|entry| is_saved(&entry.name())).map(|entry| entry.path).min())
+        let mut number = 1_u64;
+        loop {
+            let file = dir.join(format!("{FILE_PREFIX}{number}{FILE_SUFFIX}"));
+            if !fs::try_exists(&file).map_err(|error| BackupError::io("read", &file, &error))? {
+                return Ok(file);
+            }
+            number = number.saturating_add(1);
+        }
     })
     .await
 }
 
-fn saved_text(file: &Path) -> String {
-    let file = quoted(file);
+/// Updates the first file of superseded replicas in a data directory, and the text of its alarm.
+async fn find_file(dir: PathBuf, known: &mut Option<(PathBuf, String)>) -> Result<(), BackupError> {
+    let before = known.clone();
+    *known = blocking(move || {
+        let entries = fs::list(&dir).map_err(|error| BackupError::io("read", &dir, &error))?;
+        let is_saved = |name: &str| name.starts_with(FILE_PREFIX) && name.ends_with(FILE_SUFFIX);
+        let first = entries.into_iter().filter(|entry| is_saved(&entry.name())).map(|entry| entry.path).min();
+        let Some(file) = first else { return Ok(None) };
+        if let Some(before) = before.filter(|(known, _)| *known == file) {
+            return Ok(Some(before));
+        }
+        let text = saved_text(&file, &groups_in(&file)?);
+        tracing::error!("{text}");
+        Ok(Some((file, text)))
+    })
+    .await?;
+    Ok(())
+}
+
+/// Blocks.
+fn groups_in(file: &Path) -> Result<Vec<GroupId>, BackupError> {
+    let (mut decoder, mut groups) = (Decoder::open(file, open_file(file)?)?.0, Vec::new());
+    while let (Record::Group(SavedGroup { id, .. }), _) = decoder.next()? {
+        groups.push(id);
+    }
+    Ok(groups)
+}
+
+fn saved_text(file: &Path, groups: &[GroupId]) -> String {
+    let (file, groups) =
+        (quoted(file), Groups(groups.len() as u64, groups.get(..GROUPS_NAMED_MAX).unwrap_or(groups)));
     format!(
-        "groups were recovered or removed while this node was no member. Its copies are in {file}, and may hold writes that the \
-         cluster lacks. To go back to one, remove the group, and run `group restore --from {file} ID`. Then move or delete the file"
+        "the cluster has recovered or removed {groups} without this node. Its copies are in {file}, and may hold writes that the \
+         cluster lacks. `group restore --from {file} ID` brings back one that the cluster has removed. Going back in a group that runs \
+         loses its newer writes, and does not fit to later splits: see \"Recovery\" in the guide. Move or delete the file to end this alarm"
     )
 }
 
-fn unsaved_text(dir: &Path, error: &BackupError) -> String {
+fn unsaved_text(dir: &Path, cause: &str) -> String {
     format!(
-        "this node cannot save its copies of groups that were recovered or removed while it was no member ({error}). It keeps \
-         them, and tries again. To give them up, remove {} and restart it",
+        "this node cannot save all its copies of groups that the cluster has recovered or removed without it ({cause}). It keeps \
+         those, and tries again. To give them up, remove {} and restart it",
         quoted(joining::returning_file(dir))
     )
 }

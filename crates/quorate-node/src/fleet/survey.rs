@@ -90,10 +90,9 @@ enum Question {
         group: GroupId,
         seat: Seat,
     },
-    Continued {
+    Remains {
         group: GroupId,
         seat: Seat,
-        base: Seat,
     },
 }
 
@@ -205,23 +204,22 @@ impl Fleet<()> {
         seat: Seat,
     ) -> Result<(Rebuilt, Bytes), Silence> {
         if node == self.engine().replica().id() {
-            return Ok(self.rebuilt_here(group, seat, None).await?);
+            return Ok(self.rebuilt_here(group, seat).await?);
         }
         self.fetch(node, Question::Rebuilt { group, seat }).await
     }
 
-    /// As [`rebuilt_on`](Self::rebuilt_on), but the node begins with the state of the survivor `base`.
-    pub(super) async fn continued_on(
+    /// The encoded [`Remains`](super::merge::Remains) of a seat on a node.
+    pub(super) async fn remains_on(
         &self,
         node: NodeId,
         group: GroupId,
         seat: Seat,
-        base: Seat,
-    ) -> Result<(Rebuilt, Bytes), Silence> {
+    ) -> Result<Bytes, Silence> {
         if node == self.engine().replica().id() {
-            return Ok(self.continued_here(group, seat, base).await?);
+            return Ok(self.remains_here(group, seat).await?);
         }
-        self.fetch(node, Question::Continued { group, seat, base }).await
+        Ok(self.fetch::<()>(node, Question::Remains { group, seat }).await?.1)
     }
 
     /// The current state of one generation of a group, from the replica on a node.
@@ -345,11 +343,9 @@ async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: Pipe) -> Result
         Question::Status => send(&pipe, &fleet.status().await),
         Question::Replica(group) => send(&pipe, &fleet.group(group).status().await),
         Question::Seat { group, seat } => send(&pipe, &fleet.seat_here(group, seat).await),
-        Question::Rebuilt { group, seat } => {
-            send_state(pipe, fleet.rebuilt_here(group, seat, None).await).await
-        }
-        Question::Continued { group, seat, base } => {
-            send_state(pipe, fleet.continued_here(group, seat, base).await).await
+        Question::Rebuilt { group, seat } => send_state(pipe, fleet.rebuilt_here(group, seat).await).await,
+        Question::Remains { group, seat } => {
+            send_state(pipe, fleet.remains_here(group, seat).await.map(|bytes| ((), bytes))).await
         }
         Question::State { group, is_stale, generation } => {
             send_state(pipe, fleet.state_here(group, is_stale, generation).await).await

@@ -6,24 +6,26 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use quorate_core::log::next_index;
 use serde::{Deserialize, Serialize};
 
-use super::Fleet;
 use super::backup::{SavedGroup, Writer};
 use super::catalog::Plan;
 use super::driver::Order;
-use super::entry::{LogId, Seat};
+use super::entry::{LogId, Seat, extend};
 use super::error::GroupError;
-use super::rebuild::{LogEnd, Rebuilt, StoredReplica};
+use super::rebuild::{LogEnd, Rebuilt, Replay, StoredReplica};
 use super::restore::is_unfinished;
 use super::survey::{Backoff, STATES_MAX, Silence};
 use super::types::{GroupId, GroupStatus, Illness};
-use super::wire::Call;
+use super::wire::{Call, Outcome};
+use super::{Fleet, merge};
 use crate::disk::group_backup::End;
+use crate::state::command::decode;
 use crate::types::member::NodeId;
 
 /// Maximum attempts to examine a group whose seats change.
@@ -51,6 +53,8 @@ enum Salvage {
     /// It has a quorum, or may get one.
     Intact,
     Lost,
+    /// It waits for its first state.
+    Stateless,
     /// With the snapshot of the rebuilt state.
     State(Rebuilt, Bytes),
 }
@@ -68,6 +72,7 @@ impl Fleet<()> {
             match salvage.map_err(|cause| format!("the state of group {id} cannot be read: {cause}"))? {
                 Salvage::Intact => {}
                 Salvage::Lost => end.lost.push(id),
+                Salvage::Stateless => end.stateless.push(id),
                 Salvage::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
                 Salvage::State(Rebuilt { is_whole, .. }, snapshot) => {
                     writer.write_rebuilt((id, plan.generation), plan.placement.clone(), &snapshot).await?;
@@ -80,35 +85,57 @@ impl Fleet<()> {
     }
 
     async fn salvage_group(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> Result<Salvage, String> {
-        let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Salvage::Intact) };
-        let mut best: Option<(Seat, Rebuilt, Bytes)> = None;
+        let Some(survivors) = self.survivors(group, plan, backoff).await? else {
+            let is_stateless = is_unfinished(plan) && self.has_no_state(group, plan).await == Ok(true);
+            return Ok(if is_stateless { Salvage::Stateless } else { Salvage::Intact });
+        };
+        let mut best: Option<(Rebuilt, Bytes)> = None;
+        let reached = |best: &Option<(Rebuilt, Bytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
         // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
         for &SurvivingReplica { host, seat, ref log } in &survivors {
-            let reached = best.as_ref().and_then(|(_, rebuilt, _)| rebuilt.last);
-            if reached >= log.last {
+            if reached(&best) >= log.last {
                 break;
             }
             let rebuilt = self.rebuilt_on(host, group, seat).await;
             let (mut rebuilt, snapshot) = rebuilt.map_err(|error| format!("node {host}: {error}"))?;
-            rebuilt.is_whole &= best.as_ref().is_none_or(|(_, newer, _)| newer.is_whole);
-            if best.is_none() || rebuilt.last > reached {
-                best = Some((seat, rebuilt, snapshot));
+            rebuilt.is_whole &= best.as_ref().is_none_or(|(newer, _)| newer.is_whole);
+            if best.is_none() || rebuilt.last > reached(&best) {
+                best = Some((rebuilt, snapshot));
             }
         }
-        let Some((base, mut rebuilt, mut snapshot)) = best else { return Ok(Salvage::Lost) };
-        // A replica that looks older may have newer entries behind its damage, and these may continue the best state.
-        let damaged = || survivors.iter().filter(|survivor| !survivor.log.is_whole);
-        for &SurvivingReplica { host, seat, ref log } in damaged().filter(|survivor| survivor.seat != base) {
-            if log.stored_end > next_index(rebuilt.last.as_ref()) {
-                let continued = self.continued_on(host, group, seat, base).await;
-                let continued = continued.map_err(|error| format!("node {host}: {error}"))?;
-                if continued.0.last > rebuilt.last {
-                    (rebuilt, snapshot) = continued;
-                }
+        // A replica that looks older may have newer entries behind its damage.
+        let damaged = || survivors.iter().map(|survivor| &survivor.log).filter(|log| !log.is_whole);
+        if survivors.len() > 1 && damaged().any(|log| log.stored_last > reached(&best)) {
+            let merged = self.merged(group, plan, &survivors).await?;
+            if merged.0.last > reached(&best) {
+                best = Some(merged);
             }
         }
-        rebuilt.is_whole &= damaged().all(|it| it.log.stored_end <= next_index(rebuilt.last.as_ref()));
+        let Some((mut rebuilt, snapshot)) = best else { return Ok(Salvage::Lost) };
+        rebuilt.is_whole &= damaged().all(|log| {
+            log.stored_last <= rebuilt.last && log.stored_end <= next_index(rebuilt.last.as_ref())
+        });
         Ok(Salvage::State(rebuilt, snapshot))
+    }
+
+    /// Builds a state from all that the survivors can read together.
+    async fn merged(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        survivors: &[SurvivingReplica],
+    ) -> Result<(Rebuilt, Bytes), String> {
+        let mut remains = Vec::new();
+        for &SurvivingReplica { host, seat, .. } in survivors {
+            let read = self.remains_on(host, group, seat).await;
+            remains.push(read.map_err(|error| format!("node {host}: {error}"))?);
+        }
+        let (setup, founders) = (self.client.setup.clone(), plan.founders.clone());
+        let merged = self.on_blocking_thread(group, move || {
+            let remains = remains.into_iter().map(|bytes| decode(&bytes)).collect::<Result<Vec<_>, _>>()?;
+            merge::rebuild(&Replay { new_state: setup.new_state, group, founders }, &remains)
+        });
+        merged.await.map_err(|error| error.to_string())
     }
 
     /// Whether a state that a recovery has saved must replace its group: that still has no quorum.
@@ -123,7 +150,7 @@ impl Fleet<()> {
             })
         };
         // The saved state also ends early if the next entry cannot be applied.
-        if survivors.iter().any(|survivor| is_newer(survivor.log.last))
+        if survivors.iter().any(|survivor| is_newer(survivor.log.stored_last))
             && let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
             && is_newer(rebuilt.last)
         {
@@ -193,10 +220,7 @@ impl Fleet<()> {
             }
         }
         // A status names the leader for a lease after its quorum is gone.
-        let (read, lease) = (Call::ReadIndex { by_lease: false }, self.client.setup.options.lease);
-        if has_leader
-            && self.client.call(group, plan.clone(), &read, &mut self.client.patience(lease)).await.is_ok()
-        {
+        if has_leader && self.has_quorum(group, plan.clone(), self.client.setup.options.lease).await {
             return Ok(None);
         }
         let (mut reports, mut silent, mut survivors) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
@@ -234,6 +258,12 @@ impl Fleet<()> {
         Err(format!("node {host}: {error}; start it, or remove it with `member remove --force`"))
     }
 
+    /// Whether a quorum confirms a leader of this generation of a group in time.
+    pub(super) async fn has_quorum(&self, group: GroupId, plan: Arc<Plan>, within: Duration) -> bool {
+        let (read, mut patience) = (Call::ReadIndex { by_lease: false }, self.client.patience(within));
+        matches!(self.client.call(group, plan, &read, &mut patience).await, Ok(Outcome::Index(_)))
+    }
+
     /// Reports on a replica that this node hosts.
     pub(super) async fn seat_here(&self, group: GroupId, seat: Seat) -> Result<SeatReport, GroupError> {
         let (plan, stored) = self.stored_replica(group, seat).await?;
@@ -263,28 +293,20 @@ impl Fleet<()> {
         Ok(SeatReport { may_vote, is_empty, log })
     }
 
-    /// Builds the state of a replica that this node hosts, from its own snapshot or from the snapshot `base`.
+    /// Builds the state of a replica that this node hosts.
     pub(super) async fn rebuilt_here(
         &self,
         group: GroupId,
         seat: Seat,
-        base: Option<Bytes>,
     ) -> Result<(Rebuilt, Bytes), GroupError> {
-        let stored = StoredReplica { base, ..self.stored_replica(group, seat).await?.1 };
+        let (_, stored) = self.stored_replica(group, seat).await?;
         self.on_blocking_thread(group, move || stored.rebuild()).await
     }
 
-    /// Applies the entries of a replica that this node hosts to the state of the survivor `base`.
-    pub(super) async fn continued_here(
-        &self,
-        group: GroupId,
-        seat: Seat,
-        base: Seat,
-    ) -> Result<(Rebuilt, Bytes), GroupError> {
-        let host = self.host_of(base.node).unwrap_or(base.node);
-        let rebuilt = self.rebuilt_on(host, group, base).await;
-        let failed = |error| GroupError::Invalid { cause: format!("node {host}: {error}") };
-        self.rebuilt_here(group, seat, Some(rebuilt.map_err(failed)?.1)).await
+    /// The encoded [`Remains`](merge::Remains) of a replica that this node hosts.
+    pub(super) async fn remains_here(&self, group: GroupId, seat: Seat) -> Result<Bytes, GroupError> {
+        let (_, stored) = self.stored_replica(group, seat).await?;
+        self.on_blocking_thread(group, move || Ok(extend(Vec::new(), &stored.remains()?).into())).await
     }
 
     async fn stored_replica(
@@ -299,7 +321,7 @@ impl Fleet<()> {
         let (setup, key, founders) = (self.client.setup.clone(), seat.since, plan.founders.clone());
         let running =
             self.client.order(|reader| Order::Read { key, end: 0, reader }).await.and_then(Result::ok);
-        Ok((plan, StoredReplica { setup, group, key, founders, running, base: None }))
+        Ok((plan, StoredReplica { setup, group, key, founders, running }))
     }
 
     pub(super) async fn on_blocking_thread<T: Send + 'static>(
@@ -350,6 +372,7 @@ mod tests {
             let log = LogEnd {
                 last,
                 members: Members { voters, ..Members::default() },
+                stored_last: last,
                 stored_end: index + 1,
                 is_whole: true,
             };

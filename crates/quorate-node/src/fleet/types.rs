@@ -249,6 +249,8 @@ pub enum Illness {
         /// The member.
         node: NodeId,
     },
+    /// The catalog has given the replica up while this node was no member. It is deleted once it is saved, or its group is found to run.
+    Superseded,
 }
 
 impl fmt::Display for Illness {
@@ -267,8 +269,11 @@ impl fmt::Display for Illness {
                     "the disk of node {node} has no space for it; make space, delete data, or move the group"
                 )
             }
-            Self::NoReplica => f.write_str("the node has no state of it; move the group away, or restore it"),
-            Self::NoLeader => f.write_str("no leader; check that a majority of its voters is up"),
+            Self::NoReplica => f.write_str("the node has no state of it; repeat an interrupted restore or recovery with its file, or move the group away"),
+            Self::Superseded => f.write_str(
+                "an old replica that the cluster has given up while this node was no member; see the alarm of this node if it stays",
+            ),
+            Self::NoLeader => f.write_str("no leader; check that a majority of its voters is up, or if they are lost, recover the group"),
             Self::OverQuota => f.write_str("over its quota; delete data, or split the group"),
             Self::ApplyLags { entries } => write!(f, "the state machine is {entries} entries behind"),
             Self::MemberAway { node } => write!(f, "its replica on node {node} does not respond"),

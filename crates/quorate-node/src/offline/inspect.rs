@@ -10,10 +10,13 @@ use serde::Serialize;
 
 use crate::disk::identity::Identity;
 use crate::disk::log::{at_once, refusal, unusable};
+use crate::disk::parts::GROUPS;
 use crate::disk::parts::{LOG, SNAPSHOTS};
 use crate::disk::repair;
+use crate::disk::replace::{self, Recovered};
 use crate::disk::states::StateFolders;
 use crate::site::SiteDirectory;
+use crate::site::fs;
 use crate::state::old_formats::EntryCodec;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig, StoredMembership};
 use crate::state::snapshots::Snapshots;
@@ -40,6 +43,10 @@ pub struct Survivor {
     pub snapshot: Option<u64>,
     /// The voters, and their addresses.
     pub voters: BTreeMap<NodeId, String>,
+    /// In a fleet: the recovery that has created its cluster, if this node took part. Further survivors need it to
+    /// [rejoin](crate::fleet::rejoin).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovered: Option<Recovered>,
     /// The last index of each leader in the log.
     #[serde(skip)]
     ends: BTreeMap<(u64, NodeId), u64>,
@@ -100,6 +107,9 @@ impl Stopped {
             committed: committed.map(|committed| committed.index),
             snapshot: newest.applied.map(|applied| applied.index),
             voters: BTreeMap::new(),
+            recovered: replace::recovery(dir).map(|recovery| recovery.result).filter(|result| {
+                Some(result.cluster_id) == identity.cluster_id() && fs::exists(dir.join(GROUPS))
+            }),
             ends: BTreeMap::new(),
         };
         let membership = newest.members.membership.clone();

@@ -8,6 +8,7 @@ use quorate::sessions::Sessions;
 use thiserror::Error;
 
 use crate::disk::identity::Identity;
+use crate::disk::joining;
 use crate::disk::log::{create_log, encoded_vote, write_snapshot};
 use crate::disk::log_only;
 use crate::disk::parts;
@@ -94,7 +95,7 @@ pub enum RecoverError {
     },
     /// A survivor that should [rejoin](crate::fleet::rejoin) has a newer catalog than the recovered node.
     #[error(
-        "{} has seen {lacking} or more log entries that the recovered cluster lacks, and would delete any replica that these have placed on it; nothing was changed. Save its groups first (\"Recovery\" in the guide), or accept the loss (--lose-entries {lacking})",
+        "{} has seen {lacking} or more log entries that the recovered cluster lacks, such as new groups or moves; nothing was changed. Recover this node instead, or accept the loss (--lose-entries {lacking}): it then saves the replicas that these have placed on it in a file",
         dir.display()
     )]
     Newer {
@@ -206,6 +207,8 @@ fn prepare<S: StateMachine>(
     let last = begin_anew(&state, &shared, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
         write_snapshot(&Part::Snapshots.next(dir)?, shared.freeze())?;
+        // The log of a fleet's catalog may lack the entry that has placed a replica here: a node applies entries before it has stored them.
+        joining::begin_return(dir)?;
         write_log(dir, Some(last), &identity)?;
         Ok(identity)
     });

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_node::NodeId;
-use quorate_node::fleet::{Fleet, GroupError, GroupId, Placement};
+use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Placement};
 use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
+use quorate_node::{NodeId, Recovered};
 
-use crate::common::fleet::{Lines, write};
+use crate::common::fleet::{Lines, start, write};
 use crate::common::{Place, repeat};
 
 pub async fn pass(seconds: u64) {
@@ -48,4 +48,30 @@ pub async fn tick() {
 
 pub async fn remove_lost(fleet: &Fleet<Lines>, node: NodeId) {
     repeat(async || fleet.node().force_remove(node).await, Result::is_ok).await.unwrap();
+}
+
+/// Recovers the catalog on a stopped node, and starts it.
+pub async fn recover_node(place: &Place, node: NodeId) -> (Fleet<Lines>, Recovered) {
+    let dir = place.dir(node);
+    let recovered = blocking(move || fleet::recover::<Lines>(dir, &[], 0)).await.unwrap();
+    let fleet = start(place.builder(node)).await;
+    pass(3).await;
+    (fleet, recovered)
+}
+
+/// Lets the stopped node 2 join the recovered node 1.
+pub async fn rejoin(place: &Place, recovered: &Recovered, lose_entries: u64) -> Fleet<Lines> {
+    let (dir, id, last) = (place.dir(2), recovered.cluster_id, recovered.last_log);
+    blocking(move || fleet::rejoin(dir, id, last, lose_entries)).await.unwrap();
+    start(place.builder(2).join_as_learner(place.addr(1))).await
+}
+
+pub fn rot_snapshots(place: &Place, node: NodeId) {
+    for file in
+        fs::list(place.dir(node).join("groups")).unwrap().iter().filter(|it| it.name().ends_with(".snap"))
+    {
+        let mut bytes = fs::read(&file.path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(&file.path, &bytes).unwrap();
+    }
 }

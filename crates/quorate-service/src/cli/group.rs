@@ -202,9 +202,16 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
             format!("the file lacks the groups {}", list(&missing)),
         ));
     }
+    if !restored.stateless.is_empty() {
+        let error = format!(
+            "groups that an earlier restore or recovery has left without a state: {}; finish that with `group restore --from` and its file",
+            named(&restored.stateless)
+        );
+        return Err(Failure::new(Exit::Failed, "groups_stateless", error));
+    }
     if !restored.lost.is_empty() {
         let error = format!(
-            "groups without a surviving replica: {}; if a stopped node has one, take it in with `recover --into`, and repeat this. Otherwise use `group remove --abandon` for each, and restore them from a backup",
+            "groups without a surviving replica: {}; `group show` names their nodes. If the directory of one still exists, also below a disk that was mounted later, \"Recovery\" in the guide tells how to save its groups. Otherwise use `group remove --abandon` for each, and restore them from a backup",
             named(&restored.lost)
         );
         return Err(Failure::new(Exit::Failed, "groups_lost", error));
@@ -223,14 +230,14 @@ fn warn_of_restore(cluster: &GroupsReply, members: impl Iterator<Item = NodeId>,
     let silent: Vec<_> = members.filter(|member| !cluster.nodes.contains_key(member)).collect();
     if !silent.is_empty() {
         output::note(&format!(
-            "warning: the nodes {} do not respond. The restore waits at each group that is placed on one of them; start them, or \
+            "warning: nodes that do not respond: {}. The restore waits at each group that is placed on one of them; start them, or \
              remove them with `member remove --force`",
             list(&silent)
         ));
     }
     if !ids.is_empty() && cluster.groups > 0 {
         output::note(
-            "warning: the restored groups are older than the others. If one has split since the backup, two groups now claim the \
+            "warning: a restored group is older than the others. If it has split since the file was written, two groups then claim the \
              same data; restore all groups into a new cluster instead",
         );
     }

@@ -34,7 +34,7 @@ pub struct RecoverArgs {
     /// Number of log entries that may be lost, although other nodes hold them
     #[arg(long, value_name = "ENTRIES", default_value_t = 0)]
     lose_entries: u64,
-    /// With many groups: keep this survivor's replicas, and join the cluster for which `recover` has printed this value
+    /// With many groups: keep this survivor's replicas, and join the cluster for which `recover` has printed this value; `inspect` shows it again
     #[arg(long, value_name = "RECOVERY", conflicts_with = "survivors")]
     into: Option<RecoveryName>,
 }
@@ -94,6 +94,11 @@ pub(crate) async fn inspect(global: &Global, args: InspectArgs) -> Result<(), Fa
         if let Some((dir, _)) = newest {
             output::line(&format!("the newest log is in {}", dir.display()))?;
         }
+        output::lines(found.iter().filter_map(|(dir, survivor)| {
+            let recovered = survivor.as_ref().ok()?.recovered.as_ref()?;
+            let name = RecoveryName(recovered.cluster_id, recovered.last_log);
+            Some(format!("a survivor joins the cluster of {} with `recover --into {name}`", dir.display()))
+        }))?;
     }
     let Some((first, others)) = failed.split_first() else { return Ok(()) };
     Err(Failure::new(Exit::Failed, "start", first).with_details(others))
@@ -147,9 +152,10 @@ pub(crate) async fn recover(
         output::line(&format!("{} entries of other nodes are lost", recovered.lost))?;
     }
     output::line(&format!(
-        "it is the only member of the new cluster {}, which rejects the old members. Start it, and let new nodes join \
+        "it is the only member of the new cluster {}, which rejects the old members. {}Start it, and let new nodes join \
          it with empty directories:",
-        recovered.cluster_id
+        recovered.cluster_id,
+        if has_groups { "Keep the directories of all other survivors. " } else { "" }
     ))?;
     output::line(&format!("  {name} serve --id {id} --data {}", quoted(data)))?;
     if has_groups {

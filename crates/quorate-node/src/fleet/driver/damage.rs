@@ -16,9 +16,18 @@ const READ_FAILS_MAX: Duration = Duration::from_secs(60);
 impl Driver {
     /// Stops a replica until the node restarts. Its data stays.
     pub(super) fn stop_replica(&mut self, key: Key, failure: Failure) {
+        if let Some(replica) = self.replicas.get(&key) {
+            let illness = reported(replica.group, failure);
+            self.end_replica(key, illness);
+        }
+    }
+
+    pub(super) fn end_replica(&mut self, key: Key, illness: Illness) {
         if let Some(replica) = self.replicas.remove(&key) {
-            let absent = Absent::stopped((replica.group, replica.generation), replica.seat(), failure);
-            self.absent.insert(key, Absent { snapshot_bytes: replica.snapshot_bytes(), ..absent });
+            let (group, generation, seat) = (replica.group, replica.generation, replica.seat());
+            let snapshot_bytes = replica.snapshot_bytes();
+            self.absent
+                .insert(key, Absent { group, generation, seat, is_stored: true, snapshot_bytes, illness });
             replica.end(&mut self.shared);
         }
     }
@@ -79,9 +88,14 @@ impl Driver {
 impl Absent {
     /// A replica that is in the log, and does not run.
     pub(super) fn stopped((group, generation): (GroupId, u64), seat: Seat, failure: Failure) -> Self {
-        let illness = failure.into_illness();
-        tracing::error!(group, cause = %illness, "a replica has stopped; the other groups go on");
-        Self { group, generation, seat, is_stored: true, snapshot_bytes: 0, illness }
+        Self {
+            group,
+            generation,
+            seat,
+            is_stored: true,
+            snapshot_bytes: 0,
+            illness: reported(group, failure),
+        }
     }
 
     /// A seat without a replica in the log.
@@ -95,4 +109,11 @@ impl Absent {
             illness,
         }
     }
+}
+
+/// Logs the failure of a replica.
+fn reported(group: GroupId, failure: Failure) -> Illness {
+    let illness = failure.into_illness();
+    tracing::error!(group, cause = %illness, "a replica has stopped; the other groups go on");
+    illness
 }

@@ -4,8 +4,8 @@
 //! replica was deleted since, and which must not come back without its vote. So the log notes the revision by which it was last changed,
 //! and older ones are ignored.
 //!
-//! A replica is deleted only when its own seat has left the catalog, which happens after its group has committed a membership without it.
-//! The id of this node does not matter: it changes when a disk is [mounted late](crate::fleet::hosts).
+//! A replica is deleted only when its own seat has left the catalog: its group has committed a membership without it, or was removed or
+//! recovered. The id of this node does not matter: it changes when a disk is [mounted late](crate::fleet::hosts).
 
 use std::collections::BTreeMap;
 use std::task::Context;
@@ -134,7 +134,7 @@ impl Driver {
                 self.seats.range((group, 0)..=(group, Key::MAX)).filter_map(|(_, key)| self.seat_of(*key));
             for seat in present.filter(|seat| !seats.contains(seat)).collect::<Vec<_>>() {
                 self.raise_watermark(watermark)?;
-                if !self.keep_superseded(seat.since, plan.as_deref()) {
+                if !self.keep_superseded(seat.since) {
                     self.delete(group, seat.since)?;
                 }
             }
@@ -151,36 +151,15 @@ impl Driver {
                 self.wake(key, |replica, _| replica.set_plan(plan.clone()));
             }
         }
+        if self.keeps_unlisted {
+            return Ok(());
+        }
         for key in std::mem::take(&mut self.orphans) {
             if !self.absent.contains_key(&key) {
                 self.delete_files(key, self.shared.setup.log.group(key).is_some())?;
             }
         }
         Ok(())
-    }
-
-    /// Stops a replica that the catalog does not list, and keeps its data, if it is [superseded](crate::fleet::superseded).
-    fn keep_superseded(&mut self, key: Key, plan: Option<&Plan>) -> bool {
-        let Some(superseded) = &mut self.superseded else { return false };
-        let label = self.shared.setup.log.group(key).and_then(|stored| Label::decode(&stored.label).ok());
-        // A group that has moved has all that this replica has committed. But a recovered catalog may lack the move to this replica.
-        let has_moved = |label: &Label| {
-            plan.is_some_and(|plan| plan.generation == label.generation && plan.revision >= key)
-        };
-        let Some(label) = label.filter(|label| !has_moved(label)) else { return false };
-        superseded.insert(key, label);
-        let cause = "its group was recovered or removed while this node was no member; it is deleted once it is saved";
-        self.stop_replica(key, Failure::Fatal(cause.to_owned()));
-        true
-    }
-
-    /// From now on, this node is asked before a recovery replaces one of its groups.
-    pub(super) fn delete_superseded(&mut self) -> Result<(), LogError> {
-        self.superseded
-            .take()
-            .into_iter()
-            .flatten()
-            .try_for_each(|(key, label)| self.delete(label.group, key))
     }
 
     /// Takes a current revision of the catalog for the lost watermark. Any seat up to it may have had a replica here.
@@ -259,7 +238,7 @@ impl Driver {
         Ok(())
     }
 
-    fn delete(&mut self, group: GroupId, key: Key) -> Result<(), LogError> {
+    pub(super) fn delete(&mut self, group: GroupId, key: Key) -> Result<(), LogError> {
         self.seats.remove(&(group, key));
         if let Some(reception) = self.receptions.remove(&key) {
             self.shared.dispose(key, reception);
@@ -271,7 +250,7 @@ impl Driver {
         self.delete_files(key, is_stored)
     }
 
-    fn delete_files(&mut self, key: Key, is_stored: bool) -> Result<(), LogError> {
+    pub(super) fn delete_files(&mut self, key: Key, is_stored: bool) -> Result<(), LogError> {
         if is_stored {
             let position = self.shared.setup.log.remove(key)?;
             self.shared.unsynced.push_back((position, key, Synced::Removal));
