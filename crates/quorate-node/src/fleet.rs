@@ -70,6 +70,7 @@ mod turns;
 mod types;
 mod wire;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
@@ -99,6 +100,7 @@ use crate::state::application::State;
 use crate::state::state_machine::StateMachine;
 use crate::types::builder::Builder;
 use crate::types::error::{ConfigError, StartError, StopReason};
+use crate::types::member::NodeId;
 
 /// Indexes that a group skips when it continues the state of another one. That one may have gone on after the snapshot.
 const INDEX_GAP: u64 = 1_000_000_000;
@@ -244,15 +246,17 @@ impl<S: StateMachine> Fleet<S> {
         self.create_in_place_of(None, id, placement, snapshot).await
     }
 
-    /// As [`create_from`](Self::create_from). The group `old` is replaced only after the new one has passed all checks.
+    /// As [`create_from`](Self::create_from). The group `old` is replaced only after the new one has passed all checks. It comes with
+    /// its nodes that were not asked for their logs.
     async fn create_in_place_of(
         &self,
-        old: Option<&Plan>,
+        old: Option<(&Plan, BTreeSet<NodeId>)>,
         id: GroupId,
         placement: Placement,
         snapshot: GroupSnapshot,
     ) -> Result<Group<S>, GroupError> {
         let (client, mut patience) = (&self.client, self.client.patience(self.timeout));
+        let (old, unasked) = old.unzip();
         self.check(&placement, &patience).await?;
         let mut replaced = 0;
         if let Some(seat) = old.and_then(|plan| plan.seat(client.setup.node)) {
@@ -270,7 +274,8 @@ impl<S: StateMachine> Fleet<S> {
         let change = match old {
             None => Change::Create { group: id, placement: placement.clone(), seeded_on: Some(node) },
             Some(&Plan { generation, .. }) => {
-                Change::Replace { group: id, generation, placement: placement.clone(), seeded_on: node }
+                let (placement, unasked) = (placement.clone(), unasked.unwrap_or_default());
+                Change::Replace { group: id, generation, placement, seeded_on: node, unasked }
             }
         };
         let since = client.change(&change, &patience).await?;
@@ -301,6 +306,7 @@ impl<S: StateMachine> Fleet<S> {
     /// Moves a group, or changes the roles of its nodes, while it serves. Returns when the group has its new members.
     ///
     /// New voters count once they have caught up. A later placement replaces one that is not reached, for example because a node is down.
+    /// A move also waits while the group's leader is cut off from a new node, or from the leader of the catalog.
     ///
     /// # Errors
     ///

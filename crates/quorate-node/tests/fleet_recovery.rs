@@ -1,6 +1,7 @@
 //! No recovery or restore of a fleet gives up the newest copy of a group in silence.
 
 use std::io::Write as _;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -12,7 +13,8 @@ use quorate_node::testing::World;
 use crate::common::fleet::{Lines, fleets, fleets_with, hasty, ill, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
 use crate::common::recovery::{
-    blocking, create, pass, recover_node, rejoin, remove_lost, rot, rot_snapshots, tick, try_lines,
+    blocking, create, node_2_is_ahead, pass, recover_node, rejoin, remove_lost, rot, rot_snapshots, tick,
+    try_lines,
 };
 use crate::common::{DEADLINE, Place, within, world};
 
@@ -22,6 +24,22 @@ async fn write_survivors(fleet: &Fleet<Lines>, place: &Place) {
     let mut file = BackupFile::create(place.path("survivors")).unwrap();
     file.write_all(&bytes).unwrap();
     file.finish().unwrap();
+}
+
+/// Drops a restore when the first state appears in the `folder` of the groups, which is a disk of its own.
+async fn cancel_restore(one: &Fleet<Lines>, old: &Place, folder: &Path) {
+    world::machine().set_sync_time(folder, Duration::from_millis(20));
+    let stored = async {
+        while !fs::list(folder).unwrap().iter().any(|file| file.name().ends_with(".snap")) {
+            tick().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = stored => {}
+        done = one.restore(old.path("backup")) => panic!("not reached: {done:?}"),
+    }
+    pass(2).await;
 }
 
 #[tokio::test(crate = "world")]
@@ -237,18 +255,7 @@ async fn a_restore_that_was_cancelled_while_it_stored_a_state_can_be_repeated() 
     let folder = place.dir(1).join("groups");
     world::machine().mount(&folder).unwrap();
     let [one] = fleets(&place).await;
-    world::machine().set_sync_time(&folder, Duration::from_millis(20));
-    let stored = async {
-        while !fs::list(&folder).unwrap().iter().any(|file| file.name().ends_with(".snap")) {
-            tick().await;
-        }
-    };
-    tokio::select! {
-        biased;
-        () = stored => {}
-        done = one.restore(old.path("backup")) => panic!("not reached: {done:?}"),
-    }
-    pass(2).await;
+    cancel_restore(&one, &old, &folder).await;
     assert_eq!(one.recover(place.path("too early")).await.unwrap().stateless, [7]);
     let again = one.with_timeout(Duration::from_secs(10)).restore(old.path("backup")).await;
     let recovered = one.recover(place.path("survivors")).await;
@@ -416,4 +423,86 @@ async fn two_damaged_survivors_fill_all_gaps_of_each_other() {
     pass(5).await;
     let recovered = one.recover(place.path("survivors")).await.unwrap();
     assert_eq!(lines(&one, 7).await, written, "{recovered:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn the_file_of_a_recovery_names_a_group_whose_newer_survivor_has_a_gap() {
+    let place = Place::new();
+    let (one, recovered) = node_2_is_ahead(&place, &["rotten", "last copy", "very last"]).await;
+    rot(&place, 2, "groups", "rotten");
+    write_survivors(&one, &place).await;
+    let _two = rejoin(&place, &recovered, 0).await;
+    pass(10).await;
+    let restored = one.restore(place.path("survivors")).await;
+    assert_eq!(restored.unwrap().truncated, [7]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_names_a_group_whose_survivor_has_lost_its_last_entry() {
+    let place = Place::new();
+    let (one, recovered) = node_2_is_ahead(&place, &["rotten"]).await;
+    rot(&place, 2, "groups", "rotten");
+    let _two = rejoin(&place, &recovered, 0).await;
+    pass(10).await;
+    let restored = one.recover(place.path("survivors")).await.unwrap();
+    assert!(restored.truncated.contains(&7), "{restored:?} {:?}", lines(&one, 7).await);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_gap_at_the_end_of_a_term_is_filled_from_another_survivor() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    for line in ["first", "rotten"] {
+        write(&one, 7, line).await;
+    }
+    pass(2).await;
+    one.abort().await;
+    for line in ["third", "fourth"] {
+        write(&two, 7, line).await;
+    }
+    pass(1).await;
+    three.abort().await;
+    two.shutdown().await;
+    rot(&place, 2, "groups", "rotten");
+    let (one, _two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
+    remove_lost(&one, 3).await;
+    pass(5).await;
+    let recovered = one.recover(place.path("survivors")).await.unwrap();
+    assert_eq!(lines(&one, 7).await, ["first", "rotten", "third", "fourth"], "{recovered:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during_it() {
+    let place = Place::new();
+    let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
+    // A member that does not respond delays the replacement by a second.
+    let (process, builder) = (world::machine().start(), place.builder(4).join_as_learner(place.addr(1)));
+    let _four = process.run(async move { start(builder).await }).await.unwrap();
+    process.halt();
+    pass(3).await;
+    let join = async {
+        World::pass(Duration::from_millis(300)).await;
+        rejoin(&place, &recovered, 0).await
+    };
+    let (refusal, _two) = tokio::join!(one.recover(place.path("survivors")), join);
+    assert!(refusal.unwrap_err().to_string().contains("node 2 has joined during the recovery"));
+    pass(5).await;
+    assert_eq!(lines(&one, 7).await, ["first", "last copy"]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_names_a_stateless_group_that_is_placed_on_a_removed_node() {
+    let old = Place::new();
+    let [source, _other] = fleets(&old).await;
+    create(&source, 7, [1, 2]).await;
+    source.backup_to(old.path("backup")).await.unwrap();
+    let place = Place::new();
+    let folder = place.dir(1).join("groups");
+    world::machine().mount(&folder).unwrap();
+    let [one, two, _three] = fleets(&place).await;
+    cancel_restore(&one, &old, &folder).await;
+    two.abort().await;
+    remove_lost(&one, 2).await;
+    assert_eq!(one.recover(place.path("survivors")).await.unwrap().stateless, [7]);
 }

@@ -3,13 +3,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_node::StateMachine;
 use quorate_node::fleet::{self, Fleet, GroupId, Illness, Limits, Placement};
 use quorate_node::site::fs;
 use quorate_node::testing::World;
+use serde::{Deserialize, Serialize};
 
 use crate::common::fleet::{Lines, eventually, fleets, fleets_with, hasty, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, three_machines, until_three_voters};
-use crate::common::recovery::{blocking, create, pass, recover_node, rejoin, rot, rot_snapshots, tick};
+use crate::common::recovery::{
+    blocking, create, node_2_is_ahead, pass, recover_node, rejoin, rot, rot_snapshots, tick,
+};
 use crate::common::{DEADLINE, Place, within, world};
 
 fn files(place: &Place, node: u64) -> Vec<PathBuf> {
@@ -305,4 +309,78 @@ async fn the_file_of_a_node_with_two_replicas_of_a_group_restores_the_newer_one(
     let (first, again) = (one.restore(&file).await, one.restore(&file).await);
     let kept = lines(&one, 7).await;
     assert!(first.is_ok() && kept.len() == 4, "{first:?} {again:?} {kept:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_late_survivor_keeps_the_entries_behind_a_damaged_one() {
+    let place = Place::new();
+    let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
+    rot(&place, 2, "groups", "first");
+    one.recover(place.path("survivors")).await.unwrap();
+    let two = rejoin(&place, &recovered, 0).await;
+    until_alarm(&two, "group 7 is saved only up to", true).await;
+    pass(20).await;
+    assert!(two.status().await.unwrap().ill.iter().any(|it| it.id == 7));
+    assert_eq!(files(&place, 2).len(), 1, "no further attempt writes the same again");
+}
+
+/// A program with a bug, or an older one.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+struct Picky(Vec<String>);
+
+impl StateMachine for Picky {
+    type Command = String;
+    type Response = usize;
+
+    fn apply(&mut self, _index: u64, line: String) -> usize {
+        assert_ne!(line, "new kind");
+        self.0.push(line);
+        self.0.len()
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_late_survivor_keeps_a_replica_with_an_entry_that_its_program_cannot_apply() {
+    let place = Place::new();
+    let (one, recovered) = node_2_is_ahead(&place, &["new kind", "last copy"]).await;
+    one.recover(place.path("survivors")).await.unwrap();
+    let (dir, id, last) = (place.dir(2), recovered.cluster_id, recovered.last_log);
+    blocking(move || fleet::rejoin(dir, id, last, 0)).await.unwrap();
+    let builder = || place.builder(2).join_as_learner(place.addr(1));
+    let two = within(Fleet::start(builder(), |_| Picky::default())).await.unwrap();
+    pass(5).await;
+    two.shutdown().await;
+    let _two = start(builder()).await;
+    pass(5).await;
+    assert_saved(&place, 2, "last copy");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_damaged_file_raises_the_alarm_too() {
+    let place = Place::new();
+    let [one] = fleets(&place).await;
+    one.shutdown().await;
+    fs::write(place.dir(1).join("superseded-1.backup"), "damaged").unwrap();
+    until_alarm(&start(place.builder(1)).await, "superseded-1.backup", true).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_by_the_book_leaves_no_file_for_a_group_that_had_moved_away() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, [1, 2, 3]).await;
+    pass(1).await;
+    two.abort().await;
+    one.place(7, Placement::voters([1, 3])).await.unwrap();
+    write(&one, 7, "after the move").await;
+    pass(2).await;
+    tokio::join!(one.abort(), three.abort());
+    // By the book: the survivors join, then the groups are recovered.
+    let (one, recovered) = recover_node(&place, 1).await;
+    let two = rejoin(&place, &recovered, 0).await;
+    pass(8).await;
+    one.recover(place.path("survivors")).await.unwrap();
+    assert_eq!(lines(&one, 7).await, ["first", "after the move"]);
+    pass(8).await;
+    assert!(files(&place, 2).is_empty(), "{:?}", two.node().status().alarms);
 }

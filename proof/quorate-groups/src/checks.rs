@@ -88,7 +88,10 @@ impl Play<'_> {
             let node = pick(&mut self.random, &callers.iter().copied().filter(is_fit).collect::<Vec<_>>());
             if node != 0 && placements.iter().chain(reachable).all(has_majority) {
                 let target = moves.last().filter(|last| last.nodes().all(|at| is_fit(&at)));
-                probes.push((node, group, target.cloned()));
+                // A voter that reaches only some of the fit nodes may go on leading, without the catalog or without a new node.
+                let mut voters = placements.iter().chain(&moves).flat_map(|placed| &placed.voters);
+                let can_move = callers.len() == fit.len() || voters.all(|voter| fit.contains(voter));
+                probes.push((node, group, target.filter(|_| can_move).cloned()));
             }
         }
         let is_faulty = fit.len() < self.cluster.ids().len();

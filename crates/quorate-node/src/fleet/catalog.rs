@@ -108,6 +108,8 @@ pub(crate) enum Change {
         generation: u64,
         placement: Placement,
         seeded_on: NodeId,
+        /// The nodes of the old generation that were not asked for their logs. The leader refuses the change if one has joined since.
+        unasked: BTreeSet<NodeId>,
     },
 }
 
@@ -180,7 +182,7 @@ impl Plans {
                 }
                 Ok(plan.revision)
             }
-            Change::Replace { group, generation, placement, seeded_on } => {
+            Change::Replace { group, generation, placement, seeded_on, .. } => {
                 self.is_version_2 = true;
                 self.apply(index, Change::Remove { group, generation })?;
                 self.apply(index, Change::Create { group, placement, seeded_on: Some(seeded_on) })
@@ -372,8 +374,13 @@ mod tests {
         assert_eq!(plans.apply(13, place([1, 2])), Err(GroupError::NotFound { group: 7 }));
         plans.apply(14, create()).unwrap();
         assert_eq!(seats_after(plans, 15, remove()), [(1, 14)]);
-        let replace =
-            || Change::Replace { group: 7, generation: 14, placement: Placement::voters([2]), seeded_on: 2 };
+        let replace = || Change::Replace {
+            group: 7,
+            generation: 14,
+            placement: Placement::voters([2]),
+            seeded_on: 2,
+            unasked: [].into(),
+        };
         assert_eq!(seats_after(plans, 16, replace()), [(2, 16)]);
         assert_eq!(plans.apply(17, replace()), Err(GroupError::Exists { group: 7 }));
     }

@@ -171,9 +171,14 @@ fn a_catalog_with_a_renewed_seat_is_written_as_in_version_2() {
 
 #[test]
 fn a_replacement_is_written_as_in_version_2() {
-    let replace =
-        Change::Replace { group: 7, generation: 1, placement: Placement::voters([1]), seeded_on: 2 };
-    let json = r#"{"Replace":{"group":7,"generation":1,"placement":{"voters":[1],"learners":[],"preferred":null},"seeded_on":2}}"#;
+    let replace = Change::Replace {
+        group: 7,
+        generation: 1,
+        placement: Placement::voters([1]),
+        seeded_on: 2,
+        unasked: [3].into(),
+    };
+    let json = r#"{"Replace":{"group":7,"generation":1,"placement":{"voters":[1],"learners":[],"preferred":null},"seeded_on":2,"unasked":[3]}}"#;
     assert_eq!(serde_json::from_str::<Change>(json).unwrap(), replace);
     let mut catalog = CatalogMachine::<u64>::default();
     catalog.apply(5, replace).unwrap();

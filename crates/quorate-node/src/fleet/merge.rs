@@ -1,7 +1,8 @@
 //! Fills the gaps in the damaged log of a survivor with the entries and snapshots of the others, for a recovery.
 //!
 //! The goal is the newest log, by its last entry, as in an election. A leader only appends to its log. So if the goal has an entry of some
-//! leader, it also had each earlier entry of that leader, and all entries before that one in any log (Log Matching, section 3.5). Nothing
+//! leader, it also had each earlier entry of that leader, and all entries before that one in any log (Log Matching, section 3.5). It also
+//! had each entry that was committed in the term of its last leader or before (Leader Completeness, section 3.6). Nothing
 //! else is taken from another survivor: it may be uncommitted, and overwritten in the goal.
 
 use std::collections::BTreeMap;
@@ -22,6 +23,9 @@ pub(super) struct Remains {
     pub(super) purged: Option<LogId>,
     /// In the order of their indexes, with gaps.
     pub(super) entries: Vec<Bytes>,
+    /// The newest leader that it has followed or voted for, and the last index that it knows to be committed.
+    pub(super) vote: Option<LeaderId>,
+    pub(super) committed: Option<u64>,
     /// Whether its last entries may be missing.
     pub(super) has_lost_records: bool,
 }
@@ -65,6 +69,14 @@ fn merge(survivors: &[Remains]) -> Merged {
     let (last, is_whole) = lasts.max().unwrap_or_default();
     let mut merged = SparseLog::default();
     merged.extend(last.map(|last| (last, None)));
+    for (log, survivor) in logs.iter().zip(survivors) {
+        if survivor.vote.zip(last).is_some_and(|(vote, last)| vote <= last.leader_id) {
+            let in_log =
+                log.entries.values().map(|(id, _)| *id).rfind(|id| Some(id.index) <= survivor.committed);
+            let in_snapshots = survivor.snapshots.iter().filter_map(with_last_entry).map(|(last, _)| last);
+            merged.extend(in_snapshots.chain(in_log).map(|id| (id, None)));
+        }
+    }
     // The entries of one survivor may prove that those of another one fit.
     for log in std::iter::repeat_n(&logs, logs.len()).flatten() {
         let fitting = log.entries.values().rev().skip_while(|(id, _)| !merged.had(*id));

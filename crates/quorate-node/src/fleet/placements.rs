@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use quorate::watch;
 
 use super::catalog::{Catalog, CatalogMachine, Change, Plan};
+use super::hosts::host_of;
 use super::ready::Starting;
 use super::types::{GroupId, Placement};
 use crate::group::placements::{Drain, DrainPlan, Placements};
@@ -43,6 +44,12 @@ impl Placements for CatalogPlacements {
             Ok(Change::Place { placement, .. }) => placement.nodes().collect(),
             _ => Vec::new(),
         }
+    }
+
+    fn objection(&self, command: &Command, members: &KnownMembers) -> Option<String> {
+        let Ok(Change::Replace { unasked, .. }) = command.decode() else { return None };
+        let node = unasked.into_iter().find_map(|node| host_of(members, node))?;
+        Some(format!("node {node} has joined during the recovery, and may have a newer replica; try again"))
     }
 
     fn barrier(&self) -> Option<Command> {

@@ -11,7 +11,7 @@ use quorate_log::LogError;
 use quorate_log::shared::StoredGroup;
 use serde::{Deserialize, Serialize};
 
-use super::entry::{Head, Key, Kind, LogId, Members};
+use super::entry::{Head, Key, Kind, LogId, Members, Vote};
 use super::machine::{Machine, NewState, Position};
 use super::merge::Remains;
 use super::shared::{APPEND_BYTES_MAX, Setup};
@@ -42,7 +42,9 @@ pub(super) struct LogEnd {
     pub(super) stored_last: Option<LogId>,
     /// The index after the last entry in its log, readable or not.
     pub(super) stored_end: u64,
-    /// Whether the replica is known to have stored nothing after that entry.
+    /// Whether damage may have taken its last entries.
+    pub(super) has_lost_records: bool,
+    /// Whether the replica is known to have stored nothing after `last`.
     pub(super) is_whole: bool,
 }
 
@@ -133,7 +135,16 @@ impl StoredReplica {
                 next = next.saturating_add(entries.len().saturating_sub(count) as u64).saturating_add(1);
             }
             let purged = stored.purged.as_ref().and_then(|(_, id)| decode(id).ok());
-            Ok(Remains { snapshots, purged, entries, has_lost_records: has_lost_records(stored) })
+            let vote =
+                stored.vote.as_deref().and_then(|vote| decode::<Vote>(vote).ok()).map(|vote| vote.leader_id);
+            Ok(Remains {
+                snapshots,
+                purged,
+                entries,
+                vote,
+                committed: stored.committed,
+                has_lost_records: has_lost_records(stored),
+            })
         })
     }
 
@@ -188,6 +199,7 @@ impl StoredReplica {
                     members,
                     stored_last: last,
                     stored_end: stored.end,
+                    has_lost_records: false,
                     is_whole: true,
                 });
             }
@@ -213,7 +225,14 @@ impl StoredReplica {
             }
         }
         let is_whole = !has_lost_records(stored) && next_index(last.as_ref()) >= stored.end;
-        Ok(LogEnd { last, members, stored_last: stored_last.max(last), stored_end: stored.end, is_whole })
+        Ok(LogEnd {
+            last,
+            members,
+            stored_last: stored_last.max(last),
+            stored_end: stored.end,
+            has_lost_records: has_lost_records(stored),
+            is_whole,
+        })
     }
 
     /// The id of an entry, if it can be read.

@@ -46,7 +46,7 @@ pub struct Restored {
     pub stateless: Vec<GroupId>,
     /// Groups that the file lacks, because it is a [partial backup](Fleet::partial_backup). Restore them from another one.
     pub missing: Vec<GroupId>,
-    /// Recovered groups that may lack entries of a survivor, because one before them cannot be read anywhere, or cannot be applied.
+    /// Recovered groups that may lack entries of a survivor, because of damage, or because an entry cannot be applied.
     pub truncated: Vec<GroupId>,
     /// Groups that lost their quorum during their [removal](Fleet::remove), and are not recovered. [Abandon](Fleet::abandon) them.
     pub sealed: Vec<GroupId>,
@@ -81,7 +81,8 @@ impl<S: StateMachine> Fleet<S> {
     /// voters, spread over the zones, as far as there are any; missing learners are left out. The [annex](crate::Node::annex) is restored last, unless this
     /// cluster has one.
     ///
-    /// No state is overwritten. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
+    /// A backup overwrites no state. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
+    /// Only the file of a recovery, or of superseded replicas, replaces the group that it was taken from, if that has lost its quorum.
     /// Of a [partial backup](Self::partial_backup), the result names the [missing](Restored::missing) groups.
     ///
     /// # Errors
@@ -131,8 +132,9 @@ impl<S: StateMachine> Fleet<S> {
 
     /// Replaces the groups that have lost a majority of their voters by new ones. Each continues from the surviving replica with the
     /// newest log, with all entries that this has on its disk, committed or not. **Commands that reached no survivor are lost, even
-    /// acknowledged ones.** The other survivors fill the gaps of a damaged log. The state ends before the first entry that none of them can
-    /// read, or that cannot be applied.
+    /// acknowledged ones.** The other survivors fill the gaps of a damaged log, with
+    /// entries that provably belong to it. The state ends before the first gap that stays, or entry that cannot be applied; the result
+    /// then names the group as [truncated](Restored::truncated).
     ///
     /// First [remove](crate::Node::force_remove) the lost nodes from the cluster, and let their successors join. A voter is lost if no
     /// member has its data directory, or if its replica is damaged or gone. Groups that wait for a member that is down, or for the restart
@@ -155,7 +157,8 @@ impl<S: StateMachine> Fleet<S> {
 
 /// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
-/// The node keeps its replicas, and [saves](crate::docs::groups#when-a-group-is-ill) those that its catalog does not list. Start it, let the other survivors [`rejoin`](super::rejoin) with theirs, let new nodes join, and call
+/// The node keeps its replicas, and [saves](crate::docs::groups#when-a-group-is-ill) those that its catalog does not list. Start it,
+/// let the other survivors [`rejoin`](super::rejoin) with theirs, let new nodes join, and call
 /// [`Fleet::recover`]. While the node is the only member, a further call returns the same result.
 ///
 /// # Errors
@@ -210,21 +213,27 @@ impl Fleet<()> {
         let SavedGroup { id, index, .. } = saved;
         self.read_catalog().await?;
         let old = self.catalog().plan(id);
-        if let Some(plan) = &old
-            && !self.gives_way(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })?
-        {
-            if is_unfinished(plan) {
-                self.place(id, adapt(id, &plan.placement, &self.candidates().await)).await?;
+        let seats = old.iter().flat_map(|plan| &plan.seats);
+        let unasked = seats.map(|seat| seat.node).filter(|node| self.host_of(*node).is_none()).collect();
+        let mut truncated = Vec::new();
+        if let Some(plan) = &old {
+            match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
+                Verdict::Keep => {
+                    if is_unfinished(plan) {
+                        self.place(id, adapt(id, &plan.placement, &self.candidates().await)).await?;
+                    }
+                    return Ok(Restored { existing: 1, ..Restored::default() });
+                }
+                Verdict::Replace => {}
+                Verdict::Truncate => truncated.push(id),
             }
-            return Ok(Restored { existing: 1, ..Restored::default() });
-        }
-        if old.is_some() {
             self.check_upgraded(origin).await?;
         }
         let placement = adapt(id, &saved.placement, &self.candidates().await);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
-        self.create_in_place_of(old.as_deref(), id, placement, GroupSnapshot { index, state }).await?;
-        Ok(Restored { created: 1, shrunk, ..Restored::default() })
+        let old = old.as_deref().map(|plan| (plan, unasked));
+        self.create_in_place_of(old, id, placement, GroupSnapshot { index, state }).await?;
+        Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
     }
 
     /// Fails if a member would stop at the replacement of a group. Only a recovery does not wait for one that is down.
@@ -271,18 +280,18 @@ impl Fleet<()> {
         self.node().set_annex(annex.revision, bytes).await.map_err(GroupError::Catalog)
     }
 
-    /// Whether the group with the id of a saved one must be replaced. It is an error if it is neither replaced nor the same.
-    async fn gives_way(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<bool, String> {
+    /// What to do with the group that has the id of a saved one. It is an error if it is neither replaced nor the same.
+    async fn verdict(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<Verdict, String> {
         let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
         if origin.is_stale && is_ours && plan.generation == saved.generation {
-            return self.is_recovered_by(saved, plan).await;
+            return self.compare_survivors(saved, plan).await;
         }
         // The node that was to create it may have crashed before it had stored the state.
         if is_unfinished(plan) {
-            return self.has_no_state(id, plan).await;
+            return Ok(if self.has_no_state(id, plan).await? { Verdict::Replace } else { Verdict::Keep });
         }
         if plan.is_seeded || is_ours && !origin.is_stale {
-            return Ok(false);
+            return Ok(Verdict::Keep);
         }
         if is_ours {
             return Err(format!(
@@ -291,6 +300,14 @@ impl Fleet<()> {
         }
         Err(format!("this cluster has a group {id} of its own; remove it, or restore into a new cluster"))
     }
+}
+
+/// What a saved state means for the group that has its id.
+pub(super) enum Verdict {
+    Keep,
+    Replace,
+    /// Replace it, although a survivor has later entries that cannot be applied.
+    Truncate,
 }
 
 /// The members on which groups can be restored.
@@ -378,8 +395,11 @@ impl SavedGroups {
                 total.created = total.created.saturating_add(one.created);
                 total.shrunk = total.shrunk.saturating_add(one.shrunk);
                 total.existing = total.existing.saturating_add(one.existing);
+                total.truncated.extend(one.truncated);
             }
         }
+        total.truncated.sort_unstable();
+        total.truncated.dedup();
         Ok(total)
     }
 }

@@ -21,8 +21,9 @@ use tokio::time::{Instant, sleep};
 use super::Fleet;
 use super::backup::{SavedGroup, Writer, blocking, store};
 use super::driver::Order;
-use super::entry::{Key, Label};
+use super::entry::{Key, Label, LogId};
 use super::rebuild::{LogEnd, StoredReplica};
+use super::survey::Backoff;
 use super::types::{GroupId, Placement};
 use crate::disk::backup::{BackupError, BackupFile, open_file};
 use crate::disk::group_backup::{Decoder, End, Head, Record};
@@ -58,8 +59,8 @@ struct Savable {
     key: Key,
     generation: u64,
     log: LogEnd,
-    /// Further replicas of the same group on this node.
-    older: Vec<Key>,
+    /// Further replicas of the same group on this node, each with its last entry.
+    older: Vec<(Key, Option<LogId>)>,
 }
 
 /// What an attempt has found out about the superseded replicas.
@@ -69,6 +70,8 @@ struct Triage {
     savable: BTreeMap<GroupId, Savable>,
     /// Those that are saved, and those of which a newer copy exists.
     deletable: Vec<Key>,
+    /// Those that are saved up to an entry that cannot be read or applied, with their groups. A further attempt would get no more.
+    truncated: BTreeMap<Key, GroupId>,
     /// Why each of the others is kept.
     causes: Vec<String>,
 }
@@ -83,13 +86,16 @@ impl Fleet<()> {
         });
         self.engine().replica().life().spawn(async move {
             let (mut next_attempt, mut pause) = (Instant::now(), INTERVAL);
-            let (mut unsaved, mut saved) = (None, None);
+            let (mut unsaved, mut saved, mut truncated) = (None, None, BTreeMap::new());
             while let Some(fleet) = fleet.upgrade() {
                 let mut wait = INTERVAL;
                 if is_returning && Instant::now() >= next_attempt {
                     if let Ok(head) = fleet.file_head(true).await {
-                        unsaved =
-                            fleet.end_return(&dir, head).await.err().map(|cause| unsaved_text(&dir, &cause));
+                        unsaved = fleet
+                            .end_return(&dir, head, &mut truncated)
+                            .await
+                            .err()
+                            .map(|cause| unsaved_text(&dir, &cause));
                         is_returning = unsaved.is_some();
                         (next_attempt, pause) =
                             (Instant::now() + pause, pause.saturating_mul(2).min(PAUSE_MAX));
@@ -111,11 +117,17 @@ impl Fleet<()> {
     }
 
     /// Saves and deletes as many superseded replicas as possible. Fails if one is left. This node's catalog must be up to date.
-    async fn end_return(&self, dir: &Path, head: Head) -> Result<(), String> {
+    async fn end_return(
+        &self,
+        dir: &Path,
+        head: Head,
+        truncated: &mut BTreeMap<Key, GroupId>,
+    ) -> Result<(), String> {
         self.confirm_catalog().await;
         let replicas =
             self.client.order(Order::Superseded).await.ok_or_else(|| self.client.stopped().to_string())?;
-        let mut triage = self.triage(replicas).await;
+        let replicas = replicas.into_iter().filter(|replica| !truncated.contains_key(&replica.key));
+        let mut triage = self.triage(replicas.collect()).await;
         if !triage.savable.is_empty()
             && let Err(error) = self.write_file(dir, head, &mut triage).await
         {
@@ -125,7 +137,10 @@ impl Fleet<()> {
         }
         // If the driver has ended, the next start deletes them.
         drop(self.client.orders.send(Order::DeleteSuperseded(triage.deletable)).await);
-        if let Some(cause) = triage.causes.into_iter().next() {
+        truncated.append(&mut triage.truncated);
+        let partly =
+            |group| format!("group {group} is saved only up to an entry that cannot be read or applied");
+        if let Some(cause) = triage.causes.into_iter().chain(truncated.values().map(partly)).next() {
             return Err(cause);
         }
         let dir = dir.to_owned();
@@ -136,11 +151,11 @@ impl Fleet<()> {
     }
 
     async fn triage(&self, replicas: Vec<Superseded>) -> Triage {
-        let probe = |replica: Superseded| async move { (replica, self.has_moved(replica).await) };
+        let probe = |replica: Superseded| async move { (replica, self.runs_elsewhere(replica).await) };
         let probed: Vec<_> = stream::iter(replicas).map(probe).buffered(PROBES_IN_FLIGHT_MAX).collect().await;
-        let mut triage = Triage::default();
-        for (Superseded { key, group }, has_moved) in probed {
-            if has_moved {
+        let (mut triage, backoff) = (Triage::default(), &Backoff::default());
+        for (Superseded { key, group }, runs_elsewhere) in probed {
+            if runs_elsewhere {
                 triage.deletable.push(key);
                 continue;
             }
@@ -149,22 +164,33 @@ impl Fleet<()> {
                 continue;
             };
             let stored = self.stopped_replica(group, key);
-            match self.on_blocking_thread(group, move || stored.log_end()).await {
-                Ok(log) if log.last.is_some() => {
-                    triage.add(group, Savable { key, generation, log, older: Vec::new() })
+            let log = match self.on_blocking_thread(group, move || stored.log_end()).await {
+                Ok(log) => log,
+                Err(error) => {
+                    triage.causes.push(error.to_string());
+                    continue;
                 }
-                Ok(log) if log.stored_end == 0 => triage.deletable.push(key),
-                Ok(_) => {
-                    triage.causes.push(format!("group {group}: its snapshot or its first entry is damaged"))
+            };
+            // A group that has moved away, and has lost its quorum since, is recovered from its newest listed replica.
+            let is_covered = match self.plan_of(group, generation) {
+                Some(plan) if log.stored_last.is_some() => {
+                    self.is_covered(group, &plan, log.stored_last, backoff).await
                 }
-                Err(error) => triage.causes.push(error.to_string()),
+                _ => false,
+            };
+            if is_covered || log.last.is_none() && log.stored_end == 0 {
+                triage.deletable.push(key);
+            } else if log.last.is_some() {
+                triage.add(group, Savable { key, generation, log, older: Vec::new() });
+            } else {
+                triage.causes.push(format!("group {group}: its snapshot or its first entry is damaged"));
             }
         }
         triage
     }
 
-    /// Whether the same generation of the group has a leader with a quorum. That has every entry that the replica knows to be committed.
-    async fn has_moved(&self, replica: Superseded) -> bool {
+    /// Whether the same generation of the group has a leader with a quorum. That leader has every entry that the replica knows to be committed.
+    async fn runs_elsewhere(&self, replica: Superseded) -> bool {
         let Some((group, generation)) = replica.group else { return false };
         let Some(plan) = self.plan_of(group, generation) else { return false };
         self.has_quorum(
@@ -178,14 +204,20 @@ impl Fleet<()> {
     /// Writes the savable replicas to a new file. One whose state cannot be built does not keep the others out of it.
     async fn write_file(&self, dir: &Path, head: Head, triage: &mut Triage) -> Result<(), BackupError> {
         let (file, (mut writer, bytes)) = (new_file(dir.to_owned()).await?, Writer::new());
-        let Triage { savable, deletable, causes } = triage;
+        let Triage { savable, deletable, truncated, causes } = triage;
         // If the file fails, so do all further writes, and `store` returns the cause.
         let write = async move {
             drop(writer.write(&Record::Head(head), Bytes::new()).await);
-            let (mut end, mut keys) = (End::default(), Vec::<Key>::new());
+            let (mut end, mut keys) = (End::default(), Vec::new());
             for (&group, replica) in savable.iter() {
                 match self.write_replica(&mut writer, &mut end, group, replica).await {
-                    Ok(()) => keys.extend(replica.older.iter().chain([&replica.key])),
+                    Ok(reached) => {
+                        for &(key, last) in
+                            replica.older.iter().chain([&(replica.key, replica.log.stored_last)])
+                        {
+                            keys.push((key, group, last <= reached));
+                        }
+                    }
                     Err(cause) => causes.push(format!("group {group}: {cause}")),
                 }
             }
@@ -196,16 +228,21 @@ impl Fleet<()> {
             keys
         };
         let (keys, stored) = join(write, store(bytes, file, BackupFile::finish)).await;
-        stored.map(|_| deletable.extend(keys))
+        stored?;
+        for (key, group, is_complete) in keys {
+            if is_complete { deletable.push(key) } else { truncated.extend([(key, group)]) }
+        }
+        Ok(())
     }
 
+    /// Returns the last entry that the saved state has.
     async fn write_replica(
         &self,
         writer: &mut Writer,
         end: &mut End,
         group: GroupId,
         Savable { key, generation, log, .. }: &Savable,
-    ) -> Result<(), String> {
+    ) -> Result<Option<LogId>, String> {
         let stored = self.stopped_replica(group, *key);
         let rebuilt = self.on_blocking_thread(group, move || stored.rebuild()).await;
         let (rebuilt, snapshot) = rebuilt.map_err(|error| error.to_string())?;
@@ -220,7 +257,7 @@ impl Fleet<()> {
         writer.write_rebuilt((group, *generation), placement, &snapshot).await?;
         end.groups = end.groups.saturating_add(1);
         end.truncated.extend((!rebuilt.is_whole).then_some(group));
-        Ok(())
+        Ok(rebuilt.last)
     }
 
     fn stopped_replica(&self, group: GroupId, key: Key) -> StoredReplica {
@@ -246,7 +283,7 @@ impl Triage {
                 if age(other) < age(&replica) {
                     std::mem::swap(other, &mut replica);
                 }
-                other.older.push(replica.key);
+                other.older.push((replica.key, replica.log.stored_last));
                 other.older.append(&mut replica.older);
             }
         }
@@ -279,7 +316,12 @@ async fn find_file(dir: PathBuf, known: &mut Option<(PathBuf, String)>) -> Resul
         if let Some(before) = before.filter(|(known, _)| *known == file) {
             return Ok(Some(before));
         }
-        let text = saved_text(&file, &groups_in(&file)?);
+        let text = match groups_in(&file) {
+            Ok(groups) => saved_text(&file, &groups),
+            Err(error) => format!(
+                "a file of superseded replicas cannot be read ({error}). Move or delete it to end this alarm"
+            ),
+        };
         tracing::error!("{text}");
         Ok(Some((file, text)))
     })
@@ -300,7 +342,7 @@ fn saved_text(file: &Path, groups: &[GroupId]) -> String {
     let (file, groups) =
         (quoted(file), Groups(groups.len() as u64, groups.get(..GROUPS_NAMED_MAX).unwrap_or(groups)));
     format!(
-        "the cluster has recovered or removed {groups} without this node. Its copies are in {file}, and may hold writes that the \
+        "the cluster has recovered, removed or moved {groups} without this node. Its copies are in {file}, and may hold writes that the \
          cluster lacks. `group restore --from {file} ID` brings back one that the cluster has removed. Going back in a group that runs \
          loses its newer writes, and does not fit to later splits: see \"Recovery\" in the guide. Move or delete the file to end this alarm"
     )
@@ -308,7 +350,7 @@ fn saved_text(file: &Path, groups: &[GroupId]) -> String {
 
 fn unsaved_text(dir: &Path, cause: &str) -> String {
     format!(
-        "this node cannot save all its copies of groups that the cluster has recovered or removed without it ({cause}). It keeps \
+        "this node cannot save all its copies of groups that the cluster has given up without it ({cause}). It keeps \
          those, and tries again. To give them up, remove {} and restart it",
         quoted(joining::returning_file(dir))
     )

@@ -19,7 +19,7 @@ use super::driver::Order;
 use super::entry::{LogId, Seat, extend};
 use super::error::GroupError;
 use super::rebuild::{LogEnd, Rebuilt, Replay, StoredReplica};
-use super::restore::is_unfinished;
+use super::restore::{Verdict, is_unfinished};
 use super::survey::{Backoff, STATES_MAX, Silence};
 use super::types::{GroupId, GroupStatus, Illness};
 use super::wire::{Call, Outcome};
@@ -86,7 +86,7 @@ impl Fleet<()> {
 
     async fn salvage_group(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> Result<Salvage, String> {
         let Some(survivors) = self.survivors(group, plan, backoff).await? else {
-            let is_stateless = is_unfinished(plan) && self.has_no_state(group, plan).await == Ok(true);
+            let is_stateless = is_unfinished(plan) && self.is_unseeded(group, plan, backoff).await;
             return Ok(if is_stateless { Salvage::Stateless } else { Salvage::Intact });
         };
         let mut best: Option<(Rebuilt, Bytes)> = None;
@@ -113,7 +113,11 @@ impl Fleet<()> {
         }
         let Some((mut rebuilt, snapshot)) = best else { return Ok(Salvage::Lost) };
         rebuilt.is_whole &= damaged().all(|log| {
-            log.stored_last <= rebuilt.last && log.stored_end <= next_index(rebuilt.last.as_ref())
+            // A seat without any replica has lost nothing that the others could miss: its node has taken the id of a lost one.
+            let may_lack_end = log.has_lost_records && log.stored_last.is_some();
+            !may_lack_end
+                && log.stored_last <= rebuilt.last
+                && log.stored_end <= next_index(rebuilt.last.as_ref())
         });
         Ok(Salvage::State(rebuilt, snapshot))
     }
@@ -138,27 +142,56 @@ impl Fleet<()> {
         merged.await.map_err(|error| error.to_string())
     }
 
-    /// Whether a state that a recovery has saved must replace its group: that still has no quorum.
+    /// A state that a recovery has saved replaces its group if that still has no quorum.
     ///
     /// Fails if a survivor has a newer state. After the file was written, another survivor may have joined, or the group may have run.
-    pub(super) async fn is_recovered_by(&self, saved: &SavedGroup, plan: &Plan) -> Result<bool, String> {
+    pub(super) async fn compare_survivors(&self, saved: &SavedGroup, plan: &Plan) -> Result<Verdict, String> {
         let (group, backoff) = (saved.id, &Backoff::default());
-        let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(false) };
+        let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Verdict::Keep) };
         let is_newer = |last: Option<LogId>| {
             last.is_some_and(|LogId { leader_id, index }| {
                 (leader_id.term, index) > (saved.term.unwrap_or(leader_id.term), saved.index)
             })
         };
-        // The saved state also ends early if the next entry cannot be applied.
-        if survivors.iter().any(|survivor| is_newer(survivor.log.stored_last))
-            && let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
+        if !survivors.iter().any(|survivor| is_newer(survivor.log.stored_last)) {
+            return Ok(Verdict::Replace);
+        }
+        // The saved state also ends early if the next entry cannot be read or applied.
+        if let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
             && is_newer(rebuilt.last)
         {
             return Err(
                 "a surviving replica is newer than this file; recover again, with another file".to_owned()
             );
         }
-        Ok(true)
+        Ok(Verdict::Truncate)
+    }
+
+    /// Whether the replica that was to get the first state of a group is known to be empty.
+    async fn is_unseeded(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> bool {
+        let Some(&seat) = plan.founders.voters.iter().flatten().next() else { return false };
+        let Some(host) = self.host_of(seat.node) else { return false };
+        backoff.ask(host, self.seat_on(host, group, seat)).await.is_ok_and(|report| report.is_empty)
+    }
+
+    /// Whether a replica that the catalog lists has a log that is at least as new as one that ends with `last`.
+    pub(super) async fn is_covered(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        last: Option<LogId>,
+        backoff: &Backoff,
+    ) -> bool {
+        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
+            if backoff
+                .ask(host, self.seat_on(host, group, seat))
+                .await
+                .is_ok_and(|report| report.log.last >= last)
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether no seat of a group has ever had a state. Fails if one that cannot be asked may have the only one.
@@ -374,6 +407,7 @@ mod tests {
                 members: Members { voters, ..Members::default() },
                 stored_last: last,
                 stored_end: index + 1,
+                has_lost_records: false,
                 is_whole: true,
             };
             (seat(*node), SeatReport { may_vote: true, is_empty: false, log })

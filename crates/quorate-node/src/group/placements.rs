@@ -65,6 +65,9 @@ pub(crate) trait Placements: Send + Sync {
     /// The nodes on which a command for the catalog places a group.
     fn targets_of(&self, command: &Command) -> Vec<NodeId>;
 
+    /// Why a command for the catalog would delete a replica that its caller has not seen, with these members.
+    fn objection(&self, command: &Command, members: &KnownMembers) -> Option<String>;
+
     /// A command that changes nothing. Once it is applied, so are all commands that the leader accepted before.
     fn barrier(&self) -> Option<Command>;
 

@@ -7,7 +7,7 @@ use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
 use quorate_node::{NodeId, Recovered};
 
-use crate::common::fleet::{Lines, start, write};
+use crate::common::fleet::{Lines, fleets, start, write};
 use crate::common::{Place, repeat};
 
 pub async fn pass(seconds: u64) {
@@ -74,4 +74,25 @@ pub fn rot_snapshots(place: &Place, node: NodeId) {
         *bytes.last_mut().unwrap() ^= 1;
         fs::write(&file.path, &bytes).unwrap();
     }
+}
+
+/// In group 7, node 1 has "first", and node 2 also the acknowledged lines `later`. Node 3 is lost, and node 1 is recovered.
+pub async fn node_2_is_ahead(place: &Place, later: &[&str]) -> (Fleet<Lines>, Recovered) {
+    let [one, two, three] = fleets(place).await;
+    one.create(7, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
+    write(&one, 7, "first").await;
+    create(&one, 8, [2]).await;
+    pass(2).await;
+    one.abort().await;
+    for line in later {
+        write(&two, 7, line).await;
+    }
+    pass(1).await;
+    // Damage to the last record would look like a write that a crash has interrupted.
+    for line in 0..3 {
+        write(&two, 8, line).await;
+    }
+    three.abort().await;
+    two.shutdown().await;
+    recover_node(place, 1).await
 }

@@ -79,7 +79,8 @@ impl Driver {
         let (Some(replica), log) = (self.replicas.get(&key), &self.shared.setup.log) else { return false };
         let older = self.seats.range((replica.group, 0)..(replica.group, key));
         let damaged = older.filter_map(|(_, key)| {
-            Some(self.absent.get(key)?.snapshot_bytes.saturating_add(log.bytes_of(*key)))
+            let absent = self.absent.get(key).filter(|absent| absent.illness != Illness::Superseded)?;
+            Some(absent.snapshot_bytes.saturating_add(log.bytes_of(*key)))
         });
         log.has_space_for_snapshot(bytes, damaged.fold(replica.snapshot_bytes(), u64::saturating_add))
     }

@@ -18,7 +18,8 @@ impl Driver {
         self.superseded.contains(&key)
     }
 
-    /// The catalog is current, and the node is a member: a later recovery asks it for its logs, and a later removal means its replicas too.
+    /// The catalog is current, and the node is a member: a later removal means its replicas too. A recovery asks it for its
+    /// logs, or is refused if it has begun before.
     pub(super) fn end_keeping(&mut self) {
         if std::mem::take(&mut self.keeps_unlisted) {
             let orphans = std::mem::take(&mut self.orphans);

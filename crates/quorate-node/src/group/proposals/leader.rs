@@ -138,6 +138,11 @@ impl Proposals {
                 format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
             return Ok(Err(NotAccepted::Invalid { cause }.into()));
         }
+        if let Some(placements) = self.replica.placements()
+            && let Some(cause) = placements.objection(command, &self.replica.state().members())
+        {
+            return Ok(Err(NotAccepted::Invalid { cause }.into()));
+        }
         let place = self.proposed.admit(command.payload.len());
         Ok(match &command.request {
             Some(request) => {
