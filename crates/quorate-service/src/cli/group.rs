@@ -202,6 +202,11 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
             format!("the file lacks the groups {}", list(&missing)),
         ));
     }
+    check_complete(&restored, ids.is_empty())
+}
+
+/// Fails if the result names groups that do not run. `is_whole_file` tells that no ids were given.
+fn check_complete(restored: &Restored, is_whole_file: bool) -> Result<(), Failure> {
     if !restored.stateless.is_empty() {
         let error = format!(
             "groups that an earlier restore or recovery has left without a state: {}; finish that with `group restore --from` and its file",
@@ -216,7 +221,7 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
         );
         return Err(Failure::new(Exit::Failed, "groups_lost", error));
     }
-    if ids.is_empty() && !restored.missing.is_empty() {
+    if is_whole_file && !restored.missing.is_empty() {
         let error = format!(
             "groups that this partial backup lacks: {}; restore them from another backup",
             named(&restored.missing)
