@@ -1,30 +1,19 @@
 //! No recovery or restore of a fleet gives up the newest copy of a group in silence.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use quorate_node::BackupFile;
-use quorate_node::fleet::{self, Fleet, GroupError, Illness, Limits, Placement};
+use quorate_node::fleet::{self, Fleet, GroupError, Illness, Placement};
 use quorate_node::site::fs;
 use quorate_node::testing::World;
 
-use crate::common::fleet::{Lines, fleets, fleets_with, hasty, ill, lines, replica, start, write};
+use crate::common::fleet::{Lines, fleets, hasty, ill, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
 use crate::common::recovery::{
-    blocking, create, node_2_is_ahead, pass, recover_node, rejoin, remove_lost, rot, rot_snapshots, tick,
-    try_lines,
+    blocking, create, node_2_is_ahead, pass, recover_node, rejoin, remove_lost, rot, tick, try_lines,
+    write_survivors,
 };
 use crate::common::{DEADLINE, Place, within, world};
-
-/// Writes the file of a recovery, as `group recover` does before it changes any group.
-async fn write_survivors(fleet: &Fleet<Lines>, place: &Place) {
-    let bytes = fleet.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
-    let mut file = BackupFile::create(place.path("survivors")).unwrap();
-    file.write_all(&bytes).unwrap();
-    file.finish().unwrap();
-}
 
 /// Drops a restore when the first state appears in the `folder` of the groups, which is a disk of its own.
 async fn cancel_restore(one: &Fleet<Lines>, old: &Place, folder: &Path) {
@@ -154,36 +143,6 @@ async fn the_file_of_an_interrupted_recovery_does_not_replace_a_newer_survivor()
     let restored = one.restore(place.path("survivors")).await;
     one.recover(place.path("second")).await.unwrap();
     assert_eq!(lines(&one, 7).await, ["first", "acknowledged later"], "{restored:?}");
-}
-
-#[tokio::test(crate = "world")]
-async fn entries_behind_a_damaged_snapshot_continue_the_state_of_another_survivor() {
-    let place = Place::new();
-    let [one, two, three] =
-        fleets_with(&place, Limits::default(), |builder| builder.snapshot_every(10).snapshot_keep(0)).await;
-    create(&one, 7, [1, 2, 3]).await;
-    for line in 0..11 {
-        write(&one, 7, line).await;
-    }
-    pass(1).await;
-    two.abort().await;
-    write(&one, 7, "on nodes 1 and 3").await;
-    let written = lines(&one, 7).await;
-    three.abort().await;
-    one.shutdown().await;
-    let files = fs::list(place.dir(1).join("groups")).unwrap();
-    rot_snapshots(&place, 1);
-    let in_log = |file: &std::path::Path| {
-        String::from_utf8_lossy(&fs::read(file).unwrap()).contains("on nodes 1 and 3")
-    };
-    assert!(files.iter().any(|file| file.name().ends_with(".seg") && in_log(&file.path)));
-    let (one, _two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    ill(&one, 7, |illness| matches!(illness, Illness::Damaged { .. })).await;
-    remove_lost(&one, 3).await;
-    pass(5).await;
-    let recovered = one.recover(place.path("survivors")).await.unwrap();
-    let kept = lines(&one, 7).await;
-    assert_eq!((&kept[..], recovered.truncated), (&written[..], vec![]));
 }
 
 #[tokio::test(crate = "world")]
@@ -349,130 +308,6 @@ async fn a_group_stays_in_the_catalog_while_it_is_recovered() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_recovery_does_not_prefer_uncommitted_entries_to_acknowledged_ones() {
-    let place = Place::new();
-    let [one, two, three] = fleets(&place).await;
-    one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
-    for line in ["first", "rotten", "third", "fourth"] {
-        write(&one, 7, line).await;
-    }
-    pass(2).await;
-    tokio::join!(two.abort(), three.abort());
-    let quick = hasty(&one).group(7);
-    futures_util::future::join_all((0..20).map(|_| quick.propose("never committed".to_owned()))).await;
-    one.abort().await;
-    let (two, three) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
-    write(&two, 7, "acknowledged").await;
-    pass(1).await;
-    three.abort().await;
-    two.shutdown().await;
-    rot(&place, 2, "groups", "rotten");
-    let (one, two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    ill(&two, 7, |illness| matches!(illness, Illness::Damaged { .. })).await;
-    remove_lost(&one, 3).await;
-    pass(5).await;
-    let recovered = one.recover(place.path("survivors")).await.unwrap();
-    let kept = lines(&one, 7).await;
-    assert_eq!(kept, ["first", "rotten", "third", "fourth", "acknowledged"], "{recovered:?}");
-}
-
-#[tokio::test(crate = "world")]
-async fn the_file_of_a_recovery_does_not_replace_a_damaged_survivor_that_continues_it() {
-    let place = Place::new();
-    let [one, two, three] = fleets(&place).await;
-    create(&one, 7, [1, 2, 3]).await;
-    for line in ["rotten", "third", "fourth"] {
-        write(&one, 7, line).await;
-    }
-    pass(1).await;
-    one.abort().await;
-    write(&two, 7, "not on node 1").await;
-    pass(1).await;
-    three.abort().await;
-    two.shutdown().await;
-    rot(&place, 2, "groups", "rotten");
-    let (one, recovered) = recover_node(&place, 1).await;
-    write_survivors(&one, &place).await;
-    let _two = rejoin(&place, &recovered, 0).await;
-    pass(10).await;
-    let fresh = one.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
-    assert!(String::from_utf8_lossy(&fresh).contains("not on node 1"), "not reached");
-    let restored = one.restore(place.path("survivors")).await;
-    one.recover(place.path("second")).await.unwrap();
-    let kept = lines(&one, 7).await;
-    assert!(kept.iter().any(|it| it == "not on node 1"), "{restored:?} {kept:?}");
-}
-
-#[tokio::test(crate = "world")]
-async fn two_damaged_survivors_fill_all_gaps_of_each_other() {
-    let place = Place::new();
-    let [one, two, three] = fleets(&place).await;
-    create(&one, 7, [1, 2, 3]).await;
-    for line in 10..30 {
-        write(&one, 7, format!("line {line}")).await;
-    }
-    let written = lines(&one, 7).await;
-    pass(1).await;
-    three.abort().await;
-    tokio::join!(one.shutdown(), two.shutdown());
-    rot(&place, 1, "groups", "line 12");
-    rot(&place, 2, "groups", "line 17");
-    rot(&place, 1, "groups", "line 22");
-    let (one, _two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    remove_lost(&one, 3).await;
-    pass(5).await;
-    let recovered = one.recover(place.path("survivors")).await.unwrap();
-    assert_eq!(lines(&one, 7).await, written, "{recovered:?}");
-}
-
-#[tokio::test(crate = "world")]
-async fn the_file_of_a_recovery_names_a_group_whose_newer_survivor_has_a_gap() {
-    let place = Place::new();
-    let (one, recovered) = node_2_is_ahead(&place, &["rotten", "last copy", "very last"]).await;
-    rot(&place, 2, "groups", "rotten");
-    write_survivors(&one, &place).await;
-    let _two = rejoin(&place, &recovered, 0).await;
-    pass(10).await;
-    let restored = one.restore(place.path("survivors")).await;
-    assert_eq!(restored.unwrap().truncated, [7]);
-}
-
-#[tokio::test(crate = "world")]
-async fn a_recovery_names_a_group_whose_survivor_has_lost_its_last_entry() {
-    let place = Place::new();
-    let (one, recovered) = node_2_is_ahead(&place, &["rotten"]).await;
-    rot(&place, 2, "groups", "rotten");
-    let _two = rejoin(&place, &recovered, 0).await;
-    pass(10).await;
-    let restored = one.recover(place.path("survivors")).await.unwrap();
-    assert!(restored.truncated.contains(&7), "{restored:?} {:?}", lines(&one, 7).await);
-}
-
-#[tokio::test(crate = "world")]
-async fn a_gap_at_the_end_of_a_term_is_filled_from_another_survivor() {
-    let place = Place::new();
-    let [one, two, three] = fleets(&place).await;
-    one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
-    for line in ["first", "rotten"] {
-        write(&one, 7, line).await;
-    }
-    pass(2).await;
-    one.abort().await;
-    for line in ["third", "fourth"] {
-        write(&two, 7, line).await;
-    }
-    pass(1).await;
-    three.abort().await;
-    two.shutdown().await;
-    rot(&place, 2, "groups", "rotten");
-    let (one, _two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    remove_lost(&one, 3).await;
-    pass(5).await;
-    let recovered = one.recover(place.path("survivors")).await.unwrap();
-    assert_eq!(lines(&one, 7).await, ["first", "rotten", "third", "fourth"], "{recovered:?}");
-}
-
-#[tokio::test(crate = "world")]
 async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during_it() {
     let place = Place::new();
     let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
@@ -505,4 +340,48 @@ async fn a_recovery_names_a_stateless_group_that_is_placed_on_a_removed_node() {
     two.abort().await;
     remove_lost(&one, 2).await;
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().stateless, [7]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_join_that_is_in_the_log_and_not_applied_stops_the_replacement() {
+    for (sync, offset) in [(100, 50), (400, 300), (1000, 800)] {
+        let place = Place::new();
+        world::machine().mount(place.dir(1).join("log")).unwrap();
+        let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
+        let (dir, id, last) = (place.dir(2), recovered.cluster_id, recovered.last_log);
+        blocking(move || fleet::rejoin(dir, id, last, 0)).await.unwrap();
+        world::machine().set_sync_time(place.dir(1).join("log"), Duration::from_millis(sync));
+        let recover = async {
+            World::pass(Duration::from_millis(offset)).await;
+            one.recover(place.path("survivors")).await
+        };
+        let (result, two) = tokio::join!(recover, start(place.builder(2).join_as_learner(place.addr(1))));
+        world::machine().set_sync_time(place.dir(1).join("log"), Duration::from_millis(1));
+        assert!(result.unwrap_err().to_string().contains("node 2 has joined"), "{sync} {offset}");
+        pass(5).await;
+        assert_eq!(lines(&one, 7).await, ["first", "last copy"]);
+        tokio::join!(one.abort(), two.abort());
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_that_serves_is_not_named_stateless() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
+    let state = fleet::GroupSnapshot::of(&Lines(vec!["first".to_owned()])).unwrap();
+    three.create_from(7, Placement::voters([1, 2, 3]), state).await.unwrap();
+    write(&one, 7, "second").await;
+    four.abort().await;
+    _ = hasty(&one).place(7, Placement::voters([1, 2, 4])).await;
+    pass(2).await;
+    tokio::join!(one.abort(), two.abort(), three.abort());
+    let (one, recovered) = recover_node(&place, 1).await;
+    let _two = rejoin(&place, &recovered, 0).await;
+    fs::remove_dir_all(place.dir(3)).unwrap();
+    let _three = start(place.builder(3).join_as_learner(place.addr(1))).await;
+    pass(10).await;
+    assert_eq!(lines(&one, 7).await, ["first", "second"], "not reached");
+    let restored = one.recover(place.path("survivors")).await.unwrap();
+    assert!(restored.stateless.is_empty(), "{restored:?}");
 }

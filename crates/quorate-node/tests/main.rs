@@ -13,6 +13,7 @@ mod feed;
 mod fleet;
 mod fleet_backup;
 mod fleet_bit_flips;
+mod fleet_damaged_survivors;
 mod fleet_disks;
 mod fleet_faults;
 mod fleet_limits;

@@ -113,6 +113,11 @@ pub(crate) enum Change {
     },
 }
 
+impl Change {
+    /// Changes nothing, since no group has this generation. Once it is applied, so is each change that the leader has accepted before.
+    pub(super) const BARRIER: Self = Self::Remove { group: 0, generation: 0 };
+}
+
 impl Catalog {
     pub(super) fn lock(&self) -> MutexGuard<'_, Copy> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)

@@ -71,7 +71,9 @@ pub(super) enum Order {
     Damaged(oneshot::Sender<Option<Vec<(GroupId, Seat)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
     CatalogIsCurrent(u64),
-    /// The [superseded](super::superseded) replicas that the driver keeps. Follows [`Order::CatalogIsCurrent`].
+    /// Follows [`Order::CatalogIsCurrent`]. Replicas that leave the catalog from now on are not [superseded](super::superseded).
+    EndKeeping,
+    /// The superseded replicas that the driver keeps.
     Superseded(oneshot::Sender<Vec<Superseded>>),
     DeleteSuperseded(Vec<Key>),
     Status(oneshot::Sender<FleetStatus>),
@@ -90,7 +92,7 @@ pub(super) struct Driver {
     watermark: Option<Watermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
-    /// Whether the node is returning, and has not seen a current catalog yet. Until then, it deletes no replica.
+    /// Whether the node is returning, and has had no [`Order::EndKeeping`] yet. Until then, it deletes no replica.
     keeps_unlisted: bool,
     /// The replicas that it has kept.
     superseded: BTreeSet<Key>,
@@ -391,10 +393,8 @@ impl Driver {
             },
             Order::Seed(seed) => self.plant(*seed)?,
             Order::Damaged(caller) => drop(caller.send(self.damaged())),
-            Order::CatalogIsCurrent(revision) => {
-                self.restore_watermark(revision)?;
-                self.end_keeping();
-            }
+            Order::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
+            Order::EndKeeping => self.end_keeping(),
             Order::Superseded(caller) => drop(caller.send(self.superseded())),
             Order::DeleteSuperseded(keys) => self.delete_superseded(keys)?,
             Order::Status(caller) => drop(caller.send(self.status())),

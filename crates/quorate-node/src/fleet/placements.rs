@@ -13,7 +13,7 @@ use super::ready::Starting;
 use super::types::{GroupId, Placement};
 use crate::group::placements::{Drain, DrainPlan, Placements};
 use crate::state::command::Command;
-use crate::state::raft_types::KnownMembers;
+use crate::state::raft_types::{KnownMembers, StoredMembership};
 use crate::types::member::NodeId;
 
 pub(super) struct CatalogPlacements {
@@ -46,15 +46,20 @@ impl Placements for CatalogPlacements {
         }
     }
 
-    fn objection(&self, command: &Command, members: &KnownMembers) -> Option<String> {
+    fn objection(
+        &self,
+        command: &Command,
+        applied: &KnownMembers,
+        newest: &StoredMembership,
+    ) -> Option<String> {
         let Ok(Change::Replace { unasked, .. }) = command.decode() else { return None };
-        let node = unasked.into_iter().find_map(|node| host_of(members, node))?;
+        let logged = KnownMembers { membership: newest.clone(), ..applied.clone() };
+        let node = unasked.into_iter().find_map(|node| host_of(applied, node).or(host_of(&logged, node)))?;
         Some(format!("node {node} has joined during the recovery, and may have a newer replica; try again"))
     }
 
     fn barrier(&self) -> Option<Command> {
-        // No group has this generation.
-        Command::of::<CatalogMachine<()>>(&Change::Remove { group: 0, generation: 0 }, false).ok()
+        Command::of::<CatalogMachine<()>>(&Change::BARRIER, false).ok()
     }
 
     fn drain(&self, drain: &Drain) -> DrainPlan {

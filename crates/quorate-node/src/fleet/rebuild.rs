@@ -38,7 +38,7 @@ pub(super) struct LogEnd {
     pub(super) last: Option<LogId>,
     /// The newest membership up to that entry.
     pub(super) members: Members,
-    /// The last entry that can be read, also behind a gap.
+    /// The last entry whose id is known, also behind a gap or in a damaged snapshot.
     pub(super) stored_last: Option<LogId>,
     /// The index after the last entry in its log, readable or not.
     pub(super) stored_end: u64,
@@ -134,12 +134,11 @@ impl StoredReplica {
                 // Continue behind the entry that cannot be read.
                 next = next.saturating_add(entries.len().saturating_sub(count) as u64).saturating_add(1);
             }
-            let purged = stored.purged.as_ref().and_then(|(_, id)| decode(id).ok());
             let vote =
                 stored.vote.as_deref().and_then(|vote| decode::<Vote>(vote).ok()).map(|vote| vote.leader_id);
             Ok(Remains {
                 snapshots,
-                purged,
+                purged: purged(stored),
                 entries,
                 vote,
                 committed: stored.committed,
@@ -228,7 +227,7 @@ impl StoredReplica {
         Ok(LogEnd {
             last,
             members,
-            stored_last: stored_last.max(last),
+            stored_last: stored_last.max(last).max(purged(stored)),
             stored_end: stored.end,
             has_lost_records: has_lost_records(stored),
             is_whole,
@@ -283,4 +282,8 @@ impl StoredReplica {
 /// Damage to the shared log may have taken the last entries, or the whole replica. An empty vote marks the former.
 fn has_lost_records(stored: &StoredGroup) -> bool {
     stored.label.is_empty() || stored.vote.as_ref().is_some_and(Bytes::is_empty)
+}
+
+fn purged(stored: &StoredGroup) -> Option<LogId> {
+    stored.purged.as_ref().and_then(|(_, id)| decode(id).ok())
 }

@@ -228,6 +228,8 @@ impl Fleet<()> {
                 Verdict::Truncate => truncated.push(id),
             }
             self.check_upgraded(origin).await?;
+            // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
+            self.end_keeping().await;
         }
         let placement = adapt(id, &saved.placement, &self.candidates().await);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Fleet;
 use super::backup::{SavedGroup, Writer, blocking, store};
+use super::catalog::Change;
 use super::driver::Order;
 use super::entry::{Key, Label, LogId};
 use super::rebuild::{LogEnd, StoredReplica};
@@ -90,7 +91,7 @@ impl Fleet<()> {
             while let Some(fleet) = fleet.upgrade() {
                 let mut wait = INTERVAL;
                 if is_returning && Instant::now() >= next_attempt {
-                    if let Ok(head) = fleet.file_head(true).await {
+                    if let Some(head) = fleet.head_after_barrier().await {
                         unsaved = fleet
                             .end_return(&dir, head, &mut truncated)
                             .await
@@ -116,14 +117,23 @@ impl Fleet<()> {
         });
     }
 
-    /// Saves and deletes as many superseded replicas as possible. Fails if one is left. This node's catalog must be up to date.
+    /// Brings the catalog up to date, and returns the first record of a file.
+    ///
+    /// A read is not enough: the leader may have accepted a recovery just before it saw this node's join, and ordered it after that.
+    async fn head_after_barrier(&self) -> Option<Head> {
+        self.read_catalog().await.ok()?;
+        self.client.change(&Change::BARRIER, &self.client.patience(self.timeout)).await.ok()?;
+        self.file_head(true).await.ok()
+    }
+
+    /// Saves and deletes as many superseded replicas as possible. Fails if one is left.
     async fn end_return(
         &self,
         dir: &Path,
         head: Head,
         truncated: &mut BTreeMap<Key, GroupId>,
     ) -> Result<(), String> {
-        self.confirm_catalog().await;
+        self.end_keeping().await;
         let replicas =
             self.client.order(Order::Superseded).await.ok_or_else(|| self.client.stopped().to_string())?;
         let replicas = replicas.into_iter().filter(|replica| !truncated.contains_key(&replica.key));
@@ -148,6 +158,13 @@ impl Fleet<()> {
             joining::end_return(&dir).map_err(|error| BackupError::io("write", &dir, &error))
         });
         ended.await.map_err(|error| error.to_string())
+    }
+
+    /// Tells the driver that no further replica is superseded. This node's catalog must be up to date.
+    pub(super) async fn end_keeping(&self) {
+        self.confirm_catalog().await;
+        // If the driver has ended, the caller's next order fails.
+        drop(self.client.orders.send(Order::EndKeeping).await);
     }
 
     async fn triage(&self, replicas: Vec<Superseded>) -> Triage {
@@ -276,11 +293,13 @@ impl Fleet<()> {
 impl Triage {
     /// A node has two replicas of a group while it replaces one. A file with both could not be restored, so only the newer one is saved.
     fn add(&mut self, group: GroupId, mut replica: Savable) {
-        let age = |replica: &Savable| (replica.generation, replica.log.last);
         match self.savable.get_mut(&group) {
             None => drop(self.savable.insert(group, replica)),
+            Some(other) if other.generation != replica.generation => {
+                self.causes.push(format!("group {group}: a further generation of it waits for the next file"))
+            }
             Some(other) => {
-                if age(other) < age(&replica) {
+                if other.log.last < replica.log.last {
                     std::mem::swap(other, &mut replica);
                 }
                 other.older.push((replica.key, replica.log.stored_last));

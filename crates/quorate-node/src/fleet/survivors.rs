@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use quorate_core::log::next_index;
 use serde::{Deserialize, Serialize};
 
 use super::backup::{SavedGroup, Writer};
@@ -46,6 +45,21 @@ struct SurvivingReplica {
     host: NodeId,
     seat: Seat,
     log: LogEnd,
+    /// Whether it is known never to have had a state, for example because its node has only taken the id of a lost one.
+    is_empty: bool,
+}
+
+impl SurvivingReplica {
+    /// Whether it has, or may have had, an entry after the one with this term and index.
+    fn may_exceed(&self, (term, index): (u64, u64)) -> bool {
+        let log = &self.log;
+        let has_unread = log.has_lost_records && !self.is_empty || log.stored_end > index.saturating_add(1);
+        log.stored_last.map(term_and_index) > Some((term, index)) || !log.is_whole && has_unread
+    }
+}
+
+fn term_and_index(id: LogId) -> (u64, u64) {
+    (id.leader_id.term, id.index)
 }
 
 /// The result for one group.
@@ -92,7 +106,7 @@ impl Fleet<()> {
         let mut best: Option<(Rebuilt, Bytes)> = None;
         let reached = |best: &Option<(Rebuilt, Bytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
         // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
-        for &SurvivingReplica { host, seat, ref log } in &survivors {
+        for &SurvivingReplica { host, seat, ref log, .. } in &survivors {
             if reached(&best) >= log.last {
                 break;
             }
@@ -104,21 +118,16 @@ impl Fleet<()> {
             }
         }
         // A replica that looks older may have newer entries behind its damage.
-        let damaged = || survivors.iter().map(|survivor| &survivor.log).filter(|log| !log.is_whole);
-        if survivors.len() > 1 && damaged().any(|log| log.stored_last > reached(&best)) {
+        let mut damaged = survivors.iter().map(|survivor| &survivor.log).filter(|log| !log.is_whole);
+        if survivors.len() > 1 && damaged.any(|log| log.stored_last > reached(&best)) {
             let merged = self.merged(group, plan, &survivors).await?;
             if merged.0.last > reached(&best) {
                 best = Some(merged);
             }
         }
         let Some((mut rebuilt, snapshot)) = best else { return Ok(Salvage::Lost) };
-        rebuilt.is_whole &= damaged().all(|log| {
-            // A seat without any replica has lost nothing that the others could miss: its node has taken the id of a lost one.
-            let may_lack_end = log.has_lost_records && log.stored_last.is_some();
-            !may_lack_end
-                && log.stored_last <= rebuilt.last
-                && log.stored_end <= next_index(rebuilt.last.as_ref())
-        });
+        let last = rebuilt.last.map_or((0, 0), term_and_index);
+        rebuilt.is_whole &= !survivors.iter().any(|survivor| survivor.may_exceed(last));
         Ok(Salvage::State(rebuilt, snapshot))
     }
 
@@ -148,17 +157,15 @@ impl Fleet<()> {
     pub(super) async fn compare_survivors(&self, saved: &SavedGroup, plan: &Plan) -> Result<Verdict, String> {
         let (group, backoff) = (saved.id, &Backoff::default());
         let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Verdict::Keep) };
-        let is_newer = |last: Option<LogId>| {
-            last.is_some_and(|LogId { leader_id, index }| {
-                (leader_id.term, index) > (saved.term.unwrap_or(leader_id.term), saved.index)
-            })
-        };
-        if !survivors.iter().any(|survivor| is_newer(survivor.log.stored_last)) {
+        // The file of an earlier version has no term.
+        let newest = survivors.first().and_then(|survivor| survivor.log.last);
+        let saved = (saved.term.or(newest.map(|last| last.leader_id.term)).unwrap_or(0), saved.index);
+        if !survivors.iter().any(|survivor| survivor.may_exceed(saved)) {
             return Ok(Verdict::Replace);
         }
         // The saved state also ends early if the next entry cannot be read or applied.
         if let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
-            && is_newer(rebuilt.last)
+            && rebuilt.last.map(term_and_index) > Some(saved)
         {
             return Err(
                 "a surviving replica is newer than this file; recover again, with another file".to_owned()
@@ -167,11 +174,17 @@ impl Fleet<()> {
         Ok(Verdict::Truncate)
     }
 
-    /// Whether the replica that was to get the first state of a group is known to be empty.
+    /// Whether the replica that was to get the first state of a group is known to be empty, and no other one reports a state.
     async fn is_unseeded(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> bool {
-        let Some(&seat) = plan.founders.voters.iter().flatten().next() else { return false };
-        let Some(host) = self.host_of(seat.node) else { return false };
-        backoff.ask(host, self.seat_on(host, group, seat)).await.is_ok_and(|report| report.is_empty)
+        let mut is_founder_empty = false;
+        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
+            match backoff.ask(host, self.seat_on(host, group, seat)).await {
+                Ok(report) if !report.is_empty => return false,
+                Ok(_) => is_founder_empty |= plan.founders.voters.iter().any(|voters| voters.contains(&seat)),
+                Err(_) => {}
+            }
+        }
+        is_founder_empty
     }
 
     /// Whether a replica that the catalog lists has a log that is at least as new as one that ends with `last`.
@@ -261,7 +274,7 @@ impl Fleet<()> {
             match backoff.ask(host, self.seat_on(host, group, seat)).await {
                 Ok(report) => {
                     let log = report.log.clone();
-                    survivors.push(SurvivingReplica { host, seat, log });
+                    survivors.push(SurvivingReplica { host, seat, log, is_empty: report.is_empty });
                     reports.insert(seat, report);
                 }
                 Err(Silence::Refused(error)) => return Err(format!("node {host}: {error}")),

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::state::command::Command;
-use crate::state::raft_types::KnownMembers;
+use crate::state::raft_types::{KnownMembers, StoredMembership};
 use crate::types::member::NodeId;
 
 /// A node's part in a fleet.
@@ -65,8 +65,13 @@ pub(crate) trait Placements: Send + Sync {
     /// The nodes on which a command for the catalog places a group.
     fn targets_of(&self, command: &Command) -> Vec<NodeId>;
 
-    /// Why a command for the catalog would delete a replica that its caller has not seen, with these members.
-    fn objection(&self, command: &Command, members: &KnownMembers) -> Option<String>;
+    /// Why a command for the catalog would delete a replica that its caller has not seen. `newest` is the last membership in the log.
+    fn objection(
+        &self,
+        command: &Command,
+        applied: &KnownMembers,
+        newest: &StoredMembership,
+    ) -> Option<String>;
 
     /// A command that changes nothing. Once it is applied, so are all commands that the leader accepted before.
     fn barrier(&self) -> Option<Command>;

@@ -1,11 +1,13 @@
 //! Steps that the tests of recoveries of fleets share.
 
+use std::io::Write as _;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Placement};
 use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
-use quorate_node::{NodeId, Recovered};
+use quorate_node::{BackupFile, NodeId, Recovered};
 
 use crate::common::fleet::{Lines, fleets, start, write};
 use crate::common::{Place, repeat};
@@ -95,4 +97,12 @@ pub async fn node_2_is_ahead(place: &Place, later: &[&str]) -> (Fleet<Lines>, Re
     three.abort().await;
     two.shutdown().await;
     recover_node(place, 1).await
+}
+
+/// Writes the file of a recovery, as `group recover` does before it changes any group.
+pub async fn write_survivors(fleet: &Fleet<Lines>, place: &Place) {
+    let bytes = fleet.untyped().salvage().await.unwrap().collect::<Vec<_>>().await.concat();
+    let mut file = BackupFile::create(place.path("survivors")).unwrap();
+    file.write_all(&bytes).unwrap();
+    file.finish().unwrap();
 }

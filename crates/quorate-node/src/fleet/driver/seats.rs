@@ -192,7 +192,7 @@ impl Driver {
         let is_founder = founders.clone().any(|founder| *founder == seat);
         let is_stored = setup.log.group(seat.since).is_some();
         if is_stored || seat.since < restored || seat.since <= lost || plan.is_seeded && is_founder {
-            let illness = match is_stored || (restored..=lost).contains(&seat.since) {
+            let illness = match is_stored || seat.since <= lost {
                 true => Illness::Damaged { cause: "it was lost with a part of the shared log".to_owned() },
                 false => Illness::NoReplica,
             };

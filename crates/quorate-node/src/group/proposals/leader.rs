@@ -138,9 +138,7 @@ impl Proposals {
                 format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
             return Ok(Err(NotAccepted::Invalid { cause }.into()));
         }
-        if let Some(placements) = self.replica.placements()
-            && let Some(cause) = placements.objection(command, &self.replica.state().members())
-        {
+        if let Some(cause) = self.objection(command) {
             return Ok(Err(NotAccepted::Invalid { cause }.into()));
         }
         let place = self.proposed.admit(command.payload.len());
@@ -151,6 +149,13 @@ impl Proposals {
             }
             None => place,
         })
+    }
+
+    /// Why a command would replace a group of a fleet without the replica of a member. That member's join may not be applied yet.
+    fn objection(&self, command: &Command) -> Option<String> {
+        let placements = self.replica.placements()?;
+        let published = self.replica.raft().server_metrics().borrow_watched().membership_config.clone();
+        placements.objection(command, &self.replica.state().members(), &published)
     }
 
     /// A node on which a command would place a group of a fleet, although it is being removed.
