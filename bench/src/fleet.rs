@@ -64,9 +64,13 @@ impl Nodes for Fleets {
         self.on(node).status().await.unwrap().leading as u64
     }
 
-    async fn changes(&self, node: u64) -> Option<(u64, u64)> {
-        let counters = self.on(node).status().await.unwrap().counters;
-        Some((counters.elections, counters.step_downs))
+    async fn elections(&self, node: u64) -> Option<u64> {
+        Some(self.on(node).status().await.unwrap().counters.elections)
+    }
+
+    async fn leader(&self, group: u64) -> Option<(u64, u64)> {
+        let status = self.on(2).group(group).status().await.unwrap();
+        Some((status.leader.unwrap_or(0), status.term))
     }
 
     async fn abort(&self, node: u64) {

@@ -36,8 +36,13 @@ pub trait Nodes: Send + Sync + 'static {
     /// Number of groups that a node leads.
     async fn leading(&self, node: u64) -> u64;
 
-    /// The elections that a node has started and the leaderships that it has lost, if it counts them.
-    async fn changes(&self, _node: u64) -> Option<(u64, u64)> {
+    /// The elections that a node has started, if it counts them.
+    async fn elections(&self, _node: u64) -> Option<u64> {
+        None
+    }
+
+    /// The leader of a group, or 0 if none was heard lately, and its term, if node 2 tells them.
+    async fn leader(&self, _group: u64) -> Option<(u64, u64)> {
         None
     }
 
@@ -113,18 +118,23 @@ async fn writes(nodes: &Arc<impl Nodes>, groups: u64, time: Duration) {
 async fn failover(nodes: &impl Nodes, groups: u64) {
     create(nodes, groups).await;
     print("the node that dies leads", nodes.leading(1).await as f64, 0, "groups");
-    let changes =
-        async || nodes.changes(2).await.zip(nodes.changes(3).await).map(|(a, b)| (a.0 + b.0, a.1 + b.1));
-    let (before, begun) = (changes().await, Instant::now());
+    let elections = async || Some(nodes.elections(2).await? + nodes.elections(3).await?);
+    let leaders = async || future::join_all((0..groups).map(|group| nodes.leader(group))).await;
+    let (before, old_leaders, begun) = (elections().await, leaders().await, Instant::now());
     let led_again = async {
         all_lead(nodes, &[2, 3], groups).await;
         begun.elapsed()
     };
     let ((), time) = future::join(nodes.abort(1), led_again).await;
     print("every group leads again after", time.as_secs_f64(), 2, "s");
-    if let Some((before, after)) = before.zip(changes().await) {
-        print("the other nodes have started", (after.0 - before.0) as f64, 0, "elections");
-        print("the other nodes have lost", (after.1 - before.1) as f64, 0, "leaderships");
+    if let Some((before, after)) = before.zip(elections().await) {
+        print("the other nodes have started", (after - before) as f64, 0, "elections");
+        // Under load, a follower may not have heard its leader lately. The term tells whether that was deposed.
+        let is_deposed = |(old, new): &(Option<(u64, u64)>, Option<(u64, u64)>)| {
+            old.zip(*new).is_none_or(|((leader, term), (_, new_term))| leader != 1 && term != new_term)
+        };
+        let deposed = old_leaders.into_iter().zip(leaders().await).filter(is_deposed).count();
+        print("surviving leaders that were deposed", deposed as f64, 0, "groups");
     }
 }
 
@@ -140,7 +150,7 @@ async fn create(nodes: &impl Nodes, groups: u64) {
     let preferred =
         [1, 2, 3].map(|node| (0..groups).filter(|group| leader_of(*group) == node).count() as u64);
     let leading = async || future::join_all([1, 2, 3].map(|node| nodes.leading(node))).await;
-    while nodes.changes(1).await.is_some() && leading().await != preferred {
+    while nodes.elections(1).await.is_some() && leading().await != preferred {
         sleep(POLL).await;
     }
     sleep(SETTLE).await;
