@@ -306,7 +306,7 @@ impl<S: StateMachine> Fleet<S> {
     /// Moves a group, or changes the roles of its nodes, while it serves. Returns when the group has its new members.
     ///
     /// New voters count once they have caught up. A later placement replaces one that is not reached, for example because a node is down.
-    /// A move also waits while the group's leader is cut off from a new node, or from the leader of the catalog.
+    /// A move also waits while the group's leader and a new node cannot reach each other, or the leader of the catalog.
     ///
     /// # Errors
     ///

@@ -88,9 +88,9 @@ impl Play<'_> {
             let node = pick(&mut self.random, &callers.iter().copied().filter(is_fit).collect::<Vec<_>>());
             if node != 0 && placements.iter().chain(reachable).all(has_majority) {
                 let target = moves.last().filter(|last| last.nodes().all(|at| is_fit(&at)));
-                // A voter that reaches only some of the fit nodes may go on leading, without the catalog or without a new node.
-                let mut voters = placements.iter().chain(&moves).flat_map(|placed| &placed.voters);
-                let can_move = callers.len() == fit.len() || voters.all(|voter| fit.contains(voter));
+                // A node that reaches only some of the others may go on leading the group or the catalog. A move needs both leaders.
+                let mut nodes = placements.iter().chain(&moves).flat_map(Placement::nodes);
+                let can_move = callers.len() == fit.len() || nodes.all(|node| callers.contains(&node));
                 probes.push((node, group, target.filter(|_| can_move).cloned()));
             }
         }
