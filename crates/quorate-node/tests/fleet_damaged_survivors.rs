@@ -1,4 +1,4 @@
-//! A recovery takes all that damaged survivors have together, and names the groups of which they may have had more.
+//! A recovery merges the logs of damaged survivors, and names the groups that may have lost entries.
 
 use futures_util::StreamExt as _;
 use quorate_node::fleet::{Illness, Limits, Placement};

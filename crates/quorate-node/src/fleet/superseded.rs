@@ -69,7 +69,7 @@ struct Savable {
 struct Triage {
     /// The newest one of each group.
     savable: BTreeMap<GroupId, Savable>,
-    /// Those that are saved, and those of which a newer copy exists.
+    /// Replicas that are saved, or that have a newer copy elsewhere.
     deletable: Vec<Key>,
     /// Those that are saved up to an entry that cannot be read or applied, with their groups. A further attempt would get no more.
     truncated: BTreeMap<Key, GroupId>,
