@@ -4,9 +4,10 @@ use futures_util::StreamExt as _;
 use quorate_node::fleet::{Illness, Limits, Placement};
 use quorate_node::site::fs;
 
-use crate::common::fleet::{fleets, fleets_with, hasty, ill, lines, start, write};
+use crate::common::fleet::{fleets, fleets_with, ill, lines, start, write};
 use crate::common::recovery::{
-    create, node_2_is_ahead, pass, recover_node, rejoin, remove_lost, rot, rot_snapshots, write_survivors,
+    crash_with_uncommitted_entries, create, node_2_is_ahead, pass, recover_node, rejoin, remove_lost, rot,
+    rot_snapshots, write_survivors,
 };
 use crate::common::{Place, world};
 
@@ -49,10 +50,7 @@ async fn a_recovery_does_not_prefer_uncommitted_entries_to_acknowledged_ones() {
         write(&one, 7, line).await;
     }
     pass(2).await;
-    tokio::join!(two.abort(), three.abort());
-    let quick = hasty(&one).group(7);
-    futures_util::future::join_all((0..20).map(|_| quick.propose("never committed".to_owned()))).await;
-    one.abort().await;
+    crash_with_uncommitted_entries(&one, [&two, &three]).await;
     let (two, three) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
     write(&two, 7, "acknowledged").await;
     pass(1).await;
@@ -208,10 +206,7 @@ async fn a_recovery_names_a_group_whose_survivor_of_a_later_term_has_only_a_dama
         one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
         write(&one, 7, "first").await;
         pass(2).await;
-        tokio::join!(two.abort(), three.abort());
-        let quick = hasty(&one).group(7);
-        futures_util::future::join_all((0..20).map(|_| quick.propose("never committed".to_owned()))).await;
-        one.abort().await;
+        crash_with_uncommitted_entries(&one, [&two, &three]).await;
         let with = |node| start(place.builder(node).snapshot_every(5).snapshot_keep(0));
         let (two, three) = tokio::join!(with(2), with(3));
         for _ in 0..count {

@@ -10,8 +10,8 @@ use quorate_node::testing::World;
 use crate::common::fleet::{Lines, fleets, hasty, ill, lines, replica, start, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
 use crate::common::recovery::{
-    blocking, create, node_2_is_ahead, pass, recover_node, rejoin, remove_lost, rot, tick, try_lines,
-    write_survivors,
+    blocking, crash_with_uncommitted_entries, create, node_2_is_ahead, pass, recover_node, rejoin,
+    remove_lost, rot, tick, try_lines, write_survivors,
 };
 use crate::common::{DEADLINE, Place, within, world};
 
@@ -228,10 +228,7 @@ async fn the_file_of_a_recovery_does_not_replace_a_survivor_with_a_later_term_an
     one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
     write(&one, 7, "first").await;
     pass(2).await;
-    tokio::join!(two.abort(), three.abort());
-    let quick = hasty(&one).group(7);
-    futures_util::future::join_all((0..20).map(|_| quick.propose("never committed".to_owned()))).await;
-    one.abort().await;
+    crash_with_uncommitted_entries(&one, [&two, &three]).await;
     let (two, three) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
     write(&two, 7, "acknowledged").await;
     pass(1).await;

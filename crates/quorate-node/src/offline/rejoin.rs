@@ -6,8 +6,9 @@
 //! to their groups, the node was only away. It also keeps its catalog until the new leader's snapshot replaces that, so it can still be
 //! recovered itself if the first survivor fails.
 //!
-//! A node deletes the replicas that its catalog does not list. So it must not join an unrelated cluster, and the recovered catalog
-//! must not be older than its own. The id of a recovered cluster contains a checksum, by which a survivor verifies both offline.
+//! A node stops the replicas that its catalog does not list, and only saves them in a file. So it must not join an unrelated cluster, and
+//! the recovered catalog must not be older than its own. The id of a recovered cluster contains a checksum, by which a survivor verifies
+//! both offline.
 
 use std::io;
 use std::path::Path;

@@ -9,7 +9,7 @@ use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
 use quorate_node::{BackupFile, NodeId, Recovered};
 
-use crate::common::fleet::{Lines, fleets, start, write};
+use crate::common::fleet::{Lines, fleets, hasty, start, write};
 use crate::common::{Place, repeat};
 
 pub async fn pass(seconds: u64) {
@@ -105,4 +105,12 @@ pub async fn write_survivors(fleet: &Fleet<Lines>, place: &Place) {
     let mut file = BackupFile::create(place.path("survivors")).unwrap();
     file.write_all(&bytes).unwrap();
     file.finish().unwrap();
+}
+
+/// Stops the followers of group 7, and then its leader, after that has appended 20 entries.
+pub async fn crash_with_uncommitted_entries(leader: &Fleet<Lines>, followers: [&Fleet<Lines>; 2]) {
+    tokio::join!(followers[0].abort(), followers[1].abort());
+    let group = hasty(leader).group(7);
+    futures_util::future::join_all((0..20).map(|_| group.propose("never committed".to_owned()))).await;
+    leader.abort().await;
 }
