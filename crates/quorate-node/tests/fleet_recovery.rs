@@ -324,6 +324,28 @@ async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during
 }
 
 #[tokio::test(crate = "world")]
+async fn an_interrupted_restore_is_completed_after_an_empty_learner_has_lost_its_replica() {
+    let old = Place::new();
+    let [source, _other] = fleets(&old).await;
+    create(&source, 7, [1, 2]).await;
+    source.backup_to(old.path("backup")).await.unwrap();
+    let place = Place::new();
+    let folder = place.dir(1).join("groups");
+    world::machine().mount(&folder).unwrap();
+    let [one, two, _three] = fleets(&place).await;
+    cancel_restore(&one, &old, &folder).await;
+    pass(2).await;
+    two.shutdown().await;
+    fs::remove_dir_all(place.dir(2).join("groups")).unwrap();
+    fs::remove_file(place.dir(2).join("fleet")).unwrap();
+    let two: Fleet<Lines> = start(place.builder(2)).await;
+    pass(20).await;
+    assert_eq!(one.recover(place.path("survivors")).await.unwrap().stateless, [7]);
+    one.restore(old.path("backup")).await.unwrap();
+    assert_eq!(lines(&two, 7).await, lines(&source, 7).await);
+}
+
+#[tokio::test(crate = "world")]
 async fn a_recovery_names_a_stateless_group_that_is_placed_on_a_removed_node() {
     let old = Place::new();
     let [source, _other] = fleets(&old).await;

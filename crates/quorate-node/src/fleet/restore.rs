@@ -229,7 +229,10 @@ impl Fleet<()> {
             }
             self.check_upgraded(origin).await?;
             // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
-            self.end_keeping().await;
+            if self.client.setup.is_returning {
+                self.pass_barrier().await?;
+                self.end_keeping().await;
+            }
         }
         let placement = adapt(id, &saved.placement, &self.candidates().await);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());

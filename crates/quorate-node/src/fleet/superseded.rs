@@ -23,6 +23,7 @@ use super::backup::{SavedGroup, Writer, blocking, store};
 use super::catalog::Change;
 use super::driver::Order;
 use super::entry::{Key, Label, LogId};
+use super::error::GroupError;
 use super::rebuild::{LogEnd, StoredReplica};
 use super::survey::Backoff;
 use super::types::{GroupId, Placement};
@@ -118,12 +119,17 @@ impl Fleet<()> {
     }
 
     /// Brings the catalog up to date, and returns the first record of a file.
-    ///
-    /// A read is not enough: the leader may have accepted a recovery just before it saw this node's join, and ordered it after that.
     async fn head_after_barrier(&self) -> Option<Head> {
         self.read_catalog().await.ok()?;
-        self.client.change(&Change::BARRIER, &self.client.patience(self.timeout)).await.ok()?;
+        self.pass_barrier().await.ok()?;
         self.file_head(true).await.ok()
+    }
+
+    /// Waits until this node's catalog has all recoveries that did not see its return.
+    ///
+    /// A read is not enough: the leader may have accepted a recovery just before it saw this node's join, and ordered it after that.
+    pub(super) async fn pass_barrier(&self) -> Result<(), GroupError> {
+        self.client.change(&Change::BARRIER, &self.client.patience(self.timeout)).await.map(drop)
     }
 
     /// Saves and deletes as many superseded replicas as possible. Fails if one is left.

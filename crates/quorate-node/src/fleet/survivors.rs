@@ -37,6 +37,8 @@ pub(super) struct SeatReport {
     may_vote: bool,
     /// Whether it is known never to have had a state.
     is_empty: bool,
+    /// Whether it still waits for the first state of its group, which `create_from` stores.
+    is_unplanted: bool,
     log: LogEnd,
 }
 
@@ -176,15 +178,12 @@ impl Fleet<()> {
 
     /// Whether the replica that was to get the first state of a group is known to be empty, and no other one reports a state.
     async fn is_unseeded(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> bool {
-        let mut is_founder_empty = false;
+        let mut reports = BTreeMap::new();
         for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
-            match backoff.ask(host, self.seat_on(host, group, seat)).await {
-                Ok(report) if !report.is_empty => return false,
-                Ok(_) => is_founder_empty |= plan.founders.voters.iter().any(|voters| voters.contains(&seat)),
-                Err(_) => {}
-            }
+            let report = backoff.ask(host, self.seat_on(host, group, seat)).await;
+            reports.extend(report.map(|report| (seat, report)));
         }
-        is_founder_empty
+        reports.keys().any(|seat| is_initial_voter(plan, seat)) && are_stateless(plan, &reports)
     }
 
     /// Whether a replica that the catalog lists has a log that is at least as new as one that ends with `last`.
@@ -209,7 +208,7 @@ impl Fleet<()> {
 
     /// Whether no seat of a group has ever had a state. Fails if one that cannot be asked may have the only one.
     pub(super) async fn has_no_state(&self, group: GroupId, plan: &Plan) -> Result<bool, String> {
-        let mut removed = None;
+        let (mut removed, mut reports) = (None, BTreeMap::new());
         for &seat in &plan.seats {
             let Some(host) = self.host_of(seat.node) else {
                 removed = Some(seat.node);
@@ -218,9 +217,13 @@ impl Fleet<()> {
             let report = self.seat_on(host, group, seat).await.map_err(|error| {
                 format!("node {host}: {error}; start it with this version, or remove it with `member remove --force`")
             })?;
-            if !report.is_empty {
+            if report.log.last.is_some() && !report.is_empty {
                 return Ok(false);
             }
+            reports.insert(seat, report);
+        }
+        if !are_stateless(plan, &reports) {
+            return Ok(false);
         }
         removed.map_or(Ok(true), |node| {
             Err(format!(
@@ -336,7 +339,7 @@ impl Fleet<()> {
         };
         let is_empty =
             is_unplanted || log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
-        Ok(SeatReport { may_vote, is_empty, log })
+        Ok(SeatReport { may_vote, is_empty, is_unplanted, log })
     }
 
     /// Builds the state of a replica that this node hosts.
@@ -379,6 +382,22 @@ impl Fleet<()> {
         done.unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Failed { group, cause })
     }
+}
+
+/// Whether none of these replicas has ever had a state.
+///
+/// A replica that damage has taken whole cannot tell. But it can have got a state only from the initial voter. So it had none if that
+/// voter still waits for its own. Otherwise, an interrupted recovery could not be completed after the loss of an empty learner.
+fn are_stateless(plan: &Plan, reports: &BTreeMap<Seat, SeatReport>) -> bool {
+    let is_unplanted = is_unfinished(plan)
+        && reports.iter().any(|(seat, report)| report.is_unplanted && is_initial_voter(plan, seat));
+    reports.values().all(|SeatReport { is_empty, log, .. }| {
+        *is_empty || is_unplanted && log.last.is_none() && log.stored_end == 0
+    })
+}
+
+fn is_initial_voter(plan: &Plan, seat: &Seat) -> bool {
+    plan.founders.voters.iter().any(|voters| voters.contains(seat))
 }
 
 /// Whether a replica can win an election if all that may vote return: a voter grants its vote unless its own log is newer (section
