@@ -120,6 +120,9 @@ impl Play<'_> {
         }
         self.wait().await;
         if !runs {
+            // No log can tell damage in its last record from a torn write, until the mark of an idle writer follows it on the disk.
+            sleep(Duration::from_millis(100)).await;
+            self.cluster.machine(machine).sync_all();
             let end = self.random.pick([Verb::Kill, Verb::PowerFail]);
             self.fault(end, machine, 0);
         }
