@@ -89,8 +89,28 @@ impl Transport {
         C: RaftTypeConfig,
         C::Node: PeerAddress,
     {
+        self.call_on::<C>(Lane::Bulk, target, node, kind, body, ttl).await
+    }
+
+    /// As [`call`](Self::call), on the given connection. A call on [`Lane::Control`] must be small, because it delays heartbeats.
+    ///
+    /// # Errors
+    /// See [`call`](Self::call).
+    pub async fn call_on<C>(
+        &self,
+        lane: Lane,
+        target: &C::NodeId,
+        node: &C::Node,
+        kind: u32,
+        body: Bytes,
+        ttl: Duration,
+    ) -> Result<Bytes, CallError>
+    where
+        C: RaftTypeConfig,
+        C::Node: PeerAddress,
+    {
         let peer = self.peer::<C>(target, node);
-        let reply = peer.request(Lane::Bulk, ttl, |link| send_call(link, kind, body, ttl)).await?;
+        let reply = peer.request(lane, ttl, |link| send_call(link, kind, body, ttl)).await?;
         Ok(reply.body)
     }
 

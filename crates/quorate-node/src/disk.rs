@@ -8,6 +8,7 @@
 //! | `parts`, `log/owner` | what the last start found, and to which directory the log belongs |
 //! | `vote` | a copy of the vote in the log |
 //! | `voters`, `starts` | the other voters; the latest start of each other member |
+//! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
 //! | `log-only` | exists if the node holds no state |
 //! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
 //! | `repair`, `retired` | why a repair runs; why the directory must not be started again |
@@ -17,6 +18,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod check;
+pub(crate) mod clock;
 pub(crate) mod group_backup;
 pub(crate) mod groups;
 pub(crate) mod identity;

@@ -3,7 +3,6 @@
 
 mod answers;
 pub(crate) mod backups;
-mod calendars;
 pub(crate) mod clocks;
 mod damage;
 pub(crate) mod fitness;
@@ -61,6 +60,7 @@ use self::space::SpaceKeeper;
 use self::strangers::Strangers;
 use self::time::ClusterTime;
 use self::timers::Timers;
+use crate::disk::clock::TimeRecord;
 use crate::disk::repair::Repair;
 use crate::disk::space::Space;
 use crate::site::certificates::Certificates;
@@ -84,6 +84,7 @@ pub(crate) struct Parts {
     pub(crate) transport: Transport,
     pub(crate) reports: Arc<Reports>,
     pub(crate) certificates: Arc<Certificates>,
+    pub(crate) clock: Option<TimeRecord>,
 }
 
 /// The rooms of one group.
@@ -123,7 +124,7 @@ macro_rules! doors {
 impl Group {
     /// Builds the rooms, and starts the library.
     pub(crate) fn new(parts: Parts, options: &Builder) -> Arc<Self> {
-        let Parts { replica, log, snapshots, space, repair, probes, transport, reports, certificates } =
+        let Parts { replica, log, snapshots, space, repair, probes, transport, reports, certificates, clock } =
             parts;
         let (replica, limits, dir) = (Arc::new(replica), options.limits, &options.data_dir);
         let given =
@@ -146,7 +147,7 @@ impl Group {
         ));
         let hand_over = Arc::new(HandOver::new(me(), leader(), others(), fitness.clone()));
         let reads = Arc::new(Reads::new(me(), leader(), others()));
-        let time = Arc::new(ClusterTime::new(me(), leader(), others()));
+        let time = Arc::new(ClusterTime::new(me(), leader(), others(), reads.clone(), dir.clone(), clock));
         let proposals =
             Proposals::new(me(), leader(), others(), reads.clone(), time.clone(), space.clone(), limits);
         let proposals = Arc::new(proposals);
@@ -160,7 +161,8 @@ impl Group {
         ));
         let joining =
             Joining::new(me(), leader(), others(), members.clone(), strangers.clone(), dir.clone(), given());
-        let backups = Arc::new(Backups::new(me(), reads.clone(), snapshots.clone(), dir.clone()));
+        let backups =
+            Arc::new(Backups::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
         let copies = Arc::new(Copies::new(me(), leader(), others()));
         let damage = StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
 
@@ -262,6 +264,7 @@ impl Group {
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.copies.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
+        self.spawn(|group| async move { group.time.keep_stored().await });
         if self.replica.state().application.wake_version().is_some() {
             self.spawn(|group| async move { group.time.keep_time().await });
             self.spawn(|group| async move { group.timers.wake_state().await });

@@ -11,6 +11,7 @@ use quorate::watch;
 
 use crate::disk::backup::{Backup, BackupError, BackupInfo};
 use crate::engine::Engine;
+use crate::observe::alarms::limits;
 use crate::observe::ready::NotReady;
 use crate::observe::survey::{ClusterStatus, survey};
 use crate::observe::{prometheus, quorum, status};
@@ -23,7 +24,7 @@ use crate::state::feed::Feed;
 use crate::state::on_disk::{Machines, Opener};
 use crate::state::state_machine::StateMachine;
 use crate::subscription::Subscription;
-use crate::types::alarm::AlarmKind;
+use crate::types::alarm::{AlarmKind, LimitUsage};
 use crate::types::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::types::builder::Builder;
 use crate::types::change::Change;
@@ -274,7 +275,7 @@ impl<S: StateMachine> Node<S> {
 
     /// The cluster's time as far as this member knows, to show it. `None` until the state has used it.
     ///
-    /// It may be seconds behind, and more after a start. Only the time in [`StateMachine::clock`] can decide anything.
+    /// It relies on the clocks of this machine alone. Only the time in [`StateMachine::clock`] can decide anything.
     pub fn time(&self) -> Option<Time> {
         self.engine.time().estimate()
     }
@@ -359,6 +360,23 @@ impl<S: StateMachine> Node<S> {
     /// `check` is called whenever the [status](Self::status) is read, and once a second, so it must not block.
     pub fn raise_while(&self, kind: AlarmKind, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
         self.engine.checks().add(kind, Arc::new(check));
+    }
+
+    /// Shows a limit of the application in the metrics `quorate_limit_used` and `quorate_limit_max`, and raises
+    /// [`AlarmKind::NearLimit`] with the `advice` before it is reached. `name` is a label of lowercase letters and `_`.
+    ///
+    /// `usage` returns how much is used, and the limit. It is called like the check of [`raise_while`](Self::raise_while).
+    pub fn watch_limit(
+        &self,
+        name: &'static str,
+        advice: &'static str,
+        usage: impl Fn() -> (usize, usize) + Send + Sync + 'static,
+    ) {
+        let gauge = move || {
+            let (used, max) = usage();
+            LimitUsage { name, advice, used, max }
+        };
+        self.engine.checks().add_limit(name, Arc::new(gauge));
     }
 
     /// Counters of this node's connections to other nodes.
@@ -462,7 +480,14 @@ impl<S: StateMachine> Node<S> {
     /// The status, metrics and counters of this node in the text format of Prometheus.
     pub fn prometheus(&self) -> String {
         let (status, quorum) = (self.status(), self.quorum());
-        prometheus::render(&status, &quorum, &self.members(), &self.metrics(), &self.peer_counters())
+        prometheus::render(
+            &status,
+            &quorum,
+            &self.members(),
+            &self.metrics(),
+            &self.peer_counters(),
+            &limits(&self.engine),
+        )
     }
 
     /// Reads the files for [TLS](crate::tls) again now, instead of within five seconds. Does nothing without TLS.

@@ -1,6 +1,6 @@
 //! What a node tells its operator: status, alarms, metrics and history. All are plain functions of what the rooms report.
 
-mod alarms;
+pub(crate) mod alarms;
 pub(crate) mod explain;
 pub(crate) mod prometheus;
 pub(crate) mod quorum;

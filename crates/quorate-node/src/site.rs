@@ -5,6 +5,7 @@
 
 #[cfg_attr(not(feature = "tls"), path = "site/no_certificates.rs")]
 pub(crate) mod certificates;
+pub(crate) mod clock;
 mod directory;
 pub(crate) mod files;
 pub mod fs;
@@ -21,7 +22,7 @@ pub(crate) mod simulated;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
 use futures_util::stream::BoxStream;
@@ -32,6 +33,7 @@ use quorate_grpc::{Connector, Incoming};
 pub use quorate_log::StoredFile;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use self::clock::ClockReading;
 pub use self::directory::SiteDirectory;
 use self::host::Host;
 
@@ -61,6 +63,16 @@ impl Site {
     /// The time of the calendar. It may jump; measure durations with Tokio's clock.
     pub fn now(&self) -> SystemTime {
         self.0.now()
+    }
+
+    /// Reads the clocks from which the cluster's time is derived.
+    pub(crate) fn clocks(&self) -> ClockReading {
+        let (boot, monotonic) = self.0.monotonic();
+        ClockReading {
+            boot: Some(boot),
+            monotonic,
+            wall: self.now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+        }
     }
 
     /// A random number. Not for secrets: in a simulation, it follows from the seed.

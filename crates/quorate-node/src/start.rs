@@ -10,6 +10,7 @@ use quorate::{Config, SnapshotPolicy, StepDownPolicy};
 use quorate_grpc::{Transport, TransportOptions};
 use tokio::time::Instant;
 
+use crate::disk::clock::TimeRecord;
 use crate::disk::identity::Identity;
 use crate::disk::parts::FOLDERS;
 use crate::disk::repair::Repair;
@@ -105,6 +106,8 @@ pub(crate) async fn open(
     let certificates = Arc::new(Certificates::new(options, &security, transport.clone()));
     let (repair, probes) = (Arc::new(Repair::of(&options.data_dir)), probe(options).await?);
 
+    let dir = options.data_dir.clone();
+    let clock = Site::default().blocking(move || TimeRecord::read(&dir)).await.unwrap_or_default();
     let reader = log.get_log_reader().await;
     let raft = Raft::build(
         options.id,
@@ -124,8 +127,18 @@ pub(crate) async fn open(
         life,
         FleetRole::new(options.has_groups),
     );
-    let parts =
-        Parts { replica, log: reader, snapshots, space, repair, probes, transport, reports, certificates };
+    let parts = Parts {
+        replica,
+        log: reader,
+        snapshots,
+        space,
+        repair,
+        probes,
+        transport,
+        reports,
+        certificates,
+        clock,
+    };
     let (group, (handles, last_handle)) = (Group::new(parts, options), watch::channel(()));
     let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
     Ok(Running { group, handles, down })

@@ -24,3 +24,4 @@ pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 pub(crate) mod stream;
 pub(crate) mod transfers;
+pub(crate) mod window;

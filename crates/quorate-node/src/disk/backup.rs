@@ -12,6 +12,7 @@ use quorate_log::{LogError, SnapshotExport, SnapshotReader, StoredFile as _, sna
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::disk::clock::TimeRecord;
 use crate::disk::group_backup::{Verified, has_groups, verify};
 use crate::site::SiteDirectory;
 use crate::site::files::{sync_parent, unfinished_name};
@@ -23,6 +24,7 @@ use crate::state::stream::Stream;
 use crate::state::transfers::Written;
 use crate::types::error::{ReadError, StartError, is_lack_of_space};
 use crate::types::member::{ClusterId, NodeId};
+use crate::types::time::Time;
 
 /// Size of the data after which a backup is synced, in bytes. A log on the same disk would wait for more.
 const SYNC_EVERY: usize = 4 * 1024 * 1024;
@@ -66,6 +68,9 @@ impl PartialBackup {
 #[derive(Debug, Serialize, Deserialize)]
 struct Meta {
     cluster_id: ClusterId,
+    /// The cluster's time when the backup was taken, and the date then. They differ after wrong clocks were corrected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    time_and_date: Option<(Time, Time)>,
 }
 
 /// Why a backup was not taken, or cannot be restored.
@@ -140,9 +145,11 @@ impl Backup {
     pub(crate) fn of(
         written: &Written<NodeConfig, SiteDirectory>,
         cluster_id: ClusterId,
+        time_and_date: Option<(Time, Time)>,
     ) -> Result<Self, BackupError> {
         let unusable = |error: io::Error| StartError::Storage { cause: error.to_string() };
-        let meta = serde_json::to_vec(&Meta { cluster_id }).map_err(|error| unusable(error.into()))?;
+        let meta = serde_json::to_vec(&Meta { cluster_id, time_and_date })
+            .map_err(|error| unusable(error.into()))?;
         let (bytes, source) = match written {
             Written::File(stored) => {
                 let export = stored.export(&meta).map_err(unusable)?;
@@ -231,6 +238,14 @@ pub(crate) fn open(file: &Path) -> Result<Opened, BackupError> {
         return Err(BackupError::Damaged { file: file.to_owned(), cause });
     }
     describe(file, opened)
+}
+
+/// Lets the time in a new data directory continue from that of a backup. Without this, it would jump to the date, and end leases early
+/// if it was behind. Blocks.
+pub(crate) fn restore_time(meta: &[u8], dir: &Path) -> io::Result<()> {
+    let meta = serde_json::from_slice::<Meta>(meta).ok();
+    meta.and_then(|meta| meta.time_and_date)
+        .map_or(Ok(()), |(time, date)| TimeRecord::of_backup(time, date).write(dir))
 }
 
 pub(crate) fn open_file(file: &Path) -> Result<File, BackupError> {

@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate::LogId;
 use quorate::entry::RaftEntry as _;
@@ -135,7 +136,7 @@ impl Copy {
         let copy = Self::open(dir, engines)?;
         let applied =
             copy.shared.applied().map_or(0, |applied| usize::try_from(applied).unwrap_or(usize::MAX));
-        copy.shared.apply_batch(&copy.on_disk, log.get(applied..).unwrap_or_default())?;
+        copy.shared.apply_batch(&copy.on_disk, log.get(applied..).unwrap_or_default(), Duration::MAX)?;
         Ok(copy)
     }
 
@@ -146,7 +147,7 @@ impl Copy {
     }
 
     fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<Reply> {
-        let replies = self.shared.apply_batch(&self.on_disk, entry)?;
+        let replies = self.shared.apply_batch(&self.on_disk, entry, Duration::MAX)?;
         Ok(replies.into_iter().next_back().unwrap_or(Reply::EMPTY))
     }
 

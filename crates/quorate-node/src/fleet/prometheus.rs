@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Fleet;
+use super::catalog::GROUPS_MAX;
 use super::types::{FleetStatus, GroupId};
 use crate::observe::prometheus::Text;
 use crate::state::state_machine::StateMachine;
@@ -37,6 +38,10 @@ impl Fleet<()> {
         let shown = text.clone();
         self.node().raise_while(AlarmKind::IllGroups, move || {
             shown.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        });
+        let counted = self.downgrade();
+        self.node().watch_limit("groups", "remove or merge groups", move || {
+            (counted.upgrade().map_or(0, |fleet| fleet.catalog().lock().plans.groups.len()), GROUPS_MAX)
         });
         self.engine().replica().life().spawn(async move {
             let (mut before, mut worst) = (BTreeSet::new(), None);

@@ -38,6 +38,10 @@ impl Answers {
                 group.records.hear(body);
                 serde_json::to_vec(&group.fitness.told())
             }
+            Topic::Clocks => match serde_json::from_slice(body) {
+                Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
+                Err(error) => Err(error),
+            },
             Topic::History => group.records.answer(body),
             Topic::Reach => serde_json::to_vec(&group.fitness.voters_in_reach().await),
             Topic::Application => {
@@ -51,7 +55,14 @@ impl Answers {
 impl CallHandler for Answers {
     fn call(&self, caller: Caller, kind: u32, body: Bytes) -> BoxFuture<'_, Result<Bytes, CallRefusal>> {
         Box::pin(async move {
-            let topics = [Topic::Report, Topic::Fitness, Topic::Application, Topic::Reach, Topic::History];
+            let topics = [
+                Topic::Report,
+                Topic::Fitness,
+                Topic::Application,
+                Topic::Reach,
+                Topic::Clocks,
+                Topic::History,
+            ];
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
                 return self.tell(&*self.group()?, topic, &body).await;
             }
@@ -96,7 +107,7 @@ async fn respond(group: &Group, Call { within, request }: Call) -> Result<Respon
         Request::Bootstrap { id } => Response::MayBootstrap(group.joining.agree_to_bootstrap(id)),
         Request::HasRoom => Response::HasRoom(group.space.disk().has_room()),
         Request::Clock => Response::Clock(group.peers.listening_since().elapsed()),
-        Request::Time(told) => Response::Time(group.time.hear(told)),
+        Request::Time(told) => Response::Time(group.time.receive_broadcast(told)),
         Request::ReadsSettings => Response::Changed(group.members.is_known_as_it_is()),
         Request::Held => held(group.copies.held_by_all()?),
         Request::HeldByQuorum => held(group.copies.held_by_quorum()?),

@@ -11,6 +11,7 @@ use quorate::metrics::WaitError;
 use crate::disk::backup::{Backup, BackupError};
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
+use crate::group::time::ClusterTime;
 use crate::site::Site;
 use crate::state::damage::is_damage;
 use crate::state::snapshots::{Snapshots, Stored};
@@ -22,6 +23,7 @@ use crate::types::member::ClusterId;
 pub(crate) struct Backups {
     replica: Arc<Replica>,
     reads: Arc<Reads>,
+    time: Arc<ClusterTime>,
     snapshots: Arc<Snapshots>,
     data_dir: PathBuf,
     /// Whether the state is only the catalog of many groups.
@@ -32,10 +34,11 @@ impl Backups {
     pub(super) fn new(
         replica: Arc<Replica>,
         reads: Arc<Reads>,
+        time: Arc<ClusterTime>,
         snapshots: Arc<Snapshots>,
         data_dir: PathBuf,
     ) -> Self {
-        Self { replica, reads, snapshots, data_dir, has_groups: AtomicBool::new(false) }
+        Self { replica, reads, time, snapshots, data_dir, has_groups: AtomicBool::new(false) }
     }
 
     /// Refuses backups from now on. One of the catalog would pass for a backup of the groups' data.
@@ -65,7 +68,7 @@ impl Backups {
             let newest = self.snapshots.newest();
             let covers = |stored: &Stored| stored.position.applied.is_some_and(|last| last.index >= wanted);
             if let Some(stored) = newest.filter(covers) {
-                return Backup::of(&Written::File(stored), cluster_id);
+                return Backup::of(&Written::File(stored), cluster_id, self.time.dated());
             }
             match self.snapshot(within).await {
                 // A large state takes longer.
@@ -86,7 +89,7 @@ impl Backups {
             true => BackupError::unreadable(&error),
             false => BackupError::io("write a copy of the state in", &self.data_dir, &error),
         };
-        Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id)
+        Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id, self.time.dated())
     }
 
     /// Takes a snapshot on this node, and returns the index that it covers.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+pub(crate) use self::plan::MEMBERS_MAX;
 use self::plan::View;
 use crate::group::fitness::Fitness;
 use crate::group::hand_over::HandOver;

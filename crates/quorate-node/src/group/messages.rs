@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::disk::clock::{Anchor, TimeRecord};
 use crate::group::wire::{CALL_KIND, Call, Request, Response};
+use crate::site::clock::ClockReading;
 use crate::state::command::{Command, decode, encode};
 use crate::state::raft_types::{LogId, NodeConfig};
 use crate::types::change::Change;
@@ -61,6 +63,8 @@ pub(crate) enum Topic {
     Application = 102,
     /// The ids of the voters that a node reaches and that would vote.
     Reach = 103,
+    /// Its clocks. The question has the cluster's time.
+    Clocks = 104,
     /// What a node remembers.
     History = 110,
 }
@@ -94,14 +98,21 @@ pub(crate) enum Objection {
     Member(ClusterId),
 }
 
-/// The cluster's time, as the leader of a term has told it.
+/// The clocks of a member, and the newest record that it has.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ClockReport {
+    pub(super) clocks: ClockReading,
+    pub(super) record: Option<TimeRecord>,
+}
+
+/// The cluster's time, as a leader of release acaaaa0 broadcasts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Told {
     pub(crate) term: u64,
     pub(crate) time: Time,
 }
 
-/// The clocks of a member.
+/// The response to that broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reading {
     /// Its system clock.
@@ -292,7 +303,44 @@ impl Peers {
         }
     }
 
-    /// Reads the clocks of a member, and tells it the cluster's time.
+    /// Sends a member its record of the cluster's time, and reads its clocks. The request does not wait behind entries.
+    pub(super) async fn clocks(
+        &self,
+        (id, member): To<'_>,
+        record: Option<TimeRecord>,
+        within: Duration,
+    ) -> Result<ClockReport, Miss> {
+        let body = serde_json::to_vec(&record).map_err(|error| Miss::Undelivered(error.to_string()))?;
+        let call = self.transport.call_on::<NodeConfig>(
+            Lane::Control,
+            &id,
+            member,
+            Topic::Clocks as u32,
+            body.into(),
+            within,
+        );
+        match call.await.map_err(Miss::from) {
+            Ok(report) => {
+                return serde_json::from_slice(&report).map_err(|error| Miss::Unanswered(error.to_string()));
+            }
+            Err(Miss::Unknown(_)) => {}
+            Err(miss) => return Err(miss),
+        }
+        // A member of release acaaaa0 reports its wall clock, and the time by its monotonic one.
+        let told = record.map(|record| Told { term: record.term, time: Time::default() + record.confirmed });
+        let Reading { calendar, running } = self.time((id, member), told, within).await?;
+        let clocks = ClockReading::of_wall(Duration::from_millis(calendar.as_millis()));
+        let anchor = |time: Time| Anchor {
+            clocks,
+            time: Duration::from_millis(time.as_millis()),
+            slip: Duration::MAX,
+        };
+        let record =
+            running.map(|told| TimeRecord { anchor: Some(anchor(told.time)), ..TimeRecord::default() });
+        Ok(ClockReport { clocks, record })
+    }
+
+    /// The same as release acaaaa0 does it. All members that read stamps understand this.
     pub(super) async fn time(
         &self,
         to: To<'_>,

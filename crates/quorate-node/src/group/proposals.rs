@@ -30,6 +30,7 @@ use crate::site::Site;
 use crate::state::command::{Command, Request as Once};
 use crate::state::extras::Annex;
 use crate::state::limits::{Admitted, InFlight};
+use crate::state::window::Window;
 use crate::types::builder::Limits;
 use crate::types::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
 use crate::types::leadership::Leader;
@@ -64,6 +65,7 @@ pub(crate) struct Proposals {
     in_flight: Arc<InFlight>,
     /// All proposals in this leader's log, until they are applied. Those of callers that gave up count too.
     proposed: Arc<InFlight>,
+    window: Arc<Window>,
     /// The sessions of local callers.
     sessions: sessions::Client,
     meter: Meter,
@@ -80,6 +82,7 @@ impl Proposals {
         limits: Limits,
     ) -> Self {
         Self {
+            window: Window::new(replica.timeouts().election_min / 2),
             replica,
             leadership,
             reads,
@@ -101,6 +104,11 @@ impl Proposals {
     /// Number and bytes of the proposals of local callers that are not answered yet.
     pub(crate) fn in_flight(&self) -> (usize, usize) {
         self.in_flight.usage()
+    }
+
+    /// The limits of these two numbers.
+    pub(crate) fn in_flight_max(&self) -> (usize, usize) {
+        self.in_flight.limits()
     }
 
     /// Ends the tasks that forward proposals, once they have sent what is queued.
@@ -183,7 +191,7 @@ impl Proposals {
 
     /// Admits a command of a caller, and gives it a request id.
     fn begin(&self, command: Command, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
-        let place = self.check_size(&command).and_then(|()| self.in_flight.admit(command.payload.len()));
+        let place = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
         let place = place.inspect_err(|_| self.meter.count_failure())?;
         let (id, caller) = match id {
             Some(id) => (id, Caller::Remote { is_in_doubt: false }),
@@ -391,7 +399,7 @@ mod tests {
         for (is_in_doubt, expected) in
             [(false, ProposeError::Expired { index: 7 }), (true, OutcomeUnknown::Expired.into())]
         {
-            let place = InFlight::new(1, 1).admit(1).unwrap();
+            let place = InFlight::new(1, 1).admit(&Command::new(Bytes::new())).unwrap();
             let (command, caller) = (Command::new(Bytes::new()), Caller::Remote { is_in_doubt });
             let mut proposal = Proposal { command, caller, result: None, _place: place };
             proposal.settle(Err(ProposeError::Expired { index: 7 }));

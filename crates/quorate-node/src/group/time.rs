@@ -1,116 +1,184 @@
 //! The time with which a leader stamps entries. [`Time`] says what it promises.
 //!
-//! Once a cluster uses time, its leader tells the members the time now and then, and reads their clocks. So the next leader can
-//! continue, also after an hour without entries.
+//! The leader measures it with the [`stopwatch`], in [`rounds`]. Each member keeps what it is told, also on its disk. So the next leader
+//! can continue after an hour without entries, or after a stop of all members.
 
-use std::collections::BTreeMap;
+mod rounds;
+mod stopwatch;
+
+use std::mem;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::watch;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 
-use crate::group::calendars::{Calendars, DIFFERENCE_MAX, Running};
+pub(super) use self::rounds::INTERVAL;
+use self::rounds::Rounds;
+pub(super) use self::stopwatch::CORRECTION_PARTS;
+use self::stopwatch::{Readings, SLIP_STEP};
+use crate::disk::clock::{Anchor, TimeRecord};
 use crate::group::leadership::Leadership;
-use crate::group::messages::{Elsewhere, Miss, Peers, Reading, Told};
+use crate::group::messages::{ClockReport, Elsewhere, Miss, Peers, Reading, Told};
+use crate::group::reads::Reads;
 use crate::group::replica::Replica;
 use crate::site::Site;
-use crate::state::quorums::Quorums;
+use crate::state::raft_types::StoredMembership;
 use crate::types::error::{NotAccepted, ProposeError};
+use crate::types::leadership::Leader;
 use crate::types::member::NodeId;
 use crate::types::time::Time;
 
-/// Interval at which a leader tells the time.
-const INTERVAL: Duration = Duration::from_secs(2);
-/// How long a leader waits for the other members, once a majority of the voters has responded.
-const GRACE: Duration = Duration::from_millis(100);
-/// A told time that is this far behind was held up on its way.
-const DELAY_MAX: Duration = Duration::from_secs(1);
+/// Interval at which a member stores its record. After a stop of all members, the time may lose a fifth of it.
+const STORE_INTERVAL: Duration = Duration::from_secs(3);
 
-const TOO_FEW: &str = "too few voters have told the leader their clocks";
+/// Step of the wall clock after which the record is stored at once. After a reboot, the step would count as elapsed time.
+const WALL_STEP_MIN: Duration = Duration::from_millis(50);
+
+/// Difference between a wall clock and the others from which there is an alarm.
+const DIFFERENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The time of a leader, or why it stamps no command.
 pub(super) type Stamp = Result<Result<Time, ProposeError>, Elsewhere>;
+
+/// A command that waits for its stamp. Each has been admitted, so their number is limited.
+type StampRequest = oneshot::Sender<Result<Time, ProposeError>>;
 
 /// The cluster's time, as this member knows it.
 pub(crate) struct ClusterTime {
     replica: Arc<Replica>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
-    known: Mutex<Known>,
-    /// Held while a new leader finds its time.
-    beginning: tokio::sync::Mutex<()>,
-}
-
-#[derive(Default)]
-struct Known {
-    running: Option<Running>,
-    /// The term in which this node has found its time as the leader.
-    led: Option<u64>,
-    /// The seconds by which the calendar of each voter is ahead, as this leader last read them.
-    ahead: BTreeMap<NodeId, f64>,
-    /// Why the calendars gave this leader no time.
-    refusal: Option<String>,
-}
-
-/// The responses of the members.
-struct Survey {
-    /// Those of the voters, and when each arrived.
-    readings: BTreeMap<NodeId, (Instant, Reading)>,
-    quorums: Quorums,
-    /// A member that cannot read stamps.
-    too_old: Option<NodeId>,
+    reads: Arc<Reads>,
+    data_dir: PathBuf,
+    /// The newest record that this member has received, and the one on its disk.
+    record: watch::Sender<Option<TimeRecord>>,
+    stored: watch::Sender<Option<TimeRecord>>,
+    requests: Mutex<Vec<StampRequest>>,
+    requested: Notify,
+    /// On a leader: the voters with a wrong wall clock, and by how many seconds it is ahead.
+    wrong_dates: Mutex<Vec<(NodeId, f64)>>,
 }
 
 impl ClusterTime {
-    pub(super) fn new(replica: Arc<Replica>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
-        Self { replica, leadership, peers, known: Mutex::default(), beginning: tokio::sync::Mutex::new(()) }
+    pub(super) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        reads: Arc<Reads>,
+        data_dir: PathBuf,
+        stored: Option<TimeRecord>,
+    ) -> Self {
+        let (record, stored) = (watch::Sender::new(stored), watch::Sender::new(stored));
+        let (requests, requested, wrong_dates) = Default::default();
+        Self { replica, leadership, peers, reads, data_dir, record, stored, requests, requested, wrong_dates }
     }
 
-    /// The time as far as this member knows; `None` until the cluster uses it.
+    /// The time by the clocks of this member alone; `None` until the cluster uses it.
     pub(crate) fn estimate(&self) -> Option<Time> {
-        self.reading().running.map(|told| told.time).max(self.replica.state().time())
+        let (clocks, stamped) = (Site::default().clocks(), self.replica.state().time());
+        let estimate = match *self.record.borrow() {
+            Some(TimeRecord { anchor: Some(anchor), confirmed, .. }) => {
+                anchor.time_at(&clocks).max(confirmed)
+            }
+            Some(TimeRecord { confirmed, .. }) => confirmed,
+            None => stamped.map(|_| clocks.wall)?,
+        };
+        stamped.max(Some(Time::default() + estimate))
     }
 
-    /// The time of this leader. The first call in a term reads the clocks of the voters.
+    /// A recent time of the cluster, and the date at that time, for a backup.
+    pub(crate) fn dated(&self) -> Option<(Time, Time)> {
+        let record = self.record.borrow().filter(|record| !record.confirmed.is_zero())?;
+        Some((Time::default() + record.confirmed, Time::default() + record.date))
+    }
+
+    /// The time for a command that has arrived at this leader.
     pub(super) async fn stamp(&self, within: Duration) -> Stamp {
-        let term = self.term().ok_or_else(|| self.leadership.elsewhere("this node does not lead"))?;
-        if let Some(time) = self.time_in(term) {
-            return Ok(Ok(time));
+        let not_leader = || self.leadership.elsewhere("this node does not lead");
+        let (term, (request, stamp)) = (self.term().ok_or_else(not_leader)?, oneshot::channel());
+        lock(&self.requests).push(request);
+        self.requested.notify_one();
+        match timeout(within, stamp).await {
+            // In a later term, the time may have continued from an earlier point.
+            Ok(Ok(stamp)) if self.term() == Some(term) => Ok(stamp),
+            Ok(_) => Err(not_leader()),
+            Err(_) => Err(self
+                .leadership
+                .elsewhere("too few voters have reported their clocks to the leader, or these keep jumping")),
         }
-        let begun = timeout(within, self.begin(term)).await.unwrap_or_else(|_| Err(TOO_FEW.to_owned()));
-        begun.map_err(|cause| self.leadership.elsewhere(cause))
     }
 
-    /// Tells the members the time, and follows their calendars, while this node leads a cluster that uses time.
+    /// Measures the time whenever this node leads.
     pub(crate) async fn keep_time(&self) {
         loop {
-            sleep(Site::default().paced(INTERVAL)).await;
-            let term = self.term().filter(|_| self.estimate().is_some() || self.lock().refusal.is_some());
-            match term {
-                Some(term) if matches!(self.stamp(INTERVAL).await, Ok(Ok(_))) => self.tell(term).await,
-                _ => self.lock().ahead.clear(),
+            self.leadership.until(|leader| leader.here).await;
+            let Some(term) = self.term() else { continue };
+            let mut leader = self.leadership.watch();
+            tokio::select! {
+                biased;
+                () = async { drop(leader.wait_for(|leader| term_of(leader.as_ref()) != Some(term)).await) } => {}
+                never = Rounds::new(self, term).run() => match never {},
             }
+            drop(self.take_requests());
+            lock(&self.wrong_dates).clear();
         }
     }
 
-    /// Takes the time that a leader tells, and returns the clocks of this member.
-    pub(super) fn hear(&self, told: Option<Told>) -> Reading {
-        let reading = self.reading();
-        if let Some(mut told) = told.filter(|told| reading.running.is_none_or(|own| own.term <= told.term)) {
-            if let Some(own) = reading.running.filter(|own| told.time + DELAY_MAX < own.time) {
-                told.time = own.time;
+    /// Writes the record to the data directory whenever the stored one is outdated.
+    pub(crate) async fn keep_stored(&self) {
+        let (mut records, mut has_failed) = (self.record.subscribe(), false);
+        loop {
+            let stored = *self.stored.borrow();
+            let is_due = |record: &Option<TimeRecord>| {
+                record.is_some_and(|record| is_outdated(stored.as_ref(), &record))
+            };
+            let Ok(Some(record)) = records.wait_for(is_due).await.map(|record| *record) else { return };
+            let dir = self.data_dir.clone();
+            let written = self.replica.change_directory(move || record.write(&dir)).await;
+            if let Some(error) = written.as_ref().err().filter(|_| !has_failed) {
+                tracing::warn!(%error, "cannot write the file `clock`; after a stop of all voters, leases may end early or late");
             }
-            self.lock().running = Some(Running::new(told, Instant::now()));
+            // After a failure too: leases must expire while the disks are full.
+            self.stored.send_replace(Some(record));
+            has_failed = written.is_err();
         }
-        reading
+    }
+
+    /// Keeps the record that a leader has sent, and reads the clocks of this member.
+    pub(super) async fn receive(&self, record: Option<TimeRecord>) -> ClockReport {
+        if let Some(record) = record {
+            self.keep(record);
+            // The leader stamps after this response. If all members stop then, the next leader must still learn of the slip.
+            drop(self.stored.subscribe().wait_for(|stored| !lacks_slip(stored.as_ref(), &record)).await);
+        }
+        ClockReport { clocks: Site::default().clocks(), record: *self.record.borrow() }
+    }
+
+    /// As [`receive`](Self::receive), from a leader of release acaaaa0.
+    pub(super) fn receive_broadcast(&self, told: Option<Told>) -> Reading {
+        let (clocks, record) = (Site::default().clocks(), *self.record.borrow());
+        if let Some(Told { term, time }) = told {
+            let own = record.unwrap_or_default();
+            self.keep(TimeRecord {
+                term,
+                anchor: Some(Anchor { clocks, time: since_1970(time), slip: own.slip }),
+                ..own
+            });
+        }
+        let running = record.and_then(|record| {
+            Some(Told { term: record.term, time: Time::default() + record.anchor?.time_at(&clocks) })
+        });
+        Reading { calendar: Time::default() + clocks.wall, running }
     }
 
     /// Checks that every member reads stamps and the annex.
     pub(crate) async fn check_readers(&self, within: Duration) -> Result<(), ProposeError> {
-        let membership = self.replica.metrics().membership_config;
+        let membership = self.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.replica.id());
         let within = within.min(self.replica.timeouts().election_max);
         let ask =
@@ -124,140 +192,95 @@ impl ClusterTime {
         }
     }
 
-    /// On a leader: what is wrong with the calendars, and what to do.
+    /// On a leader: the wall clocks that differ from those of the other voters. A difference from the cluster's time is harmless.
     pub(crate) fn alarms(&self) -> Vec<String> {
-        let known = self.lock();
-        if let Some(refusal) = &known.refusal {
-            return vec![refusal.clone()];
-        }
-        let behind =
-            known.running.filter(|_| !known.ahead.is_empty()).map_or(0.0, |running| running.behind());
-        if behind.abs() >= DIFFERENCE_MAX.as_secs_f64() {
-            return vec![format!(
-                "the system clocks of most voters differ from the cluster's time by {behind:+.0} s: correct them. If they are \
-                 right, the cluster's time follows by 1 %; it jumps forward when all voters are stopped, and started again"
-            )];
-        }
-        let wrong = known.ahead.iter().filter(|(_, ahead)| ahead.abs() >= DIFFERENCE_MAX.as_secs_f64());
-        let text = |(id, ahead)| {
+        let text = |(id, ahead): &(NodeId, f64)| {
             format!(
-                "the system clock of node {id} differs from the cluster's time by {ahead:+.0} s: correct it"
+                "the system clock of node {id} differs from those of the other voters by {ahead:+.0} s: correct the wrong ones"
             )
         };
-        wrong.map(text).collect()
+        lock(&self.wrong_dates).iter().map(text).collect()
+    }
+
+    /// Replaces the record, unless this one was delayed on its way.
+    fn keep(&self, record: TimeRecord) {
+        self.record.send_if_modified(|own| {
+            let is_newest =
+                own.is_none_or(|own| (own.term, own.confirmed) <= (record.term, record.confirmed));
+            if is_newest {
+                *own =
+                    Some(TimeRecord { anchor: record.anchor.or(own.and_then(|own| own.anchor)), ..record });
+            }
+            is_newest
+        });
+    }
+
+    fn compare_dates(&self, readings: &Readings, date: Duration) {
+        let walls: Vec<(NodeId, Duration)> = readings
+            .members
+            .iter()
+            .map(|(id, (_, last))| (*id, last.wall))
+            .filter(|(id, _)| readings.voters.contains(id))
+            .collect();
+        // Of two clocks that differ, the date may be in the middle, and near both.
+        let reference =
+            walls.iter().map(|(_, wall)| *wall).min_by_key(|wall| wall.abs_diff(date)).unwrap_or(date);
+        let wrong = walls.into_iter().filter(|(_, wall)| wall.abs_diff(reference) >= DIFFERENCE_MAX);
+        *lock(&self.wrong_dates) =
+            wrong.map(|(id, wall)| (id, wall.as_secs_f64() - reference.as_secs_f64())).collect();
+    }
+
+    async fn until_requested(&self) {
+        while lock(&self.requests).is_empty() {
+            self.requested.notified().await;
+        }
+    }
+
+    fn take_requests(&self) -> Vec<StampRequest> {
+        mem::take(&mut lock(&self.requests))
+    }
+
+    fn membership(&self) -> Arc<StoredMembership> {
+        self.replica.raft().server_metrics().borrow_watched().membership_config.clone()
     }
 
     /// The term in which this node leads.
     fn term(&self) -> Option<u64> {
-        self.leadership.watch().borrow().as_ref().filter(|leader| leader.here).map(|leader| leader.term)
-    }
-
-    fn time_in(&self, term: u64) -> Option<Time> {
-        let (stamped, now, mut known) = (self.replica.state().time(), Instant::now(), self.lock());
-        let time = known.running.filter(|_| known.led == Some(term))?.at(now).time;
-        // The entries of an earlier leader may be applied only now.
-        let Some(later) = stamped.filter(|stamped| *stamped > time) else { return Some(time) };
-        known.running = Some(Running::new(Told { term, time: later }, now));
-        Some(later)
-    }
-
-    /// Finds the time of a new leader, or why that may succeed later.
-    async fn begin(&self, term: u64) -> Result<Result<Time, ProposeError>, String> {
-        let _alone = self.beginning.lock().await;
-        if let Some(time) = self.time_in(term) {
-            return Ok(Ok(time));
-        }
-        let (survey, stamped) = (self.survey(None).await, self.replica.state().time());
-        if let Some(id) = survey.too_old.filter(|_| stamped.is_none()) {
-            return Ok(Err(too_old(id)));
-        }
-        if self.term() != Some(term) {
-            return Err("this node does not lead".to_owned());
-        }
-        let (begun, mut known) = (survey.begin(stamped), self.lock());
-        known.refusal = begun.clone().err().filter(|cause| cause != TOO_FEW);
-        let time = begun?;
-        (known.running, known.led) = (Some(Running::new(Told { term, time }, Instant::now())), Some(term));
-        Ok(Ok(time))
-    }
-
-    async fn tell(&self, term: u64) {
-        let survey = self.survey(self.time_in(term).map(|time| Told { term, time })).await;
-        let ((readings, calendars), now) = (survey.now(), Instant::now());
-        let known = &mut *self.lock();
-        let Some(running) = known.running.as_mut().filter(|running| running.at(now).term == term) else {
-            return;
-        };
-        running.steer(&calendars, now);
-        let seconds = |time: Time| time.as_millis() as f64 / 1000.0;
-        let ahead = readings.iter().map(|reading| seconds(reading.calendar) - seconds(running.at(now).time));
-        known.ahead = survey.readings.keys().copied().zip(ahead).collect();
-    }
-
-    async fn survey(&self, told: Option<Told>) -> Survey {
-        let (membership, within) =
-            (self.replica.metrics().membership_config, self.replica.timeouts().election_max);
-        let quorums = Quorums::of(membership.membership());
-        let (voters, mut survey) =
-            (quorums.voters(), Survey { readings: BTreeMap::new(), quorums, too_old: None });
-        let ask = async |(id, member): (&NodeId, _)| match *id == self.replica.id() {
-            true => (*id, Ok(self.reading())),
-            false => (*id, self.peers.time((*id, member), told, within).await),
-        };
-        let mut answers: FuturesUnordered<_> = membership.nodes().map(ask).collect();
-        let mut deadline = Instant::now() + within;
-        while let Ok(Some((id, answer))) = timeout_at(deadline, answers.next()).await {
-            match answer {
-                Ok(reading) if voters.contains(&id) => {
-                    survey.readings.insert(id, (Instant::now(), reading));
-                }
-                Err(Miss::Unknown(_)) => survey.too_old = Some(id),
-                _ => {}
-            }
-            // Commands wait for a new leader, whose predecessor is probably dead.
-            if told.is_none() && survey.begin(None).is_ok() {
-                deadline = deadline.min(Instant::now() + GRACE);
-            }
-        }
-        survey
-    }
-
-    fn reading(&self) -> Reading {
-        let running = self.lock().running.map(|running| running.at(Instant::now()));
-        Reading { calendar: Site::default().now().into(), running }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        term_of(self.leadership.watch().borrow().as_ref())
     }
 }
 
-impl Survey {
-    /// The time with which a new leader begins, or why these responses are not enough.
-    fn begin(&self, stamped: Option<Time>) -> Result<Time, String> {
-        if !self.quorums.can_commit(|id| self.readings.contains_key(id)) {
-            return Err(TOO_FEW.to_owned());
-        }
-        let (readings, calendars) = self.now();
-        calendars.begin(&readings, stamped).map_err(|difference| {
-            format!(
-                "the cluster's time cannot begin, because the system clocks of the voters that respond differ by {} s: correct \
-                 them, or start the other voters",
-                difference.as_secs()
-            )
-        })
-    }
+fn term_of(leader: Option<&Leader>) -> Option<u64> {
+    leader.filter(|leader| leader.here).map(|leader| leader.term)
+}
 
-    /// The readings, advanced to the present.
-    fn now(&self) -> (Vec<Reading>, Calendars) {
-        let advance = |(arrived, Reading { calendar, running }): &(Instant, Reading)| Reading {
-            calendar: *calendar + arrived.elapsed(),
-            running: running.map(|told| Told { time: told.time + arrived.elapsed(), ..told }),
-        };
-        let readings: Vec<Reading> = self.readings.values().map(advance).collect();
-        let calendars = Calendars::new(&readings, self.quorums.voters().len());
-        (readings, calendars)
-    }
+/// Whether a leader must not stamp before this record is stored. A record of a later term makes that pointless.
+fn lacks_slip(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
+    stored.is_none_or(|stored| {
+        stored.term <= record.term && record.slip.saturating_sub(stored.slip) > SLIP_STEP
+    })
+}
+
+fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
+    let has_moved = match (stored.and_then(|stored| stored.anchor), record.anchor) {
+        (Some(old), Some(new)) => {
+            let passed = new.clocks.since(&old.clocks);
+            let stepped = old.clocks.wall.saturating_add(passed).abs_diff(new.clocks.wall);
+            passed >= Site::default().paced(STORE_INTERVAL)
+                || stepped >= WALL_STEP_MIN
+                || old.clocks.boot != new.clocks.boot
+        }
+        (old, new) => old != new,
+    };
+    has_moved || lacks_slip(stored, record)
+}
+
+fn since_1970(time: Time) -> Duration {
+    Duration::from_millis(time.as_millis())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn too_old(id: NodeId) -> ProposeError {

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::group::calendars::CORRECTION_PARTS;
 use crate::group::leadership::Leadership;
 use crate::group::proposals::Proposals;
 use crate::group::replica::Replica;
-use crate::group::time::ClusterTime;
+use crate::group::time::{CORRECTION_PARTS, ClusterTime, INTERVAL};
 use crate::site::Site;
 use crate::types::time::Time;
 
@@ -61,12 +60,15 @@ impl Timers {
             changed.await;
             return Ok(());
         };
-        let now = self.time.stamp(within).await.map_err(|elsewhere| elsewhere.cause)?;
-        match due.saturating_duration_since(now.map_err(|error| error.to_string())?) {
-            Duration::ZERO => self.proposals.wake(within).await,
-            // The cluster's time may run faster than the clock here.
-            left => timeout(left - left / CORRECTION_PARTS, changed).await.or(Ok(())),
+        let left = self.time.estimate().map_or(Duration::ZERO, |now| due.saturating_duration_since(now));
+        if !left.is_zero() {
+            // The cluster's time may run faster than the clock here, and each round corrects the estimate.
+            let wait = (left - left / CORRECTION_PARTS).min(Site::default().paced(INTERVAL));
+            return timeout(wait, changed).await.or(Ok(()));
         }
+        // The clock here may be ahead. No entry is written before a majority agrees.
+        let now = self.time.stamp(within).await.map_err(|elsewhere| elsewhere.cause)?;
+        if now.map_err(|error| error.to_string())? < due { Ok(()) } else { self.proposals.wake(within).await }
     }
 
     async fn due(&self) -> Result<Option<Time>, String> {

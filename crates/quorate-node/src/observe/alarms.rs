@@ -8,10 +8,11 @@ use quorate::RaftMetrics;
 
 use crate::group::Group;
 use crate::group::fitness::{Flaw, Flaws};
+use crate::group::members::MEMBERS_MAX;
 use crate::observe::quorum::{can_commit, has_successor};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
-use crate::types::alarm::{Alarm, AlarmKind};
+use crate::types::alarm::{Alarm, AlarmKind, LimitUsage};
 
 /// The present alarms, the most urgent first.
 pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
@@ -77,7 +78,22 @@ pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Al
     }
     membership_alarms(group, metrics, &mut raise);
     alarms.extend(group.checks().alarms());
+    alarms.extend(limits(group).into_iter().filter_map(LimitUsage::alarm));
     alarms
+}
+
+/// The limits of the node and of its application.
+pub(crate) fn limits(group: &Group) -> Vec<LimitUsage> {
+    let (used, max) = (group.proposals().in_flight(), group.proposals().in_flight_max());
+    let members = group.replica().state().members().membership.nodes().count();
+    let advice = "clients write faster than the cluster commits; let them send less at once";
+    let mut limits = vec![
+        LimitUsage { name: "members", advice: "remove learners", used: members, max: MEMBERS_MAX },
+        LimitUsage { name: "proposals", advice, used: used.0, max: max.0 },
+        LimitUsage { name: "proposal_bytes", advice, used: used.1, max: max.1 },
+    ];
+    limits.extend(group.checks().limits());
+    limits
 }
 
 /// The alarms about changes of the members that are not complete.

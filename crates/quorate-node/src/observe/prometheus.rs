@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 
 use quorate::metrics::Latencies;
 
-use crate::types::alarm::AlarmKind;
+use crate::types::alarm::{AlarmKind, LimitUsage};
 use crate::types::metrics::{CertificateUsage, Metrics};
 use crate::types::status::{MemberStatus, Members, PeerCounters, QuorumStatus, Role, Status};
 
@@ -15,6 +15,7 @@ pub(crate) fn render(
     members: &Members,
     metrics: &Metrics,
     connections: &PeerCounters,
+    limits: &[LimitUsage],
 ) -> String {
     let mut text = Text::default();
     render_status(&mut text, status);
@@ -24,6 +25,10 @@ pub(crate) fn render(
     text.single("could_elect", "gauge", help, quorum.could_elect.map(u64::from));
     render_progress(&mut text, members);
     render_metrics(&mut text, metrics);
+    let used = limits.iter().map(|limit| (limit.name, limit.used));
+    text.series("limit_used", "gauge", "How much of a limit is used.", "limit", used);
+    let max = limits.iter().map(|limit| (limit.name, limit.max));
+    text.series("limit_max", "gauge", "A limit that all clients share.", "limit", max);
     let help = "Handshakes between this node and others that either end refused, by reason.";
     text.series("refused_connections_total", "counter", help, "reason", connections.refusals.iter().copied());
     let traffic = || connections.traffic.iter();

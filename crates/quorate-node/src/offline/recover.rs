@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate::sessions::Sessions;
 use thiserror::Error;
@@ -238,9 +239,9 @@ fn prepare_state(
             if batch.len() < BATCH_ENTRIES_MAX {
                 return Ok(());
             }
-            shared.apply_batch(&on_disk, &std::mem::take(&mut batch)).map(drop)
+            shared.apply_batch(&on_disk, &std::mem::take(&mut batch), Duration::MAX).map(drop)
         })?;
-        shared.apply_batch(&on_disk, &batch)?;
+        shared.apply_batch(&on_disk, &batch, Duration::MAX)?;
         let position = position.with_extras(shared.position().extras);
         on_disk.restart(&position, last.index, |folder, note| folders.mark_recovered(folder, note))
     });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quorate::vote::leader_id_adv::LeaderId;
 use quorate::{LogId as RawLogId, Membership};
 
-use crate::disk::backup::{BackupError, BackupInfo, open};
+use crate::disk::backup::{BackupError, BackupInfo, open, restore_time};
 use crate::disk::identity::Identity;
 use crate::disk::log::{create_log, encoded_vote, write_snapshot};
 use crate::disk::parts::{LOG, SNAPSHOTS};
@@ -84,7 +84,7 @@ pub fn restore<S: StateMachine>(
     machine: S,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let dir = dir.as_ref();
-    let (state, shared, info) = load(file.as_ref(), machine)?;
+    let (state, shared, info, meta) = load(file.as_ref(), machine)?;
     let last = shared.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let cluster_id = create_whole(dir, |dir| {
         let identity = Identity::open(dir, id, true)?;
@@ -96,6 +96,7 @@ pub fn restore<S: StateMachine>(
         // The node leads in a later term than this one.
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
         write_snapshot(&dir.join(SNAPSHOTS), shared.freeze()).map_err(failed)?;
+        restore_time(&meta, dir).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.founding_cluster_id(), false).map_err(failed)
     })?;
@@ -112,7 +113,7 @@ pub fn read_backup<S: StateMachine>(
     file: impl AsRef<Path>,
     machine: S,
 ) -> Result<(S, BackupInfo), BackupError> {
-    let (state, shared, info) = load(file.as_ref(), machine)?;
+    let (state, shared, info, _) = load(file.as_ref(), machine)?;
     drop(shared);
     let unusable = || StartError::Storage { cause: "the state is still in use".to_owned() };
     Ok((state.into_inner().ok_or_else(unusable)?, info))
@@ -159,7 +160,7 @@ fn restore_state(
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let (mut content, Position { applied, extras, .. }, info) = open(file)?;
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
-    let mut damage = None;
+    let (meta, mut damage) = (content.meta().to_vec(), None);
     let created = create_whole(dir, |dir| {
         let identity = Identity::open(dir, id, true)?;
         let failed = |error: io::Error| StartError::io("write", dir, &error);
@@ -180,6 +181,7 @@ fn restore_state(
         let log = SiteDirectory::open(dir.join(LOG)).map_err(failed)?;
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
         SiteDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
+        restore_time(&meta, dir).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.founding_cluster_id(), false).map_err(failed)
     });
@@ -190,16 +192,16 @@ fn restore_state(
     }
 }
 
-fn load<S: StateMachine>(
-    file: &Path,
-    machine: S,
-) -> Result<(Arc<State<S>>, Arc<Shared>, BackupInfo), BackupError> {
+/// The state in a backup, what the backup holds, and its metadata.
+type Loaded<S> = (Arc<State<S>>, Arc<Shared>, BackupInfo, Vec<u8>);
+
+fn load<S: StateMachine>(file: &Path, machine: S) -> Result<Loaded<S>, BackupError> {
     let (mut content, position, info) = open(file)?;
     let state = State::new(machine);
     let shared: Arc<Shared> = Shared::new(state.clone());
     let installed = shared.install(position.applied, &mut content);
     installed.map_err(|error| BackupError::Damaged { file: file.to_owned(), cause: error.to_string() })?;
-    Ok((state, shared, info))
+    Ok((state, shared, info, content.meta().to_vec()))
 }
 
 /// Moves the state to the beginning of a new log, with one member. `last` is the greatest known term and index of the old

@@ -141,7 +141,7 @@ pub(crate) fn without_checksum(text: &str) -> Option<&str> {
 }
 
 /// Writes a file durably. If the file exists, its space is reused.
-fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
+pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().create(true).write(true).open(path)?;
     file.write_all(content)?;
     file.set_len(content.len() as u64)?;

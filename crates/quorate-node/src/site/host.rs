@@ -20,6 +20,8 @@ pub(super) trait Host: Send + Sync + RefUnwindSafe {
     fn now(&self) -> SystemTime;
     /// Time since a fixed moment. It never goes back, and is the same on all threads.
     fn uptime(&self) -> Duration;
+    /// A number that changes at each reboot, and the monotonic clock. All processes of the machine read the same.
+    fn monotonic(&self) -> (u64, Duration);
     fn random(&self) -> u64;
     fn process_id(&self) -> u32;
     /// How many times longer than usual the intervals of background checks are.

@@ -13,6 +13,7 @@ use quorate_grpc::{Connector, TcpConnector, tcp_incoming};
 use quorate_log::Writer;
 use rustix::fs::{FlockOperation, flock, fstatvfs};
 use rustix::io::Errno;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::net::TcpListener;
 
 use super::fs::{Entry, Metadata, OpenOptions};
@@ -22,10 +23,24 @@ use super::{Listener, Site, SiteDirectory};
 
 struct Real {
     since: Instant,
+    /// The system's monotonic clock at that instant. An [`Instant`] cannot be stored, or compared with one of another process.
+    monotonic: Duration,
+    boot: u64,
 }
 
+/// The file in which Linux has a random id for each boot.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
 pub(super) fn host() -> Arc<dyn Host> {
-    static HOST: LazyLock<Arc<Real>> = LazyLock::new(|| Arc::new(Real { since: Instant::now() }));
+    static HOST: LazyLock<Arc<Real>> = LazyLock::new(|| {
+        let id = fs::read_to_string(BOOT_ID)
+            .ok()
+            .and_then(|id| u128::from_str_radix(&id.trim().replace('-', ""), 16).ok());
+        // Without the id, each start of a process counts as a reboot.
+        let boot = id.map_or_else(rand::random, |id| id as u64);
+        let monotonic = clock_gettime(ClockId::Monotonic).try_into().unwrap_or_default();
+        Arc::new(Real { since: Instant::now(), monotonic, boot })
+    });
     HOST.clone()
 }
 
@@ -40,6 +55,12 @@ impl Host for Real {
 
     fn uptime(&self) -> Duration {
         self.since.elapsed()
+    }
+
+    fn monotonic(&self) -> (u64, Duration) {
+        // Tokio's clock is the same one, unless a test has paused it.
+        let elapsed = tokio::time::Instant::now().into_std().saturating_duration_since(self.since);
+        (self.boot, self.monotonic.saturating_add(elapsed))
     }
 
     fn random(&self) -> u64 {

@@ -13,6 +13,7 @@
 //! Libraries still reach the system in three places. TLS draws keys, so the lengths of its messages vary. `hyper` dates its responses.
 //! An `h2` server forgets a stream that it has reset after a second of real time, and then answers late frames with one more packet.
 
+mod clocks;
 mod disk;
 mod machine;
 mod network;
@@ -303,7 +304,8 @@ impl State {
         self.kill_all(address);
         // This also drops the packets that would tell the peers.
         self.network.set_on(address, false);
-        let choice = self.random.random();
+        let (choice, now) = (self.random.random(), self.time());
+        self.hardware(address).clocks.reboot(now);
         self.hardware(address).disks.fail_power(choice);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
 use quorate::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
@@ -30,9 +31,13 @@ pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, SiteDirectory
 pub(crate) const BATCH_ENTRIES_MAX: usize = 1024;
 /// Size in bytes from which such a batch is complete.
 const BATCH_BYTES: u64 = 4 * 1024 * 1024;
+/// Time after which a transaction takes no further entry of its batch. It holds all its changes in memory.
+const TRANSACTION_TIME: Duration = Duration::from_millis(50);
 
 /// Size of the entries that are applied to a state in memory before other tasks get the thread, in bytes.
 const TURN_BYTES: u64 = 128 * 1024;
+/// Time after which they get it in any case. A small command may do much, such as the deletion of a thousand keys.
+const TURN_TIME: Duration = Duration::from_millis(2);
 
 /// Approximate overhead of a command in the log, in bytes.
 const ENTRY_OVERHEAD: u64 = 100;
@@ -73,11 +78,11 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
         } else if self.shared.may_block() {
             while self.apply_on_thread(&mut entries).await? {}
         } else {
-            let mut bytes = 0_u64;
+            let (mut bytes, mut turn) = (0_u64, begun);
             while let Some(next) = entries.next().await {
-                if bytes >= TURN_BYTES {
-                    bytes = 0;
+                if bytes >= TURN_BYTES || bytes > 0 && turn.elapsed() >= TURN_TIME {
                     let_others_run().await;
+                    (bytes, turn) = (0, C::now());
                 }
                 bytes = bytes.saturating_add(apply_in_memory(&self.shared, &self.snapshots, next?)?);
             }
@@ -217,7 +222,7 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
         C::spawn_blocking(move || batch.into_iter().try_for_each(apply)).await?.map(|()| true)
     }
 
-    /// Applies the next entries to a state on disk, in one transaction. Returns false if there were none.
+    /// Applies the next entries to a state on disk. Returns false if there were none.
     ///
     /// Leaves them out if the state is too damaged. Their callers then propose them again, to the next leader.
     async fn apply_batch<Strm>(&mut self, on_disk: &Arc<OnDisk>, entries: &mut Strm) -> io::Result<bool>
@@ -232,25 +237,30 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
             self.passed = Some(last);
             return Ok(true);
         }
-        let batch = Arc::new(batch);
+        let (batch, mut responders) = (Arc::new(batch), responders.into_iter());
         let has_read = self.read_ahead.read::<C>(on_disk, &batch).await;
-        let begun = C::now();
-        let (shared, on_disk) = (self.shared.clone(), on_disk.clone());
-        let replies = C::spawn_blocking(move || shared.apply_batch(&on_disk, &batch)).await?;
-        if replies.is_err() && self.shared.is_halted() && self.shared.failure().is_none() {
-            self.passed = Some(last);
-            return Ok(true);
-        }
-        let replies = replies?;
-        if !has_read {
-            self.read_ahead.took(begun.elapsed(), replies.len());
-        }
-        self.snapshots.grow(bytes);
-        for (responder, reply) in responders.into_iter().zip(replies) {
-            if let Some(responder) = responder {
-                responder.send(reply);
+        let (begun, mut applied) = (C::now(), 0);
+        while applied < batch.len() {
+            let (shared, on_disk, batch) = (self.shared.clone(), on_disk.clone(), batch.clone());
+            let apply = move || {
+                shared.apply_batch(&on_disk, batch.get(applied..).unwrap_or_default(), TRANSACTION_TIME)
+            };
+            let replies = C::spawn_blocking(apply).await?;
+            if replies.is_err() && self.shared.is_halted() && self.shared.failure().is_none() {
+                self.passed = Some(last);
+                return Ok(true);
+            }
+            for (reply, responder) in replies?.into_iter().zip(&mut responders) {
+                applied += 1;
+                if let Some(responder) = responder {
+                    responder.send(reply);
+                }
             }
         }
+        if !has_read {
+            self.read_ahead.took(begun.elapsed(), applied);
+        }
+        self.snapshots.grow(bytes);
         Ok(true)
     }
 }

@@ -13,6 +13,9 @@ const ENVELOPE_WAKE: u8 = 5;
 /// The envelope of a new annex. Its payload is the revision that it replaces, in eight bytes, and then its content.
 const ENVELOPE_ANNEX: u8 = 6;
 
+/// Maximum size of commands that never wait for room in the leader's log, in bytes.
+pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
+
 /// The newest stamp and the annex, as of an entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extras {
@@ -82,6 +85,11 @@ impl Command {
     /// Replaces the annex, if it has this revision.
     pub(crate) fn set_annex(replaced: u64, bytes: &[u8]) -> Self {
         Self { envelope: ENVELOPE_ANNEX, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
+    }
+
+    /// Whether the command is small and depends on the time, as the renewal of a lease does. It passes other commands that wait.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some()
     }
 
     pub(crate) fn is_wake(&self) -> bool {

@@ -1,9 +1,10 @@
 //! The newest events of a state, for those who react to them.
 //!
 //! All readers share one bounded buffer; each stores only its position. A reader that has seen all events waits under its prefix.
-//! Events with other keys do not wake it, and it never looks at them.
+//! Events with other keys do not wake it, and it never looks at them. Nor can they push its own events out before it has read them:
+//! those move to a [`Backlog`] of their prefix.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, mem};
@@ -19,10 +20,12 @@ const EVENTS_BYTES_MAX: usize = 16 * 1024 * 1024;
 const BATCH_EVENTS: usize = 1024;
 /// Size at which a batch is complete, in bytes.
 const BATCH_BYTES: usize = 16 * 1024;
+/// All backlogs together may add one part in so many to the limits.
+const BACKLOG_PARTS: usize = 4;
 
 /// The newest events of a state: a field to which `apply` pushes, and to which callers [subscribe](crate::Node::subscribe).
 ///
-/// Each member keeps them in memory, by default up to 65,536 events and 16 MiB. They are not part of the state: a clone is empty,
+/// Each member keeps them in memory, by default up to 65,536 events and 16 MiB, and a quarter more for [readers](Self::reader) that are behind. They are not part of the state: a clone is empty,
 /// and so is the feed of a state that was read from a snapshot.
 ///
 /// ```
@@ -72,6 +75,8 @@ pub struct FeedItem<E> {
 pub struct FeedReader<E> {
     recent: Arc<Mutex<Recent<E>>>,
     prefix: String,
+    /// Tells it from other readers at the same position.
+    id: u64,
     after: u64,
     /// Its place in [`Recent::waiting`], since it has seen all events.
     waiting: Option<watch::Receiver<Option<u64>>>,
@@ -109,7 +114,22 @@ struct Recent<E> {
     complete_after: u64,
     /// The prefixes of waiting readers. The next event with a prefix removes it, and sends the index before that event.
     waiting: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
+    /// One for the prefix of each reader.
+    backlogs: BTreeMap<Vec<u8>, Backlog<E>>,
+    /// The number of events in all backlogs, and their bytes.
+    backlogged: (usize, usize),
+    last_reader: u64,
     is_closed: bool,
+}
+
+/// The events with one prefix that have left the shared buffer, and that a reader still needs.
+struct Backlog<E> {
+    /// The position and the id of each reader.
+    readers: BTreeSet<(u64, u64)>,
+    events: VecDeque<Arc<(u64, FeedItem<E>)>>,
+    bytes: usize,
+    /// Every event with the prefix and an index above this one is here, or in the shared buffer.
+    complete_after: u64,
 }
 
 impl<E> Feed<E> {
@@ -147,6 +167,10 @@ impl<E> Feed<E> {
         let mut recent = lock(&self.0);
         recent.wake_all();
         (recent.events, recent.bytes, recent.complete_after) = (VecDeque::new(), 0, index);
+        recent.backlogged = (0, 0);
+        for backlog in recent.backlogs.values_mut() {
+            (backlog.events, backlog.bytes, backlog.complete_after) = (VecDeque::new(), 0, index);
+        }
     }
 
     /// Reads the events after an index whose keys have a prefix. Thousands of readers cost nothing while their keys do not change.
@@ -155,7 +179,13 @@ impl<E> Feed<E> {
     /// state must use [`push_all`](Self::push_all), after its transaction if it is on disk. When it is read from a snapshot or
     /// restored, it must keep its feed, and [`restart`](Self::restart) it. Readers end when the feed is dropped.
     pub fn reader(&self, prefix: String, after: u64) -> FeedReader<E> {
-        FeedReader { recent: self.0.clone(), prefix, after, waiting: None }
+        let recent = &mut *lock(&self.0);
+        recent.last_reader += 1;
+        let (id, complete_after) = (recent.last_reader, recent.complete_after);
+        let empty =
+            || Backlog { readers: BTreeSet::new(), events: VecDeque::new(), bytes: 0, complete_after };
+        recent.backlogs.entry(prefix.clone().into()).or_insert_with(empty).readers.insert((after, id));
+        FeedReader { recent: self.0.clone(), prefix, id, after, waiting: None }
     }
 
     /// The next batch of the events after an index, up to the index `last`, and the index up to which it is complete.
@@ -196,7 +226,7 @@ impl<E> FeedReader<E> {
     /// [`FeedError::Missed`] if not.
     pub fn check(&self) -> Result<(), FeedError> {
         let recent = lock(&self.recent);
-        recent.check(self.position_in(&recent))
+        recent.check(&self.prefix, self.position_in(&recent))
     }
 
     /// The index up to which all events have been returned.
@@ -215,8 +245,8 @@ impl<E> FeedReader<E> {
         E: Clone,
     {
         let mut recent = lock(&self.recent);
-        self.after = self.position_in(&recent);
-        let (found, reached) = recent.batch(&self.prefix, self.after, recent.newest())?;
+        let (found, reached) = recent.batch(&self.prefix, self.position_in(&recent), recent.newest())?;
+        recent.move_reader(&self.prefix, (self.after, self.id), Some(reached));
         (self.after, self.waiting) = (reached, None);
         if self.after >= recent.newest() {
             if recent.is_closed && found.is_empty() {
@@ -229,11 +259,12 @@ impl<E> FeedReader<E> {
 }
 
 impl<E> Recent<E> {
-    fn check(&self, after: u64) -> Result<(), FeedError> {
-        if after < self.complete_after {
-            return Err(FeedError::Missed { after, oldest: self.complete_after });
-        }
-        Ok(())
+    fn check(&self, prefix: &str, after: u64) -> Result<(), FeedError> {
+        let oldest = self
+            .backlogs
+            .get(prefix.as_bytes())
+            .map_or(self.complete_after, |backlog| backlog.complete_after);
+        if after < oldest { Err(FeedError::Missed { after, oldest }) } else { Ok(()) }
     }
 
     fn newest(&self) -> u64 {
@@ -244,10 +275,13 @@ impl<E> Recent<E> {
     where
         E: Clone,
     {
-        self.check(after)?;
+        self.check(prefix, after)?;
         let first = self.events.partition_point(|(index, _)| *index <= after);
         let (mut found, mut bytes, mut reached) = (Vec::new(), 0_usize, after);
-        let due = self.events.range(first..).take_while(|(index, _)| *index <= last);
+        let backlog = self.backlogs.get(prefix.as_bytes()).into_iter().flat_map(|backlog| {
+            backlog.events.range(backlog.events.partition_point(|event| event.0 <= after)..).map(Arc::as_ref)
+        });
+        let due = backlog.chain(self.events.range(first..)).take_while(|(index, _)| *index <= last);
         for (examined, (index, item)) in due.enumerate() {
             if *index > reached && (examined >= BATCH_EVENTS || bytes >= BATCH_BYTES) {
                 return Ok((found, reached));
@@ -268,18 +302,64 @@ impl<E> Recent<E> {
         {
             self.bytes = self.bytes.saturating_sub(oldest.bytes);
             self.complete_after = index;
+            if !self.backlogs.is_empty() {
+                self.backlog(Arc::new((index, oldest)));
+            }
+        }
+    }
+
+    /// Keeps an event that leaves the shared buffer for the readers that lack it. Beyond the limits, the largest backlog loses all.
+    fn backlog(&mut self, event: Arc<(u64, FeedItem<E>)>) {
+        let ((index, item), (count, bytes)) = (&*event, &mut self.backlogged);
+        for prefix in prefixes_in(&self.backlogs, item.key.as_bytes()) {
+            let Some(backlog) = self.backlogs.get_mut(prefix) else { continue };
+            if *index > backlog.complete_after
+                && backlog.readers.first().is_some_and(|(slowest, _)| slowest < index)
+            {
+                (*count, *bytes) = (*count + 1, bytes.saturating_add(item.bytes));
+                backlog.bytes = backlog.bytes.saturating_add(item.bytes);
+                backlog.events.push_back(event.clone());
+            } else {
+                backlog.complete_after = backlog.complete_after.max(*index);
+            }
+        }
+        let (events_max, bytes_max) = self.limits;
+        while *count > events_max / BACKLOG_PARTS || *bytes > bytes_max / BACKLOG_PARTS {
+            let size = |backlog: &&mut Backlog<E>| match *count > events_max / BACKLOG_PARTS {
+                true => backlog.events.len(),
+                false => backlog.bytes,
+            };
+            let Some(largest) = self.backlogs.values_mut().max_by_key(size) else { break };
+            let Some(last) = largest.events.back() else { break };
+            largest.complete_after = last.0;
+            (*count, *bytes) = (
+                *count - mem::take(&mut largest.events).len(),
+                bytes.saturating_sub(mem::take(&mut largest.bytes)),
+            );
+        }
+    }
+
+    /// Gives a reader a new position, or removes it. Frees what no other reader needs.
+    fn move_reader(&mut self, prefix: &str, reader: (u64, u64), to: Option<u64>) {
+        let Some(backlog) = self.backlogs.get_mut(prefix.as_bytes()) else { return };
+        backlog.readers.remove(&reader);
+        backlog.readers.extend(to.map(|position| (position, reader.1)));
+        let slowest = backlog.readers.first().map_or(u64::MAX, |(position, _)| *position);
+        while backlog.events.front().is_some_and(|event| event.0 <= slowest)
+            && let Some(event) = backlog.events.pop_front()
+        {
+            (backlog.complete_after, backlog.bytes) = (event.0, backlog.bytes.saturating_sub(event.1.bytes));
+            self.backlogged = (self.backlogged.0 - 1, self.backlogged.1.saturating_sub(event.1.bytes));
+        }
+        if backlog.readers.is_empty() {
+            self.backlogs.remove(prefix.as_bytes());
         }
     }
 
     /// Wakes the readers of all prefixes of a key. They have seen everything up to the index `before`.
-    fn wake(&mut self, mut key: &[u8], before: u64) {
-        // What sorts between a key and its prefix has this prefix too. So no prefix is longer than what both have in common.
-        while let Some((nearest, _)) =
-            self.waiting.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
-        {
-            let common = nearest.iter().zip(key).take_while(|(one, other)| one == other).count();
-            key = key.get(..common).unwrap_or_default();
-            if let Some(readers) = self.waiting.remove(key) {
+    fn wake(&mut self, key: &[u8], before: u64) {
+        for prefix in prefixes_in(&self.waiting, key) {
+            if let Some(readers) = self.waiting.remove(prefix) {
                 readers.send_replace(Some(before));
             }
         }
@@ -292,6 +372,23 @@ impl<E> Recent<E> {
     }
 }
 
+/// The prefixes of a key that are in a map.
+fn prefixes_in<'a, V>(map: &BTreeMap<Vec<u8>, V>, mut key: &'a [u8]) -> Vec<&'a [u8]> {
+    let mut prefixes = Vec::new();
+    // What sorts between a key and its prefix has this prefix too. So no prefix is longer than what both have in common.
+    while let Some((nearest, _)) = map.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+    {
+        let common = nearest.iter().zip(key).take_while(|(one, other)| one == other).count();
+        key = key.get(..common).unwrap_or_default();
+        if common == nearest.len() {
+            prefixes.push(key);
+            let Some((_, shorter)) = key.split_last() else { break };
+            key = shorter;
+        }
+    }
+    prefixes
+}
+
 impl<E> Default for Feed<E> {
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Recent {
@@ -300,6 +397,9 @@ impl<E> Default for Feed<E> {
             limits: (EVENTS_MAX, EVENTS_BYTES_MAX),
             complete_after: 0,
             waiting: BTreeMap::new(),
+            backlogs: BTreeMap::new(),
+            backlogged: (0, 0),
+            last_reader: 0,
             is_closed: false,
         })))
     }
@@ -349,6 +449,7 @@ impl<E> Drop for FeedReader<E> {
         if recent.waiting.get(prefix).is_some_and(watch::Sender::is_closed) {
             recent.waiting.remove(prefix);
         }
+        recent.move_reader(&self.prefix, (self.after, self.id), None);
     }
 }
 
@@ -418,7 +519,25 @@ mod tests {
         let mut reader = feed.reader("a".to_owned(), 0);
         assert_eq!(next(&mut reader), None);
         drop(reader);
-        assert!(lock(&feed.0).waiting.is_empty());
+        assert!(lock(&feed.0).waiting.is_empty() && lock(&feed.0).backlogs.is_empty());
+    }
+
+    #[test]
+    fn events_of_other_keys_never_push_out_those_of_a_reader() {
+        let feed = Feed::default();
+        feed.set_limits(16, 1000);
+        let [mut quiet, mut nested, mut busy] =
+            ["m", "mine", "k"].map(|prefix| feed.reader(prefix.to_owned(), 0));
+        assert_eq!(next(&mut quiet), None);
+        feed.push_all(1, items(&["k", "mine", "k"], 1));
+        (2..100).for_each(|index| feed.push_all(index, items(&["k"; 20], 1)));
+        feed.push_all(100, items(&["me"], 1));
+        assert_eq!(next(&mut quiet), Some(Ok(vec![(1, "mine"), (100, "me")])));
+        assert_eq!(next(&mut nested), Some(Ok(vec![(1, "mine")])));
+        assert!(matches!(next(&mut busy), Some(Err(FeedError::Missed { after: 0, .. }))));
+        assert!(feed.reader("m".to_owned(), 0).check().is_err());
+        drop(busy);
+        assert_eq!(lock(&feed.0).backlogged, (0, 0));
     }
 
     #[test]

@@ -10,10 +10,15 @@ use quorate::sessions::RequestId;
 use tokio::sync::{Notify, oneshot};
 use tracing::Span;
 
+use crate::state::command::Command;
+use crate::state::window::WindowSlot;
 use crate::types::error::ProposeError;
 
 /// Suggested pause for rejected callers: the time in which a healthy cluster finishes a batch.
-const RETRY_AFTER: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// Urgent proposals may exceed the limits by one part in so many.
+const RESERVE_PARTS: usize = 16;
 
 /// Counts proposals from their admission to their answer.
 #[derive(Debug)]
@@ -40,13 +45,21 @@ impl InFlight {
     }
 
     /// Admits a proposal until the result is dropped, or rejects it.
-    pub(crate) fn admit(self: &Arc<Self>, bytes: usize) -> Result<Admitted, ProposeError> {
+    pub(crate) fn admit(self: &Arc<Self>, command: &Command) -> Result<Admitted, ProposeError> {
+        self.admit_bytes(command.payload.len(), command.is_urgent())
+    }
+
+    fn admit_bytes(self: &Arc<Self>, bytes: usize, is_urgent: bool) -> Result<Admitted, ProposeError> {
+        let limit = |max: usize| if is_urgent { max.saturating_add(max / RESERVE_PARTS) } else { max };
         // Count first, then check: if two proposals race for the last place, both may be rejected, but never
         // both admitted.
-        let admitted = Admitted { in_flight: self.clone(), bytes, request: None, span: Span::none() };
+        let admitted =
+            Admitted { in_flight: self.clone(), bytes, request: None, span: Span::none(), slot: None };
         let proposals = self.proposals.fetch_add(1, Ordering::Relaxed);
         let bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if proposals >= self.proposals_max || bytes_before.saturating_add(bytes) > self.bytes_max {
+        if proposals >= limit(self.proposals_max)
+            || bytes_before.saturating_add(bytes) > limit(self.bytes_max)
+        {
             return Err(ProposeError::Overloaded { retry_after: RETRY_AFTER });
         }
         Ok(admitted)
@@ -72,6 +85,11 @@ impl InFlight {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The maximum number of proposals, and of their bytes.
+    pub(crate) fn limits(&self) -> (usize, usize) {
+        (self.proposals_max, self.bytes_max)
+    }
+
     /// The proposals in flight, and their bytes.
     pub(crate) fn usage(&self) -> (usize, usize) {
         (self.proposals.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
@@ -85,6 +103,7 @@ pub(crate) struct Admitted {
     bytes: usize,
     request: Option<RequestId>,
     span: Span,
+    slot: Option<WindowSlot>,
 }
 
 impl Admitted {
@@ -94,6 +113,11 @@ impl Admitted {
             self.request = Some(request);
         }
         self
+    }
+
+    /// Keeps this room in the leader's window until the proposal ends.
+    pub(crate) fn hold(&mut self, slot: Option<WindowSlot>) {
+        self.slot = slot;
     }
 
     /// Ends this span together with the proposal.
@@ -153,22 +177,24 @@ mod tests {
     #[test]
     fn one_too_many_is_refused_and_leaves_no_trace() {
         let in_flight = InFlight::new(2, 100);
-        let first = in_flight.admit(10).unwrap();
-        let _second = in_flight.admit(10).unwrap();
-        let refused = in_flight.admit(10).unwrap_err();
+        let first = in_flight.admit_bytes(10, false).unwrap();
+        let _second = in_flight.admit_bytes(10, false).unwrap();
+        let refused = in_flight.admit_bytes(10, false).unwrap_err();
         assert_eq!(refused, ProposeError::Overloaded { retry_after: RETRY_AFTER });
         assert_eq!(in_flight.usage(), (2, 20));
         drop(first);
         assert_eq!(in_flight.usage(), (1, 10));
-        assert!(in_flight.admit(10).is_ok());
+        assert!(in_flight.admit_bytes(10, false).is_ok());
     }
 
     #[test]
     fn a_request_is_in_flight_until_its_first_proposal_ends() {
         let in_flight = InFlight::new(9, 9);
         let id = RequestId { client: 1, session: 0, number: 1, after: 0 };
-        let (first, second) =
-            (in_flight.admit(1).unwrap().for_request(id), in_flight.admit(1).unwrap().for_request(id));
+        let (first, second) = (
+            in_flight.admit_bytes(1, false).unwrap().for_request(id),
+            in_flight.admit_bytes(1, false).unwrap().for_request(id),
+        );
         drop(second);
         assert!(in_flight.contains(&id) && in_flight.end_of(&id).now_or_never().is_none());
         let mut waits = Box::pin(in_flight.end_of(&id));
@@ -178,10 +204,19 @@ mod tests {
     }
 
     #[test]
+    fn urgent_proposals_have_a_reserve() {
+        let in_flight = InFlight::new(32, 100);
+        let admitted = [false, true].map(|is_urgent| {
+            std::iter::from_fn(|| in_flight.admit_bytes(1, is_urgent).ok()).collect::<Vec<_>>()
+        });
+        assert_eq!(admitted.each_ref().map(Vec::len), [32, 2]);
+    }
+
+    #[test]
     fn bytes_are_limited_too() {
         let in_flight = InFlight::new(10, 100);
-        let _most = in_flight.admit(100).unwrap();
-        assert!(in_flight.admit(1).is_err());
-        assert!(in_flight.admit(usize::MAX).is_err());
+        let _most = in_flight.admit_bytes(100, false).unwrap();
+        assert!(in_flight.admit_bytes(1, false).is_err());
+        assert!(in_flight.admit_bytes(usize::MAX, false).is_err());
     }
 }

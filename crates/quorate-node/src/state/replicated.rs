@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
 
 use quorate::metrics::LatencyHistogram;
 use quorate::sessions::{Lookup, Sessions};
+use quorate::type_config::TypeConfigExt as _;
 use quorate::vote::RaftLeaderIdExt as _;
-use quorate::watch;
+use quorate::{Instant as _, watch};
 
 use crate::site::hand_tasks_over;
 use crate::state::application::Application;
@@ -207,11 +209,12 @@ impl<C: NodeTypes> Shared<C> {
     }
 
     /// Applies entries to a state on disk, in one transaction, and then notifies the readers that wait for them. Returns the
-    /// responses to the commands that are awaited. Blocks.
+    /// responses to the commands that are awaited. Leaves the rest of the entries after `time_max`. Blocks.
     pub(crate) fn apply_batch(
         &self,
         on_disk: &OnDisk,
         entries: &[(C::Entry, bool)],
+        time_max: Duration,
     ) -> io::Result<Vec<Reply>> {
         self.check_failure()?;
         if entries.is_empty() {
@@ -219,13 +222,16 @@ impl<C: NodeTypes> Shared<C> {
         }
         let (mut position, mut replies) = (self.position(), Vec::with_capacity(entries.len()));
         let applied = on_disk.apply(|apply, rows| {
-            let mut changed = BTreeSet::new();
+            let (mut changed, begun) = (BTreeSet::new(), C::now());
             for (entry, is_awaited) in entries {
                 replies.push(self.reply_to_entry(entry, &position.extras, *is_awaited, apply)?);
                 if let EntryPayload::Normal(Command { request: Some(request), .. }) = &entry.payload {
                     changed.insert((request.id.client, request.id.session));
                 }
                 position.advance(entry);
+                if begun.elapsed() >= time_max {
+                    break;
+                }
             }
             rows.add(&position, &self.sessions(), changed)
         });
@@ -239,7 +245,11 @@ impl<C: NodeTypes> Shared<C> {
                     && let Ok(sessions) = on_disk.stored_sessions::<C>()
                 {
                     *self.sessions() = sessions;
-                    drop(self.apply_batch(on_disk, entries.get(..replies.len()).unwrap_or_default()));
+                    drop(self.apply_batch(
+                        on_disk,
+                        entries.get(..replies.len()).unwrap_or_default(),
+                        Duration::MAX,
+                    ));
                 }
                 return Err(error);
             }

@@ -124,6 +124,18 @@ impl<S: StateMachine> TestCluster<S> {
         self.machines.member(id).machine.set_calendar_offset(offset_ms);
     }
 
+    /// Sets the rate of a member's clocks; see [`Machine::set_clock_rate`](super::Machine::set_clock_rate).
+    #[track_caller]
+    pub fn set_clock_rate(&mut self, id: NodeId, permille: u32) {
+        self.machines.member(id).machine.set_clock_rate(permille);
+    }
+
+    /// Lets the monotonic clock of a member's machine jump forward. Timers do not notice.
+    #[track_caller]
+    pub fn advance_monotonic_clock(&mut self, id: NodeId, by: Duration) {
+        self.machines.member(id).machine.advance_monotonic_clock(by);
+    }
+
     /// Ends all faults of network, disks and calendars, resumes halted members, and starts those that are down.
     ///
     /// A node that has stopped by itself stays so, for [`settle`](Self::settle) to report.
@@ -133,6 +145,7 @@ impl<S: StateMachine> TestCluster<S> {
         for id in self.ids() {
             self.free_disk(id);
             self.set_clock(id, 0);
+            self.set_clock_rate(id, 1000);
             self.resume(id);
         }
         for id in self.ids() {

@@ -1,5 +1,6 @@
 //! Alarms: what an operator has to know about a node.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -35,7 +36,7 @@ pub enum AlarmKind {
     SnapshotFailed,
     /// A certificate of this node expires soon or has expired, new ones cannot be used, or a revocation list has expired.
     Certificate,
-    /// The clock of a member runs faster or slower than the leader's, or differs from the cluster's [time](crate::Time).
+    /// The clock of a member runs faster or slower than the leader's, or its date differs from that of the other voters.
     ClockDrift,
     /// The members run different versions of the application.
     MixedVersions,
@@ -52,6 +53,8 @@ pub enum AlarmKind {
     /// A replica of one of the node's [many groups](crate::fleet) has been ill for five to ten seconds. The leader of the catalog
     /// raises it for all groups of the cluster, also for those without a running replica.
     IllGroups,
+    /// More than 70 % of a [limit](crate::Node::watch_limit) that all clients share is used.
+    NearLimit,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -59,7 +62,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -76,6 +79,7 @@ impl AlarmKind {
         Self::DiskHangs,
         Self::DamagedState,
         Self::IllGroups,
+        Self::NearLimit,
         Self::Other,
     ];
 }
@@ -83,19 +87,58 @@ impl AlarmKind {
 /// Returns the text of an alarm while its condition holds.
 type Check = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
-/// The conditions that the application checks.
+/// Share of a limit from which there is an alarm, in percent.
+const NEAR_LIMIT_PERCENT: u128 = 70;
+
+/// How much of a limit is used.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LimitUsage {
+    pub(crate) name: &'static str,
+    pub(crate) advice: &'static str,
+    pub(crate) used: usize,
+    pub(crate) max: usize,
+}
+
+type Gauge = Arc<dyn Fn() -> LimitUsage + Send + Sync>;
+
+/// The conditions and the limits that the application checks. Its code never runs under a lock.
 #[derive(Default)]
-pub(crate) struct Checks(Mutex<Vec<(AlarmKind, Check)>>);
+pub(crate) struct Checks {
+    conditions: Mutex<Vec<(AlarmKind, Check)>>,
+    /// By their names, so that a server which is opened again replaces its own.
+    limits: Mutex<BTreeMap<&'static str, Gauge>>,
+}
 
 impl Checks {
     pub(crate) fn add(&self, kind: AlarmKind, check: Check) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((kind, check));
+        self.conditions.lock().unwrap_or_else(PoisonError::into_inner).push((kind, check));
+    }
+
+    pub(crate) fn add_limit(&self, name: &'static str, gauge: Gauge) {
+        self.limits.lock().unwrap_or_else(PoisonError::into_inner).insert(name, gauge);
     }
 
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
-        // Code of the application never runs under a lock.
-        let checks = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let checks = self.conditions.lock().unwrap_or_else(PoisonError::into_inner).clone();
         checks.into_iter().filter_map(|(kind, check)| Some(Alarm { kind, text: check()? })).collect()
+    }
+
+    pub(crate) fn limits(&self) -> Vec<LimitUsage> {
+        let gauges = self.limits.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        gauges.into_values().map(|gauge| gauge()).collect()
+    }
+}
+
+impl LimitUsage {
+    /// The text leaves out the present value, because each new text is an event in the history.
+    pub(crate) fn alarm(self) -> Option<Alarm> {
+        let Self { name, advice, used, max } = self;
+        (used as u128 * 100 > max as u128 * NEAR_LIMIT_PERCENT).then(|| Alarm {
+            kind: AlarmKind::NearLimit,
+            text: format!(
+                "more than {NEAR_LIMIT_PERCENT} % of the limit of {max} for `{name}` is used: {advice}"
+            ),
+        })
     }
 }
 

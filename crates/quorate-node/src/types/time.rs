@@ -10,13 +10,22 @@ use serde::{Deserialize, Serialize};
 ///
 /// A state gets it through [`StateMachine::clock`](crate::StateMachine::clock). It is the same on every member, and never goes back.
 ///
-/// - The leader advances it with its monotonic clock, and the next leader continues from there.
-/// - It follows the system clocks of a majority of the voters, by running up to 1 % faster or slower. So a holder of a lease must
-///   count on 99 % of its duration. A system clock that is more than 5 s off raises an [alarm](crate::AlarmKind::ClockDrift).
-/// - It jumps only if all voters that respond were restarted, and only as far as the clocks of a majority have come. If their
-///   clocks then differ by 5 s, commands that need the time wait until another voter decides.
+/// It is a stopwatch: it advances by what the clocks of a majority of the voters have measured. A clock is *right* while its rate is
+/// within 8.3 %, the fastest slew of chrony. Its date does not matter.
 ///
-/// So one wrong clock among three voters ends no lease. Smaller clusters have this protection only while they run.
+/// 1. **Never early.** While a majority of the voters have right clocks, a duration lasts at least 91 % of its length, less 0.1 s; 99 %
+///    without a slew. This holds for any jump of the other clocks, and for any pause or restart.
+/// 2. **Corrections do not count.** A step of any or all wall clocks neither ends durations nor extends them. The exception is a
+///    reboot, across which a machine has only its wall clock. So do not step those of a majority while their machines are off.
+/// 3. **It goes on** while the cluster is stopped. An election extends a duration by at most its own length and 0.1 s, or 0.6 s if it
+///    depends on a wrong clock. While too few right clocks respond, the time runs as slowly as the slowest one that is needed.
+///
+/// With a [quorum rule](crate::QuorumRule) under which a minority commits, one clock of each quorum must be right.
+///
+/// The time begins at the date, and follows the wall clocks of a majority by running up to 1 % faster or slower. So it may differ from
+/// the date for long after a large correction. If a command needs the date, put that into the command.
+///
+/// Before it stamps commands, the leader reads the clocks of a majority. That takes one round trip, without the disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Time(u64);

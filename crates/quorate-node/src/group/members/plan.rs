@@ -14,7 +14,7 @@ use crate::types::member::{Member, NodeId, Uid};
 use crate::types::status::{MemberKind, Members, Tombstone};
 
 /// Maximum number of members, learners included. Each change of the members writes all of them to the log.
-const MEMBERS_MAX: usize = 1000;
+pub(crate) const MEMBERS_MAX: usize = 1000;
 
 /// What to write to the log for a change.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -20,15 +20,15 @@ use crate::types::member::{Member, NodeId};
 const CALLS_MAX: usize = 2;
 /// Maximum number of queued calls for one leader. Further callers wait.
 const QUEUE_MAX: usize = 4096;
-/// Maximum number of leaders with a queue.
+/// Maximum number of queues.
 const LANES_MAX: usize = 16;
 /// Maximum wait after a caller's deadline for its request to end. Only the transport knows whether it had a connection by then.
 const END_WITHIN: Duration = Duration::from_millis(10);
 
-/// One queue per leader, so that a leader that hangs delays only its own proposals.
+/// One queue per leader, so that a leader that hangs delays only its own proposals. Urgent commands have a second one.
 pub(super) struct Batches {
     peers: Arc<Peers>,
-    batches: Mutex<BTreeMap<NodeId, (Member, mpsc::Sender<Waiting>)>>,
+    batches: Mutex<BTreeMap<(NodeId, bool), (Member, mpsc::Sender<Waiting>)>>,
 }
 
 /// The queued commands of one caller. They are sent in one request.
@@ -63,10 +63,10 @@ impl Batches {
         let (reply, answer) = oneshot::channel();
         let number = commands.len();
         let bytes = commands.iter().map(|command| command.payload.len()).sum();
+        let lane = self.to(leader, commands.iter().all(Command::is_urgent));
         let offer = Offer::new(commands);
         let deadline = Instant::now() + within;
         let waiting = Waiting { commands: offer.clone(), number, bytes, deadline, reply };
-        let lane = self.to(leader);
         let mut proposed = pin!(async {
             lane.send(waiting).await.map_err(|_| Miss::Undelivered("the node is stopping".to_owned()))?;
             answer.await.map_err(|_| Miss::Unanswered("the node is stopping".to_owned()))?
@@ -88,9 +88,9 @@ impl Batches {
         self.batches.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    fn to(&self, (id, member): (NodeId, &Member)) -> mpsc::Sender<Waiting> {
+    fn to(&self, (id, member): (NodeId, &Member), is_urgent: bool) -> mpsc::Sender<Waiting> {
         let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, lane)) = batches.get(&id)
+        if let Some((known, lane)) = batches.get(&(id, is_urgent))
             && known == member
         {
             return lane.clone();
@@ -100,7 +100,7 @@ impl Batches {
         }
         let (lane, queue) = mpsc::channel(QUEUE_MAX);
         TokioRuntime::spawn(run(self.peers.clone(), id, member.clone(), queue));
-        batches.insert(id, (member.clone(), lane.clone()));
+        batches.insert((id, is_urgent), (member.clone(), lane.clone()));
         lane
     }
 }

@@ -13,8 +13,10 @@ use crate::group::leadership::forward_to;
 use crate::group::messages::{Elsewhere, Proposed};
 use crate::group::proposals::Proposals;
 use crate::state::command::{Command, Reply};
-use crate::state::limits::{Admitted, Responder};
+use crate::state::extras::SMALL_BYTES_MAX;
+use crate::state::limits::{Admitted, RETRY_AFTER, Responder};
 use crate::state::raft_types::NodeConfig;
+use crate::state::window::WindowSlot;
 use crate::types::error::{NotAccepted, OutcomeUnknown, ProposeError};
 use crate::types::member::{Member, NodeId};
 
@@ -45,7 +47,7 @@ impl Proposals {
     }
 
     /// Whether a command is accepted while the disk is full. Timers end leases, and a revoked token must not stay valid.
-    pub(super) fn is_urgent(&self, command: &Command) -> bool {
+    pub(super) fn may_use_reserved_space(&self, command: &Command) -> bool {
         command.is_wake()
             || command.annex().is_some()
             || self.replica.state().application.frees_space(command)
@@ -62,13 +64,21 @@ impl Proposals {
         if self.is_repeated(&command) {
             return Ok(self.result_of_first(&command, within).await);
         }
-        let (responder, answered) = match self.admit_here(&command)? {
-            Ok(place) => Responder::new(place),
+        let mut place = match self.admit_here(&command)? {
+            Ok(place) => place,
             Err(error) => return Ok(Err(error)),
         };
         let started = Instant::now();
-        let frees_space = || self.is_urgent(&command);
-        if let Err(full) = self.space.admit(|| self.proposed_bytes(), frees_space, within).await
+        match self.enter_window(command.payload.len(), within).await? {
+            Ok(slot) => place.hold(slot),
+            Err(error) => return Ok(Err(error)),
+        }
+        let (responder, answered) = Responder::new(place);
+        let frees_space = || self.may_use_reserved_space(&command);
+        if let Err(full) = self
+            .space
+            .admit(|| self.proposed_bytes(), frees_space, within.saturating_sub(started.elapsed()))
+            .await
             && self.replica.raft().is_leader()
         {
             return Ok(Err(full.into()));
@@ -88,6 +98,34 @@ impl Proposals {
         self.applied(written, started, within).await
     }
 
+    /// Waits until the log has room for commands of this size, unless that is small.
+    pub(super) async fn enter_window(
+        &self,
+        bytes: usize,
+        within: Duration,
+    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
+        if bytes <= SMALL_BYTES_MAX {
+            return Ok(Ok(None));
+        }
+        Box::pin(self.wait_for_window(bytes, within)).await
+    }
+
+    async fn wait_for_window(
+        &self,
+        bytes: usize,
+        within: Duration,
+    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
+        // A leader that is cut off empties its window only when it meets the next one.
+        let deposed = self.leadership.until(|leader| !leader.here);
+        tokio::select! {
+            biased;
+            slot = timeout(within, self.window.enter(bytes)) => {
+                Ok(slot.map(Some).map_err(|_| ProposeError::Overloaded { retry_after: RETRY_AFTER }))
+            }
+            () = deposed => Err(self.leadership.elsewhere("this node does not lead")),
+        }
+    }
+
     /// Whether this leader has written a copy of the command to its log, which is not applied yet, or a large one was
     /// applied.
     ///
@@ -99,9 +137,9 @@ impl Proposals {
             || self.known_result(command).is_some()
     }
 
-    /// The result of a large command that was applied before. It is cheaper to write a small one again.
+    /// The result of a large or urgent command that was applied before. It is cheaper to write any other one again.
     pub(super) fn known_result(&self, command: &Command) -> Option<Proposed> {
-        if command.payload.len() < LARGE_BYTES {
+        if command.payload.len() < LARGE_BYTES && !command.is_urgent() {
             return None;
         }
         Some(self.replica.state().reply_to(command)?.into_result())
@@ -141,7 +179,7 @@ impl Proposals {
         if let Some(cause) = self.objection(command) {
             return Ok(Err(NotAccepted::Invalid { cause }.into()));
         }
-        let place = self.proposed.admit(command.payload.len());
+        let place = self.proposed.admit(command);
         Ok(match &command.request {
             Some(request) => {
                 let span = debug_span!(parent: None, "replicate", request = %request.id);

@@ -68,8 +68,18 @@ impl Proposals {
         }
         let (mut writes, mut responders) = (Vec::new(), Vec::new());
         let mut answers = Vec::with_capacity(entering.len());
-        let mut entering = self.with_space(entering, within).await;
+        let admitted = entering.iter().flatten().map(|(command, _)| command);
+        let bytes =
+            admitted.filter(|command| !command.is_urgent()).map(|command| command.payload.len()).sum();
+        let slot = self.enter_window(bytes, within).await?.unwrap_or_else(|refusal| {
+            entering.iter_mut().filter(|entry| entry.is_ok()).for_each(|entry| *entry = Err(refusal.clone()));
+            None
+        });
+        let mut entering = self.with_space(entering, within.saturating_sub(started.elapsed())).await;
         self.stamp_all(&mut entering, within.saturating_sub(started.elapsed())).await?;
+        if let Some((_, last)) = entering.iter_mut().flatten().next_back() {
+            last.hold(slot);
+        }
         for entry in entering {
             answers.push(entry.map(|(command, place)| {
                 let (responder, answered) = Responder::<Written>::new(place);
@@ -127,7 +137,7 @@ impl Proposals {
         let refused = || Err(full.clone().into());
         for entry in &mut entering {
             if let Ok((command, _)) = entry
-                && !self.is_urgent(command)
+                && !self.may_use_reserved_space(command)
             {
                 *entry = refused();
             }

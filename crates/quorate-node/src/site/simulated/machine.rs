@@ -1,19 +1,17 @@
-//! A simulated machine, as seen from outside: its power, its disks and its calendar.
+//! A simulated machine, as seen from outside: its power, its disks and its clocks.
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use std::{fmt, io};
 
 use quorate_log::sim_disk::SimDisk;
 use rand::RngExt as _;
 
+use super::clocks::MachineClocks;
 use super::disk::Disks;
 use super::process::{Kernel, Process, Running};
 use super::{ROUND_MIN, Shared, State};
-
-/// The calendar when a world begins, since 1970: January 2027.
-const CALENDAR: Duration = Duration::from_secs(1_800_000_000);
 
 /// A machine of a [`World`](super::World). Clones refer to the same one.
 #[derive(Clone)]
@@ -26,7 +24,7 @@ pub(super) struct Hardware {
     pub(super) disks: Disks,
     /// See [`Machine::set_step_time`].
     pub(super) step_time: Duration,
-    calendar_offset_ms: i64,
+    pub(super) clocks: MachineClocks,
     /// Number of writes, syncs and changes of names so far.
     changes: u64,
     /// At which change the machine crashes instead of making it, and how.
@@ -129,7 +127,19 @@ impl Machine {
 
     /// Sets how far the calendar is ahead of that of the world, in milliseconds.
     pub fn set_calendar_offset(&self, offset_ms: i64) {
-        self.hardware(|hardware| hardware.calendar_offset_ms = offset_ms);
+        self.hardware(|hardware| hardware.clocks.wall_offset_ms = offset_ms);
+    }
+
+    /// Sets the rate of the wall clock and of the monotonic clock, in thousandths of the right one: 1083 is the fastest slew of
+    /// chrony, and 0 a frozen virtual machine. This affects the cluster's [time](crate::Time), but not the timers of Tokio.
+    pub fn set_clock_rate(&self, permille: u32) {
+        let now = self.state.lock().time();
+        self.hardware(|hardware| hardware.clocks.set_rate(now, permille));
+    }
+
+    /// Lets the monotonic clock jump forward, as after the faulty migration of a virtual machine. The timers of Tokio do not notice.
+    pub fn advance_monotonic_clock(&self, by: Duration) {
+        self.hardware(|hardware| hardware.clocks.jump(by));
     }
 
     fn crash_after(&self, changes: Option<u64>, crash: fn(&mut State, IpAddr)) {
@@ -154,16 +164,10 @@ impl Hardware {
         Self {
             disks: Disks::new(seed),
             step_time: Duration::ZERO,
-            calendar_offset_ms: 0,
+            clocks: MachineClocks::new(seed),
             changes: 0,
             crash: None,
         }
-    }
-
-    pub(super) fn calendar(&self, elapsed: Duration) -> SystemTime {
-        let (now, offset) =
-            (CALENDAR + elapsed, Duration::from_millis(self.calendar_offset_ms.unsigned_abs()));
-        UNIX_EPOCH + if self.calendar_offset_ms < 0 { now.saturating_sub(offset) } else { now + offset }
     }
 
     /// Counts a change. Returns the crash that is due in its place.

@@ -335,7 +335,13 @@ impl Host for Kernel {
     fn now(&self) -> SystemTime {
         let mut state = self.state.lock();
         let elapsed = state.time();
-        state.hardware(self.address).calendar(elapsed)
+        state.hardware(self.address).clocks.wall(elapsed)
+    }
+
+    fn monotonic(&self) -> (u64, Duration) {
+        let mut state = self.state.lock();
+        let elapsed = state.time();
+        state.hardware(self.address).clocks.monotonic(elapsed)
     }
 
     fn uptime(&self) -> Duration {

@@ -1,0 +1,98 @@
+//! What a member remembers of the cluster's time, so that the time goes on while all members are stopped.
+//!
+//! The file is JSON with a checksum. It is rewritten every few seconds, and must be on a full disk too. So it has a fixed size, and is
+//! overwritten in place. A crash can tear only one of its two copies.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::site::clock::ClockReading;
+use crate::site::files::{overwrite, read_text, sync, with_checksum, without_checksum};
+use crate::site::fs;
+use crate::types::time::Time;
+
+const FILES: [&str; 2] = ["clock", "clock.copy"];
+
+/// Size to which the JSON is padded, in bytes.
+const JSON_BYTES: usize = 480;
+
+/// What a leader has last told a member. Times are cluster times, since 1970.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TimeRecord {
+    /// The term of that leader.
+    pub(crate) term: u64,
+    /// A time that a majority of the voters has reached.
+    pub(crate) confirmed: Duration,
+    /// The median of the voters' wall clocks at that time.
+    pub(crate) date: Duration,
+    /// The total by which the time has fallen behind clocks that may be right. It only grows.
+    pub(crate) slip: Duration,
+    pub(crate) anchor: Option<Anchor>,
+}
+
+/// Relates the clocks of one member to the cluster's time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Anchor {
+    pub(crate) clocks: ClockReading,
+    /// The time at that reading.
+    pub(crate) time: Duration,
+    /// The [slip](TimeRecord::slip) at that reading.
+    pub(crate) slip: Duration,
+}
+
+impl Anchor {
+    /// The time at a later reading of the member's clocks.
+    pub(crate) fn time_at(&self, clocks: &ClockReading) -> Duration {
+        self.time.saturating_add(clocks.since(&self.clocks))
+    }
+}
+
+impl TimeRecord {
+    /// The record for a cluster that is restored from a backup, which was taken at this time and date.
+    pub(crate) fn of_backup(time: Time, date: Time) -> Self {
+        let [time, date] = [time, date].map(|time| Duration::from_millis(time.as_millis()));
+        let anchor = Anchor { clocks: ClockReading::of_wall(date), time, slip: Duration::ZERO };
+        Self { confirmed: time, date, anchor: Some(anchor), ..Self::default() }
+    }
+
+    /// Reads the record of a data directory. `None` if it has none, or both copies are damaged. Blocks.
+    pub(crate) fn read(dir: &Path) -> Option<Self> {
+        FILES
+            .into_iter()
+            .find_map(|name| serde_json::from_str(without_checksum(&read_text(&dir.join(name)).ok()?)?).ok())
+    }
+
+    /// Stores the record durably. Blocks.
+    pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
+        let text = with_checksum(&format!("{:JSON_BYTES$}\n", serde_json::to_string(self)?));
+        let is_new = FILES.iter().any(|name| !fs::exists(dir.join(name)));
+        FILES.iter().try_for_each(|name| overwrite(&dir.join(name), text.as_bytes()))?;
+        if is_new { sync(dir) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Directories hold this text. Add fields only with a default.
+    const STORED: &str = r#"{"term":2,"confirmed":{"secs":9,"nanos":1},"date":{"secs":7,"nanos":0},"slip":{"secs":0,"nanos":0},
+        "anchor":{"clocks":{"boot":5,"monotonic":{"secs":3,"nanos":0},"wall":{"secs":7,"nanos":0}},"time":{"secs":9,"nanos":0},
+        "slip":{"secs":0,"nanos":0}}}"#;
+
+    #[test]
+    fn a_record_survives_the_loss_of_either_copy() {
+        let record: TimeRecord = serde_json::from_str(STORED).unwrap();
+        assert_eq!((record.term, record.anchor.unwrap().clocks.boot), (2, Some(5)));
+        for damaged in FILES {
+            let dir = tempfile::tempdir().unwrap();
+            assert_eq!(TimeRecord::read(dir.path()), None);
+            record.write(dir.path()).unwrap();
+            std::fs::write(dir.path().join(damaged), STORED).unwrap();
+            assert_eq!(TimeRecord::read(dir.path()), Some(record));
+        }
+    }
+}
