@@ -109,6 +109,8 @@ spec:
             periodSeconds: 5
           resources:
             requests: {cpu: 500m, memory: 512Mi}
+            # The node sizes its buffers by the limit. Without one, they would follow the memory of the whole machine.
+            limits: {memory: 512Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -78,6 +78,20 @@ impl<'a> View<'a> {
         self.permits(&lease.prefix).map(|()| Some((lease.clone(), leases.keys_of(id))))
     }
 
+    /// When a key ends, and its lease. For a key that this view has returned.
+    #[cfg(feature = "http")]
+    pub(crate) fn end_of(&self, key: &str) -> Option<(quorate_node::Time, Option<u64>)> {
+        self.state.leases().end_of(key)
+    }
+
+    /// The leases from an id on, each unless the token does not cover its prefix.
+    #[cfg(feature = "http")]
+    pub(crate) fn leases(&self, first: u64) -> impl Iterator<Item = (u64, Option<&crate::leases::Lease>)> {
+        let covered = self.token.as_ref().map_or("", |token| &token.prefix);
+        let leases = self.state.leases().parts().0.range(first..);
+        leases.map(move |(id, lease)| (*id, lease.prefix.starts_with(covered).then_some(lease)))
+    }
+
     fn permits(&self, key: &str) -> Result<(), AccessError> {
         self.token.as_ref().map_or(Ok(()), |token| token.permits(TokenRole::Read, key))
     }

@@ -2,6 +2,8 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::num::ParseIntError;
+use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,10 +17,19 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::machine::{Command, Expect};
-pub use crate::requests::{LeaseInfo, PrefixDeleted, TTL_MS_MAX, Transacted, TransactionRequest};
+pub use crate::requests::{
+    KeyInfo, KeyInfoPage, LeaseInfo, LeasePage, LeaseSummary, LeaseUsage, PrefixDeleted, TTL_MS_MAX,
+    TokenUsage, Transacted, TransactionRequest,
+};
 
 /// Response header: revision of the value that was read.
 pub const REVISION_HEADER: &str = "quorate-revision";
+
+/// Response header: the lease of the key that was read, if it has one.
+pub const LEASE_HEADER: &str = "quorate-lease";
+
+/// Response header: time until the key that was read expires, in milliseconds. Absent if it is permanent.
+pub const REMAINING_HEADER: &str = "quorate-remaining-ms";
 
 /// Response header of servers that accept batches: the version of their format, [`BATCH_FORMAT`].
 pub const BATCH_HEADER: &str = "quorate-batch";
@@ -41,7 +52,7 @@ pub const BATCH_MAX: usize = 512;
 
 /// Bytes in JSON: text if they are UTF-8 without control characters, base64 otherwise. Line breaks and tabs are text.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = r#"a value such as {"text": "1"} or {"base64": "AP8="}"#)]
 pub struct Blob {
     /// The bytes, if they are text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -188,6 +199,16 @@ pub enum WatchEvent {
     },
 }
 
+/// The position of a watch, written as `41` or `41-2`: the client has all changes up to a revision, and some of the next revision that
+/// it watches.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct EventId {
+    /// The revision up to which the client has all changes.
+    pub revision: u64,
+    /// The number of changes that it has after these.
+    pub further: usize,
+}
+
 /// Why a [`Blob`] is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BlobError {
@@ -249,6 +270,24 @@ impl From<&Expect> for Expected {
     }
 }
 
+impl FromStr for EventId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        let (revision, further) = text.split_once('-').unwrap_or((text, "0"));
+        Ok(Self { revision: revision.parse()?, further: further.parse()? })
+    }
+}
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self { revision, further: 0 } => write!(f, "{revision}"),
+            Self { revision, further } => write!(f, "{revision}-{further}"),
+        }
+    }
+}
+
 impl Write {
     /// The same write in JSON. `None` for a command that has no such form.
     pub fn of(command: &Command) -> Option<Self> {
@@ -267,23 +306,31 @@ impl Write {
 
 /// Decodes at most [`BATCH_MAX`] elements. A decoded write takes far more memory than its shortest JSON, so the limit for
 /// the body is not enough.
-pub(crate) fn limited<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+fn limited<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    at_most(BATCH_MAX, deserializer)
+}
+
+pub(crate) fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    max: usize,
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
-    struct Limited<T>(PhantomData<T>);
+    struct Limited<T>(usize, PhantomData<T>);
 
     impl<'de, T: Deserialize<'de>> Visitor<'de> for Limited<T> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "at most {BATCH_MAX} elements")
+            write!(f, "a list of at most {} elements", self.0)
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Vec<T>, A::Error> {
             let mut elements = Vec::new();
             while let Some(element) = parts.next_element()? {
-                if elements.len() >= BATCH_MAX {
-                    return Err(A::Error::invalid_length(BATCH_MAX.saturating_add(1), &self));
+                if elements.len() >= self.0 {
+                    return Err(A::Error::custom(format_args!(
+                        "a list may have at most {} elements: split the request",
+                        self.0
+                    )));
                 }
                 elements.push(element);
             }
@@ -291,7 +338,7 @@ pub(crate) fn limited<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
         }
     }
 
-    deserializer.deserialize_seq(Limited(PhantomData))
+    deserializer.deserialize_seq(Limited(max, PhantomData))
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ mod dump;
 mod kv;
 mod leases;
 mod load;
+mod lock;
 mod migrate;
+mod process_group;
 #[cfg(feature = "testing")]
 pub mod simulated;
 mod table;
@@ -54,11 +56,15 @@ enum Command {
     Cas(kv::CasArgs),
     /// Write several keys at once, if several comparisons hold
     Transaction(kv::TransactionArgs),
-    /// Grant, renew, revoke or show a lease, whose keys are deleted when it ends
+    /// Grant, renew, revoke, show or list leases, whose keys end with them
     #[command(subcommand)]
     Lease(leases::LeaseCommand),
     /// Wait for a lock, and hold it while a program runs
-    Lock(leases::LockArgs),
+    #[command(after_help = lock::DETAILS)]
+    Lock(lock::LockArgs),
+    /// Kill the program of a `lock` that has died or hangs
+    #[command(hide = true)]
+    LockGuard,
     /// Print changes as they happen
     Watch(kv::WatchArgs),
     /// Print permanent keys and their values as text, to edit or to load them elsewhere
@@ -81,7 +87,7 @@ impl Command {
         match self {
             Self::Service(command) => command.reach(),
             Self::Dump(args) if args.from.is_some() => Reach::Offline,
-            Self::Migrate(_) | Self::Demo(_) => Reach::Offline,
+            Self::Migrate(_) | Self::Demo(_) | Self::LockGuard => Reach::Offline,
             Self::Watch(_) | Self::Lock(_) | Self::Dump(_) | Self::Load(_) | Self::Bench(_) => Reach::Long,
             _ => Reach::Short,
         }
@@ -123,7 +129,8 @@ async fn carry_out(global: &Global, command: Command) -> Result<(), Failure> {
         Command::Cas(args) => kv::cas(global, args).await,
         Command::Transaction(args) => kv::transaction(global, args).await,
         Command::Lease(command) => leases::run(global, command).await,
-        Command::Lock(args) => leases::lock(global, args).await,
+        Command::Lock(args) => lock::run(global, args).await,
+        Command::LockGuard => Ok(process_group::guard().await?),
         Command::Watch(args) => kv::watch(global, args).await,
         Command::Dump(args) => dump::dump(global, args).await,
         Command::Load(args) => dump::load(global, args).await,

@@ -2,6 +2,7 @@
 //! applied once, however often it is sent.
 
 mod gather;
+mod kept_lease;
 mod leases;
 mod lock;
 mod shared;
@@ -18,9 +19,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::gather::{Lanes, Operation, Way};
-pub use self::lock::{KeptLease, Lock};
+pub use self::kept_lease::KeptLease;
+pub use self::lock::Lock;
 pub use self::watch::WatchStream;
-use crate::api::{CasRequest, Deleted, ErrorBody, Outcome, Pair, REVISION_HEADER, RangePage, Written};
+use crate::api::{
+    CasRequest, Deleted, ErrorBody, EventId, KeyInfoPage, Outcome, Pair, REVISION_HEADER, RangePage, Written,
+};
 use crate::machine::{Command, Expect, KEY_BYTES_MAX, KeyError, Value};
 
 /// Maximum size of the parameters in a URL, in bytes. It leaves room for headers in the head of a request.
@@ -151,6 +155,27 @@ impl Client {
         range: &RangeQuery,
         consistency: Consistency,
     ) -> Result<RangePage, ClientError> {
+        self.page(range, consistency).await
+    }
+
+    /// As [`range`](Self::range), with the expiry of each key.
+    ///
+    /// # Errors
+    ///
+    /// As [`get`](Self::get).
+    pub async fn range_with_expiry(
+        &self,
+        range: &RangeQuery,
+        consistency: Consistency,
+    ) -> Result<KeyInfoPage, ClientError> {
+        self.page(range, consistency).await
+    }
+
+    async fn page<T: DeserializeOwned>(
+        &self,
+        range: &RangeQuery,
+        consistency: Consistency,
+    ) -> Result<T, ClientError> {
         let limit = range.limit.map(|limit| limit.to_string());
         let mut query = vec![("prefix", range.prefix.as_str())];
         query.extend(range.start.as_deref().map(|start| ("start", start)));
@@ -168,7 +193,16 @@ impl Client {
 
     /// Watches changes to keys with a prefix: those after the given revision, or from now on if `None`.
     pub fn watch(&self, prefix: &str, after: Option<u64>) -> WatchStream {
-        WatchStream::new(self.clone(), prefix.to_owned(), after)
+        WatchStream::new(
+            self.clone(),
+            prefix.to_owned(),
+            after.map(|revision| EventId { revision, further: 0 }),
+        )
+    }
+
+    /// Continues a watch of the same prefix after the server-sent event with this id.
+    pub fn watch_after_event(&self, prefix: &str, id: EventId) -> WatchStream {
+        WatchStream::new(self.clone(), prefix.to_owned(), Some(id))
     }
 
     async fn post<T: DeserializeOwned>(
@@ -226,6 +260,13 @@ impl Client {
             lane.learn(&response);
         }
         Ok(response)
+    }
+}
+
+impl RangeQuery {
+    /// The range of one key.
+    pub(crate) fn only(key: &str) -> Self {
+        Self { prefix: key.to_owned(), end: Some(format!("{key}\u{1}")), ..Self::default() }
     }
 }
 

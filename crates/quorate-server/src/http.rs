@@ -7,6 +7,7 @@ mod app;
 mod authorize;
 mod conditions;
 mod error;
+mod events;
 mod kv;
 mod leases;
 mod query;

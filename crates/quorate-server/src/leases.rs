@@ -2,15 +2,15 @@
 //!
 //! Only commands and wakes change them, at the cluster time of their log entry. An overdue key exists until a wake deletes it.
 
-use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
 use quorate_node::Time;
 
 use crate::machine::KEY_BYTES_MAX;
-use crate::tokens::{array, invalid, length};
+use crate::tokens::TokenId;
 use crate::transaction::{Expiry, Rejection};
 
 /// Maximum number of leases and keys that expire, together.
@@ -25,33 +25,56 @@ pub const LEASE_KEYS_MAX: usize = 1000;
 /// Maximum size of the keys of one lease, without their values, in bytes.
 pub const LEASE_BYTES_MAX: usize = 1024 * 1024;
 
+/// A token may hold so many times as much of these limits as is still free: three quarters, if there is no other one.
+pub(crate) const SHARE_TIMES: usize = 3;
+
 /// All leases and keys that expire. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Leases {
     leases: OrdMap<u64, Lease>,
     /// The end and the id of each lease.
     due: OrdSet<(Time, u64)>,
-    keys: OrdMap<Arc<str>, End>,
+    keys: OrdMap<Arc<str>, ExpiringKey>,
     /// The same pairs: first the keys with a time, by that time, then the keys of each lease.
     by_end: OrdSet<(End, Arc<str>)>,
-    /// What counts for [`EXPIRING_BYTES_MAX`].
-    bytes: usize,
+    total: Usage,
+    /// What each token holds, also after it was revoked.
+    shares: OrdMap<TokenId, Usage>,
 }
 
+/// What counts for [`EXPIRING_MAX`] and [`EXPIRING_BYTES_MAX`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    pub(crate) count: usize,
+    pub(crate) bytes: usize,
+}
+
+/// The total usage of a state, for metrics, which must not keep the node alive. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UsageGauge(Arc<[AtomicUsize; 2]>);
+
 /// A lease. Its id is the log index of its grant.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Lease {
     pub(crate) ttl_ms: u64,
     pub(crate) end: Time,
     /// All its keys have this prefix, and a token must cover it. So no token sees or deletes other keys through a lease.
     pub(crate) prefix: Arc<str>,
-    keys: usize,
-    bytes: usize,
+    /// The token for whose share it counts.
+    pub(crate) owner: Option<TokenId>,
+    /// Its keys.
+    pub(crate) keys: Usage,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ExpiringKey {
+    pub(crate) end: End,
+    pub(crate) owner: Option<TokenId>,
 }
 
 /// When a key is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+pub(crate) enum End {
     At(Time),
     Lease(u64),
 }
@@ -70,6 +93,25 @@ impl Leases {
         self.keys.contains_key(key)
     }
 
+    /// When a key ends, and its lease. `None` if it is permanent.
+    #[cfg(feature = "http")]
+    pub(crate) fn end_of(&self, key: &str) -> Option<(Time, Option<u64>)> {
+        match self.keys.get(key)?.end {
+            End::At(end) => Some((end, None)),
+            End::Lease(id) => Some((self.get(id)?.end, Some(id))),
+        }
+    }
+
+    /// All leases, and all keys that expire.
+    pub(crate) fn parts(&self) -> (&OrdMap<u64, Lease>, &OrdMap<Arc<str>, ExpiringKey>) {
+        (&self.leases, &self.keys)
+    }
+
+    /// What all hold, and what each token holds.
+    pub(crate) fn usage(&self) -> (Usage, &OrdMap<TokenId, Usage>) {
+        (self.total, &self.shares)
+    }
+
     /// The keys of a lease, in order.
     pub(crate) fn keys_of(&self, id: u64) -> Vec<Arc<str>> {
         let from = self.by_end.range((End::Lease(id), Arc::from(""))..);
@@ -81,8 +123,39 @@ impl Leases {
         self.first_key().map(|(end, _)| end).into_iter().chain(self.due.get_min().map(|(end, _)| *end)).min()
     }
 
-    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, prefix: &str, now: Time) -> Result<(), Rejection> {
-        self.add_lease(id, ttl_ms, now + Duration::from_millis(ttl_ms), prefix)
+    pub(crate) fn grant(
+        &mut self,
+        id: u64,
+        ttl_ms: u64,
+        prefix: &str,
+        owner: Option<TokenId>,
+        now: Time,
+    ) -> Result<(), Rejection> {
+        let before = self.share_of(owner);
+        self.add_lease(
+            id,
+            Lease {
+                ttl_ms,
+                end: now + Duration::from_millis(ttl_ms),
+                prefix: prefix.into(),
+                owner,
+                keys: Usage::default(),
+            },
+        )?;
+        self.check_share(owner, before).inspect_err(|_| drop(self.revoke(id)))
+    }
+
+    pub(crate) fn share_of(&self, owner: Option<TokenId>) -> Usage {
+        owner.and_then(|owner| self.shares.get(&owner).copied()).unwrap_or_default()
+    }
+
+    /// Fails if a token holds more than `before`, and more than its share. So it can always write the same keys again.
+    pub(crate) fn check_share(&self, owner: Option<TokenId>, before: Usage) -> Result<(), Rejection> {
+        let (own, total) = (self.share_of(owner), self.total);
+        let exceeds = |own: usize, before, free: usize| own > before && own > free * SHARE_TIMES;
+        let is_over = exceeds(own.count, before.count, EXPIRING_MAX - total.count)
+            || exceeds(own.bytes, before.bytes, EXPIRING_BYTES_MAX - total.bytes);
+        if is_over { Err(Rejection::ShareUsed) } else { Ok(()) }
     }
 
     pub(crate) fn renew(&mut self, id: u64, now: Time) -> Result<(), Rejection> {
@@ -99,7 +172,7 @@ impl Leases {
         keys.iter().for_each(|key| self.detach(key));
         if let Some(lease) = self.leases.remove(&id) {
             self.due.remove(&(lease.end, id));
-            self.bytes = self.bytes.saturating_sub(lease.prefix.len());
+            self.release(&lease.prefix, lease.owner);
         }
         keys
     }
@@ -116,73 +189,31 @@ impl Leases {
     }
 
     /// Lets a permanent key expire.
-    pub(crate) fn attach(&mut self, key: &str, expiry: Expiry, now: Time) -> Result<(), Rejection> {
-        match expiry {
-            Expiry::AfterMs(ms) => self.add_key(key, End::At(now + Duration::from_millis(ms))),
-            Expiry::Lease(id) if self.get(id).is_some_and(|lease| now < lease.end) => {
-                self.add_key(key, End::Lease(id))
-            }
-            Expiry::Lease(_) => Err(Rejection::NoLease),
-        }
+    pub(crate) fn attach(
+        &mut self,
+        key: &str,
+        expiry: Expiry,
+        owner: Option<TokenId>,
+        now: Time,
+    ) -> Result<(), Rejection> {
+        let end = match expiry {
+            Expiry::AfterMs(ms) => End::At(now + Duration::from_millis(ms)),
+            Expiry::Lease(id) if self.get(id).is_some_and(|lease| now < lease.end) => End::Lease(id),
+            Expiry::Lease(_) => return Err(Rejection::NoLease),
+        };
+        self.add_key(key, ExpiringKey { end, owner })
     }
 
     /// Makes a key permanent.
     pub(crate) fn detach(&mut self, key: &str) {
-        let Some((key, end)) = self.keys.remove_with_key(key) else { return };
-        self.bytes = self.bytes.saturating_sub(key.len());
+        let Some((key, ExpiringKey { end, owner })) = self.keys.remove_with_key(key) else { return };
+        self.release(&key, owner);
         if let End::Lease(id) = end
             && let Some(lease) = self.leases.get_mut(&id)
         {
-            (lease.keys, lease.bytes) = (lease.keys.saturating_sub(1), lease.bytes.saturating_sub(key.len()));
+            lease.keys = lease.keys.without(&key);
         }
         self.by_end.remove(&(end, key));
-    }
-
-    /// Writes the number of leases, and for each: id, time to live, end, prefix. Then the number of keys, and for each: whether it
-    /// has a lease, the id of that or else its end, the key. A text begins with its length.
-    pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&length(self.leases.len())?.to_le_bytes())?;
-        for (id, lease) in &self.leases {
-            out.write_all([*id, lease.ttl_ms, lease.end.as_millis()].map(u64::to_le_bytes).as_flattened())?;
-            write_text(out, &lease.prefix)?;
-        }
-        out.write_all(&length(self.keys.len())?.to_le_bytes())?;
-        for (key, end) in &self.keys {
-            let (kind, number) = match end {
-                End::At(time) => (0, time.as_millis()),
-                End::Lease(id) => (1, *id),
-            };
-            out.write_all(&[kind])?;
-            out.write_all(&number.to_le_bytes())?;
-            write_text(out, key)?;
-        }
-        Ok(())
-    }
-
-    /// Upper bound for the size of what [`write`](Self::write) writes, in bytes; 0 if nothing expires.
-    #[cfg(feature = "disk")]
-    pub(crate) fn written_bytes(&self) -> u64 {
-        self.count().saturating_mul(36).saturating_add(self.bytes) as u64
-    }
-
-    /// Reads what [`write`](Self::write) wrote.
-    pub(crate) fn read(input: &mut dyn Read) -> io::Result<Self> {
-        let number = |input: &mut dyn Read| array(input).map(u64::from_le_bytes);
-        let damaged = |_| invalid("the leases of the state are damaged");
-        let mut leases = Self::default();
-        for _ in 0..u32::from_le_bytes(array(input)?) {
-            let (id, ttl_ms, end) = (number(input)?, number(input)?, number(input)?);
-            leases.add_lease(id, ttl_ms, Time::from_millis(end), &read_text(input)?).map_err(damaged)?;
-        }
-        for _ in 0..u32::from_le_bytes(array(input)?) {
-            let end = match (array(input)?, number(input)?) {
-                ([0], time) => End::At(Time::from_millis(time)),
-                ([1], id) => End::Lease(id),
-                _ => return Err(damaged(Rejection::Invalid)),
-            };
-            leases.add_key(&read_text(input)?, end).map_err(damaged)?;
-        }
-        Ok(leases)
     }
 
     /// The key whose time to live ends first.
@@ -193,61 +224,80 @@ impl Leases {
         }
     }
 
-    fn add_lease(&mut self, id: u64, ttl_ms: u64, end: Time, prefix: &str) -> Result<(), Rejection> {
-        self.bytes = self.bytes_with(prefix, self.leases.contains_key(&id))?;
-        self.leases.insert(id, Lease { ttl_ms, end, prefix: prefix.into(), keys: 0, bytes: 0 });
-        self.due.insert((end, id));
+    pub(crate) fn add_lease(&mut self, id: u64, lease: Lease) -> Result<(), Rejection> {
+        self.check_room(&lease.prefix, self.leases.contains_key(&id))?;
+        self.charge(&lease.prefix, lease.owner);
+        self.due.insert((lease.end, id));
+        self.leases.insert(id, lease);
         Ok(())
     }
 
-    fn add_key(&mut self, key: &str, end: End) -> Result<(), Rejection> {
-        let bytes = self.bytes_with(key, self.expires(key))?;
-        if let End::Lease(id) = end {
+    pub(crate) fn add_key(&mut self, key: &str, expiring: ExpiringKey) -> Result<(), Rejection> {
+        self.check_room(key, self.expires(key))?;
+        if let End::Lease(id) = expiring.end {
             let lease = self.leases.get_mut(&id).ok_or(Rejection::NoLease)?;
             if !key.starts_with(&*lease.prefix) {
                 return Err(Rejection::OutsideLease);
             }
-            if lease.keys >= LEASE_KEYS_MAX || lease.bytes + key.len() > LEASE_BYTES_MAX {
+            let keys = lease.keys.with(key);
+            if keys.count > LEASE_KEYS_MAX || keys.bytes > LEASE_BYTES_MAX {
                 return Err(Rejection::LeaseFull);
             }
-            (lease.keys, lease.bytes) = (lease.keys + 1, lease.bytes + key.len());
+            lease.keys = keys;
         }
+        self.charge(key, expiring.owner);
         let key = Arc::<str>::from(key);
-        self.keys.insert(key.clone(), end);
-        self.by_end.insert((end, key));
-        self.bytes = bytes;
+        self.keys.insert(key.clone(), expiring);
+        self.by_end.insert((expiring.end, key));
         Ok(())
     }
 
-    /// The size with a further key or prefix, if that can be added.
-    fn bytes_with(&self, text: &str, is_duplicate: bool) -> Result<usize, Rejection> {
+    /// Checks that a further key or prefix can be added.
+    fn check_room(&self, text: &str, is_duplicate: bool) -> Result<(), Rejection> {
         if is_duplicate || text.len() > KEY_BYTES_MAX {
             return Err(Rejection::Invalid);
         }
-        let bytes = self.bytes + text.len();
-        if self.count() < EXPIRING_MAX && bytes <= EXPIRING_BYTES_MAX {
-            Ok(bytes)
-        } else {
-            Err(Rejection::TooMany)
+        let Usage { count, bytes } = self.total.with(text);
+        if count <= EXPIRING_MAX && bytes <= EXPIRING_BYTES_MAX { Ok(()) } else { Err(Rejection::TooMany) }
+    }
+
+    fn charge(&mut self, text: &str, owner: Option<TokenId>) {
+        self.total = self.total.with(text);
+        if let Some(id) = owner {
+            self.shares.insert(id, self.share_of(owner).with(text));
         }
     }
 
-    fn count(&self) -> usize {
-        self.leases.len() + self.keys.len()
+    fn release(&mut self, text: &str, owner: Option<TokenId>) {
+        self.total = self.total.without(text);
+        let Some(id) = owner else { return };
+        match self.share_of(owner).without(text) {
+            Usage { count: 0, .. } => self.shares.remove(&id),
+            share => self.shares.insert(id, share),
+        };
     }
 }
 
-fn write_text(out: &mut dyn Write, text: &str) -> io::Result<()> {
-    out.write_all(&length(text.len())?.to_le_bytes())?;
-    out.write_all(text.as_bytes())
+impl Usage {
+    fn with(self, text: &str) -> Self {
+        Self { count: self.count + 1, bytes: self.bytes + text.len() }
+    }
+
+    fn without(self, text: &str) -> Self {
+        Self { count: self.count.saturating_sub(1), bytes: self.bytes.saturating_sub(text.len()) }
+    }
 }
 
-fn read_text(input: &mut dyn Read) -> io::Result<String> {
-    let length = u32::from_le_bytes(array(input)?) as usize;
-    if length > KEY_BYTES_MAX {
-        return Err(invalid(format!("a key that expires has {length} bytes, which is over the limit")));
+impl UsageGauge {
+    pub(crate) fn set(&self, leases: &Leases) {
+        let ([count, bytes], (total, _)) = (&*self.0, leases.usage());
+        count.store(total.count, Ordering::Relaxed);
+        bytes.store(total.bytes, Ordering::Relaxed);
     }
-    let mut text = vec![0; length];
-    input.read_exact(&mut text)?;
-    String::from_utf8(text).map_err(|error| invalid(error.to_string()))
+
+    #[cfg(feature = "http")]
+    pub(crate) fn get(&self) -> Usage {
+        let [count, bytes] = self.0.each_ref().map(|value| value.load(Ordering::Relaxed));
+        Usage { count, bytes }
+    }
 }

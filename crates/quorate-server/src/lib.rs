@@ -49,6 +49,7 @@ pub mod docs {
 }
 #[cfg(feature = "http")]
 pub mod http;
+mod lease_format;
 mod leases;
 pub mod machine;
 #[cfg(feature = "http")]

@@ -15,8 +15,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::watch;
 
-use crate::leases::Leases;
 pub use crate::leases::{EXPIRING_BYTES_MAX, EXPIRING_MAX, LEASE_BYTES_MAX, LEASE_KEYS_MAX};
+use crate::leases::{Leases, UsageGauge};
 use crate::rules::{self, Data};
 pub use crate::rules::{PREFIX_BYTES_MAX, PREFIX_KEYS_MAX};
 use crate::snapshot;
@@ -32,9 +32,9 @@ pub const KEY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of a value in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The newest snapshot format that this program writes and reads. Version 1 has no tokens, and version 2 no leases or keys
-/// that expire. The oldest version that holds the state is written, so that older members can read it.
-pub const SNAPSHOT_VERSION: u32 = 3;
+/// The newest snapshot format that this program writes and reads. Version 1 has no tokens, version 2 no leases or keys
+/// that expire, and version 3 no owners of these. The oldest version that holds the state is written, so that older members can read it.
+pub const SNAPSHOT_VERSION: u32 = 4;
 
 /// The key-value state machine.
 #[derive(Debug, Default)]
@@ -49,6 +49,7 @@ pub struct KeyValue {
     feed: Feed,
     /// The access tokens, for all who have to check them.
     tokens: Arc<watch::Sender<Tokens>>,
+    pub(crate) lease_usage: UsageGauge,
 }
 
 /// A stored value.
@@ -129,6 +130,14 @@ pub enum Command {
     RenewLease(u64),
     /// Ends a lease, and deletes its keys. The response is [`Response::Done`] or a [`Rejection`].
     RevokeLease(u64),
+    /// As [`As`](Self::As). The lease or the keys that the command lets expire count for the share of the token.
+    AsOwner {
+        /// The token of the client.
+        token: TokenId,
+        /// The command of the client.
+        #[serde(deserialize_with = "plain")]
+        command: Box<Command>,
+    },
 }
 
 /// The commands that [`Command::As`] can contain. If it could contain itself, decoding a long chain would overflow the
@@ -170,6 +179,11 @@ enum Plain {
     },
     RenewLease(u64),
     RevokeLease(u64),
+    AsOwner {
+        token: TokenId,
+        #[serde(deserialize_with = "refused")]
+        command: Box<Command>,
+    },
 }
 
 fn plain<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<Command>, D::Error> {
@@ -398,6 +412,7 @@ impl KeyValue {
     fn publish(&mut self) {
         self.feed.push(&self.changes);
         self.changes.clear();
+        self.lease_usage.set(&self.leases);
     }
 }
 
@@ -527,7 +542,7 @@ impl StateMachine for KeyValue {
     type Command = Command;
     type Response = Response;
 
-    const COMMAND_VERSION: u32 = 3;
+    const COMMAND_VERSION: u32 = 4;
     const WAKE_VERSION: u32 = 3;
 
     fn apply(&mut self, index: u64, command: Command) -> Response {
@@ -543,7 +558,7 @@ impl StateMachine for KeyValue {
     /// Other commands get no stamp, so a cluster in which nothing expires writes what older versions read.
     fn needs_time(command: &Command) -> bool {
         match command {
-            Command::As { command, .. } => Self::needs_time(command),
+            Command::As { command, .. } | Command::AsOwner { command, .. } => Self::needs_time(command),
             Command::Transaction(transaction) => transaction.expiring().next().is_some(),
             command => matches!(command, Command::GrantLease { .. } | Command::RenewLease(_)),
         }
@@ -568,7 +583,7 @@ impl StateMachine for KeyValue {
     /// A stolen token can be revoked while the disks are full.
     fn frees_space(command: &Command) -> bool {
         match command {
-            Command::As { command, .. } => Self::frees_space(command),
+            Command::As { command, .. } | Command::AsOwner { command, .. } => Self::frees_space(command),
             Command::Transaction(Transaction { writes, .. }) => {
                 !writes.is_empty() && writes.iter().all(|write| write.value().is_none())
             }
@@ -586,12 +601,13 @@ impl StateMachine for KeyValue {
     /// The token is not part of it: a copy may have been accepted before the first token existed.
     fn requested(command: &Command) -> Option<&Command> {
         match command {
-            Command::As { command, .. } => Some(command.as_ref()),
+            Command::As { command, .. } | Command::AsOwner { command, .. } => Some(command.as_ref()),
             command => Some(command),
         }
     }
 
-    /// Version 0 has no tokens, version 1 no [`Command::WriteIf`], and version 2 no transactions, leases or deletion by prefix.
+    /// Version 0 has no tokens, version 1 no [`Command::WriteIf`], version 2 no transactions, leases or deletion by prefix, and version 3
+    /// no shares of tokens.
     fn command_version(command: &Command) -> u32 {
         match command {
             Command::Put { .. } | Command::Delete { .. } | Command::Cas { .. } => 0,
@@ -603,6 +619,7 @@ impl StateMachine for KeyValue {
             | Command::GrantLease { .. }
             | Command::RenewLease(_)
             | Command::RevokeLease(_) => 3,
+            Command::AsOwner { .. } => 4,
         }
     }
 }
@@ -611,7 +628,7 @@ impl Command {
     /// Checks that a token has the role for this command, and covers the keys and the prefix that it names.
     pub(crate) fn permitted(&self, token: &Token) -> Result<(), AccessError> {
         match self {
-            Self::As { command, .. } => command.permitted(token),
+            Self::As { command, .. } | Self::AsOwner { command, .. } => command.permitted(token),
             Self::CreateToken(_) | Self::RevokeToken(_) | Self::AddAdmin(_) => {
                 token.permits(TokenRole::Admin, "")
             }
@@ -664,8 +681,9 @@ impl Snapshot for KeyValue {
         // Watches of revoked tokens end before the new state can be seen.
         self.tokens.send_replace(tokens);
         self.feed.restart(revision);
-        let (feed, tokens) = (self.feed.clone(), self.tokens.clone());
-        Ok(Self { map, revision, leases, now: self.now, changes: Vec::new(), feed, tokens })
+        self.lease_usage.set(&leases);
+        let (feed, tokens, lease_usage) = (self.feed.clone(), self.tokens.clone(), self.lease_usage.clone());
+        Ok(Self { map, revision, leases, now: self.now, changes: Vec::new(), feed, tokens, lease_usage })
     }
 }
 
@@ -831,9 +849,9 @@ mod tests {
     fn a_newer_snapshot_and_an_absurd_length_are_refused_by_name() {
         let bytes = snapshot(&machine(&["a"]));
         let mut newer = bytes.clone();
-        newer[8] = 4;
+        newer[8] = 5;
         let error = KeyValue::default().read_snapshot(&mut newer.as_slice()).unwrap_err().to_string();
-        assert!(error.contains("format 4") && error.contains("up to 3"), "{error}");
+        assert!(error.contains("format 5") && error.contains("up to 4"), "{error}");
         let mut huge = bytes;
         huge[28..36].fill(0xff);
         let error = KeyValue::default().read_snapshot(&mut huge.as_slice()).unwrap_err().to_string();

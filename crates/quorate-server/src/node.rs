@@ -14,7 +14,7 @@ use quorate::impls::TokioRuntime;
 use quorate_node::sessions::RequestId;
 use quorate_node::{
     BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, ProposeError, ReadError, RecoverError,
-    Recovered, StartError, Survivor,
+    Recovered, StartError, StateMachine as _, Survivor,
 };
 #[cfg(feature = "disk")]
 use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, recover_on_disk, restore_on_disk};
@@ -30,6 +30,7 @@ use crate::budget::Buffer;
 #[cfg(feature = "disk")]
 use crate::disk::KeyValueOnDisk;
 use crate::http::PROFILE;
+use crate::leases::UsageGauge;
 use crate::machine::{Command, KeyValue, Readable, Response};
 
 /// Maximum number of concurrent reads of a state on disk. Further ones wait, so that they leave threads for the log and for commands.
@@ -168,7 +169,27 @@ impl KeyValueNode {
         command: Command,
     ) -> Result<Response, ProposeError> {
         self.check(&command).await?;
+        if let Command::As { token, command } = &command
+            && KeyValue::needs_time(command)
+            && !matches!(**command, Command::RenewLease(_))
+        {
+            let owned = Command::AsOwner { token: *token, command: command.clone() };
+            match either!(&self.typed, node => node.propose_for_client(id, owned).await) {
+                // Until an upgrade from acaaaa0 is complete, leases count for no share.
+                Err(ProposeError::TooNew { .. }) => {}
+                result => return result,
+            }
+        }
         either!(&self.typed, node => node.propose_for_client(id, command).await)
+    }
+
+    /// How much of the limits on leases is used.
+    pub(crate) fn lease_usage(&self) -> UsageGauge {
+        match &self.typed {
+            Typed::Memory(node) => node.read_stale(|state| state.lease_usage.clone()),
+            #[cfg(feature = "disk")]
+            Typed::Disk(node, _) => node.read_stale(|state| state.lease_usage()),
+        }
     }
 
     /// As [`Node::propose_many_for_clients`].

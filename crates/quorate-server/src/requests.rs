@@ -1,9 +1,9 @@
 //! JSON types of transactions, deletions by prefix and leases.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::api::{Blob, Expected, limited};
-use crate::machine::{Expect, Expiry};
+use crate::api::{Blob, Expected, Pair, at_most};
+use crate::machine::{Expect, Expiry, OPERATIONS_MAX};
 
 /// Maximum time to live of a key or a lease, in milliseconds: ten years.
 pub const TTL_MS_MAX: u64 = 315_360_000_000;
@@ -19,16 +19,16 @@ pub const TTL_MS_MAX: u64 = 315_360_000_000;
 ///     .put("new", b"value");
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = r#"an object with "expect" and "writes""#)]
 pub struct TransactionRequest {
-    #[serde(default, deserialize_with = "limited")]
+    #[serde(default, deserialize_with = "operations")]
     pub(crate) expect: Vec<Compared>,
-    #[serde(default, deserialize_with = "limited")]
+    #[serde(default, deserialize_with = "operations")]
     pub(crate) writes: Vec<Step>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = r#"a comparison such as {"key": "a", "expect": "absent"}"#)]
 pub(crate) struct Compared {
     pub(crate) key: String,
     pub(crate) expect: Expected,
@@ -107,6 +107,85 @@ pub struct LeaseInfo {
     pub keys: Vec<String>,
 }
 
+/// One page of the leases, in ascending order of their ids.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LeasePage {
+    /// The leases. There may be none although more follow.
+    pub leases: Vec<LeaseSummary>,
+    /// First id of the next page, if there is one.
+    pub next: Option<u64>,
+}
+
+/// A lease in a list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LeaseSummary {
+    /// Id of the lease.
+    pub id: u64,
+    /// As [`LeaseInfo::ttl_ms`].
+    pub ttl_ms: u64,
+    /// As [`LeaseInfo::remaining_ms`].
+    pub remaining_ms: u64,
+    /// As [`LeaseInfo::prefix`].
+    pub prefix: String,
+    /// Number of its keys.
+    pub keys: u64,
+    /// Id of the access token that has created it, if that is known.
+    pub token: Option<String>,
+}
+
+/// How much of the limits on leases and keys that expire is used.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LeaseUsage {
+    /// Number of leases and keys that expire, of [`EXPIRING_MAX`](crate::machine::EXPIRING_MAX).
+    pub count: u64,
+    /// Size of these keys and of the prefixes, of [`EXPIRING_BYTES_MAX`](crate::machine::EXPIRING_BYTES_MAX).
+    pub bytes: u64,
+    /// The access tokens that hold the most, also revoked ones.
+    pub tokens: Vec<TokenUsage>,
+}
+
+/// What one access token holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TokenUsage {
+    /// Id of the token.
+    pub token: String,
+    /// As [`LeaseUsage::count`].
+    pub count: u64,
+    /// As [`LeaseUsage::bytes`].
+    pub bytes: u64,
+}
+
+/// A pair with its expiry. In JSON, that of a permanent key is a [`Pair`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyInfo {
+    /// The key, its value and its revision.
+    #[serde(flatten)]
+    pub pair: Pair,
+    /// The lease with which the key ends, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<u64>,
+    /// Time until the key expires, as the member that responds estimates it, in milliseconds. `None` if it is permanent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remaining_ms: Option<u64>,
+}
+
+/// A [`RangePage`](crate::api::RangePage) with the expiry of each key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyInfoPage {
+    /// The keys, in ascending order.
+    pub entries: Vec<KeyInfo>,
+    /// First key of the next page, if there is one.
+    pub next: Option<String>,
+    /// Revision of the state that was read.
+    pub revision: u64,
+}
+
 impl TransactionRequest {
     /// Adds a condition on a key, as it is before the writes.
     pub fn expect(mut self, key: &str, expect: &Expect) -> Self {
@@ -135,4 +214,8 @@ impl TransactionRequest {
         self.writes.push(Step::Delete { key: key.to_owned() });
         self
     }
+}
+
+fn operations<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    at_most(OPERATIONS_MAX, deserializer)
 }

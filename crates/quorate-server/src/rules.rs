@@ -64,13 +64,14 @@ pub(crate) fn apply<D: Data>(
     now: Time,
     command: Command,
 ) -> Result<Response, D::Error> {
-    let (token, command) = match command {
-        Command::As { token, command } => (Some(token), *command),
-        command => (None, command),
+    let (token, owner, command) = match command {
+        Command::As { token, command } => (Some(token), None, *command),
+        Command::AsOwner { token, command } => (Some(token), Some(token), *command),
+        command => (None, None, command),
     };
     let permitted = permit(&data.tokens(), data.leases(), token, &command);
     match permitted {
-        Ok(()) => carry_out(data, index, now, command),
+        Ok(()) => carry_out(data, index, now, owner, command),
         Err(error) => Ok(Response::Refused(error)),
     }
 }
@@ -114,8 +115,14 @@ fn permit(
     }
 }
 
-/// Carries out a command that is allowed.
-fn carry_out<D: Data>(data: &mut D, index: u64, now: Time, command: Command) -> Result<Response, D::Error> {
+/// Carries out a command that is allowed. What it lets expire counts for the share of `owner`.
+fn carry_out<D: Data>(
+    data: &mut D,
+    index: u64,
+    now: Time,
+    owner: Option<TokenId>,
+    command: Command,
+) -> Result<Response, D::Error> {
     match command {
         Command::Put { key, value } => put(data, index, key, value),
         Command::Delete { key } => delete(data, index, &key),
@@ -142,17 +149,17 @@ fn carry_out<D: Data>(data: &mut D, index: u64, now: Time, command: Command) -> 
                 None => delete(data, index, &key),
             }
         }
-        nested @ Command::As { .. } => apply(data, index, now, nested),
+        nested @ (Command::As { .. } | Command::AsOwner { .. }) => apply(data, index, now, nested),
         Command::CreateToken(token) => Ok(changed(data.change_tokens(|tokens| tokens.create(token)))),
         Command::RevokeToken(id) => Ok(changed(data.change_tokens(|tokens| tokens.revoke(id)))),
         Command::AddAdmin(digest) => {
             let admin = Token { digest, role: TokenRole::Admin, prefix: String::new() };
             Ok(changed(data.change_tokens(|tokens| tokens.create(admin))))
         }
-        Command::Transaction(transaction) => transact(data, index, now, transaction),
+        Command::Transaction(transaction) => transact(data, index, now, owner, transaction),
         Command::DeletePrefix(prefix) => delete_prefix(data, index, prefix),
         Command::GrantLease { ttl_ms, prefix } => {
-            let granted = data.leases_mut().grant(index, ttl_ms, &prefix, now);
+            let granted = data.leases_mut().grant(index, ttl_ms, &prefix, owner, now);
             Ok(granted
                 .map_or_else(Response::from, |()| Response::Written { revision: index, previous: None }))
         }
@@ -173,9 +180,14 @@ fn transact<D: Data>(
     data: &mut D,
     index: u64,
     now: Time,
+    owner: Option<TokenId>,
     transaction: Transaction,
 ) -> Result<Response, D::Error> {
-    let leases = match transaction.check().and_then(|()| leases_after(data.leases(), &transaction, now)) {
+    let leases = match transaction
+        .check()
+        .map_err(|_| Rejection::Invalid)
+        .and_then(|()| leases_after(data.leases(), &transaction, owner, now))
+    {
         Ok(leases) => leases,
         Err(rejection) => return Ok(rejection.into()),
     };
@@ -204,14 +216,20 @@ fn transact<D: Data>(
 }
 
 /// The leases after the writes of a transaction, unless they stay the same.
-fn leases_after(leases: &Leases, transaction: &Transaction, now: Time) -> Result<Option<Leases>, Rejection> {
+fn leases_after(
+    leases: &Leases,
+    transaction: &Transaction,
+    owner: Option<TokenId>,
+    now: Time,
+) -> Result<Option<Leases>, Rejection> {
     let written = || transaction.writes.iter().map(Operation::key);
     if transaction.expiring().next().is_none() && !written().any(|key| leases.expires(key)) {
         return Ok(None);
     }
-    let mut leases = leases.clone();
+    let (before, mut leases) = (leases.share_of(owner), leases.clone());
     written().for_each(|key| leases.detach(key));
-    transaction.expiring().try_for_each(|(key, expiry)| leases.attach(key, expiry, now))?;
+    transaction.expiring().try_for_each(|(key, expiry)| leases.attach(key, expiry, owner, now))?;
+    leases.check_share(owner, before)?;
     Ok(Some(leases))
 }
 
@@ -238,7 +256,7 @@ fn delete<D: Data>(data: &mut D, index: u64, key: &str) -> Result<Response, D::E
     Ok(Response::Deleted { previous: data.delete(index, key)? })
 }
 
-/// Looks first, because a state on disk writes its leases again after each change.
+/// Looks first, because a state on disk counts each access for a change as memory that waits for its files.
 fn detach(data: &mut impl Data, key: &str) {
     if data.leases().expires(key) {
         data.leases_mut().detach(key);

@@ -1,13 +1,14 @@
 //! The bytes of a snapshot. A state in memory and one on disk write the same, so their nodes can send each other snapshots, and
 //! each can restore the backups of the other.
 //!
-//! Magic, version, revision, number of pairs; the leases, from version 3 on; then for each pair, in key order: length of the key, length
+//! Magic, version, revision, number of pairs; the leases, from version 3 on, with their owners from version 4 on; then for each pair, in key order: length of the key, length
 //! of the value, revision, key, value; then the tokens, from version 2 on. Integers are little-endian. The surrounding file has its own
 //! checksum.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+use crate::lease_format::{self, Owners};
 use crate::leases::Leases;
 use crate::machine::{KEY_BYTES_MAX, SNAPSHOT_VERSION, VALUE_BYTES_MAX, Value, check_key};
 use crate::tokens::{Tokens, array, invalid, length};
@@ -27,7 +28,11 @@ pub(crate) fn begin(
     out.write_all(&version(leases, tokens).to_le_bytes())?;
     out.write_all(&revision.to_le_bytes())?;
     out.write_all(&pairs.to_le_bytes())?;
-    if leases.is_empty() { Ok(()) } else { leases.write(out) }
+    if leases.is_empty() {
+        Ok(())
+    } else {
+        lease_format::write_all(out, leases, owners(version(leases, tokens)))
+    }
 }
 
 /// Writes one pair.
@@ -49,8 +54,13 @@ fn version(leases: &Leases, tokens: &Tokens) -> u32 {
     match (leases.is_empty(), tokens.is_empty()) {
         (true, true) => 1,
         (true, false) => 2,
-        (false, _) => 3,
+        (false, _) if leases.usage().1.is_empty() => 3,
+        (false, _) => 4,
     }
+}
+
+fn owners(version: u32) -> Owners {
+    if version > 3 { Owners::With } else { Owners::Without }
 }
 
 /// Reads a snapshot, and passes its pairs to `add`, in key order, with the leases. Returns its revision, its leases and its tokens.
@@ -69,7 +79,8 @@ pub(crate) fn read(
     }
     let revision = u64::from_le_bytes(array(input)?);
     let pairs = u64::from_le_bytes(array(input)?);
-    let leases = if version > 2 { Leases::read(input)? } else { Leases::default() };
+    let leases =
+        if version > 2 { lease_format::read_all(input, owners(version))? } else { Leases::default() };
     let mut last: Option<Arc<str>> = None;
     for _ in 0..pairs {
         let (key, value) = read_pair(input)?;

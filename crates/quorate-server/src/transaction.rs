@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::leases::{EXPIRING_BYTES_MAX, EXPIRING_MAX, LEASE_BYTES_MAX, LEASE_KEYS_MAX};
+use crate::leases::{EXPIRING_BYTES_MAX, EXPIRING_MAX, LEASE_BYTES_MAX, LEASE_KEYS_MAX, SHARE_TIMES};
 use crate::machine::{Condition, Expect, Response, Revisions, VALUE_BYTES_MAX, check_key};
 
 /// Maximum number of comparisons of a transaction, and of its writes.
@@ -85,7 +85,7 @@ pub enum Rejection {
     /// The state is at [`EXPIRING_MAX`] or [`EXPIRING_BYTES_MAX`].
     #[error(
         "the cluster holds at most {EXPIRING_MAX} leases and keys that expire, of {EXPIRING_BYTES_MAX} bytes without \
-         their values: delete some, or wait until they expire"
+         their values: delete some, or wait until they expire; `quorate lease usage` shows who holds them"
     )]
     TooMany,
     /// The transaction is over a limit, has an invalid key, or writes a key twice.
@@ -94,19 +94,41 @@ pub enum Rejection {
          bytes of keys and values, and writes each key once: split it"
     )]
     Invalid,
+    /// The token of the client holds its share of [`EXPIRING_MAX`] or [`EXPIRING_BYTES_MAX`].
+    #[error(
+        "this token holds its share of the leases and keys that expire, which is {SHARE_TIMES} times what is still free: delete \
+         some, or wait until they expire; `quorate lease usage` shows who holds them"
+    )]
+    ShareUsed,
 }
 
 impl Transaction {
-    /// Checks the limits, and that no key is written twice.
-    pub(crate) fn check(&self) -> Result<(), Rejection> {
+    /// Checks the limits, and that no key is written twice. The error names the first rule that is broken.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        for (name, count) in [("comparisons", self.comparisons.len()), ("writes", self.writes.len())] {
+            if count > OPERATIONS_MAX {
+                return Err(format!(
+                    "the transaction has {count} {name}, the limit is {OPERATIONS_MAX}: split it"
+                ));
+            }
+        }
+        if self.values().any(|value| value.len() > VALUE_BYTES_MAX) {
+            return Err(format!("a value has more than {VALUE_BYTES_MAX} bytes: split it over several keys"));
+        }
+        let bytes: usize = self.values().map(Bytes::len).chain(self.keys().map(str::len)).sum();
+        if bytes > TRANSACTION_BYTES_MAX {
+            return Err(format!(
+                "the transaction has {bytes} bytes of keys and values, the limit is {TRANSACTION_BYTES_MAX}: split it"
+            ));
+        }
+        self.keys().try_for_each(check_key).map_err(|error| error.to_string())?;
         let mut written = BTreeSet::new();
-        let is_valid = self.comparisons.len().max(self.writes.len()) <= OPERATIONS_MAX
-            && self.values().all(|value| value.len() <= VALUE_BYTES_MAX)
-            && self.values().map(Bytes::len).chain(self.keys().map(str::len)).sum::<usize>()
-                <= TRANSACTION_BYTES_MAX
-            && self.keys().all(|key| check_key(key).is_ok())
-            && self.writes.iter().all(|write| written.insert(write.key()));
-        if is_valid { Ok(()) } else { Err(Rejection::Invalid) }
+        match self.writes.iter().map(Operation::key).enumerate().find(|(_, key)| !written.insert(*key)) {
+            Some((position, key)) => Err(format!(
+                "write {position} (counted from 0) is the second one of the key {key:?}: keep only one of them"
+            )),
+            None => Ok(()),
+        }
     }
 
     /// The keys that it compares or writes.
@@ -158,8 +180,8 @@ impl Operation {
 
 impl Rejection {
     /// Their codes count down from `u64::MAX`. Sessions store responses, so add to the end only.
-    const CODED: [Self; 5] =
-        [Self::NoLease, Self::OutsideLease, Self::LeaseFull, Self::TooMany, Self::Invalid];
+    const CODED: [Self; 6] =
+        [Self::NoLease, Self::OutsideLease, Self::LeaseFull, Self::TooMany, Self::Invalid, Self::ShareUsed];
 
     /// The rejection in the response to a transaction or to a command for a lease, if there is one.
     pub fn of(response: &Response) -> Option<Self> {

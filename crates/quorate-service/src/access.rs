@@ -144,6 +144,11 @@ impl Tokens {
         self.0.is_empty()
     }
 
+    /// The number of tokens.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// All tokens, by id.
     pub fn iter(&self) -> impl Iterator<Item = &Token> {
         self.0.values().map(|token| &**token)

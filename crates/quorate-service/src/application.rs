@@ -73,6 +73,11 @@ pub trait Hosted: Send + Sync + 'static {
     /// The source must not keep the node running, because the node holds it.
     fn tokens(&self) -> TokenSource;
 
+    /// Maximum number of access tokens.
+    fn tokens_max(&self) -> usize {
+        crate::service::ANNEX_TOKENS_MAX
+    }
+
     /// Changes the access tokens, if the tokens of that moment allow it.
     fn change_tokens(
         &self,

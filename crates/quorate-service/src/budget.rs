@@ -57,23 +57,37 @@ impl Buffer {
 
 /// Sizes the buffers that are created from now on by the memory that this process may use. Returns that in bytes, if it is known.
 pub fn follow_limit() -> Option<u64> {
-    let memory = limit(Path::new("/"))?;
+    let memory = limit(Path::new("/"), physical_memory())?;
     Some(*MEMORY.get_or_init(|| memory))
 }
 
+/// The memory of the machine in bytes, also where `/proc/meminfo` is hidden, as by `ProcSubset=pid` of systemd.
+fn physical_memory() -> Option<u64> {
+    #[cfg(all(target_os = "linux", feature = "http"))]
+    {
+        let info = rustix::system::sysinfo();
+        u128::from(info.totalram).checked_mul(info.mem_unit.into())?.try_into().ok()
+    }
+    #[cfg(not(all(target_os = "linux", feature = "http")))]
+    None
+}
+
 /// The memory of the machine, or the lowest limit of a control group that contains this process.
-fn limit(root: &Path) -> Option<u64> {
+fn limit(root: &Path, physical: Option<u64>) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let machine = read(Path::new("proc/meminfo")).lines().find_map(|line| {
         let kib: u64 = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?.trim().parse().ok()?;
         kib.checked_mul(1024)
     });
-    let mut limits = Vec::from_iter(machine);
+    let mut limits = Vec::from_iter(machine.or(physical));
     for line in read(Path::new("proc/self/cgroup")).lines() {
         let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
         let (mount, files) = match controllers {
             "" => ("sys/fs/cgroup", &["memory.max", "memory.high"][..]),
-            "memory" => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..]),
+            // A controller that is mounted together with others is also linked under its own name.
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..])
+            }
             _ => continue,
         };
         // The limits of parents apply too. In a container, the mount may show the group itself as the topmost one.
@@ -100,7 +114,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        limit(root.path()).map(|bytes| bytes / MIB)
+        limit(root.path(), None).map(|bytes| bytes / MIB)
     }
 
     #[test]
@@ -123,7 +137,7 @@ mod tests {
 
     #[test]
     fn the_lowest_limit_of_version_1_applies() {
-        let groups = ("proc/self/cgroup", "5:cpu,cpuacct:/other\n4:memory:/docker/abc\n0::/\n");
+        let groups = ("proc/self/cgroup", "5:cpu,cpuacct:/other\n4:hugetlb,memory:/docker/abc\n0::/\n");
         let top = "sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(limit_with(&[MACHINE, groups, (top, "268435456\n")]), Some(256), "in a container");
         let unlimited = (top, "9223372036854771712\n");
@@ -135,6 +149,7 @@ mod tests {
     #[test]
     fn files_that_are_missing_or_odd_set_no_limit() {
         assert_eq!(limit_with(&[]), None);
+        assert_eq!(limit(Path::new("/nonexistent"), Some(MIB)), Some(MIB));
         assert_eq!(
             limit_with(&[("proc/self/cgroup", "\n0\n0::/\n"), ("sys/fs/cgroup/memory.max", "-1")]),
             None

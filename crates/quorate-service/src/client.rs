@@ -66,6 +66,7 @@ pub struct Client<S = ()> {
     applied: Arc<AtomicU64>,
     timeout: Duration,
     unreachable_max: Duration,
+    attempt_max: Duration,
     state: PhantomData<fn() -> S>,
 }
 
@@ -177,6 +178,8 @@ enum Stage {
 #[derive(Debug, Default)]
 struct Attempts {
     count: u32,
+    /// The servers that were tried.
+    tried: Vec<String>,
     /// Number of consecutive servers that belong to no cluster.
     uninitialized: usize,
     /// Why the outcome of an attempt is unknown, if it is.
@@ -198,6 +201,7 @@ impl<S> Client<S> {
             applied: Arc::default(),
             timeout,
             unreachable_max: Duration::MAX,
+            attempt_max: ATTEMPT_MAX,
             state: PhantomData,
         }
     }
@@ -207,7 +211,13 @@ impl<S> Client<S> {
         Self { http: self.http.with_tls(tls), ..self.clone() }
     }
 
-    /// Returns a client that gives up after this time if no server can be reached.
+    /// Returns a client that tries the next server after at most this time, with the same request id.
+    #[doc(hidden)]
+    pub fn with_attempt_max(&self, attempt_max: Duration) -> Self {
+        Self { attempt_max: attempt_max.min(ATTEMPT_MAX), ..self.clone() }
+    }
+
+    /// Returns a client that gives up after this time if no server can be reached, once it has tried all that it was given.
     pub fn with_unreachable_max(&self, unreachable_max: Duration) -> Self {
         Self { unreachable_max, ..self.clone() }
     }
@@ -340,10 +350,18 @@ impl<S> Client<S> {
             let server = self.route().current();
             let begun = Instant::now();
             let id = write.as_ref().map(sessions::Request::id);
-            let limit = ATTEMPT_MAX.saturating_mul(1 << attempts.rounds(self.route().len()).min(16));
-            let attempt =
-                Attempt { id, server: server.clone(), deadline: self.end_of_attempt(call, deadline, limit) };
-            let delivered = deliver(attempt).await;
+            if !attempts.tried.contains(&server) {
+                attempts.tried.push(server.clone());
+            }
+            let attempt = Attempt {
+                id,
+                server: server.clone(),
+                deadline: self.end_of_attempt(call, deadline, &attempts),
+            };
+            let delivered = match call.kind {
+                Kind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
+                _ => deliver(attempt).await,
+            };
             let (stage, cause) = match self.answered(call, &server, delivered).await {
                 Ok(response) => return Ok((server, response)),
                 Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
@@ -364,27 +382,35 @@ impl<S> Client<S> {
             }
             let is_in_doubt =
                 write.as_ref().map_or(call.kind == Kind::Change, sessions::Request::is_in_doubt);
-            let (known, moved) = {
+            let (known, untried, moved) = {
                 let mut route = self.route();
-                (route.len(), route.leave(&server))
+                let moved = match stage {
+                    Stage::Answered { .. } => route.leave(&server),
+                    Stage::Unreachable | Stage::Silent => route.leave_silent(&server, &attempts.tried),
+                };
+                (route.len(), route.untried(&attempts.tried), moved)
             };
             // Back off once every known server was tried, or at once if there is only one.
             let rounds = attempts.rounds(known);
             let pause = match stage {
                 Stage::Answered { pause: Some(pause), .. } => pause,
                 _ if moved && rounds == 0 => Duration::ZERO,
-                _ => backoff(rounds),
+                _ => backoff(rounds).min(self.attempt_max / 4),
             };
             // Stop if the time left is shorter than the last attempt took. Reads check this from the second round on.
             // Writes check it before every retry: a response that came too late would leave the outcome unknown. If it is
             // unknown already, use all of the time.
             let is_repeated = rounds > 0 || !matches!(call.kind, Kind::Read | Kind::Stream);
             let is_open = call.kind == Kind::Write && is_in_doubt;
-            let needed = if is_repeated && attempts.reached && !is_open { pause + took } else { pause };
+            let needed = if is_repeated && attempts.reached && !is_open && untried == 0 {
+                pause + took
+            } else {
+                pause
+            };
             let waited = started.elapsed();
             if attempts.uninitialized >= known
                 || Instant::now() + needed >= deadline
-                || (!attempts.reached && waited >= self.unreachable_max)
+                || (!attempts.reached && untried == 0 && waited >= self.unreachable_max)
             {
                 return Err(attempts.error(is_in_doubt, server, waited, cause));
             }
@@ -392,10 +418,45 @@ impl<S> Client<S> {
         }
     }
 
-    fn end_of_attempt(&self, call: &Call<'_>, deadline: Instant, limit: Duration) -> Instant {
-        let now = Instant::now();
+    /// Each server that the user has named gets a part of the time, also if all before it are silent.
+    fn end_of_attempt(&self, call: &Call<'_>, deadline: Instant, attempts: &Attempts) -> Instant {
+        let (now, route) = (Instant::now(), self.route());
         let left = deadline.saturating_duration_since(now).max(Duration::from_millis(1));
-        now + if call.kind != Kind::Change && self.route().len() > 1 { left.min(limit) } else { left }
+        if call.kind == Kind::Change || route.len() == 1 {
+            return now + left;
+        }
+        let limit = self.attempt_max.saturating_mul(1 << attempts.rounds(route.len()).min(16));
+        now + limit.min(left / (route.untried(&attempts.tried) as u32 + 1))
+    }
+
+    /// Waits for the response to a request that may take long, while its server passes health checks, or is the only one.
+    async fn unless_silent(
+        &self,
+        server: &str,
+        response: impl Future<Output = Result<Response, NoResponse>>,
+    ) -> Result<Response, NoResponse> {
+        let silence = async {
+            loop {
+                tokio::time::sleep(self.attempt_max).await;
+                let check = Attempt {
+                    id: None,
+                    server: server.to_owned(),
+                    deadline: Instant::now() + self.attempt_max,
+                };
+                // A server that stops refuses connections, but still completes its requests.
+                if self.route().len() > 1
+                    && let Err(failure) = self.deliver(&backup::get("/healthz", Kind::Read), check).await
+                    && !failure.is_unseen
+                {
+                    return failure;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            response = response => response,
+            failure = silence => Err(failure),
+        }
     }
 
     /// Sends the request once.
@@ -416,6 +477,7 @@ impl<S> Client<S> {
             stage: if is_unseen { Stage::Unreachable } else { Stage::Silent },
             cause,
         })?;
+        self.route().note_response(server);
         if let Some(leader) = response.header(LEADER_HEADER) {
             self.http.assign(leader, response.headers.get(CLUSTER_HEADER).cloned());
             self.route().follow(leader);

@@ -273,7 +273,7 @@ pub enum ConfigError {
         error: std::io::Error,
     },
     /// The file is not TOML, or a value has the wrong type.
-    #[error("{}: {error}", path.display())]
+    #[error("{}: {}", path.display(), error.to_string().trim_end())]
     Syntax {
         /// The file.
         path: PathBuf,
@@ -657,7 +657,8 @@ fn schedule(
 }
 
 /// Parses a number with a unit: seconds, minutes, hours or days.
-fn interval(text: &str) -> Option<Duration> {
+#[doc(hidden)]
+pub fn interval(text: &str) -> Option<Duration> {
     let (at, unit) = text.char_indices().next_back()?;
     let seconds = match unit {
         's' => 1,

@@ -38,6 +38,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::tls::ServerTls;
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::JoinHandle;
 
@@ -82,6 +83,7 @@ struct Routes {
     node: OnceLock<(SiteGuard, Router)>,
     /// The thread that serves new connections while it has time.
     thread: OnceLock<Arc<ProtocolThread>>,
+    connections: OnceLock<(Arc<Semaphore>, usize)>,
     starting: Router,
     full: Router,
 }
@@ -125,8 +127,25 @@ impl Server {
                 self.backups.clone(),
                 self.closing.subscribe(),
             );
+            self.show_limits(&app);
             (guard, routes::router(app))
         });
+    }
+
+    fn show_limits(&self, app: &App) {
+        let (places, max) = self.routes.connections.get_or_init(|| Limits::default().places()).clone();
+        let advice = "let clients share connections, or raise the limit of open files";
+        app.node.watch_limit("connections", advice, move || (max - places.available_permits(), max));
+        let memory = self.memory.clone();
+        app.node.watch_limit(
+            "request_bytes",
+            "let clients send less at once, and read their responses",
+            move || memory.usage(),
+        );
+        let (tokens, max) = (app.hosted.tokens(), app.hosted.tokens_max());
+        app.node
+            .watch_limit("access_tokens", "revoke those that are not in use", move || (tokens().len(), max));
+        app.node.watch_limit("open_pages", "close some", app.live.usage());
     }
 
     /// Serves new connections on the thread of the node, while that has time.
@@ -184,7 +203,14 @@ impl Routes {
             .route("/metrics", get(metrics::render_starting))
             .fallback(async || ApiError::starting());
         let full = Router::new().fallback(async || ApiError::full());
-        Self { profile, node: OnceLock::new(), thread: OnceLock::new(), starting, full }
+        Self {
+            profile,
+            node: OnceLock::new(),
+            thread: OnceLock::new(),
+            connections: OnceLock::new(),
+            starting,
+            full,
+        }
     }
 
     /// Answers every request with this error, and closes its connection.
@@ -194,6 +220,7 @@ impl Routes {
             profile: &Profile::PLAIN,
             node: OnceLock::new(),
             thread: OnceLock::new(),
+            connections: OnceLock::new(),
             starting: router.clone(),
             full: router,
         }

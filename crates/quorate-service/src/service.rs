@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::storage::{InGroups, InMemory, OnDisk, Storage};
+pub(crate) use self::tokens::TOKENS_MAX as ANNEX_TOKENS_MAX;
 use crate::http::app::App;
 
 /// Creates a part of a service for a node that has started.

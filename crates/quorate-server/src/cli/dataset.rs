@@ -78,19 +78,26 @@ impl Dataset {
 
 /// A line of a dump. A pair of `quorate range --json` has a revision too, which is ignored.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "an object with a key and a value")]
 struct Line {
     key: String,
     value: Blob,
     #[serde(default, rename = "revision")]
     _revision: IgnoredAny,
+    lease: Option<IgnoredAny>,
+    remaining_ms: Option<IgnoredAny>,
 }
 
 /// Parses a key and a value as `quorate dump` prints them.
 pub(crate) fn parse_pair(line: &str) -> Result<(String, Bytes), String> {
-    let Line { key, value, .. } =
+    let Line { key, value, lease, remaining_ms, .. } =
         serde_json::from_str(line).map_err(|error| without_value(&error.to_string()))?;
     check_key(&key).map_err(|error| error.to_string())?;
+    if lease.or(remaining_ms).is_some() {
+        return Err(format!(
+            "the key {key:?} expires, and would become permanent; `quorate dump` leaves out such keys. To keep it, remove \"lease\" and \"remaining_ms\""
+        ));
+    }
     let value = value.into_bytes().map_err(|error| error.to_string())?;
     if value.len() > VALUE_BYTES_MAX {
         return Err(format!(

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_node::input::Lines;
 use quorate_node::secret::shown_file;
+use quorate_service::secret::without_value;
 
-use crate::api::{Blob, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
+use crate::api::{Blob, EventId, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::leases::ExpiryArgs;
 use crate::cli::{Global, output};
@@ -104,9 +105,9 @@ pub(crate) struct WatchArgs {
     /// Only keys with this prefix
     #[arg(default_value = "")]
     prefix: String,
-    /// Start after this revision instead of now
+    /// Start after this revision instead of now, or after the server-sent event with this id, such as 41-2
     #[arg(long, value_name = "REVISION")]
-    after: Option<u64>,
+    after: Option<EventId>,
 }
 
 pub(crate) async fn put(global: &Global, args: PutArgs) -> Result<(), Failure> {
@@ -121,7 +122,15 @@ pub(crate) async fn put(global: &Global, args: PutArgs) -> Result<(), Failure> {
 
 pub(crate) async fn get(global: &Global, args: GetArgs) -> Result<(), Failure> {
     checked(&args.key)?;
-    let found = global.client(TIMEOUT).get(&args.key, consistency(args.stale)).await?;
+    let (client, consistency) = (global.client(TIMEOUT), consistency(args.stale));
+    if global.json {
+        let page = client.range_with_expiry(&RangeQuery::only(&args.key), consistency).await?;
+        // A range also leaves out a key that the token does not cover. The next request tells the two apart.
+        if let Some(found) = page.entries.first() {
+            return output::json(found);
+        }
+    }
+    let found = client.get(&args.key, consistency).await?;
     let Some(value) = found else { return Err(not_found(&args.key)) };
     if global.json {
         let pair = Pair { key: args.key, value: Blob::from(&*value.bytes), revision: value.revision };
@@ -191,14 +200,9 @@ fn read_transaction(file: &Path) -> Result<TransactionRequest, String> {
             return Err(format!("it has more than {FILE_BYTES_MAX} bytes"));
         }
     }
-    // The text of the error may quote the file, which may be the wrong one and hold a secret.
-    serde_json::from_str(&text).map_err(|error| {
-        format!(
-            "line {}, column {} is not as `quorate transaction --help` shows",
-            error.line(),
-            error.column()
-        )
-    })
+    // The file may be the wrong one, and hold a secret.
+    serde_json::from_str(&text)
+        .map_err(|error| format!("{}; see `quorate transaction --help`", without_value(&error.to_string())))
 }
 
 async fn transact(global: &Global, request: &TransactionRequest) -> Result<(), Failure> {
@@ -216,10 +220,10 @@ pub(crate) async fn range(global: &Global, args: RangeArgs) -> Result<(), Failur
     let mut query = RangeQuery { prefix: args.prefix, start: args.start, end: args.end, limit: None };
     while left > 0 {
         query.limit = Some(left.min(crate::api::RANGE_LIMIT_MAX));
-        let page = client.range(&query, consistency(args.stale)).await?;
+        let page = client.range_with_expiry(&query, consistency(args.stale)).await?;
         left = left.saturating_sub(page.entries.len());
-        for pair in page.entries {
-            print_pair(global, &[], pair)?;
+        for found in page.entries {
+            if global.json { output::json(&found) } else { print_pair(&[], found.pair) }?;
         }
         let Some(next) = page.next else { break };
         query.start = Some(next);
@@ -247,22 +251,22 @@ pub(crate) async fn watch(global: &Global, args: WatchArgs) -> Result<(), Failur
     let client = global.client(TIMEOUT);
     // Learn about other nodes, on which the watch can resume if this one fails.
     client.learn_members().await?;
-    let mut watch = client.watch(&args.prefix, args.after);
+    let mut watch = match args.after {
+        Some(id) => client.watch_after_event(&args.prefix, id),
+        None => client.watch(&args.prefix, None),
+    };
     loop {
         let next = watch.next().await;
-        let resume = || watch.revision().map(|after| format!("to resume from here, use --after {after}"));
+        let resume = || watch.position().map(|after| format!("to resume from here, use --after {after}"));
         match next.map_err(|error| Failure::from(error).with_hint(resume()))? {
             event if global.json => output::json(&event)?,
-            WatchEvent::Put(pair) => print_pair(global, &[b"put"], pair)?,
+            WatchEvent::Put(pair) => print_pair(&[b"put"], pair)?,
             WatchEvent::Delete { key, .. } => output::row(&[b"delete", key.as_bytes()])?,
         }
     }
 }
 
-fn print_pair(global: &Global, before: &[&[u8]], pair: Pair) -> Result<(), Failure> {
-    if global.json {
-        return output::json(&pair);
-    }
+fn print_pair(before: &[&[u8]], pair: Pair) -> Result<(), Failure> {
     let value = pair.value.into_bytes().map_err(Failure::other)?;
     output::row(&[before, &[pair.key.as_bytes(), &value]].concat())
 }

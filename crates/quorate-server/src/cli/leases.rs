@@ -1,26 +1,29 @@
-//! `quorate lease` and `quorate lock`.
+//! `quorate lease`.
 
-use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand};
+use futures_util::{StreamExt as _, stream};
 use serde_json::json;
-use tokio::process::Command;
-use tokio::signal::unix::{SignalKind, signal};
 
+use crate::access::TokenId;
 use crate::api::TTL_MS_MAX;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::kv::{TIMEOUT, checked};
+use crate::cli::kv::TIMEOUT;
 use crate::cli::{Global, output};
-use crate::machine::{Expiry, Rejection};
+use crate::client::Client;
+use crate::config::interval;
+use crate::machine::{EXPIRING_BYTES_MAX, EXPIRING_MAX, Expiry, Rejection};
+
+/// Maximum number of revocations in flight.
+const REVOCATIONS_MAX: usize = 64;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
     /// Create a lease and print its id, for `put --lease`
     Grant {
         /// Time to live; the lease ends unless it is renewed within this time
-        #[arg(value_parser = seconds())]
+        #[arg(value_parser = seconds)]
         seconds: u64,
     },
     /// Start the time to live of a lease again
@@ -31,8 +34,20 @@ pub(crate) enum LeaseCommand {
     /// End a lease, and delete its keys
     Revoke {
         /// Id of the lease
-        id: u64,
+        #[arg(required_unless_present = "of_token")]
+        id: Option<u64>,
+        /// Revoke all leases that the access token with this id has created, also if it was revoked
+        #[arg(long, value_name = "ID", conflicts_with = "id")]
+        of_token: Option<TokenId>,
     },
+    /// List the leases
+    List {
+        /// Only those that the access token with this id has created, also if it was revoked
+        #[arg(long, value_name = "ID")]
+        of_token: Option<TokenId>,
+    },
+    /// Count the leases and keys that expire, for each access token
+    Usage,
     /// Show the remaining time of a lease, and its keys
     Show {
         /// Id of the lease
@@ -44,23 +59,11 @@ pub(crate) enum LeaseCommand {
 #[derive(Debug, Args)]
 pub(crate) struct ExpiryArgs {
     /// Delete the key after this time, unless it is written again
-    #[arg(long, value_name = "SECONDS", value_parser = seconds(), conflicts_with = "lease")]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds, conflicts_with = "lease")]
     ttl: Option<u64>,
     /// Delete the key when this lease ends, unless it is written again
     #[arg(long, value_name = "ID")]
     lease: Option<u64>,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct LockArgs {
-    /// The key, which exists while the lock is held
-    key: String,
-    /// Time after which the lock is free if this process dies
-    #[arg(long, value_name = "SECONDS", value_parser = seconds(), default_value_t = 15)]
-    ttl: u64,
-    /// The program and its arguments. It gets the fencing token in QUORATE_LOCK_REVISION, and is killed if the lock is lost
-    #[arg(last = true, required = true, value_name = "PROGRAM")]
-    program: Vec<OsString>,
 }
 
 impl ExpiryArgs {
@@ -69,8 +72,12 @@ impl ExpiryArgs {
     }
 }
 
-fn seconds() -> RangedU64ValueParser {
-    clap::value_parser!(u64).range(1..=TTL_MS_MAX / 1000)
+/// Parses a time to live in seconds, or with a unit.
+pub(super) fn seconds(text: &str) -> Result<u64, String> {
+    let seconds = text.parse().ok().or_else(|| Some(interval(text)?.as_secs()));
+    seconds.filter(|seconds| (1..=TTL_MS_MAX / 1000).contains(seconds)).ok_or_else(|| {
+        "give whole seconds, or a number with the unit s, m, h or d, from one second to ten years".to_owned()
+    })
 }
 
 pub(crate) async fn run(global: &Global, command: LeaseCommand) -> Result<(), Failure> {
@@ -84,7 +91,13 @@ pub(crate) async fn run(global: &Global, command: LeaseCommand) -> Result<(), Fa
         LeaseCommand::Renew { id } => {
             (id, client.renew_lease(id).await?.then(|| format!("renewed lease {id}")))
         }
-        LeaseCommand::Revoke { id } => {
+        LeaseCommand::List { of_token } => return list(global, &client, of_token).await,
+        LeaseCommand::Usage => return usage(global, &client).await,
+        LeaseCommand::Revoke { of_token: Some(token), .. } => {
+            return revoke_all(global, &client, token).await;
+        }
+        LeaseCommand::Revoke { id, .. } => {
+            let id = id.unwrap_or_default();
             (id, client.revoke_lease(id).await?.then(|| format!("revoked lease {id}")))
         }
         LeaseCommand::Show { id } => {
@@ -92,8 +105,7 @@ pub(crate) async fn run(global: &Global, command: LeaseCommand) -> Result<(), Fa
             if global.json {
                 return output::json(&lease);
             }
-            let [left, ttl] = [lease.remaining_ms, lease.ttl_ms].map(|ms| ms as f64 / 1000.0);
-            let head = format!("lease {id}: {left:.1} of {ttl} seconds left; keys: {}", lease.keys.len());
+            let head = describe(id, lease.remaining_ms, lease.ttl_ms, lease.keys.len() as u64);
             return output::lines([head].into_iter().chain(lease.keys));
         }
     };
@@ -101,41 +113,65 @@ pub(crate) async fn run(global: &Global, command: LeaseCommand) -> Result<(), Fa
     if global.json { output::json(&json!({ "id": id })) } else { output::line(&text) }
 }
 
-/// Runs a program while this process holds a lock.
-pub(crate) async fn lock(global: &Global, LockArgs { key, ttl, program }: LockArgs) -> Result<(), Failure> {
-    checked(&key)?;
-    let client = global.client(TIMEOUT);
-    // Learn about other nodes, on which the lease can be renewed if this one fails.
-    client.learn_members().await?;
-    let name = program.first().cloned().unwrap_or_default();
-    let shown = name.to_string_lossy();
-    let lock = client.lock(&key, shown.as_bytes(), Duration::from_secs(ttl)).await?;
-    let run = async {
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut command = Command::new(&name);
-        command.args(program.iter().skip(1)).env("QUORATE_LOCK_REVISION", lock.revision().to_string());
-        let mut child =
-            command.spawn().map_err(|error| Failure::other(format!("cannot run {shown}: {error}")))?;
-        let (code, cause) = tokio::select! {
-            biased;
-            () = lock.lost() => ("lock_lost", "the lock was lost"),
-            status = child.wait() => return match status? {
-                status if status.success() => Ok(()),
-                status => Err(Failure::other(format!("{shown} failed ({status})"))),
-            },
-            _ = interrupt.recv() => ("interrupted", "interrupted"),
-            _ = terminate.recv() => ("interrupted", "terminated"),
-        };
-        child.kill().await?;
-        Err(Failure::new(Exit::Failed, code, format!("{cause}, so {shown} was killed")))
-    };
-    let result = run.await;
-    // The exit code tells whether the program has run. The lock expires in any case.
-    if let Err(error) = lock.release().await
-        && !global.json
-    {
-        output::note(&format!("warning: the lock stays for up to {ttl} seconds: {error}"));
+async fn list(global: &Global, client: &Client, token: Option<TokenId>) -> Result<(), Failure> {
+    let mut start = Some(0);
+    while let Some(first) = start {
+        let page = client.leases(first, token).await?;
+        for lease in &page.leases {
+            if global.json {
+                output::json(lease)?;
+                continue;
+            }
+            let owner = lease.token.as_ref().map(|token| format!("; token {token}")).unwrap_or_default();
+            let prefix = Some(&lease.prefix)
+                .filter(|prefix| !prefix.is_empty())
+                .map(|prefix| format!("; prefix {prefix:?}"));
+            let head = describe(lease.id, lease.remaining_ms, lease.ttl_ms, lease.keys);
+            output::line(&format!("{head}{owner}{}", prefix.unwrap_or_default()))?;
+        }
+        start = page.next;
     }
-    result
+    Ok(())
+}
+
+async fn revoke_all(global: &Global, client: &Client, token: TokenId) -> Result<(), Failure> {
+    let (mut start, mut revoked) = (Some(0), 0);
+    while let Some(first) = start {
+        let page = client.leases(first, Some(token)).await?;
+        let mut revocations = stream::iter(page.leases)
+            .map(|lease| client.revoke_lease(lease.id))
+            .buffer_unordered(REVOCATIONS_MAX);
+        while let Some(has_existed) = revocations.next().await {
+            revoked += u64::from(has_existed.map_err(|error| {
+                Failure::from(error).with_note(&format!("{revoked} leases were revoked"))
+            })?);
+        }
+        start = page.next;
+    }
+    if global.json {
+        output::json(&json!({ "revoked": revoked }))
+    } else {
+        output::line(&format!("revoked {} leases", output::thousands(revoked)))
+    }
+}
+
+async fn usage(global: &Global, client: &Client) -> Result<(), Failure> {
+    let usage = client.lease_usage().await?;
+    if global.json {
+        return output::json(&usage);
+    }
+    let row =
+        |name: &str, count, bytes| vec![name.to_owned(), output::thousands(count), output::thousands(bytes)];
+    let totals =
+        [row("limit", EXPIRING_MAX as u64, EXPIRING_BYTES_MAX as u64), row("all", usage.count, usage.bytes)];
+    let rows: Vec<_> = totals
+        .into_iter()
+        .chain(usage.tokens.iter().map(|own| row(&own.token, own.count, own.bytes)))
+        .collect();
+    output::lines(output::table(&["token", "leases and keys that expire", "bytes"], &rows).lines())
+}
+
+fn describe(id: u64, remaining_ms: u64, ttl_ms: u64, keys: u64) -> String {
+    let [left, ttl] = [remaining_ms, ttl_ms].map(|ms| ms as f64 / 1000.0);
+    format!("lease {id}: {left:.1} of {ttl} seconds left; keys: {keys}")
 }

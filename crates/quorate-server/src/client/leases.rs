@@ -7,10 +7,12 @@ use hyper::Method;
 use serde::de::DeserializeOwned;
 
 use super::{Call, Client, ClientError, Kind};
+use crate::access::TokenId;
 use crate::api::{Done, Written};
 use crate::machine::Expiry;
 use crate::requests::{
-    LeaseGranted, LeaseInfo, LeaseRequest, PrefixDeleted, PrefixRequest, Transacted, TransactionRequest,
+    LeaseGranted, LeaseInfo, LeasePage, LeaseRequest, LeaseUsage, PrefixDeleted, PrefixRequest, Transacted,
+    TransactionRequest,
 };
 
 impl Client {
@@ -88,6 +90,42 @@ impl Client {
     /// As [`get`](Self::get).
     pub async fn lease(&self, id: u64) -> Result<Option<LeaseInfo>, ClientError> {
         self.of_lease(Method::GET, &format!("/v1/leases/{id}")).await
+    }
+
+    /// Returns a page of the leases that this client may use, from an id on. With `token`, only those that this token has created, also
+    /// if it was revoked.
+    ///
+    /// # Errors
+    ///
+    /// As [`get`](Self::get).
+    pub async fn leases(&self, start: u64, token: Option<TokenId>) -> Result<LeasePage, ClientError> {
+        let (start, token) = (start.to_string(), token.map(|token| token.to_string()));
+        let query =
+            [("start", &*start)].into_iter().chain(token.as_deref().map(|token| ("token", token))).collect();
+        self.json(
+            &Call { method: Method::GET, path: "/v1/leases", query, body: None, kind: Kind::Read },
+            None,
+        )
+        .await
+    }
+
+    /// Returns how many leases and keys that expire there are, and which tokens hold them. Needs an admin.
+    ///
+    /// # Errors
+    ///
+    /// As [`get`](Self::get).
+    pub async fn lease_usage(&self) -> Result<LeaseUsage, ClientError> {
+        self.json(
+            &Call {
+                method: Method::GET,
+                path: "/v1/lease-usage",
+                query: Vec::new(),
+                body: None,
+                kind: Kind::Read,
+            },
+            None,
+        )
+        .await
     }
 
     /// Sends a request without a body. Returns `None` if the lease has ended.

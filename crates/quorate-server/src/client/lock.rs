@@ -1,27 +1,26 @@
-//! A lease that is renewed in the background, and a lock on top of it.
+//! A lock: a key with a lease.
+//!
+//! Only the key decides who holds the lock. Waiters also form a queue of keys, in which each watches the one before it. So a release wakes
+//! one waiter, and not all. The name of such a key has the complement of its lease's id, because ranges can be read only forwards.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::sleep;
 
+use super::kept_lease::{GrantedLease, KeptLease, PAUSE};
 use super::{Client, ClientError, Consistency, RangeQuery};
 use crate::api::{TransactionRequest, WatchEvent};
-use crate::machine::{Expect, Expiry};
+use crate::machine::{Expect, Expiry, KEY_BYTES_MAX};
 
-/// Pause after a request that failed although the client has repeated it.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Follows the key of a lock in the keys of its waiters.
+const QUEUE_SUFFIX: &str = ".waiting/";
 
-/// A lease that a task renews three times in its time to live. After a drop, the lease expires by itself.
-#[derive(Debug)]
-pub struct KeptLease {
-    client: Client,
-    id: u64,
-    /// The time until which the lease lasts. The task drops the sender when the lease is lost.
-    until: watch::Receiver<Instant>,
-}
+/// Maximum time for which a client that gives up tries to leave the queue. Its place expires in any case.
+const LEAVE_MAX: Duration = Duration::from_secs(1);
 
 /// A key that belongs to this client until it is released, or its lease is lost. After a drop, it expires by itself.
 ///
@@ -47,28 +46,13 @@ pub struct Lock {
     revision: u64,
 }
 
-impl Client {
-    /// Creates a lease, and renews it until the result is dropped. Choose a `ttl` of several times as long as an election takes.
-    ///
-    /// # Errors
-    ///
-    /// As [`grant_lease`](Self::grant_lease).
-    pub async fn keep_lease(&self, ttl: Duration) -> Result<KeptLease, ClientError> {
-        let sent = Instant::now();
-        let id = self.grant_lease(ttl).await?;
-        let (sender, until) = watch::channel(sent + trusted(ttl));
-        let client = self.clone();
-        TokioRuntime::spawn(async move {
-            tokio::select! {
-                biased;
-                () = sender.closed() => {}
-                () = renew(&client, id, ttl, sent, &sender) => {}
-            }
-        });
-        Ok(KeptLease { client: self.clone(), id, until })
-    }
+/// Revokes a lease when it is dropped. Otherwise a waiter that is cancelled would hold up the queue for its time to live.
+struct Revocation<'a>(&'a Client, Option<u64>);
 
+impl Client {
     /// Creates a key with a [kept lease](Self::keep_lease), unless the key exists. `holder` is its value, for others to see.
+    ///
+    /// The lock has most of its time left when it is returned. `None` also if the cluster is too slow for that.
     ///
     /// # Errors
     ///
@@ -79,26 +63,121 @@ impl Client {
         holder: &[u8],
         ttl: Duration,
     ) -> Result<Option<Lock>, ClientError> {
-        let lease = self.keep_lease(ttl).await?;
-        let take = TransactionRequest::default().expect(key, &Expect::Absent);
-        match self.transaction(&take.put_expiring(key, holder, Expiry::Lease(lease.id))).await {
-            Ok(taken) => Ok(taken.revision.map(|revision| Lock { lease, key: key.to_owned(), revision })),
-            Err(ClientError::Refused(body)) if body.code == "mismatch" => lease.revoke().await.map(|()| None),
-            Err(error) => Err(error),
+        let mut lease = self.grant(ttl).await?;
+        let mut revocation = Revocation(self, Some(lease.id));
+        match self.take(&taking(key, holder, lease.id)).await? {
+            Some(revision) if self.refresh(&mut lease).await? => {
+                Ok(Some(revocation.keep_for(lease, key, revision)))
+            }
+            _ => revocation.run().await.map(|()| None),
         }
     }
 
-    /// As [`try_lock`](Self::try_lock), but waits until the key is free. Waiting clients get the lock in no particular order.
+    /// As [`try_lock`](Self::try_lock), but waits until the key is free, also while the cluster is away. Waiting clients get the lock in
+    /// the order of their arrival. Each has a key that begins with `KEY.waiting/` until then. One that dies holds up the others for
+    /// up to its `ttl`.
     ///
     /// # Errors
     ///
-    /// As [`try_lock`](Self::try_lock). The timeout of the client limits each request, not the wait.
+    /// Any error of the first request, and refusals of later ones. The timeout of the client limits each request, not the wait.
     pub async fn lock(&self, key: &str, holder: &[u8], ttl: Duration) -> Result<Lock, ClientError> {
         loop {
-            self.wait_for_key(key, |revision| revision.is_none()).await?;
-            if let Some(lock) = self.try_lock(key, holder, ttl).await? {
+            if let Some(lock) = self.lock_until(key, holder, ttl, std::future::pending()).await? {
                 return Ok(lock);
             }
+        }
+    }
+
+    /// As [`lock`](Self::lock), but leaves the queue and returns `None` when `end` is complete, such as `tokio::time::sleep(wait)`.
+    ///
+    /// # Errors
+    ///
+    /// As [`lock`](Self::lock).
+    pub async fn lock_until(
+        &self,
+        key: &str,
+        holder: &[u8],
+        ttl: Duration,
+        end: impl Future<Output = ()>,
+    ) -> Result<Option<Lock>, ClientError> {
+        let mut revocation = Revocation(self, None);
+        let locked = async {
+            let mut lease = self.grant(ttl).await?;
+            loop {
+                revocation.1 = Some(lease.id);
+                match self.lock_with(key, holder, &mut lease).await {
+                    Ok(Some(revision)) => return Ok(revocation.keep_for(lease, key, revision)),
+                    Err(error) if !is_transient(&error) => return Err(error),
+                    // The lease has ended, or it is unknown whether it has the key. A new one begins at the end of the queue.
+                    _ => persistently(|| self.revoke_lease(lease.id)).await?,
+                };
+                lease = persistently(|| self.grant(ttl)).await?;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            locked = locked => locked.map(Some),
+            () = pin!(end) => Ok(None),
+        };
+        drop(tokio::time::timeout(LEAVE_MAX, revocation.run()).await);
+        result
+    }
+
+    /// Renews a lease until it has the key, and returns the revision. `None` if the lease has ended, or has too little time left.
+    async fn lock_with(
+        &self,
+        key: &str,
+        holder: &[u8],
+        lease: &mut GrantedLease,
+    ) -> Result<Option<u64>, ClientError> {
+        let id = lease.id;
+        // A waiter relies on nothing. So it keeps its place for as long as the cluster does, however late a renewal is confirmed.
+        let renewals = async { while self.renew_when_due(lease).await {} };
+        let revision = tokio::select! {
+            biased;
+            taken = self.take_in_turn(key, holder, id) => taken?,
+            () = renewals => return Ok(None),
+        };
+        Ok(self.refresh(lease).await?.then_some(revision))
+    }
+
+    async fn take_in_turn(&self, key: &str, holder: &[u8], lease: u64) -> Result<u64, ClientError> {
+        let (mut take, queue) = (taking(key, holder, lease), format!("{key}{QUEUE_SUFFIX}"));
+        let own = format!("{queue}{:016x}", !lease);
+        // The waiters for a key of nearly the maximum length have no order.
+        if own.len() <= KEY_BYTES_MAX {
+            if self.next_waiter(&queue, None).await?.is_none()
+                && let Some(revision) = self.take(&take).await?
+            {
+                return Ok(revision);
+            }
+            persistently(|| self.put_expiring(&own, Bytes::copy_from_slice(holder), Expiry::Lease(lease)))
+                .await?;
+            take = take.delete(&own);
+            while let Some(earlier) = self.next_waiter(&queue, Some(format!("{own}\u{1}"))).await? {
+                persistently(|| self.wait_for_key(&earlier, |revision| revision.is_none())).await?;
+            }
+        }
+        loop {
+            persistently(|| self.wait_for_key(key, |revision| revision.is_none())).await?;
+            if let Some(revision) = self.take(&take).await? {
+                return Ok(revision);
+            }
+        }
+    }
+
+    /// The key of the latest waiter from `start` on.
+    async fn next_waiter(&self, queue: &str, start: Option<String>) -> Result<Option<String>, ClientError> {
+        let range = RangeQuery { prefix: queue.to_owned(), start, end: None, limit: Some(1) };
+        let page = persistently(|| self.range(&range, Consistency::Linearizable)).await?;
+        Ok(page.entries.into_iter().next().map(|pair| pair.key))
+    }
+
+    /// Returns the revision, or `None` if the key exists.
+    async fn take(&self, request: &TransactionRequest) -> Result<Option<u64>, ClientError> {
+        match self.transaction(request).await {
+            Err(ClientError::Refused(body)) if body.code == "mismatch" => Ok(None),
+            taken => Ok(taken?.revision),
         }
     }
 
@@ -109,8 +188,7 @@ impl Client {
         is_wanted: impl Fn(Option<u64>) -> bool,
     ) -> Result<(), ClientError> {
         // A range also tells the revision of a state without the key.
-        let only =
-            RangeQuery { prefix: key.to_owned(), end: Some(format!("{key}\u{1}")), ..RangeQuery::default() };
+        let only = RangeQuery::only(key);
         loop {
             let page = self.range(&only, Consistency::Linearizable).await?;
             let mut current = page.entries.first().map(|pair| pair.revision);
@@ -128,37 +206,6 @@ impl Client {
                 }
             }
         }
-    }
-}
-
-impl KeptLease {
-    /// The id, for [`Expiry::Lease`].
-    pub fn id(&self) -> u64 {
-        self.id
-    }
-
-    /// Whether the cluster has refused a renewal, or has confirmed none in time. A lost lease stays lost.
-    ///
-    /// The time is over at nine tenths of the time to live, counted from when the last confirmed renewal was sent. So the holder
-    /// knows before the cluster deletes its keys. A revocation by another client shows only at the next renewal.
-    pub fn is_lost(&self) -> bool {
-        self.until.has_changed().is_err() || *self.until.borrow() <= Instant::now()
-    }
-
-    /// Waits until the lease [is lost](Self::is_lost). Cancellation safe.
-    pub async fn lost(&self) {
-        let mut until = self.until.clone();
-        while until.changed().await.is_ok() {}
-    }
-
-    /// Ends the lease, and deletes its keys.
-    ///
-    /// # Errors
-    ///
-    /// As [`Client::revoke_lease`]. The lease then expires by itself.
-    pub async fn revoke(self) -> Result<(), ClientError> {
-        drop(self.until);
-        self.client.revoke_lease(self.id).await.map(drop)
     }
 }
 
@@ -198,33 +245,49 @@ impl Lock {
     }
 }
 
-/// The part of a time to live on which a holder relies. Cluster time may run a little faster than the clock of the client.
-fn trusted(ttl: Duration) -> Duration {
-    ttl - ttl / 10
+impl Revocation<'_> {
+    /// Keeps the lease instead.
+    fn keep_for(&mut self, lease: GrantedLease, key: &str, revision: u64) -> Lock {
+        self.1 = None;
+        Lock { lease: self.0.keep(lease), key: key.to_owned(), revision }
+    }
+
+    async fn run(&mut self) -> Result<(), ClientError> {
+        let Some(id) = self.1.take() else { return Ok(()) };
+        self.0.revoke_lease(id).await.map(drop)
+    }
 }
 
-/// Renews a lease that was requested at `sent`, until it is lost.
-async fn renew(client: &Client, id: u64, ttl: Duration, mut sent: Instant, until: &watch::Sender<Instant>) {
-    loop {
-        let end = sent + trusted(ttl);
-        let renewal = async {
-            sleep_until(sent + ttl / 3).await;
-            // A server that hangs must not take all of the time that is left. Later attempts get more, for a slow cluster.
-            let mut timeout = ttl / 12;
-            loop {
-                let begun = Instant::now();
-                timeout = timeout.saturating_mul(2);
-                match client.with_timeout(timeout).renew_lease(id).await {
-                    Ok(is_renewed) => return is_renewed.then_some(begun),
-                    Err(ClientError::Refused(_)) => return None,
-                    Err(_) => sleep(PAUSE.min(ttl / 20)).await,
-                }
-            }
-        };
-        match timeout_at(end, renewal).await {
-            Ok(Some(begun)) if Instant::now() < end => sent = begun,
-            _ => return,
+impl Drop for Revocation<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.1.filter(|_| tokio::runtime::Handle::try_current().is_ok()) {
+            let client = self.0.clone();
+            TokioRuntime::spawn(async move { drop(client.revoke_lease(id).await) });
         }
-        until.send_replace(sent + trusted(ttl));
+    }
+}
+
+fn taking(key: &str, holder: &[u8], lease: u64) -> TransactionRequest {
+    TransactionRequest::default().expect(key, &Expect::Absent).put_expiring(key, holder, Expiry::Lease(lease))
+}
+
+/// Whether a waiter goes on after this error.
+fn is_transient(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(body) => body.code == "no_lease",
+        ClientError::Protocol { .. } => false,
+        _ => true,
+    }
+}
+
+/// Repeats a request that may be applied twice, until the cluster responds.
+async fn persistently<T, F: Future<Output = Result<T, ClientError>>>(
+    request: impl Fn() -> F,
+) -> Result<T, ClientError> {
+    loop {
+        match request().await {
+            result @ (Ok(_) | Err(ClientError::Refused(_) | ClientError::Protocol { .. })) => return result,
+            Err(_) => sleep(PAUSE).await,
+        }
     }
 }

@@ -7,7 +7,7 @@ use hyper::Method;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Call, Client, ClientError, Kind, Response};
-use crate::api::{ErrorBody, PROGRESS_HEADER, WatchEvent};
+use crate::api::{ErrorBody, EventId, PROGRESS_HEADER, WatchEvent};
 
 /// Maximum size of an event: a pair of the largest size, escaped.
 const EVENT_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -25,6 +25,8 @@ pub struct WatchStream {
     client: Client,
     prefix: String,
     after: Option<u64>,
+    /// The number of changes after that revision that the caller had before this watch.
+    further: usize,
     connection: Option<Connection>,
     buffer: Vec<u8>,
     ready: VecDeque<WatchEvent>,
@@ -44,8 +46,8 @@ struct Connection {
 
 /// Content of one server-sent event.
 enum Block {
-    /// All changes up to this revision were sent.
-    Progress(u64),
+    /// All changes up to this revision were sent, and whether the server has yet to skip some of the next one.
+    Progress(u64, bool),
     /// A change after which its revision has more.
     Part(WatchEvent),
     Change(WatchEvent),
@@ -54,14 +56,20 @@ enum Block {
 }
 
 impl WatchStream {
-    pub(super) fn new(client: Client, prefix: String, after: Option<u64>) -> Self {
-        Self { client, prefix, after, connection: None, buffer: Vec::new(), ready: VecDeque::new() }
+    pub(super) fn new(client: Client, prefix: String, after: Option<EventId>) -> Self {
+        let (after, further) = (after.map(|id| id.revision), after.map_or(0, |id| id.further));
+        Self { client, prefix, after, further, connection: None, buffer: Vec::new(), ready: VecDeque::new() }
     }
 
     /// Returns the revision up to which all changes were returned. `None` before the first response, unless the watch was
     /// created with a revision.
     pub fn revision(&self) -> Option<u64> {
         self.ready.front().map(|event| event.revision().saturating_sub(1)).or(self.after)
+    }
+
+    /// As [`revision`](Self::revision), with the changes that the watch has skipped because it began within the next revision.
+    pub fn position(&self) -> Option<EventId> {
+        self.revision().map(|revision| EventId { revision, further: self.further })
     }
 
     /// Waits until the watch has started on a server, so that no later change is missed.
@@ -119,21 +127,13 @@ impl WatchStream {
 
     /// Connects to a server that still has the changes after the last revision. After a restart, a server has fewer.
     async fn connect(&self) -> Result<Connection, ClientError> {
-        let after = self.after.map(|after| after.to_string());
+        let after = self.position().map(|after| after.to_string());
         let mut query = vec![("prefix", self.prefix.as_str())];
         query.extend(after.as_deref().map(|after| ("after", after)));
         let call = Call { method: Method::GET, path: "/v1/watch", query, body: None, kind: Kind::Stream };
-        let mut others = self.client.service.route().len().saturating_sub(1);
-        let (server, response) = loop {
-            let asked = self.client.service.route().current();
-            match self.client.send(&call, None).await {
-                Err(ClientError::Refused(body)) if body.code == "dropped" && others > 0 => {
-                    others = others.saturating_sub(1);
-                    self.client.service.route().leave(&asked);
-                }
-                answer => break answer?,
-            }
-        };
+        let call = &call;
+        let ask = |member| async move { Client::over(member).send(call, None).await };
+        let (server, response) = self.client.service.on_any_member(ask).await?;
         let Some(period) = response.header(PROGRESS_HEADER).and_then(|value| value.parse::<u32>().ok())
         else {
             return Err(ClientError::Protocol { server, cause: "the progress header is missing".to_owned() });
@@ -155,7 +155,10 @@ impl WatchStream {
             let parsed = parse(&block).map_err(|cause| self.nonsense(cause))?;
             let Some(Connection { begun, begun_bytes, .. }) = &mut self.connection else { break };
             match parsed {
-                Block::Progress(revision) => self.after = self.after.max(Some(revision)),
+                Block::Progress(revision, is_part) => {
+                    (self.after, self.further) =
+                        (self.after.max(Some(revision)), if is_part { self.further } else { 0 });
+                }
                 Block::Part(_) if *begun_bytes > REVISION_BYTES_MAX => {
                     return Err(self.nonsense(format!("a revision of more than {REVISION_BYTES_MAX} bytes")));
                 }
@@ -164,7 +167,7 @@ impl WatchStream {
                     begun.push(event);
                 }
                 Block::Change(event) => {
-                    (self.after, *begun_bytes) = (Some(event.revision()), 0);
+                    (self.after, self.further, *begun_bytes) = (Some(event.revision()), 0, 0);
                     self.ready.extend(begun.drain(..).chain([event]));
                 }
                 // Reconnect. The next server reports whether the watch can resume.
@@ -213,7 +216,10 @@ fn parse(block: &[u8]) -> Result<Block, String> {
     }
     match name {
         "start" | "progress" => {
-            data.parse().map(Block::Progress).map_err(|_| format!("{data:?} is not a revision"))
+            // Earlier versions send no id with the start.
+            data.parse()
+                .map(|revision| Block::Progress(revision, is_part || name == "start"))
+                .map_err(|_| format!("{data:?} is not a revision"))
         }
         "change" => {
             let block = if is_part { Block::Part } else { Block::Change };

@@ -7,26 +7,33 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::{io, str};
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use lsm_tree::Slice;
 
-use crate::disk::files::Folder;
+use crate::disk::files::{Folder, lock};
 use crate::disk::tree::Tree;
+use crate::lease_format::{self, Owners, damaged};
 use crate::leases::Leases;
 use crate::machine::TooLarge;
 use crate::tokens::{Tokens, invalid};
 use crate::watch::Change;
 
-/// The newest version of what is stored. Version 1 has no [`LEASES`], and is written while nothing expires.
-const FORMAT: u64 = 2;
+/// The newest version of what is stored. Version 1 has no leases, and is written while nothing expires. Version 2 has all of them in
+/// the row [`LEASES`]; its next transaction replaces that row.
+const FORMAT: u64 = 3;
 
 /// The key of a pair follows. The value begins with the revision.
 const PAIR: u8 = b'k';
-/// All leases and keys that expire, as in a snapshot. Absent if there are none.
+/// In version 2: all leases and keys that expire, as in a snapshot.
 const LEASES: &[u8] = b"l";
+/// The id of a lease follows, big-endian.
+const LEASE: &[u8] = b"l\x00";
+/// A key that expires follows.
+const EXPIRY: &[u8] = b"l\x01";
 /// The key of a note follows, which the node stores with the data.
 const NOTE: u8 = b'n';
 /// The [format](FORMAT), the newest revision, the number of keys, and the size of the pairs.
@@ -40,6 +47,9 @@ const PAIR_BYTES: u64 = 32;
 /// The open files.
 pub(super) struct Tables {
     pub(super) store: Box<dyn Store>,
+    /// The leases in the rows; `None` while they are in the one row of version 2. This shares its tree nodes with the newest leases, so
+    /// the difference is found in a time that follows its size.
+    stored_leases: Mutex<Option<Leases>>,
 }
 
 /// Sorted rows in the files of a folder: a [`Tree`], except on a simulated machine.
@@ -119,7 +129,6 @@ pub(super) struct Summary {
 pub(super) struct Changes {
     pub(super) pairs: OrdMap<Arc<str>, Change>,
     pub(super) notes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    pub(super) has_new_leases: bool,
     pub(super) has_new_tokens: bool,
     /// The state after them.
     pub(super) summary: Summary,
@@ -140,8 +149,9 @@ impl Tables {
     }
 
     fn of(store: impl Store, path: &Path) -> io::Result<(Self, Summary)> {
-        let tables = Self { store: Box::new(store) };
-        let summary = tables.pairs().summary(path)?;
+        let tables = Self { store: Box::new(store), stored_leases: Mutex::default() };
+        let (format, summary) = tables.pairs().summary(path)?;
+        *lock(&tables.stored_leases) = (format != 2).then(|| summary.leases.clone());
         tables.store.set_size(summary.stored_bytes());
         Ok((tables, summary))
     }
@@ -164,18 +174,31 @@ impl Tables {
     ///
     /// After a [lack of space](crate::disk::files::is_lack_of_space), nothing has changed. All other errors are final.
     pub(super) fn write(&self, changes: &Changes) -> io::Result<()> {
-        let Changes { pairs, notes, has_new_leases, has_new_tokens, summary } = changes;
+        let Changes { pairs, notes, has_new_tokens, summary } = changes;
         let pairs = pairs.iter().map(|(key, Change { revision, value, .. })| {
             (name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)))
         });
-        let leases = has_new_leases.then(|| summary.written_leases()).transpose()?;
-        let leases = leases.map(|leases| (LEASES.into(), leases));
+        let mut stored_leases = lock(&self.stored_leases);
+        let (old_row, before) = (
+            stored_leases.is_none().then(|| (LEASES.into(), None)),
+            stored_leases.clone().unwrap_or_default(),
+        );
+        let leases = || old_row.clone().into_iter().chain(lease_rows(&before, &summary.leases));
+        let lease_bytes: u64 = leases()
+            .map(|(name, value)| (name.len() + value.map_or(0, |value| value.len())) as u64 + PAIR_BYTES)
+            .sum();
         let notes = notes.iter().map(|(key, value)| (name(NOTE, key), value.clone()));
         let numbers = (NUMBERS.into(), Some(summary.numbers()));
         let tokens = has_new_tokens.then(|| summary.written_tokens()).transpose()?;
         let tokens = tokens.map(|tokens| (TOKENS.into(), Some(tokens)));
-        let mut rows = pairs.chain(leases).chain(notes).chain([numbers]).chain(tokens);
-        self.store.add(&mut rows, changes.stored_bytes(), summary.stored_bytes())
+        let mut rows = pairs.chain(leases()).chain(notes).chain([numbers]).chain(tokens);
+        self.store.add(
+            &mut rows,
+            changes.stored_bytes().saturating_add(lease_bytes),
+            summary.stored_bytes(),
+        )?;
+        *stored_leases = Some(summary.leases.clone());
+        Ok(())
     }
 
     /// Stores all pairs of a new state. `read` passes them to its argument, in order, and returns the revision, the leases and
@@ -194,11 +217,13 @@ impl Tables {
                 put(name(PAIR, key.as_bytes()), encode(revision, value))
             })?;
             summary = Summary { keys, bytes, revision, leases, tokens };
-            summary.written_leases()?.map_or(Ok(()), |leases| put(LEASES.into(), leases))?;
+            lease_rows(&Leases::default(), &summary.leases)
+                .try_for_each(|(name, value)| put(name, value.unwrap_or_default()))?;
             put(NUMBERS.into(), summary.numbers())?;
             put(TOKENS.into(), summary.written_tokens()?)?;
             Ok(summary.stored_bytes())
         })?;
+        *lock(&self.stored_leases) = Some(summary.leases.clone());
         Ok(summary)
     }
 
@@ -209,22 +234,20 @@ impl Tables {
 }
 
 impl Changes {
-    /// Their size in a file, in bytes.
+    /// Their size in a file without the leases, in bytes.
     fn stored_bytes(&self) -> u64 {
         let pairs = self
             .pairs
             .iter()
             .map(|(key, change)| pair_bytes(key, change.value.as_deref().unwrap_or_default()));
         let notes = self.notes.values().map(|value| value.as_ref().map_or(0, Vec::len) as u64);
-        let leases = self.has_new_leases.then(|| self.summary.leases.written_bytes());
-        pairs.chain(leases).chain(notes).map(|bytes| bytes.saturating_add(PAIR_BYTES)).sum()
+        pairs.chain(notes).map(|bytes| bytes.saturating_add(PAIR_BYTES)).sum()
     }
 
     /// Adds changes that came later.
     pub(super) fn append(&mut self, later: Self) {
         self.pairs.extend(later.pairs);
         self.notes.extend(later.notes);
-        self.has_new_leases |= later.has_new_leases;
         self.has_new_tokens |= later.has_new_tokens;
         self.summary = later.summary;
     }
@@ -276,8 +299,9 @@ impl Pairs {
         self.0.range(name(kind, first)..end)
     }
 
-    fn summary(&self, path: &Path) -> io::Result<Summary> {
-        let Some(numbers) = self.0.get(NUMBERS)? else { return Ok(Summary::default()) };
+    /// The format of the rows, and what they hold beside pairs and notes.
+    fn summary(&self, path: &Path) -> io::Result<(u64, Summary)> {
+        let Some(numbers) = self.0.get(NUMBERS)? else { return Ok((FORMAT, Summary::default())) };
         let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_le_bytes(*number));
         let mut next = || numbers.next().ok_or_else(|| invalid("the numbers of the state are incomplete"));
         let format = next()?;
@@ -290,15 +314,34 @@ impl Pairs {
         }
         let (revision, keys, bytes) = (next()?, next()?, next()?);
         let tokens = self.0.get(TOKENS)?.map(|tokens| Tokens::read(&mut &*tokens)).transpose()?;
-        let leases = if format > 1 { self.0.get(LEASES)? } else { None };
-        let leases = leases.map(|leases| Leases::read(&mut &*leases)).transpose()?;
-        Ok(Summary {
-            keys,
-            bytes,
-            revision,
-            leases: leases.unwrap_or_default(),
-            tokens: tokens.unwrap_or_default(),
-        })
+        let leases = match format {
+            1 => Leases::default(),
+            2 => lease_format::read_all(
+                &mut &*self.0.get(LEASES)?.ok_or_else(|| damaged(()))?,
+                Owners::Without,
+            )?,
+            _ => self.leases()?,
+        };
+        Ok((format, Summary { keys, bytes, revision, leases, tokens: tokens.unwrap_or_default() }))
+    }
+
+    fn leases(&self) -> io::Result<Leases> {
+        let mut leases = Leases::default();
+        for row in self.0.range(LEASE.to_vec()..b"m".to_vec()) {
+            let Row { key: name, value } = row?;
+            let added = if let Some(id) = name.strip_prefix(LEASE) {
+                let id = id.try_into().map(u64::from_be_bytes).map_err(damaged)?;
+                leases.add_lease(id, lease_format::read_lease(&mut &*value, Owners::With)?)
+            } else {
+                let key = name.strip_prefix(EXPIRY).and_then(|key| str::from_utf8(key).ok());
+                leases.add_key(
+                    key.ok_or_else(|| damaged(()))?,
+                    lease_format::read_expiry(&mut &*value, Owners::With)?,
+                )
+            };
+            added.map_err(damaged)?;
+        }
+        Ok(leases)
     }
 }
 
@@ -322,12 +365,6 @@ impl Summary {
         [format, self.revision, self.keys, self.bytes].map(u64::to_le_bytes).concat()
     }
 
-    fn written_leases(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut bytes = Vec::new();
-        self.leases.write(&mut bytes)?;
-        Ok((!self.leases.is_empty()).then_some(bytes))
-    }
-
     fn written_tokens(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.tokens.write(&mut bytes)?;
@@ -337,8 +374,32 @@ impl Summary {
     /// Size of the pairs and the leases in files without outdated data.
     fn stored_bytes(&self) -> u64 {
         let pairs = self.bytes.saturating_add(self.keys.saturating_mul(PAIR_BYTES));
-        pairs.saturating_add(self.leases.written_bytes())
+        let (leases, _) = self.leases.usage();
+        pairs.saturating_add(leases.count as u64 * 2 * PAIR_BYTES + leases.bytes as u64)
     }
+}
+
+/// The rows that differ between two states of the leases, in order.
+fn lease_rows<'a>(before: &'a Leases, after: &'a Leases) -> impl Iterator<Item = Stored> {
+    fn changed<'a, K, V>(item: DiffItem<'a, 'a, K, V>) -> (&'a K, Option<&'a V>) {
+        match item {
+            DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => (key, Some(value)),
+            DiffItem::Remove(key, _) => (key, None),
+        }
+    }
+    let ((leases_before, keys_before), (leases, keys)) = (before.parts(), after.parts());
+    let leases = leases_before.diff(leases).map(changed).map(|(id, lease)| {
+        (
+            [LEASE, &id.to_be_bytes()].concat(),
+            lease.map(|lease| lease_format::encode_lease(lease, Owners::With)),
+        )
+    });
+    leases.chain(keys_before.diff(keys).map(changed).map(|(key, expiring)| {
+        (
+            [EXPIRY, key.as_bytes()].concat(),
+            expiring.map(|expiring| lease_format::encode_expiry(expiring, Owners::With)),
+        )
+    }))
 }
 
 /// What a pair counts in [`Summary::bytes`].
@@ -363,7 +424,11 @@ fn decode(stored: &[u8]) -> io::Result<(u64, &[u8])> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_node::Time;
+
     use super::*;
+    use crate::machine::Expiry;
+    use crate::tokens::TokenId;
 
     /// If this fails, raise [`FORMAT`], and read both.
     #[test]
@@ -378,9 +443,48 @@ mod tests {
         assert_eq!((name(PAIR, b"key"), name(NOTE, b"key")), (b"kkey".to_vec(), b"nkey".to_vec()));
         assert_eq!([LEASES, NUMBERS, TOKENS], [b"l", b"s", b"t"]);
         let mut summary = summary;
-        assert_eq!(summary.written_leases().unwrap(), None);
-        summary.leases.grant(1, 1, "", Default::default()).unwrap();
-        assert_eq!(summary.numbers()[0], 2, "an older version would make the keys permanent");
+        let (before, now) = (summary.leases.clone(), Default::default());
+        summary.leases.grant(1, 2, "a", Some(TokenId(7)), now).unwrap();
+        summary.leases.attach("ab", Expiry::Lease(1), None, now).unwrap();
+        assert_eq!(summary.numbers()[0], 3, "an older version would make the keys permanent");
+        let rows: [(&[u8], &[u8]); 2] = [
+            (
+                b"l\0\0\0\0\0\0\0\0\x01",
+                b"\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0a\x01\x07\0\0\0\0\0\0\0",
+            ),
+            (b"l\x01ab", b"\x01\x01\0\0\0\0\0\0\0\0"),
+        ];
+        let expected = rows.map(|(name, value)| (name.to_vec(), Some(value.to_vec())));
+        assert_eq!(lease_rows(&before, &summary.leases).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn a_change_of_one_lease_writes_one_row() {
+        let (mut before, now) = (Leases::default(), Time::default());
+        (0..5000).for_each(|id| before.grant(id, 9, "", None, now).unwrap());
+        let mut after = before.clone();
+        after.renew(77, Time::from_millis(1)).unwrap();
+        after.revoke(4000);
+        let rows: Vec<_> = lease_rows(&before, &after).map(|(_, value)| value.is_some()).collect();
+        assert_eq!(rows, [true, false]);
+    }
+
+    #[test]
+    fn the_one_row_of_version_2_is_replaced_by_the_next_transaction() {
+        let (dir, mut leases) = (tempfile::tempdir().unwrap(), Leases::default());
+        leases.grant(1, 2, "", None, Time::default()).unwrap();
+        leases.attach("a", Expiry::Lease(1), None, Time::default()).unwrap();
+        let mut row = Vec::new();
+        lease_format::write_all(&mut row, &leases, Owners::Without).unwrap();
+        let rows = [(LEASES, row), (NUMBERS, [2, 0, 0, 0].map(u64::to_le_bytes).concat())];
+        let mut rows = rows.into_iter().map(|(name, value)| (name.to_vec(), Some(value)));
+        Tables::open(dir.path()).unwrap().0.store.add(&mut rows, 99, 99).unwrap();
+        for _ in 0..2 {
+            let (tables, summary) = Tables::open(dir.path()).unwrap();
+            assert_eq!(summary.leases.parts(), leases.parts());
+            tables.write(&Changes { summary, ..Changes::default() }).unwrap();
+            assert!(tables.store.rows().get(LEASES).unwrap().is_none());
+        }
     }
 
     #[test]
@@ -392,7 +496,7 @@ mod tests {
         filling.finish().unwrap();
         drop(tables);
         let error = Tables::open(dir.path()).map(|_| ()).unwrap_err();
-        assert!(error.to_string().contains("has format 3, this program reads up to 2"), "{error}");
+        assert!(error.to_string().contains("has format 4, this program reads up to 3"), "{error}");
         assert_ne!(error.kind(), io::ErrorKind::InvalidData, "the node would fetch another state");
     }
 }

@@ -18,8 +18,8 @@ use super::error::ApiError;
 use super::kv::unexpected;
 use super::routes::router;
 use super::watch::Watches;
-use crate::access::AccessError;
-use crate::machine::{Command, Response, check_key};
+use crate::access::{AccessError, TOKENS_MAX};
+use crate::machine::{Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Response, check_key};
 use crate::node::KeyValueNode;
 
 /// State shared by all request handlers. Each request clones it several times.
@@ -40,11 +40,17 @@ impl Hosted for KeyValueNode {
     }
 
     fn routes(&self, service: &service::App) -> Router {
+        let (watches, count, bytes) = (Watches::default(), self.lease_usage(), self.lease_usage());
+        let advice =
+            "no lease or lock can be created at the limit; `quorate lease usage` shows who holds them";
+        self.watch_limit("leases_and_expiring_keys", advice, move || (count.get().count, EXPIRING_MAX));
+        self.watch_limit("expiring_key_bytes", advice, move || (bytes.get().bytes, EXPIRING_BYTES_MAX));
+        watches.show_limits(self);
         router(App(Arc::new(Shared {
             service: service.clone(),
             node: self.clone(),
             authorizer: Authorizer::new(self),
-            watches: Watches::default(),
+            watches,
             closing: service.closing.clone(),
         })))
     }
@@ -52,6 +58,10 @@ impl Hosted for KeyValueNode {
     fn tokens(&self) -> TokenSource {
         let tokens = self.watch_tokens();
         Arc::new(move || tokens.borrow().clone())
+    }
+
+    fn tokens_max(&self) -> usize {
+        TOKENS_MAX
     }
 
     fn change_tokens(

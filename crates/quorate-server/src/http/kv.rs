@@ -7,6 +7,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
+use quorate_node::{Node, Time};
 use serde::Serialize;
 
 use super::app::{Caller, Requested, request_id};
@@ -15,14 +16,15 @@ use super::conditions::{Conditions, Verdict, entity_tag};
 use super::error::{ApiError, response_full, unreceived};
 use super::headers::wants_json;
 use super::json::Sent;
-use super::leases::expiry;
+use super::leases::{expiry, remaining_ms};
 use super::memory::Reserved;
 use super::query::{Params, key};
 use super::transaction::rejected;
 use crate::access::{AccessError, View};
 use crate::api::{
-    BatchReply, BatchRequest, BatchResult, Blob, CasRequest, Deleted, ErrorBody, Pair, RANGE_BYTES_MAX,
-    RANGE_LIMIT_MAX, REVISION_HEADER, RangePage, ReadRequest, Write, Written,
+    BatchReply, BatchRequest, BatchResult, Blob, CasRequest, Deleted, ErrorBody, KeyInfo, KeyInfoPage,
+    LEASE_HEADER, Pair, RANGE_BYTES_MAX, RANGE_LIMIT_MAX, REMAINING_HEADER, REVISION_HEADER, ReadRequest,
+    Write, Written,
 };
 use crate::machine::{
     Command, Expect, Range, Readable, Rejection, Response as Applied, VALUE_BYTES_MAX, Value, check_key,
@@ -34,6 +36,9 @@ const RANGE_LIMIT: usize = 100;
 /// Memory that a write in a batch needs beside its key and value, in bytes: its command, and then its result.
 const WRITE_OVERHEAD: usize = 512;
 
+/// When a key ends, and its lease; `None` if it is permanent.
+type KeyEnd = Option<(Time, Option<u64>)>;
+
 pub(super) async fn get(
     Caller(node): Caller,
     grant: Grant,
@@ -43,18 +48,25 @@ pub(super) async fn get(
 ) -> Result<Response, ApiError> {
     let (key, stale) = wanted(&uri)?;
     let asked = key.clone();
-    let value = node.query(stale, move |state| grant.view(state)?.get(&asked)).await??;
-    let Some(value) = value else { return Err(absent(&key)) };
+    let read = move |state: &dyn Readable| {
+        let view = grant.view(state)?;
+        Ok::<_, AccessError>(view.get(&asked)?.map(|value| (value, view.end_of(&asked))))
+    };
+    let Some((value, end)) = node.query(stale, read).await?? else { return Err(absent(&key)) };
     let (revision, in_json) = (value.revision, wants_json(&headers));
     let entity_tag = entity_tag(revision, in_json);
     let mut response = match conditions.of_read(&entity_tag) {
         Verdict::Failed => return Err(mismatch(Some(revision))),
         Verdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        Verdict::Send if in_json => Json(pair(&key, &value)).into_response(),
+        Verdict::Send if in_json => Json(key_info(&node, &key, &value, end)).into_response(),
         Verdict::Send => value.bytes.into_response(),
     };
     let headers = response.headers_mut();
     headers.insert(REVISION_HEADER, HeaderValue::from(revision));
+    if let Some((end, lease)) = end {
+        headers.insert(REMAINING_HEADER, HeaderValue::from(remaining_ms(node.time(), end)));
+        headers.extend(lease.map(|id| (HeaderName::from_static(LEASE_HEADER), HeaderValue::from(id))));
+    }
     headers.extend(tagged(entity_tag));
     headers.insert(header::VARY, HeaderValue::from_static("accept"));
     Ok(response)
@@ -69,8 +81,12 @@ fn absent(key: &str) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "not_found", format!("there is no key {key:?}"))
 }
 
-fn pair(key: &str, value: &Value) -> Pair {
-    Pair { key: key.to_owned(), value: Blob::from(&*value.bytes), revision: value.revision }
+fn key_info(node: &Node<()>, key: &str, value: &Value, end: KeyEnd) -> KeyInfo {
+    KeyInfo {
+        pair: Pair { key: key.to_owned(), value: Blob::from(&*value.bytes), revision: value.revision },
+        lease: end.and_then(|(_, lease)| lease),
+        remaining_ms: end.map(|(end, _)| remaining_ms(node.time(), end)),
+    }
 }
 
 /// Parses the key to read, and whether the value may be stale.
@@ -227,7 +243,7 @@ pub(super) fn write_command(write: Write) -> Result<Command, ApiError> {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum ReadReply {
-    Found(Pair),
+    Found(KeyInfo),
     Failed(ErrorBody),
 }
 
@@ -240,16 +256,20 @@ pub(super) async fn read_many(
     let read = move |state: &dyn Readable| {
         let view = grant.view(state)?;
         let mut bytes = 0_usize;
-        let values: Vec<_> = keys.iter().map(|key| read_next(&view, key, &mut bytes)).collect();
+        let values: Vec<_> = keys
+            .iter()
+            .map(|key| Ok(read_next(&view, key, &mut bytes)?.map(|value| (value, view.end_of(key)))))
+            .collect();
         Ok::<_, AccessError>((keys, values))
     };
     let (keys, values) = node.query(false, read).await??;
-    let result = |(key, value): (&String, Result<Option<Value>, ApiError>)| match value
+    let result = |(key, value): (&String, Result<Option<(Value, KeyEnd)>, ApiError>)| match value
         .and_then(|value| value.ok_or_else(|| absent(key)))
     {
-        Ok(value) => {
-            BatchResult { status: StatusCode::OK.as_u16(), body: ReadReply::Found(pair(key, &value)) }
-        }
+        Ok((value, end)) => BatchResult {
+            status: StatusCode::OK.as_u16(),
+            body: ReadReply::Found(key_info(&node, key, &value, end)),
+        },
         Err(error) => BatchResult { status: error.status(), body: ReadReply::Failed(error.body()) },
     };
     Ok(Json(BatchReply { results: keys.iter().zip(values).map(result).collect() }))
@@ -275,12 +295,18 @@ pub(super) async fn range(
     Caller(node): Caller,
     grant: Grant,
     params: Params,
-) -> Result<Json<RangePage>, ApiError> {
+) -> Result<Json<KeyInfoPage>, ApiError> {
     let (range, stale) = range_of(params)?;
-    let page = node.query(stale, move |state| grant.view(state)?.range(&range)).await??;
-    let entries = page.entries.iter().map(|(key, value)| pair(key, value));
+    let read = move |state: &dyn Readable| {
+        let view = grant.view(state)?;
+        let page = view.range(&range)?;
+        let ends: Vec<KeyEnd> = page.entries.iter().map(|(key, _)| view.end_of(key)).collect();
+        Ok::<_, AccessError>((page, ends))
+    };
+    let (page, ends) = node.query(stale, read).await??;
+    let entries = page.entries.iter().zip(ends).map(|((key, value), end)| key_info(&node, key, value, end));
     let next = page.next.map(|key| key.to_string());
-    Ok(Json(RangePage { entries: entries.collect(), next, revision: page.revision }))
+    Ok(Json(KeyInfoPage { entries: entries.collect(), next, revision: page.revision }))
 }
 
 /// Parses the range to read, and whether the result may be stale.

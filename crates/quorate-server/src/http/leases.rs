@@ -1,16 +1,31 @@
-//! `/v1/leases`: grant, renew, revoke and inspect.
+//! `/v1/leases`: grant, renew, revoke, inspect and list.
+
+use std::cmp::Reverse;
 
 use axum::Json;
 use axum::http::Uri;
+use quorate_node::{Node, Time};
 
 use super::app::{Caller, Requested};
 use super::authorize::Grant;
 use super::error::ApiError;
 use super::json::Sent;
+use super::query::Params;
 use super::transaction::{refusal, rejected};
-use crate::api::Done;
-use crate::machine::{Command, Expiry, Rejection, Response as Applied, check_key};
-use crate::requests::{LeaseGranted, LeaseInfo, LeaseRequest, TTL_MS_MAX};
+use crate::access::{AccessError, TokenId};
+use crate::api::{Done, RANGE_BYTES_MAX, RANGE_LIMIT_MAX};
+use crate::machine::{
+    Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Expiry, Readable, Rejection, Response as Applied, check_key,
+};
+use crate::requests::{
+    LeaseGranted, LeaseInfo, LeasePage, LeaseRequest, LeaseSummary, LeaseUsage, TTL_MS_MAX, TokenUsage,
+};
+
+/// Maximum number of leases that one page of a list examines. Those of other tokens take time too.
+const EXAMINED_MAX: usize = 16 * 1024;
+
+/// Maximum number of tokens whose usage is shown.
+const USAGE_TOKENS_MAX: usize = 1000;
 
 pub(super) async fn grant(
     Caller(node): Caller,
@@ -55,14 +70,69 @@ pub(super) async fn inspect(
     let id = lease_of(&uri)?;
     let found = node.query(false, move |state| grant.view(state)?.lease(id)).await??;
     let (lease, keys) = found.ok_or_else(|| refusal(Rejection::NoLease))?;
-    let remaining = node.time().map(|now| lease.end.as_millis().saturating_sub(now.as_millis()));
     Ok(Json(LeaseInfo {
         id,
         ttl_ms: lease.ttl_ms,
-        remaining_ms: remaining.unwrap_or(u64::MAX).min(lease.ttl_ms),
+        remaining_ms: remaining_ms(node.time(), lease.end).min(lease.ttl_ms),
         prefix: lease.prefix.to_string(),
         keys: keys.iter().map(|key| key.to_string()).collect(),
     }))
+}
+
+pub(super) async fn list(
+    Caller(node): Caller,
+    grant: Grant,
+    mut params: Params,
+) -> Result<Json<LeasePage>, ApiError> {
+    let invalid =
+        |text| ApiError::invalid(format!("token is {text:?}: give an id as `quorate lease usage` shows it"));
+    let owner: Option<TokenId> =
+        params.take("token").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
+    let first = params.number("start")?.unwrap_or(0);
+    params.finish()?;
+    let clock = Node::clone(&node);
+    let read = move |state: &dyn Readable| {
+        let (view, now, mut page, mut bytes) = (grant.view(state)?, clock.time(), LeasePage::default(), 0);
+        for (examined, (id, lease)) in view.leases(first).enumerate() {
+            if examined >= EXAMINED_MAX || page.leases.len() >= RANGE_LIMIT_MAX || bytes >= RANGE_BYTES_MAX {
+                page.next = Some(id);
+                break;
+            }
+            let Some(lease) = lease.filter(|lease| owner.is_none() || lease.owner == owner) else { continue };
+            bytes += lease.prefix.len();
+            page.leases.push(LeaseSummary {
+                id,
+                ttl_ms: lease.ttl_ms,
+                remaining_ms: remaining_ms(now, lease.end).min(lease.ttl_ms),
+                prefix: lease.prefix.to_string(),
+                keys: lease.keys.count as u64,
+                token: lease.owner.map(|owner| owner.to_string()),
+            });
+        }
+        Ok::<_, AccessError>(page)
+    };
+    Ok(Json(node.query(false, read).await??))
+}
+
+pub(super) async fn usage(Caller(node): Caller, grant: Grant) -> Result<Json<LeaseUsage>, ApiError> {
+    let leases = node.query(false, move |state| grant.view(state).map(|_| state.leases().clone())).await??;
+    let (total, shares) = leases.usage();
+    let mut shares: Vec<_> = shares.iter().collect();
+    // By the larger of the two parts that a token has of the limits.
+    shares.sort_by_key(|(_, own)| {
+        Reverse((own.count as u64 * EXPIRING_BYTES_MAX as u64).max(own.bytes as u64 * EXPIRING_MAX as u64))
+    });
+    let tokens = shares.into_iter().take(USAGE_TOKENS_MAX).map(|(token, own)| TokenUsage {
+        token: token.to_string(),
+        count: own.count as u64,
+        bytes: own.bytes as u64,
+    });
+    Ok(Json(LeaseUsage { count: total.count as u64, bytes: total.bytes as u64, tokens: tokens.collect() }))
+}
+
+/// The time until a lease or a key ends, in milliseconds.
+pub(super) fn remaining_ms(now: Option<Time>, end: Time) -> u64 {
+    end.as_millis().saturating_sub(now.unwrap_or_default().as_millis())
 }
 
 /// The expiry that a write asks for.

@@ -17,7 +17,7 @@ use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub(crate) static PROFILE: Profile = Profile {
     has_keys: true,
     paths: "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \
-            /v1/leases, /v1/watch",
+            /v1/leases, /v1/lease-usage, /v1/watch",
     event_paths: &["/v1/watch"],
     url_advice: ", and 16384 bytes for a key: use a shorter key, or send the parameters of a range as the body of POST /v1/range",
     condition_advice: "write one key with PUT or DELETE, or give the condition to /v1/cas as \"expect\"",
@@ -33,7 +33,9 @@ const _: () =
 pub(super) fn terms(method: &Method, route: &str) -> Terms {
     let is_read = [Method::GET, Method::HEAD].contains(method);
     let role = match route {
-        "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/leases/{id}" if is_read => TokenRole::Read,
+        "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/leases" | "/v1/leases/{id}" if is_read => {
+            TokenRole::Read
+        }
         "/v1/range" | "/v1/read" | "/v1/watch" => TokenRole::Read,
         "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/cas" | "/v1/batch" => TokenRole::Write,
         "/v1/transaction" | "/v1/delete-prefix" => TokenRole::Write,
@@ -55,6 +57,7 @@ pub(super) fn router(app: App) -> Router {
         .route("/v1/transaction", post(transaction::transaction))
         .route("/v1/delete-prefix", post(transaction::delete_prefix))
         .route("/v1/leases", post(leases::grant))
+        .route("/v1/lease-usage", get(leases::usage))
         .route("/v1/leases/{id}", get(leases::inspect).delete(leases::revoke))
         .route("/v1/leases/{id}/renew", post(leases::renew));
     let keys = get(kv::get).put(kv::put).delete(kv::delete).layer(DefaultBodyLimit::max(VALUE_BYTES_MAX));
@@ -63,6 +66,7 @@ pub(super) fn router(app: App) -> Router {
         .route("/v1/kv/", keys.clone())
         .route("/v1/kv/{*key}", keys)
         .route("/v1/range", get(kv::range).post(kv::range).layer(DefaultBodyLimit::max(JSON_BYTES_MAX)))
+        .route("/v1/leases", get(leases::list))
         .route("/v1/watch", get(watch::watch))
         .merge(strict(without_parameters, &app.service));
     guard(routes, &app.service, terms).with_state(app)

@@ -43,7 +43,7 @@ pub(super) fn transaction_command(request: TransactionRequest) -> Result<Command
     // These errors say more than that of the whole transaction.
     transaction.keys().try_for_each(check_key)?;
     transaction.values().try_for_each(check_value)?;
-    transaction.check().map_err(refusal)?;
+    transaction.check().map_err(ApiError::invalid)?;
     Ok(Command::Transaction(transaction))
 }
 
@@ -79,7 +79,7 @@ pub(super) fn refusal(rejection: Rejection) -> ApiError {
     let (status, code) = match rejection {
         Rejection::Comparison(_) => (StatusCode::PRECONDITION_FAILED, "mismatch"),
         Rejection::NoLease => (StatusCode::NOT_FOUND, "no_lease"),
-        Rejection::OutsideLease | Rejection::LeaseFull | Rejection::TooMany => {
+        Rejection::OutsideLease | Rejection::LeaseFull | Rejection::TooMany | Rejection::ShareUsed => {
             (StatusCode::CONFLICT, "lease_limit")
         }
         Rejection::Invalid => return ApiError::invalid(rejection),

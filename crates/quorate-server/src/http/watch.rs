@@ -1,19 +1,13 @@
-//! `/v1/watch`: changes as server-sent events. All slow clients share one memory limit.
+//! `/v1/watch`: changes as server-sent events.
 //!
 //! The id of an event is the revision up to which the client then has all changes. A client that reconnects sends the last
 //! id that it has seen in the header `Last-Event-ID`, as browsers do, and continues there. Within a revision with
 //! several changes, the id also counts those that were sent: `41-2` is two changes after revision 41.
-//!
-//! The name of a change event comes last. If an event has to be cut off in the middle, the server ends it with a name
-//! that no client knows, and with the id of the event before. Clients then ignore it, and read the next event as usual.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::fmt::{self, Write as _};
 use std::mem;
-use std::num::ParseIntError;
 use std::pin::Pin;
-use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,27 +19,21 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, Stream};
 use quorate_node::Node;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::app::{App, Caller};
 use super::authorize::Grant;
 use super::error::ApiError;
+use super::events::{Page, Text, Unread, cut, revisions};
 use super::query::Params;
 use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
-use crate::access::AccessError;
-use crate::api::{Blob, PROGRESS_HEADER, Pair, TIMEOUT_HEADER, WatchEvent};
-use crate::budget::Buffer;
+use crate::access::{AccessError, TokenId};
+use crate::api::{EventId, PROGRESS_HEADER, TIMEOUT_HEADER};
+use crate::leases::SHARE_TIMES;
 use crate::machine::Readable;
 use crate::watch::{Change, WatchError, Watcher};
 
 /// Maximum number of concurrent watches.
 const WATCHES_MAX: usize = 1024;
-
-/// Maximum number of bytes that all watches together buffer for their clients.
-const UNREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// Number of bytes passed to a connection at a time. After that, they can no longer be dropped to free memory.
-const PIECE_BYTES: usize = 16 * 1024;
 
 /// Interval of progress events.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
@@ -54,45 +42,22 @@ const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
 const LAST_EVENT_ID: &str = "last-event-id";
 
 /// State shared by all watches of a node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Watches {
-    places: Arc<Semaphore>,
+    places: Arc<Mutex<WatchCounts>>,
     unread: Arc<Unread>,
 }
 
-/// The id of an event: the client has all changes up to a revision, and some of the next revision that it watches.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct EventId {
-    pub(super) revision: u64,
-    further: usize,
+#[derive(Debug, Default)]
+struct WatchCounts {
+    all: usize,
+    of_tokens: BTreeMap<TokenId, usize>,
 }
 
-/// Events that clients have not read yet.
-#[derive(Debug, Default)]
-struct Unread(Mutex<Pages>);
-
-/// Pages by number. The lowest number belongs to the watch that has been reading its page for the longest time.
-#[derive(Debug, Default)]
-struct Pages {
-    next: u64,
-    bytes: usize,
-    texts: BTreeMap<u64, Bytes>,
-}
-
-/// One or more events that the client has not read yet. Dropping the page frees its memory.
-struct Page {
-    unread: Arc<Unread>,
-    number: u64,
-    sent: usize,
-    /// Where each event that was not sent completely ends in the text, and its id.
-    ends: VecDeque<(usize, EventId)>,
-}
-
-/// The text of one or more events.
-#[derive(Debug, Default)]
-struct Text {
-    text: String,
-    ends: VecDeque<(usize, EventId)>,
+/// Counts for one watch until it is dropped.
+struct WatchPlace {
+    places: Arc<Mutex<WatchCounts>>,
+    token: Option<TokenId>,
 }
 
 /// Event stream of one watch.
@@ -100,7 +65,7 @@ struct Events {
     app: App,
     grant: Grant,
     watcher: Watcher,
-    page: Option<Page>,
+    pages: VecDeque<Page>,
     /// The id of the last event that was sent completely.
     last_id: EventId,
     /// Number of changes of the first revision that the client has from an earlier watch.
@@ -111,7 +76,7 @@ struct Events {
     is_blocked: bool,
     confirmed: Pin<Box<dyn Future<Output = bool> + Send>>,
     ended: bool,
-    _place: OwnedSemaphorePermit,
+    _place: WatchPlace,
 }
 
 /// Sends changes as server-sent events. The last event has the type `error`.
@@ -125,10 +90,7 @@ pub(super) async fn watch(
     let (prefix, after) = watched(&uri)?;
     // A browser repeats the parameter of its first request.
     let after = last_event(&headers)?.or(after);
-    let Ok(place) = app.watches.places.clone().try_acquire_owned() else {
-        let error = format!("this node has {WATCHES_MAX} watches, which is the limit: use another node");
-        return Err(ApiError::overloaded(RETRY_AFTER_MS, error));
-    };
+    let place = app.watches.admit(grant.id())?;
     // Linearizable: the watch starts after every write acknowledged before, and not on a node that lost its cluster.
     let client = grant.clone();
     let start = move |state: &dyn Readable| {
@@ -145,13 +107,13 @@ pub(super) async fn watch(
     if is_single && ahead.next().now_or_never().transpose()?.is_some_and(|changes| singles(&changes) == 0) {
         return Err(several_changes());
     }
-    let page = Some(app.watches.unread.keep(Text::of_start(last_id)));
+    let pages = [app.watches.unread.keep(Text::of_start(last_id))].into();
     let confirmed = confirm(Node::clone(&app.node));
     let events = Events {
         app,
         grant,
         watcher,
-        page,
+        pages,
         last_id,
         known,
         is_single,
@@ -185,10 +147,6 @@ fn needs_single_changes(headers: &HeaderMap) -> bool {
 /// The number of changes before the first revision that has several.
 fn singles(changes: &[Change]) -> usize {
     revisions(changes).take_while(|changes| changes.len() == 1).count()
-}
-
-fn revisions(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
-    changes.chunk_by(|one, next| one.revision == next.revision)
 }
 
 fn several_changes() -> ApiError {
@@ -243,12 +201,12 @@ impl Events {
             {
                 return Some(self.end(error));
             }
-            if let Some(page) = &mut self.page {
+            while let Some(page) = self.pages.front_mut() {
                 let piece = page.piece();
                 self.last_id = page.last_id().unwrap_or(self.last_id);
                 match piece {
                     Ok(Some(piece)) => return Some(piece),
-                    Ok(None) => self.page = None,
+                    Ok(None) => drop(self.pages.pop_front()),
                     Err(error) => return Some(self.end(error)),
                 }
             }
@@ -258,16 +216,17 @@ impl Events {
             if self.is_blocked {
                 return Some(self.end(several_changes()));
             }
-            let text = tokio::select! {
+            let unread = self.app.watches.unread.clone();
+            let pages = tokio::select! {
                 biased;
-                () = closed(self.app.closing.clone()) => return Some(self.end(WatchError::Stopped)),
+                () = closed(self.app.closing.clone()) => return Some(self.stop()),
                 error = self.app.authorizer.revoked(&self.grant) => return Some(self.end(error)),
-                _ = self.app.node.stopped() => return Some(self.end(WatchError::Stopped)),
+                _ = self.app.node.stopped() => return Some(self.stop()),
                 changes = self.watcher.next() => match changes {
                     Ok(changes) => {
                         let count = if self.is_single { singles(&changes) } else { changes.len() };
                         self.is_blocked = count < changes.len();
-                        Text::of_changes(changes.get(..count).unwrap_or_default(), mem::take(&mut self.known))
+                        unread.keep_changes(changes.get(..count).unwrap_or_default(), mem::take(&mut self.known))
                     }
                     Err(error) => return Some(self.end(error)),
                 },
@@ -276,256 +235,92 @@ impl Events {
                     if !is_confirmed {
                         continue;
                     }
-                    Text::of_progress(EventId { revision: self.watcher.revision(), further: self.known })
+                    vec![unread.keep(Text::of_progress(self.position()))]
                 }
             };
-            self.page = Some(self.app.watches.unread.keep(text));
+            self.pages = pages.into();
         }
+    }
+
+    /// What the client has once it has read all pages.
+    fn position(&self) -> EventId {
+        EventId { revision: self.watcher.revision(), further: self.known }
+    }
+
+    /// Ends the watch because the node stops. The last events report the position: after a restart, the node has no earlier changes, and
+    /// could not tell that they were all of other keys.
+    fn stop(&mut self) -> Bytes {
+        self.last_id = self.position();
+        let progress = self.app.watches.unread.keep(Text::of_progress(self.last_id)).piece();
+        [progress.ok().flatten().unwrap_or_default(), self.end(WatchError::Stopped)].concat().into()
     }
 
     /// Returns the last event, which contains the reason for the end.
     fn end(&mut self, error: impl Into<ApiError>) -> Bytes {
-        (self.page, self.ended) = (None, true);
+        (self.pages, self.ended) = (VecDeque::new(), true);
         let body = error.into().body();
         let data = serde_json::to_string(&body).unwrap_or(body.error);
         Bytes::from(format!("{}event: error\ndata: {data}\n\n", cut(self.last_id)))
     }
 }
 
-/// Ends an event that may have been cut off, so that clients ignore it and its id.
-fn cut(last_id: EventId) -> String {
-    format!("\nevent: cut\nid: {last_id}\n\n")
-}
-
-impl FromStr for EventId {
-    type Err = ParseIntError;
-
-    fn from_str(text: &str) -> Result<Self, ParseIntError> {
-        let (revision, further) = text.split_once('-').unwrap_or((text, "0"));
-        Ok(Self { revision: revision.parse()?, further: further.parse()? })
-    }
-}
-
-impl fmt::Display for EventId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self { revision, further: 0 } => write!(f, "{revision}"),
-            Self { revision, further } => write!(f, "{revision}-{further}"),
-        }
-    }
-}
-
-impl Default for Watches {
-    fn default() -> Self {
-        Self { places: Arc::new(Semaphore::new(WATCHES_MAX)), unread: Arc::default() }
-    }
-}
-
-impl Unread {
-    /// Buffers a text until its client has read it. Beyond the limit, the slowest watch loses its page and ends.
-    fn keep(self: &Arc<Self>, Text { text, ends }: Text) -> Page {
-        let text = Bytes::from(text.into_boxed_str().into_boxed_bytes());
-        let mut pages = self.lock();
-        let number = pages.next;
-        pages.next = number.saturating_add(1);
-        pages.bytes = pages.bytes.saturating_add(text.len());
-        pages.texts.insert(number, text);
-        while pages.bytes > Buffer::Events.bytes(UNREAD_BYTES_MAX) && pages.texts.len() > 1 {
-            pages.remove_first();
-        }
-        Page { unread: self.clone(), number, sent: 0, ends }
+impl Watches {
+    pub(super) fn show_limits(&self, node: &Node<()>) {
+        let (places, unread) = (self.places.clone(), self.unread.clone());
+        node.watch_limit("watches", "spread the watches over more members", move || {
+            (lock(&places).all, WATCHES_MAX)
+        });
+        node.watch_limit("unread_event_bytes", "the slowest watches end at the limit", move || {
+            unread.usage()
+        });
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pages> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Pages {
-    fn remove_first(&mut self) {
-        if let Some((_, text)) = self.texts.pop_first() {
-            self.bytes = self.bytes.saturating_sub(text.len());
-        }
-    }
-}
-
-impl Page {
-    /// Returns the next part of the text, if there is more.
-    fn piece(&mut self) -> Result<Option<Bytes>, WatchError> {
-        let text = self.unread.lock().texts.get(&self.number).cloned().ok_or(WatchError::TooSlow)?;
-        let rest = text.get(self.sent..).unwrap_or_default();
-        if rest.is_empty() {
-            return Ok(None);
-        }
-        // Cut between two characters, so that the client gets valid UTF-8 even if nothing follows.
-        let is_inside = |at: &usize| rest.get(*at).is_some_and(|byte| byte & 0xc0 == 0x80);
-        let end = (0..=PIECE_BYTES.min(rest.len())).rev().find(|at| !is_inside(at)).unwrap_or(rest.len());
-        self.sent = self.sent.saturating_add(end);
-        // Copy the bytes: a slice would keep the whole text in memory.
-        Ok(Some(Bytes::copy_from_slice(rest.get(..end).unwrap_or_default())))
-    }
-
-    /// The id of the last event that was completed since the last call.
-    fn last_id(&mut self) -> Option<EventId> {
-        // If only the last line break is missing, that of `cut` completes the event.
-        let sent = self.sent.saturating_add(1);
-        let unsent = self.ends.partition_point(|(end, _)| *end <= sent);
-        self.ends.drain(..unsent).next_back().map(|(_, id)| id)
-    }
-}
-
-impl Drop for Page {
-    fn drop(&mut self) {
-        let mut pages = self.unread.lock();
-        if let Some(text) = pages.texts.remove(&self.number) {
-            pages.bytes = pages.bytes.saturating_sub(text.len());
-        }
-    }
-}
-
-impl Text {
-    /// The events for whole revisions, without the first `known` changes of the first one.
-    fn of_changes(changes: &[Change], mut known: usize) -> Self {
-        let mut text = Self::default();
-        for changes in revisions(changes) {
-            for (number, change) in (1..).zip(changes).skip(mem::take(&mut known)) {
-                let (key, revision) = (change.key.to_string(), change.revision);
-                let id = match number == changes.len() {
-                    true => EventId { revision, further: 0 },
-                    false => EventId { revision: revision.saturating_sub(1), further: number },
-                };
-                let event = match &change.value {
-                    Some(bytes) => WatchEvent::Put(Pair { key, value: Blob::from(&**bytes), revision }),
-                    None => WatchEvent::Delete { key, revision },
-                };
-                let data = serde_json::to_string(&event).unwrap_or_else(|error| error.to_string());
-                text.add(format_args!("data: {data}\nid: {id}\nevent: change\n\n"), id);
+    /// Admits a watch. A token may have [`SHARE_TIMES`] as many as are still free.
+    fn admit(&self, token: Option<TokenId>) -> Result<WatchPlace, ApiError> {
+        let mut places = lock(&self.places);
+        let own = token.and_then(|token| places.of_tokens.get(&token).copied()).unwrap_or(0);
+        let error = match WATCHES_MAX - places.all {
+            0 => format!("this node has {WATCHES_MAX} watches, which is the limit: use another node"),
+            free if own >= free * SHARE_TIMES => {
+                format!(
+                    "this token has {own} watches on this node, which is its share of the {WATCHES_MAX}: close some, or use another node"
+                )
             }
+            _ => {
+                places.all += 1;
+                places.of_tokens.extend(token.map(|token| (token, own + 1)));
+                return Ok(WatchPlace { places: self.places.clone(), token });
+            }
+        };
+        Err(ApiError::overloaded(RETRY_AFTER_MS, error))
+    }
+}
+
+impl Drop for WatchPlace {
+    fn drop(&mut self) {
+        let mut places = lock(&self.places);
+        places.all -= 1;
+        if let Some((token, own @ 2..)) = self.token.and_then(|token| places.of_tokens.remove_entry(&token)) {
+            places.of_tokens.insert(token, own - 1);
         }
-        text
     }
+}
 
-    /// The first event, and one that has an id: a client may lose its connection before the first change.
-    fn of_start(id: EventId) -> Self {
-        let mut text =
-            Self { text: format!("event: start\ndata: {}\n\n", id.revision), ends: VecDeque::new() };
-        text.add_progress(id);
-        text
-    }
-
-    fn of_progress(id: EventId) -> Self {
-        let mut text = Self::default();
-        text.add_progress(id);
-        text
-    }
-
-    fn add_progress(&mut self, id: EventId) {
-        self.add(format_args!("id: {id}\nevent: progress\ndata: {}\n\n", id.revision), id);
-    }
-
-    fn add(&mut self, event: fmt::Arguments<'_>, id: EventId) {
-        // Writing to a string does not fail.
-        let _ = self.text.write_fmt(event);
-        self.ends.push_back((self.text.len(), id));
-    }
+fn lock(places: &Mutex<WatchCounts>) -> MutexGuard<'_, WatchCounts> {
+    places.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn text(page: &mut Page) -> Result<String, WatchError> {
-        let mut text = String::new();
-        while let Some(piece) = page.piece()? {
-            assert!(piece.len() <= PIECE_BYTES);
-            text.push_str(std::str::from_utf8(&piece).unwrap());
-        }
-        Ok(text)
-    }
-
-    impl From<String> for Text {
-        fn from(text: String) -> Self {
-            Self { text, ends: VecDeque::new() }
-        }
-    }
-
-    /// What a browser makes of a stream: the revisions of the changes that it reports, and the id with which it reconnects.
-    fn browse(stream: &str) -> (Vec<u64>, Option<u64>) {
-        let (mut changes, mut last_id, mut id) = (Vec::new(), None, None);
-        let (mut name, mut data) = ("", "");
-        for line in stream.lines() {
-            match line.split_once(": ") {
-                Some(("id", value)) => id = value.parse().ok(),
-                Some(("event", value)) => name = value,
-                Some(("data", value)) => data = value,
-                _ if line.is_empty() => {
-                    last_id = id;
-                    if name == "change" && !data.is_empty() {
-                        changes.extend(id);
-                    }
-                    (name, data) = ("", "");
-                }
-                _ => {}
-            }
-        }
-        (changes, last_id)
-    }
-
-    /// The client would otherwise reconnect after a change that it has ignored.
     #[test]
-    fn a_change_that_was_cut_off_does_not_keep_its_id() {
-        let unread = Arc::new(Unread::default());
-        let change =
-            |revision, bytes| Change { key: "k".into(), value: Some(vec![b'v'; bytes].into()), revision };
-        // The first value moves the rest, so that each byte of an event is once the last one that was sent.
-        let (mut complete, mut partial) = (0, 0);
-        for moved in 0..200 {
-            let changes =
-                (101..300).map(|revision| change(revision, if revision == 101 { moved } else { 10 }));
-            let mut page = unread.keep(Text::of_changes(&changes.collect::<Vec<_>>(), 0));
-            let piece = page.piece().unwrap().unwrap();
-            let last_id = page.last_id().unwrap();
-            let piece = std::str::from_utf8(&piece).unwrap();
-            let (changes, reconnects) = browse(&format!("{piece}{}", cut(last_id)));
-            let last_id = last_id.revision;
-            assert_eq!((changes.last().copied(), reconnects), (Some(last_id), Some(last_id)), "{moved}");
-            assert!(changes.is_sorted() && changes.len() as u64 == last_id - 100);
-            let is_complete = piece.ends_with("\n\n");
-            (complete, partial) = (complete + u32::from(is_complete), partial + u32::from(!is_complete));
-        }
-        assert!(complete > 0 && partial > 100, "{complete} {partial}");
-    }
-
-    #[test]
-    fn a_page_is_read_in_pieces_and_then_forgotten() {
-        let unread = Arc::new(Unread::default());
-        let long = "й".repeat(PIECE_BYTES) + "x";
-        let mut page = unread.keep(long.clone().into());
-        assert_eq!(text(&mut page), Ok(long));
-        drop(page);
-        let pages = unread.lock();
-        assert_eq!((pages.bytes, pages.texts.len()), (0, 0));
-    }
-
-    #[test]
-    fn the_slowest_watch_makes_room_for_the_others() {
-        let unread = Arc::new(Unread::default());
-        let page = || unread.keep("x".repeat(UNREAD_BYTES_MAX / 4).into());
-        let (mut slowest, quick) = (page(), page());
-        assert_eq!(slowest.piece().unwrap().unwrap().len(), PIECE_BYTES);
-        drop(quick);
-        let mut others = [page(), page(), page()];
-        assert!(slowest.piece().is_ok(), "there is room for four");
-        let mut last = page();
-        assert_eq!(slowest.piece(), Err(WatchError::TooSlow));
-        assert!(others.iter_mut().chain([&mut last]).all(|page| page.piece().is_ok()));
-        assert!(unread.lock().bytes <= UNREAD_BYTES_MAX);
-    }
-
-    #[test]
-    fn a_single_event_always_has_room() {
-        let unread = Arc::new(Unread::default());
-        let mut page = unread.keep("x".repeat(UNREAD_BYTES_MAX + 1).into());
-        assert!(page.piece().is_ok());
+    fn each_token_finds_room_beside_the_others() {
+        let watches = Watches::default();
+        let fill = |token| std::iter::from_fn(|| watches.admit(token).ok()).collect::<Vec<_>>();
+        let held = [Some(TokenId(1)), Some(TokenId(2)), None].map(fill);
+        assert_eq!(held.each_ref().map(Vec::len), [768, 192, 64]);
+        drop(held);
+        assert!(lock(&watches.places).of_tokens.is_empty() && fill(None).len() == WATCHES_MAX);
     }
 }

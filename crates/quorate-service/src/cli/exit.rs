@@ -32,6 +32,8 @@ pub struct Failure {
     message: String,
     /// Further lines.
     details: Vec<String>,
+    /// Takes the place of `exit`.
+    status: Option<u8>,
 }
 
 /// The exit codes.
@@ -50,7 +52,7 @@ pub enum Exit {
 impl Failure {
     #[doc(hidden)]
     pub fn new(exit: Exit, code: &str, message: impl ToString) -> Self {
-        Self { exit, code: code.to_owned(), message: message.to_string(), details: Vec::new() }
+        Self { exit, code: code.to_owned(), message: message.to_string(), details: Vec::new(), status: None }
     }
 
     /// Creates a failure with the exit code 1.
@@ -65,6 +67,12 @@ impl Failure {
             self.message = format!("{}; {hint}", self.message);
         }
         self
+    }
+
+    /// Ends with another exit code, for a command that wraps a program. Without a message, nothing is printed.
+    #[doc(hidden)]
+    pub fn with_status(self, status: u8) -> Self {
+        Self { status: Some(status), ..self }
     }
 
     /// What went wrong, and what to do.
@@ -88,17 +96,20 @@ impl Failure {
     /// Prints the failure, and returns the exit code.
     #[doc(hidden)]
     pub fn report(&self, json: bool) -> u8 {
-        let message = show::message(&self.message);
+        let (message, status) = (show::message(&self.message), self.status.unwrap_or(self.exit as u8));
+        if message.is_empty() && self.status.is_some() {
+            return status;
+        }
         let details = self.details.iter().map(|line| format!("  {}", show::message(line)));
         if json {
             let error = std::iter::once(message).chain(details).collect::<Vec<_>>().join("\n");
-            let body = serde_json::json!({ "code": self.code, "error": error, "exit": self.exit as u8 });
+            let body = serde_json::json!({ "code": self.code, "error": error, "exit": status });
             output::note(&body.to_string());
         } else {
             output::note(&format!("error: {message}"));
             details.for_each(|line| output::note(&line));
         }
-        self.exit as u8
+        status
     }
 }
 

@@ -1,5 +1,13 @@
 //! Selects the server for the next request.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Time for which a leader is not followed after its advertised address has failed. It may be unreachable from here, for example
+/// through a tunnel.
+const AVOIDED_FOR: Duration = Duration::from_secs(60);
+
 /// Maximum number of servers to remember.
 const SERVERS_MAX: usize = 64;
 
@@ -11,11 +19,22 @@ pub struct Route {
     given: usize,
     current: usize,
     follows: bool,
+    /// The server that has responded last.
+    responding: Option<String>,
+    /// When each server that the user has not named failed to respond, unless it has responded since.
+    failed: Vec<(String, Instant)>,
 }
 
 impl Route {
     pub fn new(servers: impl IntoIterator<Item = String>) -> Self {
-        let mut route = Self { servers: Vec::new(), given: 0, current: 0, follows: true };
+        let mut route = Self {
+            servers: Vec::new(),
+            given: 0,
+            current: 0,
+            follows: true,
+            responding: None,
+            failed: Vec::new(),
+        };
         for server in servers {
             route.add(&server);
         }
@@ -25,7 +44,7 @@ impl Route {
 
     /// Creates a route that always uses one server.
     pub fn pinned(server: &str) -> Self {
-        Self { servers: vec![server.to_owned()], given: 1, current: 0, follows: false }
+        Self { follows: false, ..Self::new([server.to_owned()]) }
     }
 
     #[expect(clippy::len_without_is_empty, reason = "only the number of servers is of use")]
@@ -56,7 +75,9 @@ impl Route {
 
     /// Uses the leader from now on.
     pub fn follow(&mut self, leader: &str) {
-        if self.follows {
+        if self.follows
+            && !self.failed.iter().any(|(failed, at)| failed == leader && at.elapsed() < AVOIDED_FOR)
+        {
             self.add(leader);
             if let Some(at) = self.servers.iter().position(|known| known == leader) {
                 self.current = at;
@@ -73,6 +94,36 @@ impl Route {
             number <= given || known != server
         });
         self.current = self.servers.iter().position(|known| *known == current).unwrap_or(0);
+    }
+
+    /// Notes that a server has responded.
+    pub fn note_response(&mut self, server: &str) {
+        if self.responding.as_deref() != Some(server) {
+            self.responding = Some(server.to_owned());
+        }
+        self.failed.retain(|(failed, _)| failed != server);
+    }
+
+    /// Leaves a server that has not responded, for one that the request has not `tried`: the one that has responded last, or else
+    /// the first of the user's. Returns whether there is another one.
+    pub fn leave_silent(&mut self, server: &str, tried: &[String]) -> bool {
+        self.failed.retain(|(failed, at)| failed != server && at.elapsed() < AVOIDED_FOR);
+        if self.servers.iter().skip(self.given).any(|learned| learned == server) {
+            self.failed.push((server.to_owned(), Instant::now()));
+        }
+        let untried = self.responding.iter().chain(&self.servers).find(|next| !tried.contains(next));
+        match self.servers.iter().position(|known| Some(known) == untried) {
+            Some(next) if self.current() == server => {
+                self.current = next;
+                true
+            }
+            _ => self.leave(server),
+        }
+    }
+
+    /// The number of the user's servers that a request has not `tried`.
+    pub fn untried(&self, tried: &[String]) -> usize {
+        self.servers.iter().take(self.given).filter(|given| !tried.contains(given)).count()
     }
 
     /// Switches to the next server, unless another request already did. Returns whether there is another one.
@@ -112,6 +163,19 @@ mod tests {
         route.follow("b");
         route.forget("b");
         assert_eq!(route.servers(), ["b", "a"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_cannot_be_reached_is_not_followed_for_a_while() {
+        let mut route = route(&["off", "tunnel"]);
+        route.note_response("tunnel");
+        route.follow("leader");
+        assert!(route.leave_silent("leader", &["leader".to_owned()]));
+        route.follow("leader");
+        assert_eq!(route.current(), "tunnel");
+        tokio::time::advance(AVOIDED_FOR).await;
+        route.follow("leader");
+        assert_eq!(route.current(), "leader");
     }
 
     #[test]

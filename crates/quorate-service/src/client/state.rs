@@ -7,7 +7,7 @@ use quorate_node::StateMachine;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Call, Client, ClientError, Kind, decode, protocol};
+use super::{ATTEMPT_MAX, Call, Client, ClientError, Kind, decode, protocol};
 use crate::api::{FeedPage, INDEX_HEADER};
 
 impl<S: StateMachine> Client<S> {
@@ -83,14 +83,32 @@ impl<S: StateMachine> Client<S> {
             body: None,
             kind: Kind::Read,
         };
-        let dropped = match self.json(&call).await {
+        let call = &call;
+        self.on_any_member(|client| async move { client.json(call).await }).await
+    }
+}
+
+impl<S> Client<S> {
+    /// Sends a request for recent events to each known member until one has them. A member that was restarted has fewer than the
+    /// others.
+    #[doc(hidden)]
+    pub async fn on_any_member<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        ask: impl Fn(Self) -> F,
+    ) -> Result<T, ClientError> {
+        let dropped = match ask(self.clone()).await {
             Err(ClientError::Refused(body)) if body.code == "dropped" => body,
-            page => return page,
+            response => return response,
         };
-        // A member that was restarted has fewer events than the others.
+        // The user may have named only some of the members.
+        drop(self.learn_members().await);
         for server in self.servers() {
-            if let Ok(page) = self.pinned(&server).with_unreachable_max(Duration::ZERO).json(&call).await {
-                return Ok(page);
+            let member = self
+                .pinned(&server)
+                .with_unreachable_max(Duration::ZERO)
+                .with_timeout(self.timeout.min(ATTEMPT_MAX));
+            if let Ok(response) = ask(member).await {
+                return Ok(response);
             }
         }
         Err(ClientError::Refused(dropped))

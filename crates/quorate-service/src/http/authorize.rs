@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_node::{Node, ReadError};
+use quorate_node::{Node, ReadError, Role};
 use subtle::ConstantTimeEq as _;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -138,7 +138,12 @@ impl Authorizer {
         let has_caught_up = self.has_caught_up.load(Ordering::Acquire);
         let is_current = match is_read {
             true => has_caught_up || grant.0.is_some(),
-            false => has_caught_up && term == Some(self.led.load(Ordering::Acquire)),
+            // A leader that no quorum has confirmed for an election timeout may have a successor, which has revoked the token.
+            false => {
+                has_caught_up
+                    && term == Some(self.led.load(Ordering::Acquire))
+                    && app.node.role() == Role::Leader
+            }
         };
         if !is_current {
             app.node.with_timeout(time_limit(headers)?.unwrap_or(Duration::MAX)).read(|()| ()).await?;

@@ -94,6 +94,13 @@ impl Default for Limits {
     }
 }
 
+impl Limits {
+    /// The places for connections that are served, and their number.
+    pub(super) fn places(&self) -> (Arc<Semaphore>, usize) {
+        (Arc::new(Semaphore::new(self.connections.served)), self.connections.served)
+    }
+}
+
 /// Where clients connect.
 pub enum Port {
     Tcp(TcpListener),
@@ -146,7 +153,7 @@ pub(super) async fn serve(
     memory: Arc<Memory>,
     closing: watch::Receiver<bool>,
 ) {
-    let places = Arc::new(Semaphore::new(limits.connections.served));
+    let places = routes.connections.get_or_init(|| limits.places()).0.clone();
     let refusals = Arc::new(Semaphore::new(limits.connections.refused));
     let url_advice = routes.profile.url_advice;
     let mut connections = JoinSet::new();

@@ -79,6 +79,11 @@ impl Memory {
         Arc::new(Reserved { memory: self.clone(), client, bytes, has_failed })
     }
 
+    /// The bytes in use, and their limit.
+    pub(super) fn usage(&self) -> (usize, usize) {
+        (self.lock().bytes, self.bytes_max)
+    }
+
     /// Notes that a client found no room.
     pub(super) fn note_rejection(&self) {
         self.lock().rejected = Some(Instant::now());

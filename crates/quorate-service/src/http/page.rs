@@ -163,6 +163,12 @@ impl Default for Live {
 }
 
 impl Live {
+    /// Returns a function for the number of streams, and their limit.
+    pub(super) fn usage(&self) -> impl Fn() -> (usize, usize) + use<> {
+        let places = self.places.clone();
+        move || (STREAMS_MAX - places.available_permits(), STREAMS_MAX)
+    }
+
     /// The present event.
     async fn event(&self, app: &App, is_whole: bool) -> Bytes {
         let (newest, span) = if is_whole { (&self.whole, Duration::MAX) } else { (&self.recent, RECENT) };

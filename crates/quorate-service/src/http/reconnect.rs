@@ -15,6 +15,9 @@ use crate::application::Profile;
 /// Time after which the client connects again.
 const RETRY_MS: u64 = 1000;
 
+/// Maximum length of the id of an event: two numbers, as in `41-2`.
+const ID_BYTES_MAX: usize = 41;
+
 pub(super) fn is_event_source<B>(request: &Request<B>, profile: &Profile) -> bool {
     let path = request.uri().path();
     request.method() == Method::GET
@@ -25,7 +28,9 @@ pub(super) fn is_event_source<B>(request: &Request<B>, profile: &Profile) -> boo
 /// Turns a response with the status 503 into the event `error`.
 pub(super) async fn as_event(request: Request, next: Next) -> Response {
     // An event without an id may reset that of the client, which would then miss changes.
-    let id = request.headers().get("last-event-id").and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
+    let is_id =
+        |id: &&str| id.len() <= ID_BYTES_MAX && id.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+    let id = request.headers().get("last-event-id").and_then(|id| id.to_str().ok()).filter(is_id);
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     let response = next.run(request).await;
     if response.status() != StatusCode::SERVICE_UNAVAILABLE {

@@ -14,7 +14,7 @@ use crate::http::error::ApiError;
 const MARK: &[u8] = b"tokens\x01";
 
 /// Maximum number of tokens. They fit into the annex.
-const TOKENS_MAX: usize = 400;
+pub(crate) const TOKENS_MAX: usize = 400;
 
 /// Number of times that a change is tried while others change the tokens too.
 const ATTEMPTS: u32 = 16;

@@ -1,0 +1,159 @@
+//! A lease that is renewed in the background.
+
+use std::time::Duration;
+
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::{Client, ClientError};
+
+/// Pause after a request that failed although the client has repeated it.
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
+
+/// Number of renewals in a time to live.
+const RENEWALS: u32 = 5;
+
+/// Maximum number of renewals before a lease is returned. Each follows one that took too long.
+const FIRST_RENEWALS_MAX: usize = 3;
+
+/// A lease that a task renews five times in its time to live. After a drop, the lease expires by itself.
+#[derive(Debug)]
+pub struct KeptLease {
+    pub(super) client: Client,
+    id: u64,
+    /// The time until which the lease lasts. The task drops the sender when the lease is lost.
+    until: watch::Receiver<Instant>,
+}
+
+/// A lease that was granted.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GrantedLease {
+    pub(super) id: u64,
+    ttl: Duration,
+    /// When the grant or the last confirmed renewal was first sent. The cluster counts from a later moment.
+    sent: Instant,
+}
+
+impl Client {
+    /// Creates a lease, and renews it until the result is dropped. Choose a `ttl` of several times as long as an election takes.
+    ///
+    /// # Errors
+    ///
+    /// As [`grant_lease`](Self::grant_lease).
+    pub async fn keep_lease(&self, ttl: Duration) -> Result<KeptLease, ClientError> {
+        let mut lease = self.grant(ttl).await?;
+        self.refresh(&mut lease).await?;
+        Ok(self.keep(lease))
+    }
+
+    pub(super) async fn grant(&self, ttl: Duration) -> Result<GrantedLease, ClientError> {
+        let sent = Instant::now();
+        Ok(GrantedLease { id: self.grant_lease(ttl).await?, ttl, sent })
+    }
+
+    /// Renews a lease if slow requests have used much of its time. Returns whether it has enough left then.
+    pub(super) async fn refresh(&self, lease: &mut GrantedLease) -> Result<bool, ClientError> {
+        let is_fresh = |lease: &GrantedLease| lease.sent.elapsed() <= lease.ttl / 3;
+        for _ in 0..FIRST_RENEWALS_MAX {
+            let begun = Instant::now();
+            if is_fresh(lease) || !self.for_renewal(lease).renew_lease(lease.id).await? {
+                break;
+            }
+            lease.sent = begun;
+        }
+        Ok(is_fresh(lease))
+    }
+
+    /// Renews a lease in a task.
+    pub(super) fn keep(&self, mut lease: GrantedLease) -> KeptLease {
+        let ((sender, until), id, client) = (watch::channel(lease.trusted_until()), lease.id, self.clone());
+        TokioRuntime::spawn(async move {
+            let renewals = async {
+                loop {
+                    let end = lease.trusted_until();
+                    if timeout_at(end, client.renew_when_due(&mut lease)).await != Ok(true)
+                        || Instant::now() >= end
+                    {
+                        return;
+                    }
+                    sender.send_replace(lease.trusted_until());
+                }
+            };
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                () = renewals => {}
+            }
+        });
+        KeptLease { client: self.clone(), id, until }
+    }
+
+    /// Waits until a renewal is due, and repeats it until the cluster responds. Returns `false` if it refuses.
+    pub(super) async fn renew_when_due(&self, lease: &mut GrantedLease) -> bool {
+        sleep_until(lease.sent + lease.ttl / RENEWALS).await;
+        // One request for all of the time: each attempt has the same id, and so keeps the place of the first one in the log.
+        let client = self.for_renewal(lease).with_timeout(lease.ttl).with_unreachable_max(Duration::MAX);
+        loop {
+            let begun = Instant::now();
+            match client.renew_lease(lease.id).await {
+                Ok(true) => {
+                    lease.sent = begun;
+                    return true;
+                }
+                Ok(false) | Err(ClientError::Refused(_)) => return false,
+                Err(_) => sleep(PAUSE.min(lease.ttl / 20)).await,
+            }
+        }
+    }
+
+    /// A server that hangs must not take all of the time that is left.
+    fn for_renewal(&self, lease: &GrantedLease) -> Self {
+        Self::over(self.service.with_attempt_max(lease.ttl / 6))
+    }
+}
+
+impl GrantedLease {
+    /// The cluster's time may run 9.3 % fast, and the clock of this machine 8.3 % slow. The rest allows for the reading of clocks.
+    fn trusted_until(&self) -> Instant {
+        self.sent + (self.ttl - self.ttl / 5)
+    }
+}
+
+impl KeptLease {
+    /// The id, for [`Expiry::Lease`](crate::machine::Expiry::Lease).
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Whether the cluster has refused a renewal, or has confirmed none in time. A lost lease stays lost.
+    ///
+    /// The time is over at four fifths of the time to live, counted from when the last confirmed renewal was sent. So the holder
+    /// knows before the cluster deletes its keys, also while clocks are slewed. A revocation by another client shows only at the next
+    /// renewal.
+    pub fn is_lost(&self) -> bool {
+        self.until.has_changed().is_err() || *self.until.borrow() <= Instant::now()
+    }
+
+    /// Waits until the lease [is lost](Self::is_lost). Cancellation safe.
+    pub async fn lost(&self) {
+        let mut until = self.until.clone();
+        while until.changed().await.is_ok() {}
+    }
+
+    /// The time at which the lease is lost unless it is renewed.
+    pub(crate) fn deadline(&self) -> watch::Receiver<Instant> {
+        self.until.clone()
+    }
+
+    /// Ends the lease, and deletes its keys.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::revoke_lease`]. The lease then expires by itself.
+    pub async fn revoke(self) -> Result<(), ClientError> {
+        drop(self.until);
+        self.client.revoke_lease(self.id).await.map(drop)
+    }
+}
