@@ -142,7 +142,7 @@ fn run_checker(program: &str, needs_server: bool, arguments: &[String]) -> Resul
         false => ("debug", vec!["--workspace"]),
     };
     options.extend(["--bin", program]);
-    if needs_server && !has(&["--simulated", "--twice"]) {
+    if needs_server && !has(&["--simulated", "--twice", "--clocks"]) {
         // Both together, so that the server is next to the program that starts it.
         options.extend(["--bin", "quorate"]);
         options.extend(has(&["--release"]).then_some("--package=quorate-server"));

@@ -154,6 +154,11 @@ impl Transport {
         self.inner.admission.is_connected(uid)
     }
 
+    /// The address that a member has presented in its last handshake. After a move, the membership may not have it yet.
+    pub fn presented_address(&self, member: &NodeTag) -> Option<String> {
+        self.inner.admission.address_of(member)
+    }
+
     /// Replaces the connections to peers by new ones, for which both ends check certificates again. Returns when that is
     /// done or has failed. An old connection is closed when its requests are finished. If there is no new one, it remains.
     /// The [pipes](crate::Pipe) on an old connection break.

@@ -207,6 +207,18 @@ async fn a_node_that_comes_back_at_another_address_is_found_again() {
 }
 
 #[tokio::test(crate = "world")]
+async fn members_that_swap_their_addresses_are_listed_with_the_new_ones() {
+    let place = Place::new();
+    let nodes = place.cluster(3).await;
+    within(nodes[1].abort()).await;
+    within(nodes[2].abort()).await;
+    let at = |id, other| place.start(Node::builder(id, place.dir(id), place.addr(other)));
+    let _swapped = tokio::join!(at(2, 3), at(3, 2));
+    let addresses = || nodes[0].members().members.into_iter().map(|listed| listed.member.peer_addr);
+    until(|| addresses().eq([1, 3, 2].map(|id| place.addr(id)))).await;
+}
+
+#[tokio::test(crate = "world")]
 async fn leadership_moves_where_it_is_told_to_go_from_any_node() {
     let place = Place::new();
     let nodes = place.cluster(3).await;

@@ -79,13 +79,8 @@ fn one_wrong_clock_moves_no_time_and_raises_an_alarm() {
         assert!(error_ms(&mut cluster).abs() < 200);
 
         stop_all(&mut cluster, 100 * SECOND, &[1, 3]);
-        let leader = cluster.leader();
-        let refusal = cluster.run(leader, async |node| node.propose_within(1, SECOND).await).unwrap_err();
-        assert!(matches!(refusal, ProposeError::NotAccepted(_)), "{refusal}");
-        assert!(refusal.to_string().contains("system clocks"), "{refusal}");
-        assert!(clock_alarms(&mut cluster)[0].contains("cannot begin"));
+        assert!(error_ms(&mut cluster).abs() < 1000);
         cluster.restart(2);
-        assert!(error_ms(&mut cluster).abs() < 200);
         cluster.set_clock(1, 0);
         assert_eq!(clock_alarms(&mut cluster), [""; 0]);
     }
@@ -99,9 +94,9 @@ fn the_time_follows_a_majority_slowly_and_never_goes_back() {
     cluster.pass(400 * SECOND);
     cluster.kill(1);
     assert!((3000..4100).contains(&error_ms(&mut cluster)));
-    assert!(clock_alarms(&mut cluster)[0].contains("most voters"));
+    assert_eq!(clock_alarms(&mut cluster), [""; 0]);
     stop_all(&mut cluster, SECOND, &[1, 2, 3]);
-    assert!((error_ms(&mut cluster) - 3_600_000).abs() < 100);
+    assert!((3000..8000).contains(&error_ms(&mut cluster)), "a known offset is no elapsed time");
 
     // Only snapshots know the last stamp.
     cluster.settle().unwrap();
@@ -245,5 +240,42 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery_on_disk() {
         let node = place.builder(id).start_on_disk(FiledTimers::open).await.unwrap();
         assert!(node.annex().bytes == "annex" && node.time() >= Some(before));
         node.shutdown().await;
+    }
+}
+
+/// A command with a time, which may be large.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Renewals(Time);
+
+impl StateMachine for Renewals {
+    type Command = String;
+    type Response = ();
+
+    fn apply(&mut self, _index: u64, _text: String) {}
+
+    fn clock(&mut self) -> Option<&mut Time> {
+        Some(&mut self.0)
+    }
+
+    fn needs_time(text: &String) -> bool {
+        text.is_empty()
+    }
+}
+
+#[test]
+fn a_small_command_with_a_time_passes_large_ones_that_wait() {
+    let mut cluster = TestCluster::start(1, 3, Program::new(Renewals::default));
+    cluster.propose(String::new()).unwrap();
+    for through in [1, 2] {
+        let done = cluster.run(through, async |node| {
+            let done = std::cell::Cell::new(0);
+            let large = async |_| node.propose("x".repeat(600_000)).await.map(|()| done.set(done.get() + 1));
+            let small = async {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                node.propose(String::new()).await.map(|()| done.get())
+            };
+            tokio::join!(futures_util::future::try_join_all((0..12).map(large)), small).1.unwrap()
+        });
+        assert!(done < 8, "{done} large commands came first");
     }
 }

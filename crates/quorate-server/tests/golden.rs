@@ -118,7 +118,25 @@ fn lease_commands() -> Vec<(Command, Response)> {
     ]
 }
 
-/// All rejections that have a code of their own.
+/// The commands that are new in version 4. They leave a lease and a key with a time to live, both of a token.
+fn owner_commands() -> Vec<(Command, Response)> {
+    let by = |command| Command::AsOwner { token: ADMIN.id(), command: Box::new(command) };
+    let put = |key: &str, expiry| Operation::Put { key: key.into(), value: "1".into(), expiry: Some(expiry) };
+    let writes = vec![put("a", Expiry::AfterMs(200)), put("b/é", Expiry::Lease(2))];
+    vec![
+        (Command::AddAdmin(ADMIN), Response::Done),
+        (
+            by(Command::GrantLease { ttl_ms: 300, prefix: "b/".into() }),
+            Response::Written { revision: 2, previous: None },
+        ),
+        (
+            by(Command::Transaction(Transaction { comparisons: Vec::new(), writes })),
+            Response::Written { revision: 3, previous: None },
+        ),
+    ]
+}
+
+/// The rejections of version 3 that have a code of their own.
 const REJECTIONS: [Rejection; 5] = [
     Rejection::NoLease,
     Rejection::OutsideLease,
@@ -187,9 +205,19 @@ fn each_version_is_written_as_its_golden_files() {
         state.apply(index, command);
     }
     let state = [("state".to_owned(), snapshot(&state))].into();
-    golden::check(&folder(&format!("state-{SNAPSHOT_VERSION}")), &state).unwrap();
+    golden::check(&folder("state-3"), &state).unwrap();
     let mut commands = encoded(lease_commands());
     commands.insert("rejections".into(), postcard::to_stdvec(&REJECTIONS.map(Response::from)).unwrap());
+    golden::check(&folder("command-3"), &commands).unwrap();
+
+    let mut state = KeyValue::default();
+    for (index, (command, _)) in (1..).zip(owner_commands()) {
+        state.apply(index, command);
+    }
+    let state = [("state".to_owned(), snapshot(&state))].into();
+    golden::check(&folder(&format!("state-{SNAPSHOT_VERSION}")), &state).unwrap();
+    let mut commands = encoded(owner_commands());
+    commands.insert("rejections".into(), postcard::to_stdvec(&Response::from(Rejection::ShareUsed)).unwrap());
     golden::check(&folder(&format!("command-{}", KeyValue::COMMAND_VERSION)), &commands).unwrap();
 }
 
@@ -210,12 +238,17 @@ fn a_state_of_each_version_is_read() {
     let tokens: Vec<_> = second.tokens().iter().cloned().collect();
     let admin = Token { digest: ADMIN, role: TokenRole::Admin, prefix: String::new() };
     assert_eq!(tokens, [admin, Token { digest: WRITER, role: TokenRole::Write, prefix: "b/".into() }]);
-    let mut third = read("state-3");
-    for (index, key, end) in [(11, "a", 200), (12, "b/é", 300)] {
-        assert_eq!((third.get(key).unwrap().revision, third.next_wake()), (2, Some(Time::from_millis(end))));
-        *third.clock().unwrap() = Time::from_millis(end);
-        third.wake(index);
-        assert_eq!(third.get(key), None);
+    for (version, revision) in [("state-3", 2), ("state-4", 3)] {
+        let mut state = read(version);
+        // The owners are kept too.
+        assert_eq!(snapshot(&state), golden::read(&folder(version)).unwrap()["state"]);
+        for (index, key, end) in [(11, "a", 200), (12, "b/é", 300)] {
+            assert_eq!(state.get(key).unwrap().revision, revision);
+            assert_eq!(state.next_wake(), Some(Time::from_millis(end)));
+            *state.clock().unwrap() = Time::from_millis(end);
+            state.wake(index);
+            assert_eq!(state.get(key), None);
+        }
     }
 }
 
@@ -225,6 +258,9 @@ fn commands_of_each_version_are_read_and_have_the_same_effect() {
     replay("command-1", token_commands());
     replay("command-2", conditional_commands());
     replay("command-3", lease_commands());
+    replay("command-4", owner_commands());
+    let code = postcard::from_bytes(&golden::read(&folder("command-4")).unwrap()["rejections"]).unwrap();
+    assert_eq!(Rejection::of(&code), Some(Rejection::ShareUsed));
     let codes: [Response; 5] =
         postcard::from_bytes(&golden::read(&folder("command-3")).unwrap()["rejections"]).unwrap();
     assert_eq!(codes.each_ref().map(Rejection::of), REJECTIONS.map(Some));

@@ -289,3 +289,26 @@ fn damaged_leases_in_a_snapshot_cause_no_panic() {
         }
     }
 }
+
+#[test]
+fn a_token_holds_only_its_share_also_after_a_snapshot() {
+    let (mut state, tokens) = (State::default(), [Digest([1; 32]), Digest([2; 32])]);
+    tokens.iter().for_each(|digest| drop(state.apply(Command::AddAdmin(*digest))));
+    let by = |token: Digest, command| Command::AsOwner { token: token.id(), command: Box::new(command) };
+    let grant = |token| by(token, Command::GrantLease { ttl_ms: 9, prefix: "p".repeat(KEY_BYTES_MAX) });
+    let rewrite =
+        |key: &str| by(tokens[0], write([put(key.repeat(KEY_BYTES_MAX), Some(Expiry::AfterMs(9)))]));
+    assert_eq!(state.rejection(rewrite("a")), None);
+    let granted = tokens.map(|token| (0..).take_while(|_| state.rejection(grant(token)).is_none()).count());
+    assert_eq!(granted, [1535, 384], "three quarters of what the others leave");
+    let mut state = State(KeyValue::default().read_snapshot(&mut &*state.snapshot()).unwrap(), state.1);
+    assert_eq!(
+        [grant(tokens[1]), rewrite("b")].map(|command| state.rejection(command)),
+        [Some(Rejection::ShareUsed); 2]
+    );
+    assert_eq!(state.rejection(rewrite("a")), None, "it holds no more than before");
+    while state.at(9).0.next_wake().is_some() {
+        state.wake();
+    }
+    assert_eq!(state.rejection(grant(tokens[0])), None);
+}

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use quorate_node::testing::{Process, World};
 use quorate_node::{MemberKind, MemberStatus};
-use quorate_server::api::{TransactionRequest, WatchEvent};
+use quorate_server::access::TokenRole;
+use quorate_server::api::{EventId, TransactionRequest, WatchEvent};
 use quorate_server::cli::simulated::{self, Console};
-use quorate_server::client::{Client, ClientError, Consistency, Lock};
+use quorate_server::client::{Client, ClientError, Consistency, Lock, RangeQuery};
 use quorate_server::machine::{Expect, Expiry};
 use tokio::sync::{mpsc, oneshot};
 
@@ -196,8 +197,148 @@ fn keys_expire_and_are_deleted_while_the_disks_are_full() {
     (1..=3).for_each(|id| world.machine([10, 0, 0, id]).disk("/data").set_capacity(Some(0)));
     cluster.pass(TTL + SOON);
     // The client pauses at random. Its time may end during an attempt, and leave the outcome unknown.
-    world.block_on(client.with_timeout(SOON).renew_lease(long)).unwrap_err();
+    let refusal = world.block_on(client.with_timeout(SOON).renew_lease(long)).unwrap_err();
+    assert!(
+        matches!(refusal, ClientError::NotAccepted { .. } | ClientError::OutcomeUnknown { .. }),
+        "{refusal}"
+    );
     assert!(world.block_on(client.revoke_lease(long)).unwrap());
     assert_eq!(world.block_on(client.delete_prefix("prefix/")).unwrap().deleted, 1);
     assert!(!cluster.has("short") && !cluster.has("long"));
+}
+
+#[test]
+fn waiters_get_the_lock_in_order_at_a_constant_cost_and_wait_through_an_outage() {
+    const WAITERS: u64 = 12;
+    let mut cluster = Cluster::start(6);
+    let (order, ttl) = (Arc::new(Mutex::new(Vec::new())), 100 * TTL);
+    let first = cluster.world.block_on(cluster.client.lock("lock", b"first", ttl)).unwrap();
+    let process = cluster.world.machine(HOLDER).start();
+    let waiters: Vec<_> = (0..WAITERS)
+        .map(|number| {
+            let order = order.clone();
+            let waiter = process.run(async move {
+                // One of them gives up.
+                let end = World::pass(if number == 5 { TTL } else { ttl });
+                let Some(lock) =
+                    client().with_timeout(2 * SOON).lock_until("lock", b"next", ttl, end).await.unwrap()
+                else {
+                    return;
+                };
+                order.lock().unwrap().push(number);
+                lock.release().await.unwrap();
+            });
+            cluster.pass(SOON / 5);
+            waiter
+        })
+        .collect();
+    cluster.pass(TTL);
+    cluster.nodes.iter().for_each(Process::kill);
+    cluster.pass(TTL);
+    cluster.nodes = (1..=3).map(|id| cluster.serve(id, "")).collect();
+    let revision = first.revision();
+    cluster.world.block_on(first.release()).unwrap();
+    waiters.into_iter().for_each(|waiter| cluster.world.block_on(waiter).unwrap());
+    assert_eq!(*order.lock().unwrap(), Vec::from_iter((0..WAITERS).filter(|number| *number != 5)));
+    let last = cluster.world.block_on(cluster.client.put("last", "1".into())).unwrap().revision;
+    assert!(last - revision < 5 * WAITERS + 10, "{} entries", last - revision);
+    let all = cluster.world.block_on(cluster.client.range(&RangeQuery::default(), Consistency::Linearizable));
+    assert_eq!(all.unwrap().entries.len(), 1);
+}
+
+#[test]
+fn a_lock_that_took_long_is_renewed_before_it_is_returned() {
+    let cluster = Cluster::start(7);
+    cluster.nodes[0].halt();
+    let lock = cluster.world.block_on(client().try_lock("lock", b"slow", TTL / 2)).unwrap().unwrap();
+    cluster.pass(TTL);
+    assert!(!lock.lease().is_lost() && cluster.has("lock"));
+}
+
+#[test]
+fn a_client_tries_each_address_that_it_was_given() {
+    let cluster = Cluster::start(8);
+    // Machines that are off, and then nodes that hang.
+    let off = (20..25).map(|host| format!("10.0.0.{host}:7400"));
+    let servers: Vec<_> = off.chain(["10.0.0.3:7400", "10.0.0.2:7400"].map(str::to_owned)).collect();
+    cluster.nodes[2].halt();
+    for line in ["put a 1", "get a --timeout 2", "transfer-leader 2"] {
+        cluster.world.block_on(command(&format!("-s {} {line}", servers.join(","))));
+    }
+}
+
+#[test]
+fn a_watch_asks_every_member_and_continues_within_a_revision() {
+    let mut cluster = Cluster::start(9);
+    let both = TransactionRequest::default().put("a", b"1").put("b", b"2");
+    let revision = cluster.world.block_on(cluster.client.transaction(&both)).unwrap().revision.unwrap();
+    for id in [1, 2] {
+        cluster.pass(SOON);
+        cluster.world.block_on(command(&format!("-s 10.0.0.{id}:7400 snapshot")));
+        cluster.nodes[usize::from(id) - 1].kill();
+        cluster.nodes[usize::from(id) - 1] = cluster.serve(id, "");
+    }
+    cluster.world.block_on(command("-s 10.0.0.3:7400 transfer-leader 1"));
+    let (client, id) =
+        (Client::new(["10.0.0.1:7400".to_owned()], TTL), EventId { revision: revision - 1, further: 1 });
+    let event = cluster.world.block_on(client.watch_after_event("", id).next()).unwrap();
+    assert!(matches!(event, WatchEvent::Put(pair) if pair.key == "b"));
+}
+
+#[test]
+fn an_operator_finds_and_revokes_the_leases_of_a_revoked_token() {
+    let cluster = Cluster::start(10);
+    let Cluster { world, client, .. } = &cluster;
+    let admin = client.with_token(&world.block_on(client.create_token(TokenRole::Admin, "")).unwrap());
+    let secrets =
+        ["a/", "b/"].map(|prefix| world.block_on(admin.create_token(TokenRole::Write, prefix)).unwrap());
+    let (tenants, token) =
+        (secrets.each_ref().map(|secret| client.with_token(secret)), secrets[0].digest().id());
+    world.block_on(async {
+        let leaked = tenants[0].grant_lease(TTL).await.unwrap();
+        tenants[0].put_expiring("a/1", "1".into(), Expiry::Lease(leaked)).await.unwrap();
+        let other = tenants[1].grant_lease(TTL).await.unwrap();
+        admin.revoke_token(token).await.unwrap();
+        let ids = async |client: &Client, token| {
+            client.leases(0, token).await.unwrap().leases.iter().map(|lease| lease.id).collect::<Vec<_>>()
+        };
+        assert_eq!(ids(&admin, None).await, [leaked, other]);
+        assert_eq!(
+            (ids(&admin, Some(token)).await, ids(&tenants[1], None).await),
+            (vec![leaked], vec![other])
+        );
+        let usage = admin.lease_usage().await.unwrap();
+        assert_eq!((usage.count, &usage.tokens[0].token, usage.tokens[0].count), (3, &token.to_string(), 2));
+        let page = admin.range_with_expiry(&RangeQuery::default(), Consistency::Linearizable).await.unwrap();
+        assert_eq!(page.entries[0].lease, Some(leaked));
+        assert!((5000..=6000).contains(&page.entries[0].remaining_ms.unwrap()));
+        assert!(admin.revoke_lease(leaked).await.unwrap());
+        assert_eq!(admin.lease_usage().await.unwrap().tokens.len(), 1);
+    });
+}
+
+#[test]
+fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
+    let cluster = Cluster::start(11);
+    let set_clocks =
+        |offset| (1..=4).for_each(|id| cluster.world.machine([10, 0, 0, id]).set_calendar_offset(offset));
+    set_clocks(-7_200_000);
+    cluster.world.block_on(cluster.client.grant_lease(TTL)).unwrap();
+    set_clocks(0);
+    cluster.world.block_on(cluster.client.put_expiring("a", "1".into(), Expiry::AfterMs(30_000))).unwrap();
+    cluster.pass(2 * SOON);
+    let operator = cluster.world.machine([10, 0, 0, 4]).start();
+    for line in
+        ["-s 10.0.0.1:7400 backup --to /backup", "restore --from /backup --id 4 --data /data --state disk"]
+    {
+        cluster.world.block_on(operator.run(command(line))).unwrap();
+    }
+    cluster.nodes.iter().for_each(Process::kill);
+    cluster.pass(Duration::from_secs(20));
+    let nodes = vec![cluster.serve(4, "")];
+    let restored = Cluster { nodes, client: cluster.client.pinned("10.0.0.4:7400"), world: cluster.world };
+    restored.pass(TTL);
+    assert!(restored.has("a"));
+    restored.pass(TTL);
+    assert!(!restored.has("a"));
 }

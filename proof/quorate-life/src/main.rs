@@ -5,10 +5,12 @@ mod acts;
 mod changes;
 mod check;
 mod clients;
+mod clocks;
 mod damage;
 mod draw;
 mod faults;
 mod ground;
+mod holders;
 mod http;
 mod leases;
 mod machine;
@@ -52,6 +54,8 @@ Usage: cargo xtask life [options]
 Plays random sequences of what operators and machines do to whole nodes: real processes and real commands.
 
   --simulated     run nodes and commands on simulated machines, in virtual time; a seed repeats its run
+  --clocks        instead, play faults of clocks on simulated nodes whose locks are always held; knows the options for seeds,
+                  time and seeded bugs
   --twice         with --simulated: play each sequence twice, and compare the digests of their events
   --release       for `cargo xtask`: use optimized builds
   --minutes M     stop after M minutes (default 1); fractions allowed
@@ -90,6 +94,9 @@ fn main() -> ExitCode {
     }
     let interrupted = Arc::new(AtomicBool::new(false));
     let outcome = parse(&arguments).and_then(|mut wanted| {
+        if arguments.iter().any(|argument| argument == "--clocks") {
+            return clocks::search(&wanted);
+        }
         std::fs::create_dir_all(&wanted.dir)
             .map_err(|error| format!("cannot create {}: {error}", wanted.dir.display()))?;
         match &mut wanted.simulator {
@@ -143,7 +150,7 @@ fn parse(arguments: &[String]) -> Result<Search, String> {
     while let Some(name) = rest.next() {
         let mut value = || rest.next().ok_or_else(|| format!("`{name}` wants a value"));
         match name.as_str() {
-            "--simulated" => drop(wanted.simulator.get_or_insert_default()),
+            "--simulated" | "--clocks" => drop(wanted.simulator.get_or_insert_default()),
             "--twice" => wanted.simulator.get_or_insert_default().plays_twice = true,
             "--draw" => wanted.draws = true,
             "--with" => wanted.with = value()?.split(',').map(str::parse).collect::<Result<_, _>>()?,

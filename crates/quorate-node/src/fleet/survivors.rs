@@ -442,7 +442,7 @@ mod tests {
                 has_lost_records: false,
                 is_whole: true,
             };
-            (seat(*node), SeatReport { may_vote: true, is_empty: false, log })
+            (seat(*node), SeatReport { may_vote: true, is_empty: false, is_unplanted: false, log })
         };
         let reports: BTreeMap<_, _> = replicas.iter().map(report).collect();
         has_winner(&reports, |seat| silent.contains(&seat.node))

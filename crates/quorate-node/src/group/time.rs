@@ -137,7 +137,12 @@ impl ClusterTime {
             let is_due = |record: &Option<TimeRecord>| {
                 record.is_some_and(|record| is_outdated(stored.as_ref(), &record))
             };
-            let Ok(Some(record)) = records.wait_for(is_due).await.map(|record| *record) else { return };
+            let due = async { records.wait_for(is_due).await.ok().and_then(|record| *record) };
+            let interval = if stored.is_some() { Site::default().paced(INTERVAL) } else { Duration::MAX };
+            let Ok(Some(record)) = timeout(interval, due).await else {
+                self.note_wall_step();
+                continue;
+            };
             let dir = self.data_dir.clone();
             let written = self.replica.change_directory(move || record.write(&dir)).await;
             if let Some(error) = written.as_ref().err().filter(|_| !has_failed) {
@@ -212,6 +217,19 @@ impl ClusterTime {
                     Some(TimeRecord { anchor: record.anchor.or(own.and_then(|own| own.anchor)), ..record });
             }
             is_newest
+        });
+    }
+
+    /// Moves the anchor with a step of the wall clock. A leader would do that too, but there may be none before the next reboot.
+    fn note_wall_step(&self) {
+        let now = Site::default().clocks();
+        self.record.send_if_modified(|record| {
+            let anchor = record.as_mut().and_then(|record| record.anchor.as_mut());
+            let Some(Anchor { clocks, .. }) = anchor.filter(|anchor| anchor.clocks.boot == now.boot) else {
+                return false;
+            };
+            clocks.wall = now.wall.saturating_sub(now.since(clocks));
+            true
         });
     }
 

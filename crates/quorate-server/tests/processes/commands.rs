@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, LONG, Server, found, free_address, quorate, stderr, until};
+use crate::cluster::{Cluster, LONG, Server, fetch, found, free_address, quorate, stderr, until};
 
 fn command(server: &Server, args: &[&str]) -> Command {
     let mut command = server.command(args);
@@ -59,6 +59,35 @@ async fn transactions_and_prefixes_work_from_a_shell_and_a_dump_has_no_key_that_
     let dump = server.quorate(&["dump"]).await;
     assert_eq!(serde_json::from_slice::<Value>(&dump.stdout).unwrap()["key"], "a/1");
     assert!(stderr(&dump).contains("keys that expire are left out: 1"), "{}", stderr(&dump));
+    let all = server.ok(&["range", "--json"]).await;
+    assert!(
+        stderr(&fed(server, &["load", "-"], all.into()).await).contains("line 2: the key \"a/2\" expires")
+    );
+    assert!(json(server, &["get", "a/2"]).await["remaining_ms"].as_u64() > Some(3_000_000));
+    assert!(
+        fetch(server, "/metrics")
+            .await
+            .1
+            .contains("quorate_limit_used{limit=\"leases_and_expiring_keys\"} 1\n")
+    );
+    let many = format!(r#"{{"writes": [{}]}}"#, [r#"{"delete": {"key": "k"}}"#; 600].join(","));
+    for (command, input, cause) in [
+        ("load", r#"{"key": "port", "value": "8080"}"#, r#"expected a value such as {"text": "1"}"#),
+        (
+            "transaction",
+            r#"{"writes": [{"put": {"key": "a", "value": {"text": "1"}, "ttl": 5}}]}"#,
+            "unknown field `ttl`",
+        ),
+        (
+            "transaction",
+            r#"{"writes": [{"delete": {"key": "k"}}, {"delete": {"key": "k"}}]}"#,
+            r#"second one of the key "k""#,
+        ),
+        ("transaction", &many, "at most 128"),
+    ] {
+        let error = stderr(&fed(server, &[command, "-"], input.into()).await);
+        assert!(error.contains(cause), "{error}");
+    }
     assert_eq!(json(server, &["delete", "--prefix", "a/"]).await["deleted"], 2);
     server.fails(4, &["lease", "renew", "1"]).await;
     server.fails(4, &["put", "a", "1", "--lease", "1"]).await;

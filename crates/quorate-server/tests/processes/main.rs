@@ -17,6 +17,8 @@ mod fitness;
 mod full_disk;
 mod guide;
 mod life;
+#[cfg(target_os = "linux")]
+mod lock;
 mod machines;
 mod migrate;
 mod page;

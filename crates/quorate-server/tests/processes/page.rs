@@ -3,8 +3,11 @@
 //! `PICTURE=1 cargo test --profile search -p quorate-server --test processes the_demo_can_be_watched` takes the picture again.
 
 use std::process::Stdio;
+use std::sync::{Arc, Mutex};
 
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use quorate_server::api::TransactionRequest;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
 use crate::browser::Browser;
@@ -219,4 +222,49 @@ async fn take_picture(page: &str) {
         let file = format!("{}/docs/page-{scheme}.png", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(file, browser.picture(PICTURE_WIDTH, scheme).await).unwrap();
     }
+}
+
+/// The position is in the middle of a revision, and the member has no leader when the browser connects again.
+#[tokio::test]
+async fn an_event_source_keeps_its_position_while_its_member_cannot_serve() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let mut cluster = Cluster::steady(2).await;
+    let client = cluster.servers[0].client();
+    let both = TransactionRequest::default().put("a", b"1").put("b", b"2");
+    let id = format!("{}-1", client.transaction(&both).await.unwrap().revision.unwrap() - 1);
+    // A stream that breaks after the first change. Later requests go to the node.
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (proxy, node) = (listener.local_addr().unwrap(), cluster.servers[0].client_addr.clone());
+    let first = format!(
+        "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\nretry: 50\nid: {id}\nevent: change\ndata: {{\"key\":\"a\"}}\n\n"
+    );
+    let first = Arc::new(Mutex::new(Some(first)));
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            let (first, node) = (first.clone(), node.clone());
+            tokio::spawn(async move {
+                let mut head = vec![0; 8192];
+                let length = socket.read(&mut head).await?;
+                // Each request gets a connection of its own, and little time.
+                let head = String::from_utf8_lossy(&head[..length])
+                    .replace("keep-alive", "close\r\nquorate-timeout-ms: 300");
+                let broken = first.lock().unwrap().take_if(|_| head.contains("/v1/watch"));
+                if let Some(response) = broken {
+                    return socket.write_all(response.as_bytes()).await;
+                }
+                let mut upstream = TcpStream::connect(node).await?;
+                upstream.write_all(head.as_bytes()).await?;
+                tokio::io::copy(&mut upstream, &mut socket).await.map(drop)
+            });
+        }
+    });
+    browser.open(&format!("http://{proxy}/healthz")).await;
+    cluster.server(2).kill().await;
+    let listen = "window.seen = [], window.source = new EventSource('/v1/watch'), \
+                  source.addEventListener('change', event => seen.push(JSON.parse(event.data).key)), \
+                  source.addEventListener('error', event => event.data && (window.refused = event.lastEventId)), true";
+    browser.until(&format!("location.pathname === '/healthz' && ({listen})")).await;
+    browser.until(&format!("window.refused === '{id}'")).await;
+    cluster.server(2).start();
+    browser.until("seen.join() === 'a,b'").await;
 }

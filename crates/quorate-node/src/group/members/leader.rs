@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use quorate::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use quorate::raft::ChangeMembershipRequest;
 use quorate::{ChangeMembers, RaftMetrics};
+use quorate_grpc::NodeTag;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::group::leadership::{Progress, UNCONFIRMED, forward_to};
@@ -271,9 +272,19 @@ impl Changes {
             settings: members.settings.clone(),
             in_progress: unfinished.then(|| newest.log_id().as_ref().map(|log_id| log_id.index)),
             live: recent.map(|(id, _)| *id).chain([self.replica.id()]).collect(),
+            moved: newest.nodes().filter(|node| self.has_moved(*node)).map(|(id, _)| *id).collect(),
             lag: progress.lag,
             lag_max: self.leadership.lag_max(),
         }
+    }
+
+    fn has_moved(&self, (id, member): (&NodeId, &Member)) -> bool {
+        let tag = NodeTag { node_id: id.to_string(), uid: Some(member.uid.0) };
+        let present = match *id == self.replica.id() {
+            true => Some(self.replica.member().peer_addr.clone()),
+            false => self.peers.transport().presented_address(&tag),
+        };
+        present.is_some_and(|address| address != member.peer_addr)
     }
 
     fn change_failed(&self, error: Refused) -> Result<MembershipError, Elsewhere> {

@@ -43,6 +43,8 @@ pub(super) struct View {
     pub(super) lag: BTreeMap<NodeId, u64>,
     /// The members that answered within an election timeout, and the leader.
     pub(super) live: BTreeSet<NodeId>,
+    /// The members that run at another address than `nodes` has.
+    pub(super) moved: BTreeSet<NodeId>,
     /// Maximum number of entries that a learner may lack when it is promoted.
     pub(super) lag_max: u64,
 }
@@ -74,6 +76,7 @@ impl View {
             in_progress: None,
             lag: [(id, 0)].into(),
             live: live.map(|listed| listed.id).chain([id]).collect(),
+            moved: BTreeSet::new(),
             lag_max: 0,
         }
     }
@@ -171,8 +174,9 @@ impl View {
             return Err(MembershipError::DuplicateNode { id, addr_a, addr_b });
         }
         for (other, node) in self.nodes.iter().filter(|(other, _)| **other != id) {
-            // A node that replaces a dead one usually has the same address.
-            if node.peer_addr == member.peer_addr && self.live.contains(other) {
+            // A node that replaces a dead one usually has the same address. Members may also swap theirs.
+            if node.peer_addr == member.peer_addr && self.live.contains(other) && !self.moved.contains(other)
+            {
                 let addr = member.peer_addr.clone();
                 return Err(MembershipError::AddressInUse { addr, member: *other, id });
             }
@@ -337,6 +341,7 @@ mod tests {
             in_progress: None,
             lag: (1..=5).map(|id| (id, 0)).collect(),
             live: (1..=5).collect(),
+            moved: BTreeSet::new(),
             lag_max: 10,
         }
     }

@@ -1,0 +1,129 @@
+//! `quorate lock` as the wrapper of a program: process group, signals, terminal and exit codes.
+
+use std::process::Stdio;
+
+use quorate_node::show::quoted;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+use crate::cluster::{Cluster, LONG, Server, signal, stderr, until};
+
+/// A script under the lock `l`, after it has printed its first line.
+struct Holder {
+    child: Child,
+    first_line: String,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Holder {
+    async fn start(server: &Server, options: &[&str], script: &str) -> Self {
+        let mut command =
+            server.command(&[&["lock", "l", "--ttl", "1h"], options, &["--", "sh", "-c", script]].concat());
+        let mut child =
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let first_line = timeout(LONG, lines.next_line()).await.expect("it hangs").unwrap().unwrap();
+        Self { child, first_line, lines }
+    }
+
+    async fn next_line(&mut self) -> Option<String> {
+        timeout(LONG, self.lines.next_line()).await.expect("it hangs").unwrap()
+    }
+
+    async fn code(mut self) -> Option<i32> {
+        timeout(LONG, self.child.wait()).await.expect("it hangs").unwrap().code()
+    }
+}
+
+#[tokio::test]
+async fn exit_codes_are_those_of_timeout_only_on_request() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    for (program, code) in [
+        (&["sh", "-c", "exit 24"][..], 24),
+        (&["sh", "-c", "kill -USR2 $$"], 140),
+        (&["/"], 126),
+        (&["/absent"], 127),
+    ] {
+        let output = server.quorate(&[&["lock", "l", "--exit-code", "--"], program].concat()).await;
+        assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
+        server.fails(1, &[&["lock", "l", "--"], program].concat()).await;
+    }
+    server.ok(&["put", "l", "a script"]).await;
+    let refusal = server.fails(4, &["lock", "l", "--no-wait", "--", "true"]).await;
+    assert!(refusal.contains("held by \"a script\"") && refusal.contains("does not expire"), "{refusal}");
+    let waited = server.quorate(&["lock", "l", "--wait", "1", "--exit-code", "--", "true"]).await;
+    assert_eq!(waited.status.code(), Some(124), "{}", stderr(&waited));
+}
+
+#[tokio::test]
+async fn the_lock_outlives_all_processes_and_they_get_signals_and_time() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    // The script ends at once. Its worker takes two signals to end.
+    let worker = "trap 'echo hup' HUP; trap 'echo term; trap exit USR1; echo waiting' TERM; echo started; while :; do sleep 0.05; done";
+    let mut holder = Holder::start(server, &["--kill-after", "1h"], &format!("({worker}) &")).await;
+    for (name, lines) in [("HUP", &["hup"][..]), ("TERM", &["term", "waiting"])] {
+        signal(&holder.child, name).await;
+        for line in lines {
+            assert_eq!(holder.next_line().await.as_deref(), Some(*line));
+        }
+        assert!(server.ok(&["get", "l"]).await.contains(&format!("pid {}", holder.child.id().unwrap())));
+    }
+    signal(&holder.child, "USR1").await;
+    assert_eq!(holder.code().await, Some(1));
+    server.fails(4, &["get", "l"]).await;
+
+    let deaf = Holder::start(
+        server,
+        &["--kill-after", "1", "--exit-code"],
+        "trap '' TERM; echo started; sleep 3600",
+    )
+    .await;
+    signal(&deaf.child, "TERM").await;
+    assert_eq!(deaf.code().await, Some(137));
+}
+
+#[tokio::test]
+async fn the_program_ends_when_the_command_is_killed_and_a_waiter_leaves_the_queue_at_a_signal() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    let mut holder = Holder::start(server, &[], "sleep 3600 & echo $QUORATE_LOCK_REVISION; wait").await;
+    let mut waiter =
+        server.command(&["lock", "l", "--ttl", "1h", "--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut notes = BufReader::new(waiter.stderr.take().unwrap()).lines();
+    while !notes
+        .next_line()
+        .await
+        .unwrap()
+        .unwrap()
+        .contains(&format!("since revision {}", holder.first_line))
+    {}
+    until("it is in the queue", async || !server.ok(&["range", "l.waiting/"]).await.is_empty()).await;
+    signal(&waiter, "INT").await;
+    assert_eq!(waiter.wait().await.unwrap().code(), Some(130));
+    until("it has left", async || server.ok(&["range", "l.waiting/"]).await.is_empty()).await;
+    signal(&holder.child, "KILL").await;
+    assert_eq!(holder.next_line().await, None, "no process has the pipe any more");
+}
+
+/// `script` of util-linux provides the terminal. The shell reads from it again afterwards.
+#[tokio::test]
+async fn the_program_can_read_the_terminal() {
+    let cluster = Cluster::of(1).await;
+    let (program, address) = (quoted(env!("CARGO_BIN_EXE_quorate")), &cluster.servers[0].client_addr);
+    let line = format!("{program} -s {address} lock l -- sh -c 'read a; echo got-$a'; read b; echo got-$b");
+    let mut script = Command::new("script");
+    script
+        .args(["-qc", &line, "/dev/null"])
+        .env("SHELL", "bash")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
+    let mut script = script.kill_on_drop(true).spawn().unwrap();
+    let mut input = script.stdin.take().unwrap();
+    input.write_all(b"one\ntwo\n").await.unwrap();
+    let output = timeout(LONG, script.wait_with_output()).await.expect("it hangs").unwrap();
+    let screen = String::from_utf8_lossy(&output.stdout);
+    assert!(screen.contains("got-one") && screen.contains("got-two"), "{screen}");
+}

@@ -1,0 +1,403 @@
+//! `--clocks`: holds the cluster's time to the promises of [`quorate_node::Time`].
+//!
+//! The acts of the main search are far apart, and most of them excuse a late lease. Here, some locks are held at every moment: the next
+//! holder takes each one as soon as any member shows it as free. All times are the true ones of the simulated world.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use quorate_node::testing::{Program, TestCluster};
+use quorate_node::{AlarmKind, NodeId, Role};
+use quorate_server::machine::KeyValue;
+use quorate_sim::dice::Dice;
+
+use crate::holders::Holders;
+use crate::print;
+use crate::run::Search;
+
+/// The seeded bugs that this search must find.
+const MUTANTS: [u32; 13] = [306, 307, 308, 309, 310, 311, 312, 314, 315, 419, 420, 421, 422];
+
+/// Maximum number of seeds for each of them.
+const MUTANT_SEEDS_MAX: u64 = 400;
+
+const ACTS: usize = 14;
+
+/// Interval at which the locks are looked at.
+const STEP: Duration = Duration::from_millis(50);
+
+/// Longest time for an election, and for a member to catch up.
+const RECOVERY_MAX: Duration = Duration::from_secs(30);
+
+/// What a change of the leader may cost beyond its duration: with right clocks, and if a wrong or returning one is needed.
+const ELECTION_LOSS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(600)];
+
+/// What a stop of all members may cost.
+const RESTART_LOSS: Duration = Duration::from_millis(1500);
+
+/// Sizes of jumps, in milliseconds.
+const JUMPS: [i64; 4] = [700, 8000, 120_000, 7_200_000];
+
+/// The broken promise, and how.
+type Violation = String;
+
+/// One drawn sequence.
+struct Sequence {
+    cluster: TestCluster<KeyValue>,
+    dice: Dice,
+    holders: Holders,
+    acts: Vec<String>,
+    /// The minority whose clocks may do anything.
+    wrong: BTreeSet<NodeId>,
+    has_slews: bool,
+    clocks: BTreeMap<NodeId, Clock>,
+    away: BTreeMap<NodeId, Absence>,
+    /// The leader that a quorum confirms, and since when.
+    leader: Option<(NodeId, Duration)>,
+}
+
+#[derive(Clone, Copy)]
+struct Clock {
+    rate_permille: u32,
+    offset_ms: i64,
+    /// What its rate has added to the date so far.
+    drift_ms: f64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Absence {
+    Killed,
+    PoweredOff,
+    Halted,
+    Cut,
+}
+
+/// Plays the seeds, or looks for the seeded bugs. Returns whether all is as it should be.
+pub(crate) fn search(wanted: &Search) -> Result<bool, String> {
+    if wanted.mutants.is_empty() {
+        quorate_sim::mutants::switch_on(wanted.terms.mutant.unwrap_or(0))?;
+        let (begun, mut sequences, mut locks, mut violations) = (Instant::now(), 0, 0, 0);
+        while wanted.seeds.map_or(begun.elapsed() < wanted.time, |seeds| sequences < seeds)
+            && (violations == 0 || wanted.goes_on)
+        {
+            let seed = wanted.first + sequences;
+            match play(seed) {
+                Ok(taken) => locks += taken,
+                Err(violation) => {
+                    print(&format!("seed {seed}: {violation}\n"));
+                    violations += 1;
+                }
+            }
+            sequences += 1;
+        }
+        print(&format!("{sequences} sequences, {locks} locks, {violations} violations\n"));
+        return Ok(violations == 0);
+    }
+    let mut are_found = true;
+    for mutant in MUTANTS.into_iter().filter(|mutant| wanted.terms.mutant.is_none_or(|only| only == *mutant))
+    {
+        quorate_sim::mutants::switch_on(mutant)?;
+        let found = (1..=MUTANT_SEEDS_MAX).find_map(|seed| Some((seed, play(seed).err()?)));
+        quorate_sim::mutants::switch_on(0)?;
+        let found = found.filter(|(seed, _)| play(*seed).is_ok());
+        are_found &= found.is_some();
+        print(&match found {
+            Some((seed, violation)) => {
+                format!("{mutant}: seed {seed}: {}\n", violation.lines().next().unwrap_or_default())
+            }
+            None => format!("{mutant}: NOT FOUND\n"),
+        });
+    }
+    Ok(are_found)
+}
+
+/// Returns the number of locks that were taken.
+fn play(seed: u64) -> Result<u64, Violation> {
+    let mut dice = Dice(seed);
+    let size = if dice.chance(1, 5) { 5 } else { 3 };
+    let cluster =
+        TestCluster::start(seed, size, Program::new(KeyValue::default).heartbeat(Duration::from_millis(100)));
+    let (first, has_slews) = (dice.below(size), dice.chance(1, 3));
+    let wrong =
+        (0..if dice.chance(2, 3) { size / 2 } else { 0 }).map(|more| (first + more) % size + 1).collect();
+    let clocks =
+        (1..=size).map(|id| (id, Clock { rate_permille: 1000, offset_ms: 0, drift_ms: 0.0 })).collect();
+    let holders = Holders::new(&mut dice, has_slews);
+    let mut sequence = Sequence {
+        cluster,
+        dice,
+        holders,
+        acts: Vec::new(),
+        wrong,
+        has_slews,
+        clocks,
+        away: BTreeMap::new(),
+        leader: None,
+    };
+    match sequence.play() {
+        Ok(()) => Ok(sequence.holders.taken()),
+        Err(violation) => Err(format!(
+            "{violation}\n  wrong clocks: {:?}\n  {}",
+            sequence.wrong,
+            sequence.acts.join("\n  ")
+        )),
+    }
+}
+
+impl Sequence {
+    fn play(&mut self) -> Result<(), Violation> {
+        self.pass(Duration::from_secs(2))?;
+        for _ in 0..ACTS {
+            match self.dice.below(12) {
+                0..3 => self.change_wrong_clock(),
+                3 => self.slew(),
+                4 => self.correct_dates()?,
+                5 => self.transfer()?,
+                6 => self.stop_all()?,
+                7 => self.bring_back_all(),
+                _ => self.replace_absent(),
+            }
+            let time = self.pick([0, 200, 1000, 3000, 8000]);
+            self.pass(Duration::from_millis(time))?;
+        }
+        self.check_alarm()
+    }
+
+    fn change_wrong_clock(&mut self) {
+        let Some(&id) = self.dice.pick(&Vec::from_iter(self.wrong.clone())) else { return };
+        match self.dice.below(5) {
+            0 | 1 => {
+                let jump = Duration::from_millis(self.pick(JUMPS).unsigned_abs());
+                self.note(format_args!("the monotonic clock of {id} jumps by {jump:?}"));
+                self.cluster.advance_monotonic_clock(id, jump);
+            }
+            2 => self.step_dates(&[id]),
+            _ => {
+                let rate = self.pick([0, 0, 500, 1000, 3000]);
+                self.set_rate(id, rate);
+            }
+        }
+    }
+
+    fn slew(&mut self) {
+        for id in self.cluster.ids() {
+            if self.has_slews && self.dice.chance(2, 3) {
+                let rate = self.pick([917, 1000, 1083]);
+                self.set_rate(id, rate);
+            }
+        }
+    }
+
+    /// Steps the wall clocks of a majority or of all, as an operator does who finds that they were wrong.
+    fn correct_dates(&mut self) -> Result<(), Violation> {
+        self.recover()?;
+        let ids = self.cluster.ids().into_iter().skip(self.pick([0, 1])).collect::<Vec<_>>();
+        self.step_dates(&ids);
+        self.pass(Duration::from_millis(1200))
+    }
+
+    fn transfer(&mut self) -> Result<(), Violation> {
+        self.recover()?;
+        for _ in 0..self.pick([1, 6]) {
+            let (to, begun) = (1 + self.dice.below(self.clocks.len() as u64), self.cluster.elapsed());
+            self.note(format_args!("transfer to {to}"));
+            drop(self.cluster.run(to, async |node| node.transfer_leader(to).await));
+            self.holders.excuse(self.cluster.elapsed() - begun);
+            self.pass(Duration::from_millis(1500))?;
+        }
+        Ok(())
+    }
+
+    /// A cold start. Its time counts, so little is excused.
+    fn stop_all(&mut self) -> Result<(), Violation> {
+        self.recover()?;
+        let (ids, reboots, corrects) = (self.cluster.ids(), self.dice.chance(1, 2), self.dice.chance(1, 3));
+        if reboots && corrects {
+            self.note(format_args!("all are cut off"));
+            ids.iter().for_each(|id| self.cluster.cut(&[*id]));
+            self.step_dates(&ids);
+            self.pass(Duration::from_millis(1200))?;
+            self.cluster.heal();
+        }
+        let (absence, time) =
+            (if reboots { Absence::PoweredOff } else { Absence::Killed }, self.pick([1, 6, 25, 400]));
+        ids.iter().for_each(|id| self.take_away(*id, absence));
+        if corrects && !reboots {
+            self.step_dates(&ids);
+        }
+        self.advance(Duration::from_secs(time));
+        self.change_wrong_clock();
+        self.holders.excuse(RESTART_LOSS);
+        // The first round of a leader uses the voters that respond at once.
+        let late = self.dice.chance(1, 3).then(|| 1 + self.dice.below(ids.len() as u64));
+        if late.is_some() && !self.wrong.is_empty() {
+            self.holders.excuse(Duration::from_secs(time));
+        }
+        ids.into_iter().filter(|id| Some(*id) != late).for_each(|id| self.bring_back(id));
+        self.await_leader()
+    }
+
+    /// Takes a member away, often the leader, and mostly brings another one back at the same moment.
+    fn replace_absent(&mut self) {
+        let any = 1 + self.dice.below(self.clocks.len() as u64);
+        let id = self.leader.map(|(id, _)| id).filter(|_| self.dice.chance(1, 3)).unwrap_or(any);
+        if self.away.contains_key(&id) {
+            return self.bring_back(id);
+        }
+        let (absence, earlier) = (
+            self.pick([Absence::Killed, Absence::PoweredOff, Absence::Halted, Absence::Cut]),
+            self.away.clone(),
+        );
+        self.take_away(id, absence);
+        if self.dice.chance(1, 2) {
+            self.change_wrong_clock();
+        }
+        if earlier.len() >= self.clocks.len() / 2 && self.dice.chance(5, 6) {
+            earlier.into_keys().take(1).for_each(|id| self.bring_back(id));
+        }
+    }
+
+    /// Wall clocks that differ raise an alarm. It ends when they are set to one date, whatever the cluster's time is.
+    fn check_alarm(&mut self) -> Result<(), Violation> {
+        self.recover()?;
+        self.cluster.ids().into_iter().for_each(|id| self.set_rate(id, 1000));
+        for offset in [60_000, 0] {
+            for (id, clock) in &mut self.clocks {
+                clock.offset_ms = 3_600_000 + i64::from(*id == 1) * offset - clock.drift_ms as i64;
+                self.cluster.set_clock(*id, clock.offset_ms);
+            }
+            self.pass(Duration::from_secs(2))?;
+            let leader = self.cluster.leader();
+            let alarms = self.cluster.run(leader, async |node| node.status().alarms);
+            if alarms.iter().any(|alarm| alarm.kind == AlarmKind::ClockDrift) != (offset > 0) {
+                return Err(format!(
+                    "Truth: the wall clocks differ by {offset} ms, and the alarms are {alarms:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn take_away(&mut self, id: NodeId, absence: Absence) {
+        self.note(format_args!("{id} is {absence:?}"));
+        match absence {
+            Absence::Killed => self.cluster.kill(id),
+            Absence::PoweredOff => self.cluster.fail_power(id),
+            Absence::Halted => self.cluster.halt(id),
+            Absence::Cut => self.cluster.cut(&[id]),
+        }
+        self.away.insert(id, absence);
+        if self.leader.take_if(|(leader, _)| *leader == id).is_none() && self.away.len() < self.clocks.len() {
+            self.holders.excuse(ELECTION_LOSS[usize::from(!self.wrong.is_empty())]);
+        }
+    }
+
+    fn bring_back(&mut self, id: NodeId) {
+        self.note(format_args!("{id} is back"));
+        match self.away.remove(&id) {
+            Some(Absence::Halted) => self.cluster.resume(id),
+            Some(Absence::Cut) => {
+                self.cluster.heal();
+                self.away
+                    .iter()
+                    .filter(|(_, absence)| **absence == Absence::Cut)
+                    .for_each(|(id, _)| self.cluster.cut(&[*id]));
+            }
+            _ => self.cluster.restart(id),
+        }
+        self.holders.excuse(ELECTION_LOSS[1]);
+    }
+
+    fn bring_back_all(&mut self) {
+        self.away.clone().into_keys().for_each(|id| self.bring_back(id));
+    }
+
+    /// Brings all members back, and waits until they have been connected for a while.
+    fn recover(&mut self) -> Result<(), Violation> {
+        self.bring_back_all();
+        let begun = self.cluster.elapsed();
+        for id in self.cluster.ids() {
+            self.cluster
+                .run(id, async |node| node.ready(RECOVERY_MAX).await)
+                .map_err(|error| format!("Serves: node {id}: {error}"))?;
+        }
+        self.drift(self.cluster.elapsed() - begun);
+        self.holders.excuse(self.cluster.elapsed() - begun);
+        self.pass(Duration::from_millis(2500))
+    }
+
+    fn await_leader(&mut self) -> Result<(), Violation> {
+        let deadline = self.cluster.elapsed() + RECOVERY_MAX;
+        while self.leader.is_none() {
+            if self.cluster.elapsed() > deadline {
+                return Err("Serves: no leader after a restart of all".to_owned());
+            }
+            self.pass(STEP)?;
+        }
+        Ok(())
+    }
+
+    fn pass(&mut self, time: Duration) -> Result<(), Violation> {
+        let end = self.cluster.elapsed() + time;
+        while self.cluster.elapsed() < end {
+            let begun = self.cluster.elapsed();
+            self.cluster.pass(STEP);
+            let present: Vec<NodeId> =
+                self.cluster.ids().into_iter().filter(|id| !self.away.contains_key(id)).collect();
+            // The last leader first, because each question takes a little time.
+            let mut asked = self.leader.map(|(id, _)| id).into_iter().chain(present.iter().copied());
+            let leader = asked.find(|id| self.cluster.run(*id, async |node| node.role()) == Role::Leader);
+            let leader = leader.filter(|_| present.len() > self.clocks.len() / 2);
+            if leader != self.leader.map(|(id, _)| id) {
+                self.leader = leader.map(|id| (id, self.cluster.elapsed()));
+                self.holders
+                    .excuse(ELECTION_LOSS[usize::from(!self.wrong.is_empty())] * u32::from(leader.is_some()));
+            }
+            let passed = self.cluster.elapsed() - begun;
+            self.drift(passed);
+            if leader.is_none()
+                || present.iter().filter(|id| !self.wrong.contains(id)).count() <= self.clocks.len() / 2
+            {
+                self.holders.excuse(passed);
+            }
+            self.holders.step(&mut self.cluster, &present, self.leader)?;
+        }
+        Ok(())
+    }
+
+    /// Lets time pass while no member runs.
+    fn advance(&mut self, time: Duration) {
+        self.note(format_args!("{time:?} pass"));
+        self.cluster.pass(time);
+        self.drift(time);
+    }
+
+    fn drift(&mut self, time: Duration) {
+        for clock in self.clocks.values_mut() {
+            clock.drift_ms += time.as_secs_f64() * (f64::from(clock.rate_permille) - 1000.0);
+        }
+    }
+
+    fn set_rate(&mut self, id: NodeId, permille: u32) {
+        self.note(format_args!("the clocks of {id} run at {permille}/1000"));
+        self.cluster.set_clock_rate(id, permille);
+        self.clocks.entry(id).and_modify(|clock| clock.rate_permille = permille);
+    }
+
+    fn step_dates(&mut self, ids: &[NodeId]) {
+        let step = self.pick(JUMPS) * self.pick([1, -1]);
+        self.note(format_args!("the wall clocks of {ids:?} step by {step} ms"));
+        for (id, clock) in self.clocks.iter_mut().filter(|(id, _)| ids.contains(id)) {
+            clock.offset_ms += step;
+            self.cluster.set_clock(*id, clock.offset_ms);
+        }
+    }
+
+    fn pick<T: Copy, const N: usize>(&mut self, from: [T; N]) -> T {
+        from[self.dice.below(N as u64) as usize]
+    }
+
+    fn note(&mut self, act: std::fmt::Arguments<'_>) {
+        self.acts.push(format!("{:8.2}  {act}", self.cluster.elapsed().as_secs_f64()));
+    }
+}
