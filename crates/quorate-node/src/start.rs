@@ -106,8 +106,7 @@ pub(crate) async fn open(
     let certificates = Arc::new(Certificates::new(options, &security, transport.clone()));
     let (repair, probes) = (Arc::new(Repair::of(&options.data_dir)), probe(options).await?);
 
-    let dir = options.data_dir.clone();
-    let clock = Site::default().blocking(move || TimeRecord::read(&dir)).await.unwrap_or_default();
+    let clock = time_record(options).await;
     let reader = log.get_log_reader().await;
     let raft = Raft::build(
         options.id,
@@ -142,6 +141,11 @@ pub(crate) async fn open(
     let (group, (handles, last_handle)) = (Group::new(parts, options), watch::channel(()));
     let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
     Ok(Running { group, handles, down })
+}
+
+async fn time_record(options: &Builder) -> Option<TimeRecord> {
+    let dir = options.data_dir.clone();
+    Site::default().blocking(move || TimeRecord::read(&dir)).await.unwrap_or_default()
 }
 
 /// The options and the state machine of this start: a node that was log-only stays so.

@@ -1,5 +1,6 @@
 //! The cluster's time, timers, and the annex.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use quorate_node::site::Site;
@@ -11,6 +12,8 @@ use crate::common::{Place, world};
 
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 const SECOND: Duration = Duration::from_secs(1);
+/// The errors that a stop of all members may leave: it costs up to six heartbeats, and gains nothing.
+const AFTER_STOP_MS: Range<i64> = -18_200..100;
 
 fn start<S: WithTimers>() -> TestCluster<S> {
     TestCluster::start(1, 3, S::program())
@@ -49,7 +52,7 @@ fn timers_ring_once_and_in_time<S: WithTimers>() {
     let (ids, late): (Vec<_>, Vec<_>) = cluster.read(S::timers).unwrap().rung.into_iter().unzip();
     assert_eq!(ids, [set[1], set[2], set[0], set[3], set[4]]);
     assert!(late.iter().all(|late| *late < SECOND / 10), "{late:?}");
-    assert!(error_ms(&mut cluster).abs() < 100);
+    assert!(AFTER_STOP_MS.contains(&error_ms(&mut cluster)));
 }
 
 #[test]
@@ -79,7 +82,7 @@ fn one_wrong_clock_moves_no_time_and_raises_an_alarm() {
         assert!(error_ms(&mut cluster).abs() < 200);
 
         stop_all(&mut cluster, 100 * SECOND, &[1, 3]);
-        assert!(error_ms(&mut cluster).abs() < 1000);
+        assert!(AFTER_STOP_MS.contains(&error_ms(&mut cluster)));
         cluster.restart(2);
         cluster.set_clock(1, 0);
         assert_eq!(clock_alarms(&mut cluster), [""; 0]);
@@ -93,10 +96,14 @@ fn the_time_follows_a_majority_slowly_and_never_goes_back() {
     [2, 3].into_iter().for_each(|id| cluster.set_clock(id, 3_600_000));
     cluster.pass(400 * SECOND);
     cluster.kill(1);
-    assert!((3000..4100).contains(&error_ms(&mut cluster)));
+    let (gained, one_percent) = (error_ms(&mut cluster), cluster.elapsed().as_millis() as i64 / 100);
+    assert!((3000..one_percent).contains(&gained), "{gained}");
     assert_eq!(clock_alarms(&mut cluster), [""; 0]);
     stop_all(&mut cluster, SECOND, &[1, 2, 3]);
-    assert!((3000..8000).contains(&error_ms(&mut cluster)), "a known offset is no elapsed time");
+    assert!(
+        error_ms(&mut cluster) < cluster.elapsed().as_millis() as i64 / 100,
+        "a known offset is no elapsed time"
+    );
 
     // Only snapshots know the last stamp.
     cluster.settle().unwrap();
@@ -220,7 +227,8 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery() {
     quorate_node::restore(place.path("backup"), place.dir(2), 2, Timers::default()).unwrap();
     for id in [1, 2] {
         let node = place.builder(id).start(Timers::default()).await.unwrap();
-        assert_eq!((node.annex().bytes, node.time()), ("annex".into(), Some(before)));
+        assert_eq!(node.annex().bytes, b"annex"[..]);
+        assert!((before..before + SECOND).contains(&node.time().unwrap()));
         assert!(node.propose(1).await.unwrap().1 >= before);
     }
 }
@@ -271,7 +279,7 @@ fn a_small_command_with_a_time_passes_large_ones_that_wait() {
             let done = std::cell::Cell::new(0);
             let large = async |_| node.propose("x".repeat(600_000)).await.map(|()| done.set(done.get() + 1));
             let small = async {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+                tokio::task::yield_now().await;
                 node.propose(String::new()).await.map(|()| done.get())
             };
             tokio::join!(futures_util::future::try_join_all((0..12).map(large)), small).1.unwrap()

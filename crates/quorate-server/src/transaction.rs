@@ -125,7 +125,7 @@ impl Transaction {
         let mut written = BTreeSet::new();
         match self.writes.iter().map(Operation::key).enumerate().find(|(_, key)| !written.insert(*key)) {
             Some((position, key)) => Err(format!(
-                "write {position} (counted from 0) is the second one of the key {key:?}: keep only one of them"
+                "write {position} (counted from 0) is the second one of the key {key:?}: write each key once"
             )),
             None => Ok(()),
         }

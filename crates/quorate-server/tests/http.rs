@@ -429,7 +429,7 @@ async fn a_watch_reports_what_was_and_what_comes() {
     while !seen.contains("\"delete\"") {
         seen.push_str(std::str::from_utf8(&watch.chunk().await.unwrap().unwrap()).unwrap());
     }
-    assert!(seen.starts_with("event: start\ndata: 0\n\n"), "{seen}");
+    assert!(seen.starts_with("event: start\ndata: 0\nid: 0\n\n"), "{seen}");
     assert!(seen.contains(&format!("id: {}\n", first["revision"])), "{seen}");
     assert!(!seen.contains("other"), "{seen}");
     let closing = tokio::spawn(server.server.close());

@@ -382,31 +382,18 @@ impl<S> Client<S> {
             }
             let is_in_doubt =
                 write.as_ref().map_or(call.kind == Kind::Change, sessions::Request::is_in_doubt);
-            let (known, untried, moved) = {
-                let mut route = self.route();
-                let moved = match stage {
-                    Stage::Answered { .. } => route.leave(&server),
-                    Stage::Unreachable | Stage::Silent => route.leave_silent(&server, &attempts.tried),
-                };
-                (route.len(), route.untried(&attempts.tried), moved)
-            };
-            // Back off once every known server was tried, or at once if there is only one.
-            let rounds = attempts.rounds(known);
-            let pause = match stage {
-                Stage::Answered { pause: Some(pause), .. } => pause,
-                _ if moved && rounds == 0 => Duration::ZERO,
-                _ => backoff(rounds).min(self.attempt_max / 4),
+            let pause = self.move_on(&server, stage, &attempts);
+            let (known, untried) = {
+                let route = self.route();
+                (route.len(), route.untried(&attempts.tried))
             };
             // Stop if the time left is shorter than the last attempt took. Reads check this from the second round on.
             // Writes check it before every retry: a response that came too late would leave the outcome unknown. If it is
             // unknown already, use all of the time.
-            let is_repeated = rounds > 0 || !matches!(call.kind, Kind::Read | Kind::Stream);
+            let is_repeated = attempts.rounds(known) > 0 || !matches!(call.kind, Kind::Read | Kind::Stream);
             let is_open = call.kind == Kind::Write && is_in_doubt;
-            let needed = if is_repeated && attempts.reached && !is_open && untried == 0 {
-                pause + took
-            } else {
-                pause
-            };
+            let is_final = is_repeated && attempts.reached && !is_open && untried == 0;
+            let needed = if is_final { pause + took } else { pause };
             let waited = started.elapsed();
             if attempts.uninitialized >= known
                 || Instant::now() + needed >= deadline
@@ -415,6 +402,22 @@ impl<S> Client<S> {
                 return Err(attempts.error(is_in_doubt, server, waited, cause));
             }
             tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Leaves a server that has failed, and returns the pause before the next attempt.
+    fn move_on(&self, server: &str, stage: Stage, attempts: &Attempts) -> Duration {
+        let mut route = self.route();
+        let moved = match stage {
+            Stage::Answered { .. } => route.leave(server),
+            Stage::Unreachable | Stage::Silent => route.leave_silent(server, &attempts.tried),
+        };
+        // Back off once every known server was tried, or at once if there is only one.
+        let rounds = attempts.rounds(route.len());
+        match stage {
+            Stage::Answered { pause: Some(pause), .. } => pause,
+            _ if moved && rounds == 0 => Duration::ZERO,
+            _ => backoff(rounds).min(self.attempt_max / 4),
         }
     }
 

@@ -82,8 +82,10 @@ impl Play<'_> {
             let votes = |placed: &Placement| self.dead.is_some_and(|dead| placed.voters.contains(&dead));
             let reachable = moves.iter().filter(|target| !votes(target) || placements.iter().any(votes));
             let is_fit = |node: &Machine| fit.contains(node) && !is_poisoned(*node, group);
+            let is_new = record::model(|model| model.group(group).is_new);
+            let has_replica = |node: &Machine| is_fit(node) && (!is_new || callers.contains(node));
             let has_majority = |placed: &Placement| {
-                placed.voters.iter().copied().filter(is_fit).count() * 2 > placed.voters.len()
+                placed.voters.iter().copied().filter(has_replica).count() * 2 > placed.voters.len()
             };
             let node = pick(&mut self.random, &callers.iter().copied().filter(is_fit).collect::<Vec<_>>());
             if node != 0 && placements.iter().chain(reachable).all(has_majority) {
@@ -427,7 +429,8 @@ fn certain_groups() -> Vec<(GroupId, Vec<Placement>, Vec<Placement>)> {
     record::model(|model| {
         let is_vacated = |placed: &Placement| placed.nodes().any(|node| model.vacated.contains(&node));
         let there = model.groups.iter().filter(|(_, group)| {
-            group.there_since.is_some() && !group.placements.iter().chain(&group.moves).any(is_vacated)
+            let is_there = group.there_since.is_some() && group.queued_removals == 0;
+            is_there && !group.placements.iter().chain(&group.moves).any(is_vacated)
         });
         there.map(|(id, group)| (*id, group.placements.clone(), group.moves.clone())).collect()
     })

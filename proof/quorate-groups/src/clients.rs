@@ -136,6 +136,9 @@ impl Clients {
         group: GroupId,
         change: Change,
     ) -> Call<Result<(), GroupError>> {
+        if matches!(change, Change::Remove | Change::Abandon) {
+            record::model(|model| model.group(group).queued_removals += 1);
+        }
         self.call(node, move |fleet| async move { change_on(&fleet, group, change, 0).await })
     }
 

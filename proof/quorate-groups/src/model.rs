@@ -86,6 +86,10 @@ pub(crate) struct Group {
     /// Removals and copies without a result. Either may leave a group that serves no calls.
     pub(crate) open_removals: usize,
     pub(crate) open_copies: usize,
+    /// Removals that a node was given and has not begun.
+    pub(crate) queued_removals: usize,
+    /// Whether it was created since the last check. A node that the leader of the catalog does not reach may not know it.
+    pub(crate) is_new: bool,
 }
 
 #[derive(Debug, Default)]
@@ -258,9 +262,11 @@ impl Model {
             Change::Place(_) => {}
             Change::Remove | Change::Abandon => {
                 known.open_removals += 1;
+                known.queued_removals = known.queued_removals.saturating_sub(1);
                 known.there_since = None;
             }
         }
+        known.is_new |= matches!(change, Change::Create(_) | Change::Copy(..));
         known.changes.insert(before.id, (change.placement().cloned(), None));
         let list = if matches!(change, Change::Place(_)) { &mut known.moves } else { &mut known.placements };
         list.extend(change.placement().cloned());

@@ -62,6 +62,7 @@ const WALL_CLOCK_READERS: &[&str] = &[
     "crates/quorate-node/src/site/host.rs",
     "crates/quorate-node/src/types/time.rs",
     "crates/quorate-node/src/site/real.rs",
+    "crates/quorate-node/src/site/simulated/clocks.rs",
     "crates/quorate-node/src/site/simulated/machine.rs",
     "crates/quorate-node/src/site/simulated/process.rs",
     "crates/quorate-node/src/tls.rs",

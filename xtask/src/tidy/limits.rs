@@ -23,9 +23,11 @@ const FACING_USERS: &[&str] = &[
 
 /// Beginnings of `path NAME` of the maximums among them at which nothing is refused.
 const INTERNAL: &[&str] = &[
+    "server/cli/leases.rs REVOCATIONS_MAX",
     "server/cli/load.rs LATENCY_US_MAX",
     "server/client",
     "server/disk",
+    "server/http/leases.rs EXAMINED_MAX",
     "server/node.rs DISK_READS_MAX",
     "service/cli/files.rs LINKS_MAX",
     "service/cli/logger.rs",
@@ -35,6 +37,7 @@ const INTERNAL: &[&str] = &[
     "service/http/authorize.rs QUESTIONS_MAX",
     "service/http/listener.rs BUFFER_BYTES_MAX",
     "service/http/listener.rs UNSENT_BYTES_MAX",
+    "service/http/reconnect.rs ID_BYTES_MAX",
     "service/http/vouch.rs",
     "service/service/state.rs DISK_QUERIES_MAX",
 ];

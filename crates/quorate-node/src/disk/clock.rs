@@ -41,9 +41,15 @@ pub(crate) struct Anchor {
     pub(crate) time: Duration,
     /// The [slip](TimeRecord::slip) at that reading.
     pub(crate) slip: Duration,
+    /// How far the other members had advanced the time beyond `time`.
+    pub(crate) lag: Duration,
 }
 
 impl Anchor {
+    pub(crate) fn new(clocks: ClockReading, time: Duration, slip: Duration) -> Self {
+        Self { clocks, time, slip, lag: Duration::ZERO }
+    }
+
     /// The time at a later reading of the member's clocks.
     pub(crate) fn time_at(&self, clocks: &ClockReading) -> Duration {
         self.time.saturating_add(clocks.since(&self.clocks))
@@ -54,7 +60,7 @@ impl TimeRecord {
     /// The record for a cluster that is restored from a backup, which was taken at this time and date.
     pub(crate) fn of_backup(time: Time, date: Time) -> Self {
         let [time, date] = [time, date].map(|time| Duration::from_millis(time.as_millis()));
-        let anchor = Anchor { clocks: ClockReading::of_wall(date), time, slip: Duration::ZERO };
+        let anchor = Anchor::new(ClockReading::of_wall(date), time, Duration::ZERO);
         Self { confirmed: time, date, anchor: Some(anchor), ..Self::default() }
     }
 
@@ -81,7 +87,7 @@ mod tests {
     /// Directories hold this text. Add fields only with a default.
     const STORED: &str = r#"{"term":2,"confirmed":{"secs":9,"nanos":1},"date":{"secs":7,"nanos":0},"slip":{"secs":0,"nanos":0},
         "anchor":{"clocks":{"boot":5,"monotonic":{"secs":3,"nanos":0},"wall":{"secs":7,"nanos":0}},"time":{"secs":9,"nanos":0},
-        "slip":{"secs":0,"nanos":0}}}"#;
+        "slip":{"secs":0,"nanos":0},"lag":{"secs":0,"nanos":0}}}"#;
 
     #[test]
     fn a_record_survives_the_loss_of_either_copy() {

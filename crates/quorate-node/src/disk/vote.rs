@@ -2,7 +2,7 @@
 //!
 //! All entries of a lost log can be fetched from the other members, but not the vote: only this node knows what it has
 //! promised. So each vote is written to the file `vote` before the log stores it. The copy may be newer than the vote in the
-//! log, which is harmless, and never older. If it cannot be written, it is removed.
+//! log, which is harmless, and never older. If it cannot be written, it is emptied or removed.
 //!
 //! Older versions do not write the copy, and a change of the log by [`replace`](crate::disk::replace) does not either. So
 //! the copy names the start that wrote it, and is valid only if no later start has marked the log.
@@ -43,7 +43,7 @@ pub(crate) fn keep(dir: &Path, owner: &Owner, log: &Log<SiteDirectory>) -> io::R
     let owner = owner.clone();
     let save = move |vote: &[u8]| {
         let written = write(&file, Copy { owner: owner.clone(), vote: vote.to_vec() });
-        written.or_else(|error| give_up(&path, &error))
+        written.or_else(|error| empty(&file, &path, &error).or_else(|_| give_up(&path, &error)))
     };
     save(&log.vote()?.unwrap_or_default())?;
     log.copy_votes(save);
@@ -57,10 +57,22 @@ fn write(file: &File, copy: Copy) -> io::Result<()> {
     file.sync_data()
 }
 
+/// Needs neither space nor a file descriptor.
+fn empty(file: &File, path: &Path, error: &io::Error) -> io::Result<()> {
+    file.set_len(0)?;
+    file.sync_data()?;
+    warn(path, error);
+    Ok(())
+}
+
 fn give_up(path: &Path, error: &io::Error) -> io::Result<()> {
-    tracing::warn!(file = %path.display(), %error, "cannot copy the vote; without the copy, a lost log cannot be repaired");
+    warn(path, error);
     remove_file(path)?;
     sync_parent(path)
+}
+
+fn warn(path: &Path, error: &io::Error) {
+    tracing::warn!(file = %path.display(), %error, "cannot copy the vote; without the copy, a lost log cannot be repaired");
 }
 
 /// The last vote of a node, as its log encodes it; `None` if it has not voted. `last` is the last start. Blocks.

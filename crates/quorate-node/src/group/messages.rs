@@ -330,11 +330,7 @@ impl Peers {
         let told = record.map(|record| Told { term: record.term, time: Time::default() + record.confirmed });
         let Reading { calendar, running } = self.time((id, member), told, within).await?;
         let clocks = ClockReading::of_wall(Duration::from_millis(calendar.as_millis()));
-        let anchor = |time: Time| Anchor {
-            clocks,
-            time: Duration::from_millis(time.as_millis()),
-            slip: Duration::MAX,
-        };
+        let anchor = |time: Time| Anchor::new(clocks, Duration::from_millis(time.as_millis()), Duration::MAX);
         let record =
             running.map(|told| TimeRecord { anchor: Some(anchor(told.time)), ..TimeRecord::default() });
         Ok(ClockReport { clocks, record })

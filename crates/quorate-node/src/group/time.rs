@@ -171,7 +171,7 @@ impl ClusterTime {
             let own = record.unwrap_or_default();
             self.keep(TimeRecord {
                 term,
-                anchor: Some(Anchor { clocks, time: since_1970(time), slip: own.slip }),
+                anchor: Some(Anchor::new(clocks, since_1970(time), own.slip)),
                 ..own
             });
         }

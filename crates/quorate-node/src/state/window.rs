@@ -6,8 +6,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate::Instant as _;
+use quorate::type_config::TypeConfigExt as _;
+use quorate::type_config::alias::InstantOf;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+
+use crate::state::raft_types::NodeConfig;
 
 /// Minimum size of the window, in bytes. Without it, a slow disk would allow only one small batch for each sync.
 const BYTES_MIN: usize = 1024 * 1024;
@@ -35,7 +39,7 @@ pub(crate) struct WindowSlot {
     bytes: usize,
     /// The bytes in the window when these entered it, with them.
     queued: usize,
-    since: Instant,
+    since: InstantOf<NodeConfig>,
 }
 
 impl Window {
@@ -49,7 +53,7 @@ impl Window {
         let _first = self.first.lock().await;
         loop {
             if let Some(queued) = self.take(bytes) {
-                return WindowSlot { window: self.clone(), bytes, queued, since: Instant::now() };
+                return WindowSlot { window: self.clone(), bytes, queued, since: NodeConfig::now() };
             }
             self.freed.notified().await;
         }

@@ -17,8 +17,12 @@ use serde::{Deserialize, Serialize};
 ///    without a slew. This holds for any jump of the other clocks, and for any pause or restart.
 /// 2. **Corrections do not count.** A step of any or all wall clocks neither ends durations nor extends them. The exception is a
 ///    reboot, across which a machine has only its wall clock. So do not step those of a majority while their machines are off.
-/// 3. **It goes on** while the cluster is stopped. An election extends a duration by at most its own length and 0.1 s, or 0.6 s if it
-///    depends on a wrong clock. While too few right clocks respond, the time runs as slowly as the slowest one that is needed.
+/// 3. **It goes on.** An election extends a duration by at most its own length and 0.1 s, or 0.6 s if it depends on a wrong clock. A stop
+///    of all voters extends it by at most 0.6 s, which are six heartbeats in a test cluster.
+///
+/// The third rule needs a majority of right clocks that have kept in contact. While too few respond, the time runs as slowly as the
+/// slowest one that is needed. If a voter is needed at the moment of its return, the time may lose a fifth of its absence, but no more
+/// than the time in which no majority responded.
 ///
 /// With a [quorum rule](crate::QuorumRule) under which a minority commits, one clock of each quorum must be right.
 ///

@@ -146,6 +146,9 @@ impl<'a> Rounds<'a> {
                 }
                 Ok(ClockReport { clocks, record }) => {
                     round.readings.members.insert(id, (clocks, clocks));
+                    if let Some((stopwatch, record)) = self.stopwatch.as_mut().zip(record) {
+                        stopwatch.adopt(id, &record);
+                    }
                     round.records.extend(record.map(|record| (id, record)));
                 }
                 Err(Miss::Unknown(_)) => round.too_old = Some(id),

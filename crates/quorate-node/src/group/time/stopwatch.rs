@@ -25,6 +25,9 @@ const TOLERANCE: Duration = Duration::from_millis(25);
 /// Maximum slip that a round with stamps may add, and that a member may have acknowledged without storing it.
 pub(super) const SLIP_STEP: Duration = Duration::from_millis(25);
 
+/// The slip of a round in which too few voters have an anchor: ten years. The anchors of the absent members then count for nothing.
+const SLIP_UNKNOWN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
 /// One right clock gains on another by at most one part in so many: each may be slewed by 8.3 %, and the time by 1 %.
 const DRIFT_PARTS: u32 = 5;
 
@@ -61,21 +64,26 @@ impl Stopwatch {
         let newest = records.values().max_by_key(|record| (record.term, record.confirmed));
         let time = newest.map_or(stamped, |record| record.confirmed.max(stamped));
         let slip = records.values().map(|record| record.slip).max().unwrap_or_default();
-        let mut anchors: BTreeMap<NodeId, Anchor> =
-            records.iter().filter_map(|(id, record)| Some((*id, record.anchor?))).collect();
+        let date = newest.map_or(time, |record| record.date);
+        let mut stopwatch = Self { time, stamped, slip, date, anchors: BTreeMap::new() };
+        records.iter().for_each(|(id, record)| stopwatch.adopt(*id, record));
+        // The time begins at the date. Later, a date says nothing about it.
+        if stopwatch.anchors.is_empty() {
+            for (id, (clocks, _)) in &readings.members {
+                stopwatch.anchors.insert(*id, Anchor::new(*clocks, clocks.wall, slip));
+            }
+        }
+        stopwatch
+    }
+
+    /// Takes over the anchor that an earlier leader has given to a member, unless the member has one from this leader.
+    pub(super) fn adopt(&mut self, id: NodeId, record: &TimeRecord) {
+        let Some(mut anchor) = record.anchor else { return };
         // Stamps that are newer than an anchor may have come with slip that no record has.
-        for anchor in anchors.values_mut().filter(|anchor| anchor.time <= stamped.saturating_add(TOLERANCE)) {
+        if anchor.time <= self.stamped.saturating_add(TOLERANCE) {
             anchor.time = anchor.time.saturating_sub(2 * SLIP_STEP);
         }
-        // The time begins at the date. So that is the estimate of a member without an anchor, unless the others know better.
-        let estimate =
-            |(id, (clocks, _)): (&NodeId, &(ClockReading, _))| Some(anchors.get(id)?.time_at(clocks));
-        let latest = readings.members.iter().filter_map(estimate).max().unwrap_or(Duration::MAX);
-        for (id, (clocks, _)) in &readings.members {
-            anchors.entry(*id).or_insert(Anchor { clocks: *clocks, time: clocks.wall.min(latest), slip });
-        }
-        let date = newest.map_or(time, |record| record.date);
-        Self { time, stamped, slip, date, anchors }
+        self.anchors.entry(id).or_insert(anchor);
     }
 
     /// Whether further readings could not advance the time noticeably.
@@ -88,11 +96,12 @@ impl Stopwatch {
     pub(super) fn advance(&mut self, readings: &Readings) -> bool {
         let (before, (reached, slip)) = (self.time, self.measure(readings));
         (self.time, self.slip) = (reached, self.slip.saturating_add(slip));
-        for (id, (clocks, _)) in &readings.members {
+        for (id, (clocks, last)) in &readings.members {
             // `before` was known before the reading. So an anchor that is raised to it runs ahead of no right clock.
             let estimate = self.anchors.get(id).map_or(before, |anchor| anchor.time_at(clocks));
             let time = estimate.max(before).min(reached.saturating_add(TOLERANCE));
-            self.anchors.insert(*id, Anchor { clocks: *clocks, time, slip: self.slip });
+            let anchor = Anchor::new(*clocks, time, self.slip);
+            self.anchors.insert(*id, Anchor { lag: reached.saturating_sub(anchor.time_at(last)), ..anchor });
         }
         self.follow_date(readings, reached.saturating_sub(before));
         slip <= SLIP_STEP
@@ -126,10 +135,11 @@ impl Stopwatch {
         let (reached, _) = readings.majority(|id, (_, last)| {
             estimate(id, last).map_or(self.time, |(time, anchor)| time.saturating_sub(self.doubt(anchor)))
         });
-        let (_, unpassed) =
-            readings.majority(|id, (first, _)| estimate(id, first).map_or(self.time, |(time, _)| time));
+        let (_, unpassed) = readings.majority(|id, (first, _)| {
+            estimate(id, first).map_or(Duration::MAX, |(time, anchor)| time.saturating_add(self.lag(anchor)))
+        });
         let reached = reached.max(self.time);
-        (reached, unpassed.saturating_sub(reached).saturating_sub(TOLERANCE))
+        (reached, unpassed.saturating_sub(reached).saturating_sub(TOLERANCE).min(SLIP_UNKNOWN))
     }
 
     /// By how much a right clock may have gained on the stamps since its anchor was set.
@@ -137,6 +147,12 @@ impl Stopwatch {
         let slip = self.slip.saturating_sub(anchor.slip);
         let unobserved = self.stamped.saturating_sub(anchor.time).saturating_add(slip);
         slip.saturating_add(unobserved / DRIFT_PARTS)
+    }
+
+    /// By how much the estimate of a right clock may have been behind the time in the last round.
+    fn lag(&self, anchor: &Anchor) -> Duration {
+        let unobserved = self.time.saturating_sub(anchor.time).saturating_sub(anchor.lag);
+        anchor.lag.saturating_add(unobserved / DRIFT_PARTS)
     }
 
     /// Moves the time a little towards the wall clocks of a majority, after it has advanced by `passed`.
@@ -209,11 +225,12 @@ mod tests {
             let read = |id: &NodeId| (*id, (self.clocks[*id as usize].0, self.clocks[*id as usize].0));
             let members = responding.iter().map(read).collect();
             let readings = Readings { voters: (0..self.clocks.len() as u64).collect(), members };
-            if let Some(leader) = &self.leader {
+            if let Some(leader) = &mut self.leader {
                 for id in responding {
                     let told = leader.record_for(*id, self.term);
                     let kept = self.records.get(id).and_then(|record| record.anchor);
                     self.records.insert(*id, TimeRecord { anchor: told.anchor.or(kept), ..told });
+                    leader.adopt(*id, &self.records[id]);
                 }
             }
             let is_new = self.leader.is_none();
@@ -232,7 +249,8 @@ mod tests {
     /// A minority of the clocks does anything. The others are slewed, and their dates are corrected while their machines run.
     #[test]
     fn no_two_stamps_are_further_apart_than_the_fastest_right_clock_says() {
-        for seed in 0..300 {
+        // The last three have a lagging anchor, an old one, and a member without one.
+        for seed in (0..300).chain([922, 4693, 10_395]) {
             let mut random = SmallRng::seed_from_u64(seed);
             let count = [3, 3, 5][seed as usize % 3];
             let mut voters = Voters::new(count);
