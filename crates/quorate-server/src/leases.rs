@@ -51,7 +51,7 @@ pub(crate) struct Usage {
 
 /// The total usage of a state, for metrics, which must not keep the node alive. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct UsageGauge(Arc<[AtomicUsize; 2]>);
+pub(crate) struct UsageGauge(Arc<[AtomicUsize; 3]>);
 
 /// A lease. Its id is the log index of its grant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -290,14 +290,21 @@ impl Usage {
 
 impl UsageGauge {
     pub(crate) fn set(&self, leases: &Leases) {
-        let ([count, bytes], (total, _)) = (&*self.0, leases.usage());
+        let ([count, bytes, keys], (total, _)) = (&*self.0, leases.usage());
+        keys.store(leases.keys.len(), Ordering::Relaxed);
         count.store(total.count, Ordering::Relaxed);
         bytes.store(total.bytes, Ordering::Relaxed);
     }
 
     #[cfg(feature = "http")]
     pub(crate) fn get(&self) -> Usage {
-        let [count, bytes] = self.0.each_ref().map(|value| value.load(Ordering::Relaxed));
+        let [count, bytes, _] = self.0.each_ref().map(|value| value.load(Ordering::Relaxed));
         Usage { count, bytes }
+    }
+
+    #[cfg(feature = "http")]
+    pub(crate) fn leases_and_keys(&self) -> (u64, u64) {
+        let [count, _, keys] = self.0.each_ref().map(|value| value.load(Ordering::Relaxed) as u64);
+        (count.saturating_sub(keys), keys)
     }
 }

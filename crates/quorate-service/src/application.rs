@@ -89,6 +89,11 @@ pub trait Hosted: Send + Sync + 'static {
         None
     }
 
+    /// The number of leases and of keys that expire, if the state has them.
+    fn expiring(&self) -> Option<(u64, u64)> {
+        None
+    }
+
     /// Runs the background work of the application. Returns only if that fails, with the cause.
     fn work(&self) -> BoxFuture<'_, String> {
         Box::pin(std::future::pending())

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_node::testing::{Program, TestCluster};
-use quorate_node::{AlarmKind, NodeId, Role};
+use quorate_node::{Alarm, AlarmKind, NodeId, Role};
 use quorate_server::machine::KeyValue;
 use quorate_sim::dice::Dice;
 
@@ -31,6 +31,9 @@ const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
 /// What a change of the leader may cost beyond its duration: with right clocks, and if a wrong or returning one is needed.
 const ELECTION_LOSS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(600)];
+
+/// A leader whose clock stands still sees that a key is due only when it next reads the other clocks.
+const WRONG_LEADER_DELAY: Duration = Duration::from_millis(500);
 
 /// What a stop of all members may cost.
 const RESTART_LOSS: Duration = Duration::from_millis(1500);
@@ -216,6 +219,8 @@ impl Sequence {
             self.note(format_args!("all are cut off"));
             ids.iter().for_each(|id| self.cluster.cut(&[*id]));
             self.step_dates(&ids);
+            // The leader does not know at once that it has no quorum.
+            self.holders.excuse(Duration::from_millis(1200));
             self.pass(Duration::from_millis(1200))?;
             self.cluster.heal();
         }
@@ -269,7 +274,10 @@ impl Sequence {
             self.pass(Duration::from_secs(2))?;
             let leader = self.cluster.leader();
             let alarms = self.cluster.run(leader, async |node| node.status().alarms);
-            if alarms.iter().any(|alarm| alarm.kind == AlarmKind::ClockDrift) != (offset > 0) {
+            // The alarm about a clock's rate is of the same kind, and ends later.
+            let is_about_dates =
+                |alarm: &Alarm| alarm.kind == AlarmKind::ClockDrift && alarm.text.contains("system clock");
+            if alarms.iter().any(is_about_dates) != (offset > 0) {
                 return Err(format!(
                     "Truth: the wall clocks differ by {offset} ms, and the alarms are {alarms:?}"
                 ));
@@ -360,7 +368,9 @@ impl Sequence {
             {
                 self.holders.excuse(passed);
             }
-            self.holders.step(&mut self.cluster, &present, self.leader)?;
+            let is_wrong = self.leader.is_some_and(|(id, _)| self.wrong.contains(&id));
+            let wake_delay = if is_wrong { WRONG_LEADER_DELAY } else { Duration::ZERO };
+            self.holders.step(&mut self.cluster, &present, self.leader, wake_delay)?;
         }
         Ok(())
     }

@@ -86,12 +86,14 @@ impl Holders {
         self.excused += time;
     }
 
-    /// Checks each lock, and takes those that are free. `leader` has the time since which it leads.
+    /// Checks each lock, and takes those that are free. `leader` has the time since which it leads, and may notice an expiry
+    /// `wake_delay` late.
     pub(crate) fn step(
         &mut self,
         cluster: &mut TestCluster<KeyValue>,
         present: &[NodeId],
         leader: Option<(NodeId, Duration)>,
+        wake_delay: Duration,
     ) -> Result<(), String> {
         let now = cluster.elapsed();
         for lock in &mut self.locks {
@@ -111,7 +113,9 @@ impl Holders {
                         ));
                     }
                     lock.holder = None;
-                } else if now > latest && leader.is_some_and(|(_, since)| now > since + TAKEOVER_MAX) {
+                } else if now > latest + wake_delay
+                    && leader.is_some_and(|(_, since)| now > since + TAKEOVER_MAX)
+                {
                     return Err(format!(
                         "Ends: {key} was taken at {acknowledged:.2?}, and is not free at {now:.2?}"
                     ));

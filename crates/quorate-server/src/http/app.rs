@@ -93,6 +93,10 @@ impl Hosted for KeyValueNode {
     fn size(&self) -> Option<(u64, u64)> {
         Some(KeyValueNode::size(self))
     }
+
+    fn expiring(&self) -> Option<(u64, u64)> {
+        Some(self.lease_usage().leases_and_keys())
+    }
 }
 
 impl Deref for App {

@@ -64,12 +64,9 @@ async fn transactions_and_prefixes_work_from_a_shell_and_a_dump_has_no_key_that_
         stderr(&fed(server, &["load", "-"], all.into()).await).contains("line 2: the key \"a/2\" expires")
     );
     assert!(json(server, &["get", "a/2"]).await["remaining_ms"].as_u64() > Some(3_000_000));
-    assert!(
-        fetch(server, "/metrics")
-            .await
-            .1
-            .contains("quorate_limit_used{limit=\"leases_and_expiring_keys\"} 1\n")
-    );
+    let (_, metrics) = fetch(server, "/metrics").await;
+    assert!(metrics.contains("quorate_limit_used{limit=\"leases_and_expiring_keys\"} 1\n"));
+    assert!(metrics.contains("\nquorate_leases 0\n") && metrics.contains("\nquorate_expiring_keys 1\n"));
     let many = format!(r#"{{"writes": [{}]}}"#, [r#"{"delete": {"key": "k"}}"#; 600].join(","));
     for (command, input, cause) in [
         ("load", r#"{"key": "port", "value": "8080"}"#, r#"expected a value such as {"text": "1"}"#),

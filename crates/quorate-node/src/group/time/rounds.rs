@@ -33,6 +33,7 @@ pub(super) struct Rounds<'a> {
     term: u64,
     /// `None` until a quorum has responded.
     stopwatch: Option<Stopwatch>,
+    first_quorum: Option<Instant>,
     number: u64,
     /// At most one request for each member, with the number of its round. A round ends without the slowest members. Their requests go
     /// on, because HTTP/2 takes a flood of cancelled ones for an attack.
@@ -54,7 +55,7 @@ struct Round {
 impl<'a> Rounds<'a> {
     pub(super) fn new(time: &'a ClusterTime, term: u64) -> Self {
         let (requests, asked, silent) = Default::default();
-        Self { time, term, stopwatch: None, number: 0, requests, asked, silent }
+        Self { time, term, stopwatch: None, first_quorum: None, number: 0, requests, asked, silent }
     }
 
     /// Runs rounds once the cluster uses time.
@@ -102,9 +103,10 @@ impl<'a> Rounds<'a> {
         }
         // The first round has told the members nothing. If this leader failed after a stamp, its successor would not know the slip.
         let has_told = self.stopwatch.is_some();
-        let stopwatch = self.stopwatch.get_or_insert_with(|| {
-            Stopwatch::resume(&round.records, &round.readings, since_1970(stamped.unwrap_or_default()))
-        });
+        if !has_told {
+            self.stopwatch = self.resume(&round, stamped.unwrap_or_default());
+        }
+        let Some(stopwatch) = &mut self.stopwatch else { return false };
         if stopwatch.advance(&round.readings) && has_told && !waiting.is_empty() {
             let stamp = Time::default() + stopwatch.stamp();
             waiting.drain(..).for_each(|request| drop(request.send(Ok(stamp))));
@@ -113,6 +115,17 @@ impl<'a> Rounds<'a> {
             self.time.compare_dates(&round.readings, stopwatch.date());
         }
         true
+    }
+
+    /// Continues the time of earlier leaders. Returns `None` for a while if an absent voter could decide between clocks that are far
+    /// apart: after a stop of all members, it is often about to start, and the time would lose the whole stop.
+    fn resume(&mut self, round: &Round, stamped: Time) -> Option<Stopwatch> {
+        let Round { readings, records, .. } = round;
+        let stopwatch = Stopwatch::resume(records, readings, since_1970(stamped));
+        let patience = 2 * self.time.replica.timeouts().election_max;
+        let is_complete = readings.voters.iter().all(|id| readings.members.contains_key(id));
+        let waited = self.first_quorum.get_or_insert_with(Instant::now).elapsed();
+        (is_complete || stopwatch.loss(readings) <= patience || waited >= patience).then_some(stopwatch)
     }
 
     /// Reads the clocks of a quorum. A full round reads those of all members that respond within a heartbeat after it.

@@ -88,7 +88,12 @@ impl Stopwatch {
 
     /// Whether further readings could not advance the time noticeably.
     pub(super) fn is_settled_by(&self, readings: &Readings) -> bool {
-        self.measure(readings).1 <= SLIP_STEP
+        self.loss(readings) <= SLIP_STEP
+    }
+
+    /// By how much the time may fall behind the right clocks if it advances with these readings.
+    pub(super) fn loss(&self, readings: &Readings) -> Duration {
+        self.measure(readings).1
     }
 
     /// Advances the time, and moves the anchors. Returns whether entries may be stamped with the new time. If not, the members must
