@@ -7,6 +7,7 @@ pub(crate) mod command;
 pub(crate) mod damage;
 pub(crate) mod disk_state_machine;
 pub(crate) mod entry;
+mod evicted_keys;
 pub(crate) mod extras;
 pub(crate) mod feed;
 pub(crate) mod fingerprint;

@@ -57,6 +57,22 @@ impl<'a> View<'a> {
         Ok(self.state.range(&Range { prefix, ..range.clone() }))
     }
 
+    /// As [`range`](Self::range), but only the keys that expire and were written by a token. A page may be empty although more follow.
+    #[cfg(feature = "http")]
+    pub(crate) fn range_of_token(&self, range: &Range, token: TokenId) -> Result<Page, AccessError> {
+        let (leases, prefix) = (self.state.leases(), self.covered(&range.prefix)?);
+        let start = range.start.as_deref().unwrap_or_default().max(&prefix);
+        // Each page begins at a key of the token, so the keys between them are not read.
+        let first = leases.keys_of_token(token, start).next().filter(|key| key.starts_with(&prefix));
+        let Some(first) = first else {
+            return Ok(Page { entries: Vec::new(), next: None, revision: self.state.revision() });
+        };
+        let mut page = self.range(&Range { start: Some(first.to_string()), ..range.clone() })?;
+        page.entries
+            .retain(|(key, _)| leases.parts().1.get(&**key).is_some_and(|key| key.owner == Some(token)));
+        Ok(page)
+    }
+
     /// Watches a prefix, without the keys that the token does not cover. The caller ends the watch when the token is
     /// revoked.
     ///

@@ -4,6 +4,7 @@ mod bench;
 mod cluster;
 mod dataset;
 mod demo;
+mod descendants;
 mod dump;
 mod kv;
 mod leases;
@@ -11,6 +12,7 @@ mod load;
 mod lock;
 mod migrate;
 mod process_group;
+mod signals;
 #[cfg(feature = "testing")]
 pub mod simulated;
 mod table;

@@ -155,7 +155,7 @@ impl Client {
         range: &RangeQuery,
         consistency: Consistency,
     ) -> Result<RangePage, ClientError> {
-        self.page(range, consistency).await
+        self.page(range, None, consistency).await
     }
 
     /// As [`range`](Self::range), with the expiry of each key.
@@ -168,19 +168,23 @@ impl Client {
         range: &RangeQuery,
         consistency: Consistency,
     ) -> Result<KeyInfoPage, ClientError> {
-        self.page(range, consistency).await
+        self.page(range, None, consistency).await
     }
 
-    async fn page<T: DeserializeOwned>(
+    /// Reads a page. With `token`, it has only the keys that expire and were written by that token.
+    pub(crate) async fn page<T: DeserializeOwned>(
         &self,
         range: &RangeQuery,
+        token: Option<crate::access::TokenId>,
         consistency: Consistency,
     ) -> Result<T, ClientError> {
-        let limit = range.limit.map(|limit| limit.to_string());
+        let (limit, token) =
+            (range.limit.map(|limit| limit.to_string()), token.map(|token| token.to_string()));
         let mut query = vec![("prefix", range.prefix.as_str())];
         query.extend(range.start.as_deref().map(|start| ("start", start)));
         query.extend(range.end.as_deref().map(|end| ("end", end)));
         query.extend(limit.as_deref().map(|limit| ("limit", limit)));
+        query.extend(token.as_deref().map(|token| ("token", token)));
         query.extend(consistency.param());
         let form = form_urlencoded::Serializer::new(String::new()).extend_pairs(&query).finish();
         // Earlier versions know only GET.

@@ -102,6 +102,13 @@ impl Leases {
         }
     }
 
+    /// The keys from `start` on that expire, and count for the share of a token.
+    #[cfg(feature = "http")]
+    pub(crate) fn keys_of_token(&self, token: TokenId, start: &str) -> impl Iterator<Item = &Arc<str>> {
+        let keys = self.keys.range(Arc::from(start)..);
+        keys.filter(move |(_, expiring)| expiring.owner == Some(token)).map(|(key, _)| key)
+    }
+
     /// All leases, and all keys that expire.
     pub(crate) fn parts(&self) -> (&OrdMap<u64, Lease>, &OrdMap<Arc<str>, ExpiringKey>) {
         (&self.leases, &self.keys)

@@ -342,3 +342,55 @@ fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
     restored.pass(TTL);
     assert!(!restored.has("a"));
 }
+
+#[test]
+fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
+    let cluster = Cluster::start(12);
+    let (_holder, first) = cluster.hold();
+    let waiter = cluster.world.machine([10, 0, 0, 8]).start();
+    let second = waiter.run(async { client().lock("lock", b"second", TTL).await.unwrap().revision() });
+    let operator = cluster.world.machine([10, 0, 0, 1]).start();
+    for line in ["-s 10.0.0.1:7400 backup --to /backup", "restore --from /backup --id 1 --data /new"] {
+        cluster.world.block_on(operator.run(command(line))).unwrap();
+    }
+    cluster.nodes.iter().for_each(Process::kill);
+    drop(operator.run(command(
+        "serve --id 1 --data /new --listen 10.0.0.1:7400 --peer-listen 10.0.0.1:7500 --insecure-peers",
+    )));
+    cluster.pass(TTL);
+    assert!(first.lease().is_lost());
+    assert!(cluster.world.block_on(second).unwrap() > first.revision() + 1_000_000);
+}
+
+#[test]
+fn a_holder_and_a_watch_outlast_all_members_that_they_were_given() {
+    let cluster = Cluster::start(13);
+    let (_holder, lock) = cluster.hold();
+    let watcher = cluster.world.machine([10, 0, 0, 8]).start();
+    let event = watcher.run(async { client().watch("last", None).next().await });
+    let _new = [4, 5, 6].map(|id| cluster.serve(id, "--join 10.0.0.1:7500"));
+    cluster.pass(2 * TTL);
+    // The old members never name a new one as their leader.
+    cluster.nodes[2].kill();
+    cluster.world.block_on(command("-s 10.0.0.1:7400 member remove 3"));
+    cluster.nodes[..2].iter().for_each(Process::kill);
+    cluster.pass(2 * TTL);
+    assert!(!lock.lease().is_lost());
+    cluster.world.block_on(command("-s 10.0.0.4:7400 put last 1"));
+    assert!(matches!(cluster.world.block_on(event), Some(Ok(WatchEvent::Put(_)))));
+}
+
+#[test]
+fn a_foreign_key_does_not_block_the_queue_and_a_refused_renewal_leaves_the_holder_its_time() {
+    let cluster = Cluster::start(14);
+    let Cluster { world, client, .. } = &cluster;
+    let admin = client.with_token(&world.block_on(client.create_token(TokenRole::Admin, "")).unwrap());
+    let secret = world.block_on(admin.create_token(TokenRole::Write, "lock")).unwrap();
+    world.block_on(admin.put("lock.waiting/notes", "1".into())).unwrap();
+    let lock = world.block_on(client.with_token(&secret).lock("lock", b"first", TTL)).unwrap();
+    world.block_on(admin.revoke_token(secret.digest().id())).unwrap();
+    cluster.pass(TTL / 2);
+    assert!(!lock.lease().is_lost());
+    cluster.pass(TTL / 3);
+    assert!(lock.lease().is_lost());
+}

@@ -252,6 +252,29 @@ impl<S> Client<S> {
         Ok(status)
     }
 
+    /// Learns the members as the leader knows them, and forgets former ones. Returns a client that only this cluster serves.
+    ///
+    /// An address may later belong to another cluster, such as one that was restored from a backup. There, the id of a lease would
+    /// name the lease of another client.
+    #[doc(hidden)]
+    pub async fn bound_to_cluster(&self) -> Result<Self, ClientError> {
+        let status = self.status(true).await?;
+        let cluster = status.node.cluster_id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+        let members: Vec<_> =
+            status.members.members.iter().map(|member| &*member.member.client_addr).collect();
+        members.iter().for_each(|member| self.http.assign(member, cluster.clone()));
+        self.route().set_members(&members);
+        let mut bound = self.clone();
+        bound.http.only_cluster = cluster;
+        Ok(bound)
+    }
+
+    /// Whether both clients are [bound](Self::bound_to_cluster) to the same cluster, or to none.
+    #[doc(hidden)]
+    pub fn has_cluster_of(&self, other: &Self) -> bool {
+        self.http.only_cluster == other.http.only_cluster
+    }
+
     /// Returns the status of the contacted node. With `leader`, the members are those known to the leader.
     ///
     /// # Errors
@@ -364,6 +387,12 @@ impl<S> Client<S> {
             };
             let (stage, cause) = match self.answered(call, &server, delivered).await {
                 Ok(response) => return Ok((server, response)),
+                // Another program may have one of the user's addresses by now.
+                Err(Failure::Final(ClientError::Protocol { cause, .. }))
+                    if self.route().untried(&attempts.tried) > 0 =>
+                {
+                    (Stage::Unreachable, cause)
+                }
                 Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
                 Err(Failure::Expired { index, cause }) => {
                     self.applied.fetch_max(index, Ordering::Relaxed);

@@ -30,7 +30,8 @@ const STEP: Duration = Duration::from_millis(50);
 const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
 /// What a change of the leader may cost beyond its duration: with right clocks, and if a wrong or returning one is needed.
-const ELECTION_LOSS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(600)];
+const ELECTION_LOSS: Duration = Duration::from_millis(100);
+const WRONG_CLOCK_LOSS: Duration = Duration::from_millis(600);
 
 /// A leader whose clock stands still sees that a key is due only when it next reads the other clocks.
 const WRONG_LEADER_DELAY: Duration = Duration::from_millis(500);
@@ -296,7 +297,7 @@ impl Sequence {
         }
         self.away.insert(id, absence);
         if self.leader.take_if(|(leader, _)| *leader == id).is_none() && self.away.len() < self.clocks.len() {
-            self.holders.excuse(ELECTION_LOSS[usize::from(!self.wrong.is_empty())]);
+            self.holders.excuse(self.election_loss());
         }
     }
 
@@ -313,7 +314,7 @@ impl Sequence {
             }
             _ => self.cluster.restart(id),
         }
-        self.holders.excuse(ELECTION_LOSS[1]);
+        self.holders.excuse(WRONG_CLOCK_LOSS);
     }
 
     fn bring_back_all(&mut self) {
@@ -358,8 +359,7 @@ impl Sequence {
             let leader = leader.filter(|_| present.len() > self.clocks.len() / 2);
             if leader != self.leader.map(|(id, _)| id) {
                 self.leader = leader.map(|id| (id, self.cluster.elapsed()));
-                self.holders
-                    .excuse(ELECTION_LOSS[usize::from(!self.wrong.is_empty())] * u32::from(leader.is_some()));
+                self.holders.excuse(self.election_loss() * u32::from(leader.is_some()));
             }
             let passed = self.cluster.elapsed() - begun;
             self.drift(passed);
@@ -403,6 +403,11 @@ impl Sequence {
         }
     }
 
+    fn election_loss(&self) -> Duration {
+        if self.wrong.is_empty() { ELECTION_LOSS } else { WRONG_CLOCK_LOSS }
+    }
+
+    #[expect(clippy::indexing_slicing, reason = "the number is below the length")]
     fn pick<T: Copy, const N: usize>(&mut self, from: [T; N]) -> T {
         from[self.dice.below(N as u64) as usize]
     }

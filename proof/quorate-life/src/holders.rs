@@ -14,7 +14,8 @@ use quorate_sim::dice::Dice;
 const TTLS: [&[u64]; 3] = [&[3, 7, 20, 300], &[5, 40], &[20, 60]];
 
 /// The least and the greatest rate of the cluster's time: with right clocks, and with slewed ones.
-const RATES: [(f64, f64); 2] = [(0.99, 1.01), (0.917 * 0.99, 1.083 * 1.01)];
+const RATES: (f64, f64) = (0.99, 1.01);
+const SLEWED_RATES: (f64, f64) = (0.917 * 0.99, 1.083 * 1.01);
 
 /// By how much a lease may end earlier than that rate allows.
 const EARLY_MAX: Duration = Duration::from_millis(100);
@@ -74,7 +75,7 @@ impl Holders {
             trusted_until: Duration::ZERO,
         };
         let locks = dice.pick(&TTLS).copied().unwrap_or_default().iter().map(lock).collect();
-        Self { locks, rates: RATES[usize::from(has_slews)], excused: Duration::ZERO, taken: 0 }
+        Self { locks, rates: if has_slews { SLEWED_RATES } else { RATES }, excused: Duration::ZERO, taken: 0 }
     }
 
     pub(crate) fn taken(&self) -> u64 {

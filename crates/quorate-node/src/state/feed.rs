@@ -12,6 +12,8 @@ use std::{fmt, mem};
 use quorate::watch;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::evicted_keys::EvictedKeys;
+
 /// Default maximum number of events to keep.
 const EVENTS_MAX: usize = 65_536;
 /// Default maximum size of the events to keep, in bytes.
@@ -112,6 +114,7 @@ struct Recent<E> {
     limits: (usize, usize),
     /// Every event with an index above this one is in `events`.
     complete_after: u64,
+    evicted: EvictedKeys,
     /// The prefixes of waiting readers. The next event with a prefix removes it, and sends the index before that event.
     waiting: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,
     /// One for the prefix of each reader.
@@ -167,7 +170,7 @@ impl<E> Feed<E> {
         let mut recent = lock(&self.0);
         recent.wake_all();
         (recent.events, recent.bytes, recent.complete_after) = (VecDeque::new(), 0, index);
-        recent.backlogged = (0, 0);
+        (recent.backlogged, recent.evicted) = ((0, 0), EvictedKeys::default());
         for backlog in recent.backlogs.values_mut() {
             (backlog.events, backlog.bytes, backlog.complete_after) = (VecDeque::new(), 0, index);
         }
@@ -181,7 +184,8 @@ impl<E> Feed<E> {
     pub fn reader(&self, prefix: String, after: u64) -> FeedReader<E> {
         let recent = &mut *lock(&self.0);
         recent.last_reader += 1;
-        let (id, complete_after) = (recent.last_reader, recent.complete_after);
+        let (id, complete_after) =
+            (recent.last_reader, recent.evicted.newest(&prefix).unwrap_or(recent.complete_after));
         let empty =
             || Backlog { readers: BTreeSet::new(), events: VecDeque::new(), bytes: 0, complete_after };
         recent.backlogs.entry(prefix.clone().into()).or_insert_with(empty).readers.insert((after, id));
@@ -301,7 +305,7 @@ impl<E> Recent<E> {
             && let Some((index, oldest)) = self.events.pop_front()
         {
             self.bytes = self.bytes.saturating_sub(oldest.bytes);
-            self.complete_after = index;
+            self.evicted.add(&oldest.key, index, mem::replace(&mut self.complete_after, index));
             if !self.backlogs.is_empty() {
                 self.backlog(Arc::new((index, oldest)));
             }
@@ -396,6 +400,7 @@ impl<E> Default for Feed<E> {
             bytes: 0,
             limits: (EVENTS_MAX, EVENTS_BYTES_MAX),
             complete_after: 0,
+            evicted: EvictedKeys::default(),
             waiting: BTreeMap::new(),
             backlogs: BTreeMap::new(),
             backlogged: (0, 0),
@@ -494,6 +499,21 @@ mod tests {
         assert_eq!(feed.batch(0, 9), Ok((vec![(3, "a"), (3, "b")], 3)));
         assert_eq!(feed.batch(3, 4), Ok((vec![], 4)));
         assert_eq!(feed.batch(4, 9), Ok((vec![(5, "c")], 9)));
+    }
+
+    #[test]
+    fn a_new_reader_continues_from_before_the_buffer_if_only_other_keys_have_left_it() {
+        let feed = Feed::default();
+        feed.set_limits(2, 100);
+        for (index, key) in (1..).zip(["app/a", "bulk/1", "bulk/2", "bulk/3", "app/b"]) {
+            feed.push_all(index, items(&[key], 1));
+        }
+        let first = |prefix: &str, after| next(&mut feed.reader(prefix.to_owned(), after)).unwrap();
+        assert_eq!(first("app/", 1), Ok(vec![(5, "app/b")]));
+        assert_eq!(first("app/", 0), Err(FeedError::Missed { after: 0, oldest: 1 }));
+        assert_eq!(first("bulk/", 1), Err(FeedError::Missed { after: 1, oldest: 3 }));
+        feed.restart(9);
+        assert_eq!(first("app/", 5), Err(FeedError::Missed { after: 5, oldest: 9 }));
     }
 
     #[test]

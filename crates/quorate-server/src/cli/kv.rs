@@ -11,7 +11,8 @@ use quorate_node::input::Lines;
 use quorate_node::secret::shown_file;
 use quorate_service::secret::without_value;
 
-use crate::api::{Blob, EventId, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
+use crate::access::TokenId;
+use crate::api::{Blob, EventId, KeyInfoPage, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::leases::ExpiryArgs;
 use crate::cli::{Global, output};
@@ -74,6 +75,12 @@ pub(crate) struct RangeArgs {
     /// Maximum number of pairs
     #[arg(long, value_name = "PAIRS")]
     limit: Option<usize>,
+    /// Only the keys that expire, and were written with the access token that has this id
+    #[arg(long, value_name = "ID")]
+    of_token: Option<TokenId>,
+    /// Print the revision of the first page on standard error, for `watch --after`
+    #[arg(long)]
+    show_revision: bool,
     /// Read the local state of the contacted node, which may be outdated
     #[arg(long)]
     stale: bool,
@@ -108,6 +115,15 @@ pub(crate) struct WatchArgs {
     /// Start after this revision instead of now, or after the server-sent event with this id, such as 41-2
     #[arg(long, value_name = "REVISION")]
     after: Option<EventId>,
+}
+
+/// A change as `watch --json` prints it.
+#[derive(serde::Serialize)]
+struct ResumableEvent {
+    #[serde(flatten)]
+    event: WatchEvent,
+    /// The value for `--after` with which no later change is missed. Within a revision, it repeats the earlier ones.
+    after: Option<String>,
 }
 
 pub(crate) async fn put(global: &Global, args: PutArgs) -> Result<(), Failure> {
@@ -214,13 +230,16 @@ async fn transact(global: &Global, request: &TransactionRequest) -> Result<(), F
     }
 }
 
-pub(crate) async fn range(global: &Global, args: RangeArgs) -> Result<(), Failure> {
+pub(crate) async fn range(global: &Global, mut args: RangeArgs) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     let mut left = args.limit.unwrap_or(usize::MAX);
     let mut query = RangeQuery { prefix: args.prefix, start: args.start, end: args.end, limit: None };
     while left > 0 {
         query.limit = Some(left.min(crate::api::RANGE_LIMIT_MAX));
-        let page = client.range_with_expiry(&query, consistency(args.stale)).await?;
+        let page: KeyInfoPage = client.page(&query, args.of_token, consistency(args.stale)).await?;
+        if std::mem::take(&mut args.show_revision) {
+            output::note(&format!("revision {}", page.revision));
+        }
         left = left.saturating_sub(page.entries.len());
         for found in page.entries {
             if global.json { output::json(&found) } else { print_pair(&[], found.pair) }?;
@@ -259,7 +278,10 @@ pub(crate) async fn watch(global: &Global, args: WatchArgs) -> Result<(), Failur
         let next = watch.next().await;
         let resume = || watch.position().map(|after| format!("to resume from here, use --after {after}"));
         match next.map_err(|error| Failure::from(error).with_hint(resume()))? {
-            event if global.json => output::json(&event)?,
+            event if global.json => output::json(&ResumableEvent {
+                event,
+                after: watch.position().map(|after| after.to_string()),
+            })?,
             WatchEvent::Put(pair) => print_pair(&[b"put"], pair)?,
             WatchEvent::Delete { key, .. } => output::row(&[b"delete", key.as_bytes()])?,
         }

@@ -7,13 +7,13 @@ use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 
 use crate::access::TokenId;
-use crate::api::TTL_MS_MAX;
+use crate::api::{Pair, RANGE_LIMIT_MAX, RangePage, TTL_MS_MAX, TransactionRequest};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::kv::TIMEOUT;
 use crate::cli::{Global, output};
-use crate::client::Client;
+use crate::client::{Client, ClientError, Consistency, RangeQuery};
 use crate::config::interval;
-use crate::machine::{EXPIRING_BYTES_MAX, EXPIRING_MAX, Expiry, Rejection};
+use crate::machine::{EXPIRING_BYTES_MAX, EXPIRING_MAX, Expect, Expiry, Rejection};
 
 /// Maximum number of revocations in flight.
 const REVOCATIONS_MAX: usize = 64;
@@ -39,6 +39,9 @@ pub(crate) enum LeaseCommand {
         /// Revoke all leases that the access token with this id has created, also if it was revoked
         #[arg(long, value_name = "ID", conflicts_with = "id")]
         of_token: Option<TokenId>,
+        /// Also delete the keys that this token has written with a time to live
+        #[arg(long, conflicts_with = "id")]
+        with_keys: bool,
     },
     /// List the leases
     List {
@@ -93,8 +96,8 @@ pub(crate) async fn run(global: &Global, command: LeaseCommand) -> Result<(), Fa
         }
         LeaseCommand::List { of_token } => return list(global, &client, of_token).await,
         LeaseCommand::Usage => return usage(global, &client).await,
-        LeaseCommand::Revoke { of_token: Some(token), .. } => {
-            return revoke_all(global, &client, token).await;
+        LeaseCommand::Revoke { of_token: Some(token), with_keys, .. } => {
+            return revoke_all(global, &client, token, with_keys).await;
         }
         LeaseCommand::Revoke { id, .. } => {
             let id = id.unwrap_or_default();
@@ -134,7 +137,12 @@ async fn list(global: &Global, client: &Client, token: Option<TokenId>) -> Resul
     Ok(())
 }
 
-async fn revoke_all(global: &Global, client: &Client, token: TokenId) -> Result<(), Failure> {
+async fn revoke_all(
+    global: &Global,
+    client: &Client,
+    token: TokenId,
+    with_keys: bool,
+) -> Result<(), Failure> {
     let (mut start, mut revoked) = (Some(0), 0);
     while let Some(first) = start {
         let page = client.leases(first, Some(token)).await?;
@@ -148,10 +156,49 @@ async fn revoke_all(global: &Global, client: &Client, token: TokenId) -> Result<
         }
         start = page.next;
     }
+    let keys = keys_of_token(client, token, with_keys).await;
+    let keys =
+        keys.map_err(|error| Failure::from(error).with_note(&format!("{revoked} leases were revoked")))?;
+    if revoked == 0 && keys == 0 {
+        let text =
+            format!("the token {token} has no leases, and no keys that expire: see `quorate lease usage`");
+        return Err(Failure::new(Exit::NotFound, "no_lease", text));
+    }
     if global.json {
-        output::json(&json!({ "revoked": revoked }))
-    } else {
-        output::line(&format!("revoked {} leases", output::thousands(revoked)))
+        let (deleted, left) = if with_keys { (keys, 0) } else { (0, keys) };
+        return output::json(&json!({ "revoked": revoked, "deleted_keys": deleted, "remaining_keys": left }));
+    }
+    let rest = match (keys, output::thousands(keys)) {
+        (0, _) => String::new(),
+        (_, keys) if with_keys => format!(", and deleted {keys} keys"),
+        (_, keys) => {
+            format!("; {keys} keys of the token still expire by themselves: --with-keys deletes them")
+        }
+    };
+    output::line(&format!("revoked {} leases{rest}", output::thousands(revoked)))
+}
+
+/// Counts the expiring keys of a token. With `deletes`, deletes those that no client writes in between, and counts only them.
+async fn keys_of_token(client: &Client, token: TokenId, deletes: bool) -> Result<u64, ClientError> {
+    let (mut range, mut count) = (RangeQuery { limit: Some(RANGE_LIMIT_MAX), ..RangeQuery::default() }, 0);
+    loop {
+        let page: RangePage = client.page(&range, Some(token), Consistency::Linearizable).await?;
+        let handle = |Pair { key, revision, .. }| async move {
+            let deletion =
+                TransactionRequest::default().expect(&key, &Expect::Revision(revision)).delete(&key);
+            if deletes { client.transaction(&deletion).await.map(drop) } else { Ok(()) }
+        };
+        let mut results = stream::iter(page.entries).map(handle).buffer_unordered(REVOCATIONS_MAX);
+        while let Some(result) = results.next().await {
+            match result {
+                Err(ClientError::Refused(body)) if body.code == "mismatch" => {}
+                result => count += result.map(|()| 1)?,
+            }
+        }
+        range.start = page.next;
+        if range.start.is_none() {
+            return Ok(count);
+        }
     }
 }
 

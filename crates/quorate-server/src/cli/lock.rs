@@ -1,18 +1,17 @@
 //! `quorate lock`: runs a program while this process holds a lock, with the habits of `flock` and `timeout`.
 
 use std::ffi::OsString;
-use std::future::{pending, poll_fn};
+use std::future::pending;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::{Command, ExitStatus};
-use std::task::Poll;
 use std::time::Duration;
 
 use clap::Args;
 use quorate_node::show::message;
 use rustix::process::Signal;
-use tokio::signal::unix::{self, SignalKind};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::api::KeyInfo;
@@ -20,15 +19,17 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::kv::{TIMEOUT, checked};
 use crate::cli::leases::seconds;
 use crate::cli::process_group::{Guard, ProcessGroup};
+use crate::cli::signals::{Signals, allow_background_output, exit_as_interrupted};
 use crate::cli::{Global, output};
-use crate::client::{Client, Consistency, Lock, RangeQuery};
+use crate::client::{Client, ClientError, Lock};
 
 /// The end of `--help`.
 pub(super) const DETAILS: &str = "\
-The program runs in a process group, and the lock is held until all processes
-of that group have ended. It gets the fencing token in QUORATE_LOCK_REVISION.
-Signals are passed on to the group. If the lock cannot be renewed, the group
-gets SIGTERM, and SIGKILL a twelfth of --ttl later, before the lock expires.
+The lock is held until the program and all processes that it has started have
+ended, except daemons. It gets the fencing token in QUORATE_LOCK_REVISION.
+Signals are passed on. If the lock cannot be renewed, the processes get
+SIGTERM, and SIGKILL a twelfth of --ttl later, before the lock expires.
+--timeout limits each request; only --wait limits the wait.
 
 With --exit-code, the exit code is that of the program, 128 plus its signal, or:
   124  the lock was not free in time
@@ -50,6 +51,12 @@ const WARNING_PARTS: u32 = 12;
 const NOTE_AFTER: Duration = Duration::from_millis(500);
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Maximum number of notes that wait to be written.
+const NOTES_MAX: usize = 2;
+
+/// Maximum time for a request after a signal, and for one that only explains a wait.
+const LAST_REQUEST_MAX: Duration = Duration::from_secs(2);
+
 /// Interval at which the group is checked without a signal. Only the ends of children send one.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -60,15 +67,15 @@ pub(crate) struct LockArgs {
     /// Time after which the lock is free if this process dies
     #[arg(long, value_name = "SECONDS", value_parser = seconds, default_value_t = 15)]
     ttl: u64,
-    /// Fail at once if the lock is held
+    /// Fail at once if the lock is held, without a place in the queue
     #[arg(long, short, conflicts_with = "wait")]
     no_wait: bool,
     /// Fail if the lock is not free within this time [default: no limit]
-    #[arg(long, short, value_name = "SECONDS", value_parser = seconds)]
-    wait: Option<u64>,
+    #[arg(long, short, value_name = "SECONDS", value_parser = duration)]
+    wait: Option<Duration>,
     /// Time that the program has to end after SIGTERM or SIGINT, before it is killed
-    #[arg(long, short, value_name = "SECONDS", value_parser = seconds, default_value_t = 10)]
-    kill_after: u64,
+    #[arg(long, short, value_name = "SECONDS", value_parser = duration, default_value = "10")]
+    kill_after: Duration,
     /// End with the exit code of the program
     #[arg(long)]
     exit_code: bool,
@@ -85,102 +92,131 @@ enum Interruption {
     Lost,
 }
 
-/// The signals that this process handles.
-struct Signals(Vec<(Signal, unix::Signal)>);
-
 pub(crate) async fn run(global: &Global, args: LockArgs) -> Result<(), Failure> {
     let failed = |failure: Failure| args.with_status(failure, FAILED);
     checked(&args.key).map_err(failed)?;
-    let client = global.client(TIMEOUT);
-    // Learn about other nodes, on which the lease can be renewed if this one fails.
-    client.learn_members().await.map_err(|error| failed(error.into()))?;
     let guard = Guard::start()
         .map_err(|error| failed(Failure::other(format!("cannot start the guard process: {error}"))))?;
     let mut signals = Signals::listen().map_err(|error| failed(error.into()))?;
-    let lock = acquire(global, &client, &args, &mut signals).await?;
+    let lock = acquire(global, &args, &mut signals).await?;
     let result = run_program(global, &args, &lock, guard, &mut signals).await;
-    // The exit code tells whether the program has run. The lock expires in any case, so a signal ends this wait.
+    // The lock expires in any case, so a signal shortens this wait.
     let failure = tokio::select! {
         biased;
         released = timeout(args.ttl(), lock.release()) => released.ok().and_then(Result::err).map(|error| error.to_string()),
-        _ = signals.next_ending() => Some("interrupted".to_owned()),
+        () = async { signals.next_ending().await; sleep(LAST_REQUEST_MAX).await } => Some("interrupted".to_owned()),
     };
-    if let Some(cause) = failure {
-        note(global, &format!("warning: the lock stays for up to {} seconds: {cause}", args.ttl));
+    allow_background_output();
+    if let Some(cause) = failure.filter(|_| !global.json) {
+        output::note(&message(&format!("warning: the lock stays for up to {} seconds: {cause}", args.ttl)));
     }
-    result
+    outcome(&args, result?)
 }
 
-async fn acquire(
-    global: &Global,
-    client: &Client,
-    args: &LockArgs,
-    signals: &mut Signals,
-) -> Result<Lock, Failure> {
-    let host = rustix::system::uname();
+async fn acquire(global: &Global, args: &LockArgs, signals: &mut Signals) -> Result<Lock, Failure> {
+    let (client, host) = (global.client(TIMEOUT), rustix::system::uname());
     let holder =
         format!("{} (pid {} on {})", args.name(), std::process::id(), host.nodename().to_string_lossy());
-    let mut signal = None;
-    let locked = if args.no_wait {
-        client.try_lock(&args.key, holder.as_bytes(), args.ttl()).await
-    } else {
+    let failed = |error: ClientError| args.with_status(error.into(), FAILED);
+    let interrupted = |signal: Signal| {
+        if signal == Signal::INT {
+            exit_as_interrupted();
+        }
+        Failure::other("").with_status(status_of_signal(signal.as_raw()))
+    };
+    let not_free = |cause: &str| {
+        let text = format!("the lock {:?} is not free: {cause}", args.key);
+        args.with_status(Failure::new(Exit::NotFound, "locked", text), NOT_FREE)
+    };
+    if !args.no_wait && args.wait != Some(Duration::ZERO) {
+        let mut signal = None;
         let end = async {
             tokio::select! {
                 biased;
                 received = signals.next_ending() => signal = Some(received),
-                () = sleep(args.wait.map_or(Duration::MAX, Duration::from_secs)) => {}
-                () = note_holders(global, client, &args.key) => {}
+                () = sleep(args.wait.unwrap_or(Duration::MAX)) => {}
+                () = note_obstacles(global, &client, &args.key, &holder) => {}
             }
         };
-        client.lock_until(&args.key, holder.as_bytes(), args.ttl(), end).await
-    };
-    match (locked.map_err(|error| args.with_status(error.into(), FAILED))?, signal) {
-        (Some(lock), _) => Ok(lock),
-        (None, Some(signal)) => Err(Failure::other("").with_status(status_of_signal(signal.as_raw()))),
-        (None, None) => {
-            let obstacle = obstacle(&client.with_timeout(Duration::from_secs(1)), &args.key).await;
-            let failure = Failure::new(
-                Exit::NotFound,
-                "locked",
-                format!("the lock {:?} is not free: {obstacle}", args.key),
-            );
-            Err(args.with_status(failure, NOT_FREE))
+        if let Some(lock) = wait_for_lock(&client, args, &holder, end).await.map_err(failed)? {
+            return Ok(lock);
         }
+        if let Some(signal) = signal {
+            return Err(interrupted(signal));
+        }
+        // The time may have ended during the first requests. A lock that is free then gets one more try.
+        if let Some(cause) = obstacle(&client, &args.key, &holder).await.map_err(failed)? {
+            return Err(not_free(&cause));
+        }
+    }
+    let locked = tokio::select! {
+        biased;
+        locked = client.try_lock(&args.key, holder.as_bytes(), args.ttl()) => locked.map_err(failed)?,
+        signal = signals.next_ending() => return Err(interrupted(signal)),
+    };
+    let Some(lock) = locked else {
+        let cause = obstacle(&client, &args.key, &holder).await.ok().flatten();
+        return Err(not_free(cause.as_deref().unwrap_or("it was held a moment ago, or the cluster is slow")));
+    };
+    Ok(lock)
+}
+
+/// Waits for the lock until `end`, also if the cluster has no quorum at first.
+async fn wait_for_lock(
+    client: &Client,
+    args: &LockArgs,
+    holder: &str,
+    end: impl Future<Output = ()>,
+) -> Result<Option<Lock>, ClientError> {
+    let mut end = pin!(end);
+    loop {
+        match client.lock_until(&args.key, holder.as_bytes(), args.ttl(), &mut end).await {
+            Err(ClientError::NotAccepted { .. } | ClientError::OutcomeUnknown { .. }) => {}
+            // Addresses at which no server has ever responded are more often a typo than an outage.
+            Err(ClientError::Unavailable { .. }) if args.wait.is_some() => {}
+            result => return result,
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Says what the command waits for, whenever that changes. Never ends.
-async fn note_holders(global: &Global, client: &Client, key: &str) {
+async fn note_obstacles(global: &Global, client: &Client, key: &str, own: &str) {
     if global.json {
         return pending().await;
     }
-    let (client, mut noted) = (client.with_timeout(Duration::from_secs(2)), String::new());
+    let mut noted = None;
     sleep(NOTE_AFTER).await;
     loop {
-        let obstacle = obstacle(&client, key).await;
-        if obstacle != noted {
-            note(global, &format!("waiting for the lock {key:?}: {obstacle}"));
-            noted = obstacle;
+        let obstacle = obstacle(client, key, own).await.unwrap_or_else(|error| match error {
+            ClientError::Refused(body) => Some(body.error),
+            _ => Some("the cluster does not respond, or has no quorum".to_owned()),
+        });
+        if let Some(cause) = obstacle.as_ref().filter(|_| obstacle != noted) {
+            note(global, &format!("waiting for the lock {key:?}: {cause}"));
         }
+        noted = obstacle;
         sleep(NOTE_INTERVAL).await;
     }
 }
 
-/// Why a lock cannot be taken now.
-async fn obstacle(client: &Client, key: &str) -> String {
-    let Ok(page) = client.range_with_expiry(&RangeQuery::only(key), Consistency::Linearizable).await else {
-        return "the cluster does not respond, or has no quorum".to_owned();
-    };
-    let Some(KeyInfo { pair, remaining_ms, .. }) = page.entries.into_iter().next() else {
-        return "earlier waiters come first, or the cluster is slow".to_owned();
-    };
-    let holder = pair.value.text.or(pair.value.base64).unwrap_or_default();
-    let permanent = if remaining_ms.is_none() {
-        "; the key does not expire, so it stays until it is deleted"
-    } else {
-        ""
-    };
-    format!("it is held by {:?}, since revision {}{permanent}", message(&holder), pair.revision)
+/// Why the client that is called `own` cannot take a lock now. `None` if it can.
+async fn obstacle(client: &Client, key: &str, own: &str) -> Result<Option<String>, ClientError> {
+    let blocker = client.with_timeout(LAST_REQUEST_MAX).lock_blocker(key, own).await?;
+    Ok(blocker.map(|KeyInfo { pair, remaining_ms, lease, .. }| {
+        let name = message(&pair.value.text.or(pair.value.base64).unwrap_or_default());
+        match (pair.key == key, remaining_ms) {
+            (true, Some(_)) => format!("it is held by {name:?}, since revision {}", pair.revision),
+            (true, None) => format!(
+                "it is held by {name:?}, since revision {}; the key does not expire, so it stays until it is deleted",
+                pair.revision
+            ),
+            (false, _) => format!(
+                "the earlier waiter {name:?} comes first; if it has died, its place ends with lease {}",
+                lease.unwrap_or_default()
+            ),
+        }
+    }))
 }
 
 async fn run_program(
@@ -189,31 +225,37 @@ async fn run_program(
     lock: &Lock,
     guard: Guard,
     signals: &mut Signals,
-) -> Result<(), Failure> {
-    let name = args.name();
-    let lost = |what: &str| {
-        args.with_status(
-            Failure::new(Exit::Failed, "lock_lost", format!("the lock was lost, so {name} was {what}")),
-            FAILED,
-        )
-    };
+) -> Result<(ExitStatus, Option<Interruption>), Failure> {
+    signals.listen_as_holder().map_err(|error| args.with_status(error.into(), FAILED))?;
     // This process may have been paused since it got the lock.
     let deadline = *lock.lease().deadline().borrow();
     if lock.lease().is_lost() || Instant::now() + args.ttl() / WARNING_PARTS >= deadline {
-        return Err(lost("not started"));
+        return Err(args.lost("was not started"));
     }
     let mut command = Command::new(args.program.first().cloned().unwrap_or_default());
     command.args(args.program.iter().skip(1)).env("QUORATE_LOCK_REVISION", lock.revision().to_string());
     let group = ProcessGroup::start(&mut command, guard, deadline).map_err(|error| {
         let status = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_RUNNABLE };
-        args.with_status(Failure::other(format!("cannot run {name}: {error}")), status)
+        args.with_status(Failure::other(format!("cannot run {}: {error}", args.name())), status)
     })?;
-    match supervise(global, args, lock, group, signals).await {
-        (_, Some(Interruption::Lost)) => Err(lost("killed")),
+    Ok(supervise(global, args, lock, group, signals).await)
+}
+
+/// The result of the command, after the program has ended.
+fn outcome(args: &LockArgs, ended: (ExitStatus, Option<Interruption>)) -> Result<(), Failure> {
+    let name = args.name();
+    match ended {
+        (status, Some(Interruption::Lost)) if status.code().is_some() => {
+            Err(args.lost(&format!("and its processes may not have finished ({status})")))
+        }
+        (_, Some(Interruption::Lost)) => Err(args.lost("was killed")),
         (_, Some(Interruption::NotRenewed)) => {
-            Err(lost("terminated; the cluster has confirmed no renewal in time"))
+            Err(args.lost("was terminated; the cluster has confirmed no renewal in time"))
         }
         (status, _) if args.exit_code && !status.success() => {
+            if status.signal() == Some(Signal::INT.as_raw()) {
+                exit_as_interrupted();
+            }
             let code = status.code().map(|code| code as u8).or(status.signal().map(status_of_signal));
             Err(Failure::other("").with_status(code.unwrap_or(FAILED)))
         }
@@ -240,21 +282,21 @@ async fn supervise(
     loop {
         let is_held = !matches!(interruption, Some(Interruption::Lost | Interruption::NotRenewed));
         let warn_at = *deadline.borrow() - args.ttl() / WARNING_PARTS;
-        let mut interrupt = |group: &ProcessGroup, signal, cause| {
+        let mut interrupt = |group: &mut ProcessGroup, signal, cause| {
             group.signal(signal);
-            kill_at.get_or_insert(Instant::now() + Duration::from_secs(args.kill_after));
+            kill_at.get_or_insert(Instant::now() + args.kill_after);
             Some(cause)
         };
         tokio::select! {
             biased;
-            () = &mut lost, if interruption != Some(Interruption::Lost) => interruption = interrupt(&group, Signal::KILL, Interruption::Lost),
+            () = &mut lost, if interruption != Some(Interruption::Lost) => interruption = interrupt(&mut group, Signal::KILL, Interruption::Lost),
             Ok(()) = deadline.changed() => group.extend(*deadline.borrow()),
-            () = sleep_until(warn_at), if is_held => interruption = interrupt(&group, Signal::TERM, Interruption::NotRenewed),
+            () = sleep_until(warn_at), if is_held => interruption = interrupt(&mut group, Signal::TERM, Interruption::NotRenewed),
             signal = signals.next() => match signal {
-                Signal::CHILD => {}
+                Signal::CHILD | Signal::TTIN | Signal::TTOU => {}
                 // The lock would expire while this process is stopped.
                 Signal::TSTP => note(global, "a program that holds a lock cannot be suspended"),
-                Signal::TERM | Signal::INT if is_held => interruption = interrupt(&group, signal, Interruption::Signal(signal)),
+                Signal::TERM | Signal::INT if is_held => interruption = interrupt(&mut group, signal, Interruption::Signal(signal)),
                 _ => group.signal(signal),
             },
             () = sleep(POLL_INTERVAL) => {
@@ -282,64 +324,39 @@ impl LockArgs {
         self.program.first().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
     }
 
+    fn lost(&self, consequence: &str) -> Failure {
+        let text = format!("the lock was lost, so {} {consequence}", self.name());
+        self.with_status(Failure::new(Exit::Failed, "lock_lost", text), FAILED)
+    }
+
     /// Gives a failure the exit code that it has with `--exit-code`.
     fn with_status(&self, failure: Failure, status: u8) -> Failure {
         if self.exit_code { failure.with_status(status) } else { failure }
     }
 }
 
-impl Signals {
-    fn listen() -> io::Result<Self> {
-        // A handler would undo `nohup`: for this process, and for the program, which inherits only that a signal is ignored.
-        let ignored = ignored_signals();
-        let passed = [Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::TSTP];
-        let passed = passed.into_iter().filter(|signal| ignored >> (signal.as_raw() - 1) & 1 == 0);
-        let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
-        [Signal::TERM, Signal::INT]
-            .into_iter()
-            .chain(passed)
-            .chain([Signal::CHILD])
-            .map(listen)
-            .collect::<Result<_, _>>()
-            .map(Self)
-    }
-
-    /// Cancellation safe.
-    async fn next(&mut self) -> Signal {
-        poll_fn(|context| {
-            let received = self
-                .0
-                .iter_mut()
-                .find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-            received.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
-    }
-
-    /// Waits for a signal that would end a process without handlers. Cancellation safe.
-    async fn next_ending(&mut self) -> Signal {
-        loop {
-            match self.next().await {
-                Signal::CHILD | Signal::TSTP => {}
-                signal => return signal,
-            }
-        }
-    }
-}
-
-/// The signals that this process ignores, as bits. Only Linux tells them to safe code.
-fn ignored_signals() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+/// Parses a time that may be zero, or have a fraction.
+fn duration(text: &str) -> Result<Duration, String> {
+    let short = text.parse().ok().filter(|seconds| (0.0..86_400.0).contains(seconds));
+    short.map_or_else(
+        || seconds(text).map(Duration::from_secs),
+        |seconds| Ok(Duration::from_secs_f64(seconds)),
+    )
 }
 
 fn status_of_signal(signal: i32) -> u8 {
     SIGNALED.wrapping_add(signal as u8)
 }
 
+/// Prints a note from another thread. Standard error may be a pipe that is full, and this task must go on supervising the program.
 fn note(global: &Global, text: &str) {
-    if !global.json {
-        output::note(&message(text));
+    static UNWRITTEN: Semaphore = Semaphore::const_new(NOTES_MAX);
+    if let Some(permit) = UNWRITTEN.try_acquire().ok().filter(|_| !global.json) {
+        let text = message(text);
+        tokio::task::spawn_blocking(move || {
+            allow_background_output();
+            output::note(&text);
+            drop(permit);
+        });
     }
 }

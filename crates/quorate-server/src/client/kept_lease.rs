@@ -43,9 +43,10 @@ impl Client {
     ///
     /// As [`grant_lease`](Self::grant_lease).
     pub async fn keep_lease(&self, ttl: Duration) -> Result<KeptLease, ClientError> {
-        let mut lease = self.grant(ttl).await?;
-        self.refresh(&mut lease).await?;
-        Ok(self.keep(lease))
+        let client = self.bound_to_cluster().await?;
+        let mut lease = client.grant(ttl).await?;
+        client.refresh(&mut lease).await?;
+        Ok(client.keep(lease))
     }
 
     pub(super) async fn grant(&self, ttl: Duration) -> Result<GrantedLease, ClientError> {
@@ -73,12 +74,13 @@ impl Client {
             let renewals = async {
                 loop {
                     let end = lease.trusted_until();
-                    if timeout_at(end, client.renew_when_due(&mut lease)).await != Ok(true)
-                        || Instant::now() >= end
-                    {
-                        return;
+                    match timeout_at(end, client.renew_when_due(&mut lease)).await {
+                        _ if Instant::now() >= end => return,
+                        Ok(Ok(true)) => drop(sender.send_replace(lease.trusted_until())),
+                        // A refusal, such as of a revoked token, does not end the lease. Its holder has the rest of the time to stop.
+                        Ok(Err(_)) => sleep_until(end.min(Instant::now() + lease.ttl / RENEWALS)).await,
+                        Ok(Ok(false)) | Err(_) => return,
                     }
-                    sender.send_replace(lease.trusted_until());
                 }
             };
             tokio::select! {
@@ -90,9 +92,10 @@ impl Client {
         KeptLease { client: self.clone(), id, until }
     }
 
-    /// Waits until a renewal is due, and repeats it until the cluster responds. Returns `false` if it refuses.
-    pub(super) async fn renew_when_due(&self, lease: &mut GrantedLease) -> bool {
+    /// Waits until a renewal is due, and repeats it until the cluster responds. Returns `false` if the lease has ended.
+    pub(super) async fn renew_when_due(&self, lease: &mut GrantedLease) -> Result<bool, ClientError> {
         sleep_until(lease.sent + lease.ttl / RENEWALS).await;
+        self.refresh_members();
         // One request for all of the time: each attempt has the same id, and so keeps the place of the first one in the log.
         let client = self.for_renewal(lease).with_timeout(lease.ttl).with_unreachable_max(Duration::MAX);
         loop {
@@ -100,9 +103,9 @@ impl Client {
             match client.renew_lease(lease.id).await {
                 Ok(true) => {
                     lease.sent = begun;
-                    return true;
+                    return Ok(true);
                 }
-                Ok(false) | Err(ClientError::Refused(_)) => return false,
+                ended @ (Ok(false) | Err(ClientError::Refused(_))) => return ended,
                 Err(_) => sleep(PAUSE.min(lease.ttl / 20)).await,
             }
         }
@@ -127,7 +130,7 @@ impl KeptLease {
         self.id
     }
 
-    /// Whether the cluster has refused a renewal, or has confirmed none in time. A lost lease stays lost.
+    /// Whether the lease has ended, or the cluster has confirmed no renewal in time. A lost lease stays lost.
     ///
     /// The time is over at four fifths of the time to live, counted from when the last confirmed renewal was sent. So the holder
     /// knows before the cluster deletes its keys, also while clocks are slewed. A revocation by another client shows only at the next

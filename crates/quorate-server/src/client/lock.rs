@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::kept_lease::{GrantedLease, KeptLease, PAUSE};
 use super::{Client, ClientError, Consistency, RangeQuery};
-use crate::api::{TransactionRequest, WatchEvent};
+use crate::api::{KeyInfo, TransactionRequest, WatchEvent};
 use crate::machine::{Expect, Expiry, KEY_BYTES_MAX};
 
 /// Follows the key of a lock in the keys of its waiters.
@@ -21,6 +21,12 @@ const QUEUE_SUFFIX: &str = ".waiting/";
 
 /// Maximum time for which a client that gives up tries to leave the queue. Its place expires in any case.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
+
+/// Time for a watch to start. Without one, for example because the token has used its share, the key is read at this interval.
+const WATCH_START_MAX: Duration = Duration::from_secs(1);
+
+/// Interval at which a waiter checks whether another cluster has replaced the one in which it waits.
+const CLUSTER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A key that belongs to this client until it is released, or its lease is lost. After a drop, it expires by itself.
 ///
@@ -47,12 +53,13 @@ pub struct Lock {
 }
 
 /// Revokes a lease when it is dropped. Otherwise a waiter that is cancelled would hold up the queue for its time to live.
-struct Revocation<'a>(&'a Client, Option<u64>);
+struct Revocation(Option<(Client, u64)>);
 
 impl Client {
     /// Creates a key with a [kept lease](Self::keep_lease), unless the key exists. `holder` is its value, for others to see.
     ///
-    /// The lock has most of its time left when it is returned. `None` also if the cluster is too slow for that.
+    /// The lock has most of its time left when it is returned. `None` also if the cluster is too slow for that. This call does not look
+    /// at the queue of [waiters](Self::lock), so it can pass them just after a release.
     ///
     /// # Errors
     ///
@@ -63,11 +70,12 @@ impl Client {
         holder: &[u8],
         ttl: Duration,
     ) -> Result<Option<Lock>, ClientError> {
-        let mut lease = self.grant(ttl).await?;
-        let mut revocation = Revocation(self, Some(lease.id));
-        match self.take(&taking(key, holder, lease.id)).await? {
-            Some(revision) if self.refresh(&mut lease).await? => {
-                Ok(Some(revocation.keep_for(lease, key, revision)))
+        let client = self.bound_to_cluster().await?;
+        let mut lease = client.grant(ttl).await?;
+        let mut revocation = Revocation(Some((client.clone(), lease.id)));
+        match client.take(&taking(key, holder, lease.id)).await? {
+            Some(revision) if client.refresh(&mut lease).await? => {
+                Ok(Some(revocation.keep_for(client.keep(lease), key, revision)))
             }
             _ => revocation.run().await.map(|()| None),
         }
@@ -79,7 +87,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Any error of the first request, and refusals of later ones. The timeout of the client limits each request, not the wait.
+    /// Any error until the first lease is granted, and refusals after that. The timeout of the client limits each request, not the wait.
     pub async fn lock(&self, key: &str, holder: &[u8], ttl: Duration) -> Result<Lock, ClientError> {
         loop {
             if let Some(lock) = self.lock_until(key, holder, ttl, std::future::pending()).await? {
@@ -100,18 +108,33 @@ impl Client {
         ttl: Duration,
         end: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, ClientError> {
-        let mut revocation = Revocation(self, None);
+        let mut revocation = Revocation(None);
         let locked = async {
-            let mut lease = self.grant(ttl).await?;
+            let mut client = self.bound_to_cluster().await?;
+            let mut lease = client.grant(ttl).await?;
             loop {
-                revocation.1 = Some(lease.id);
-                match self.lock_with(key, holder, &mut lease).await {
-                    Ok(Some(revision)) => return Ok(revocation.keep_for(lease, key, revision)),
-                    Err(error) if !is_transient(&error) => return Err(error),
-                    // The lease has ended, or it is unknown whether it has the key. A new one begins at the end of the queue.
-                    _ => persistently(|| self.revoke_lease(lease.id)).await?,
+                revocation.0 = Some((client.clone(), lease.id));
+                let attempt = async {
+                    match client.lock_with(key, holder, &mut lease).await {
+                        Ok(Some(revision)) => Ok(Some(revision)),
+                        Err(error) if !is_transient(&error) => Err(error),
+                        // The lease has ended, or it is unknown whether it has the key. A new one begins at the end of the queue.
+                        _ => persistently(|| client.revoke_lease(lease.id)).await.map(|_| None),
+                    }
                 };
-                lease = persistently(|| self.grant(ttl)).await?;
+                let revision = tokio::select! {
+                    biased;
+                    revision = attempt => revision?,
+                    () = self.wait_for_other_cluster(&client) => None,
+                };
+                if let Some(revision) = revision {
+                    return Ok(revocation.keep_for(client.keep(lease), key, revision));
+                }
+                (client, lease) = persistently(|| async {
+                    let client = self.bound_to_cluster().await?;
+                    client.grant(ttl).await.map(|lease| (client, lease))
+                })
+                .await?;
             }
         };
         let result = tokio::select! {
@@ -123,6 +146,18 @@ impl Client {
         result
     }
 
+    /// Waits until the cluster of `bound` is away, and another one responds at its addresses, as after a restore.
+    async fn wait_for_other_cluster(&self, bound: &Self) {
+        loop {
+            sleep(CLUSTER_CHECK_INTERVAL).await;
+            if bound.status(false).await.is_err()
+                && self.bound_to_cluster().await.is_ok_and(|now| !now.service.has_cluster_of(&bound.service))
+            {
+                return;
+            }
+        }
+    }
+
     /// Renews a lease until it has the key, and returns the revision. `None` if the lease has ended, or has too little time left.
     async fn lock_with(
         &self,
@@ -132,7 +167,7 @@ impl Client {
     ) -> Result<Option<u64>, ClientError> {
         let id = lease.id;
         // A waiter relies on nothing. So it keeps its place for as long as the cluster does, however late a renewal is confirmed.
-        let renewals = async { while self.renew_when_due(lease).await {} };
+        let renewals = async { while self.renew_when_due(lease).await == Ok(true) {} };
         let revision = tokio::select! {
             biased;
             taken = self.take_in_turn(key, holder, id) => taken?,
@@ -168,9 +203,34 @@ impl Client {
 
     /// The key of the latest waiter from `start` on.
     async fn next_waiter(&self, queue: &str, start: Option<String>) -> Result<Option<String>, ClientError> {
-        let range = RangeQuery { prefix: queue.to_owned(), start, end: None, limit: Some(1) };
-        let page = persistently(|| self.range(&range, Consistency::Linearizable)).await?;
-        Ok(page.entries.into_iter().next().map(|pair| pair.key))
+        let mut range = RangeQuery { prefix: queue.to_owned(), start, end: None, limit: Some(1) };
+        loop {
+            let page = persistently(|| self.range(&range, Consistency::Linearizable)).await?;
+            let waiter = page.entries.into_iter().map(|pair| pair.key).find(|key| is_waiter(queue, key));
+            if waiter.is_some() || page.next.is_none() {
+                return Ok(waiter);
+            }
+            (range.start, range.limit) = (page.next, None);
+        }
+    }
+
+    /// The holder of a lock or, if it has none, its first waiter, unless that is called `own`.
+    pub(crate) async fn lock_blocker(&self, key: &str, own: &str) -> Result<Option<KeyInfo>, ClientError> {
+        let queue = format!("{key}{QUEUE_SUFFIX}");
+        let page = self.range_with_expiry(&RangeQuery::only(key), Consistency::Linearizable).await?;
+        let mut blocker = page.entries.into_iter().next();
+        let mut range = RangeQuery { prefix: queue.clone(), ..RangeQuery::default() };
+        if blocker.is_some() || queue.len() > KEY_BYTES_MAX {
+            return Ok(blocker);
+        }
+        loop {
+            let page = self.range_with_expiry(&range, Consistency::Linearizable).await?;
+            blocker = page.entries.into_iter().rfind(|found| is_waiter(&queue, &found.pair.key)).or(blocker);
+            range.start = page.next;
+            if range.start.is_none() {
+                return Ok(blocker.filter(|first| first.pair.value.text.as_deref() != Some(own)));
+            }
+        }
     }
 
     /// Returns the revision, or `None` if the key exists.
@@ -192,7 +252,7 @@ impl Client {
         loop {
             let page = self.range(&only, Consistency::Linearizable).await?;
             let mut current = page.entries.first().map(|pair| pair.revision);
-            let mut watch = self.watch(key, Some(page.revision));
+            let mut watch = self.with_timeout(WATCH_START_MAX).watch(key, Some(page.revision));
             loop {
                 if is_wanted(current) {
                     return Ok(());
@@ -202,7 +262,10 @@ impl Client {
                     Ok(WatchEvent::Delete { key: deleted, .. }) if deleted == key => current = None,
                     Ok(_) => {}
                     Err(ClientError::Refused(body)) if body.code == "dropped" => break,
-                    Err(error) => return Err(error),
+                    Err(error @ (ClientError::Refused(_) | ClientError::Protocol { .. })) => {
+                        return Err(error);
+                    }
+                    Err(_) => break sleep(PAUSE).await,
                 }
             }
         }
@@ -245,26 +308,31 @@ impl Lock {
     }
 }
 
-impl Revocation<'_> {
+impl Revocation {
     /// Keeps the lease instead.
-    fn keep_for(&mut self, lease: GrantedLease, key: &str, revision: u64) -> Lock {
-        self.1 = None;
-        Lock { lease: self.0.keep(lease), key: key.to_owned(), revision }
+    fn keep_for(&mut self, lease: KeptLease, key: &str, revision: u64) -> Lock {
+        self.0 = None;
+        Lock { lease, key: key.to_owned(), revision }
     }
 
     async fn run(&mut self) -> Result<(), ClientError> {
-        let Some(id) = self.1.take() else { return Ok(()) };
-        self.0.revoke_lease(id).await.map(drop)
+        let Some((client, id)) = self.0.take() else { return Ok(()) };
+        client.revoke_lease(id).await.map(drop)
     }
 }
 
-impl Drop for Revocation<'_> {
+impl Drop for Revocation {
     fn drop(&mut self) {
-        if let Some(id) = self.1.filter(|_| tokio::runtime::Handle::try_current().is_ok()) {
-            let client = self.0.clone();
+        if let Some((client, id)) = self.0.take().filter(|_| tokio::runtime::Handle::try_current().is_ok()) {
             TokioRuntime::spawn(async move { drop(client.revoke_lease(id).await) });
         }
     }
+}
+
+/// Whether a key is a place in a queue. Other keys with its prefix might never be deleted.
+fn is_waiter(queue: &str, key: &str) -> bool {
+    key.strip_prefix(queue)
+        .is_some_and(|id| id.len() == 16 && id.starts_with('f') && u64::from_str_radix(id, 16).is_ok())
 }
 
 fn taking(key: &str, holder: &[u8], lease: u64) -> TransactionRequest {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
 use quorate_node::tls::ClientTls;
 use quorate_node::{NodeId, QuorumStatus};
 use serde::Serialize;
@@ -51,6 +53,19 @@ impl Client {
     /// As [`learn_members`](quorate_service::client::Client::learn_members) of any application.
     pub async fn learn_members(&self) -> Result<StatusReply, ClientError> {
         self.service.learn_members().await
+    }
+
+    /// Returns a client that only the present cluster serves.
+    pub(super) async fn bound_to_cluster(&self) -> Result<Self, ClientError> {
+        Ok(Self::over(self.service.bound_to_cluster().await?))
+    }
+
+    /// Learns the members again in the background, if that is due. A lease or a watch may outlast all that were known at its start.
+    pub(super) fn refresh_members(&self) {
+        if self.service.route().take_members_due() {
+            let client = self.clone();
+            TokioRuntime::spawn(async move { drop(client.bound_to_cluster().await) });
+        }
     }
 
     /// Returns the status of the contacted node. With `leader`, the members are those known to the leader.

@@ -110,6 +110,7 @@ impl WatchStream {
         let cause = match timeout_at(*heard + *silence_max, response.chunk()).await {
             Ok(Ok(Some(chunk))) => {
                 *heard = Instant::now();
+                self.client.refresh_members();
                 self.buffer.extend_from_slice(&chunk);
                 return self.take_blocks();
             }

@@ -16,7 +16,7 @@ use super::conditions::{Conditions, Verdict, entity_tag};
 use super::error::{ApiError, response_full, unreceived};
 use super::headers::wants_json;
 use super::json::Sent;
-use super::leases::{expiry, remaining_ms};
+use super::leases::{expiry, remaining_ms, token_of};
 use super::memory::Reserved;
 use super::query::{Params, key};
 use super::transaction::rejected;
@@ -294,12 +294,13 @@ fn read_next(view: &View<'_>, key: &str, bytes: &mut usize) -> Result<Option<Val
 pub(super) async fn range(
     Caller(node): Caller,
     grant: Grant,
-    params: Params,
+    mut params: Params,
 ) -> Result<Json<KeyInfoPage>, ApiError> {
+    let owner = token_of(&mut params)?;
     let (range, stale) = range_of(params)?;
     let read = move |state: &dyn Readable| {
         let view = grant.view(state)?;
-        let page = view.range(&range)?;
+        let page = owner.map_or_else(|| view.range(&range), |owner| view.range_of_token(&range, owner))?;
         let ends: Vec<KeyEnd> = page.entries.iter().map(|(key, _)| view.end_of(key)).collect();
         Ok::<_, AccessError>((page, ends))
     };

@@ -84,10 +84,7 @@ pub(super) async fn list(
     grant: Grant,
     mut params: Params,
 ) -> Result<Json<LeasePage>, ApiError> {
-    let invalid =
-        |text| ApiError::invalid(format!("token is {text:?}: give an id as `quorate lease usage` shows it"));
-    let owner: Option<TokenId> =
-        params.take("token").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
+    let owner = token_of(&mut params)?;
     let first = params.number("start")?.unwrap_or(0);
     params.finish()?;
     let clock = Node::clone(&node);
@@ -128,6 +125,13 @@ pub(super) async fn usage(Caller(node): Caller, grant: Grant) -> Result<Json<Lea
         bytes: own.bytes as u64,
     });
     Ok(Json(LeaseUsage { count: total.count as u64, bytes: total.bytes as u64, tokens: tokens.collect() }))
+}
+
+/// Takes the parameter that selects what one access token holds.
+pub(super) fn token_of(params: &mut Params) -> Result<Option<TokenId>, ApiError> {
+    let invalid =
+        |text| ApiError::invalid(format!("token is {text:?}: give an id as `quorate lease usage` shows it"));
+    params.take("token").map(|text| text.parse().map_err(|_| invalid(text))).transpose()
 }
 
 /// The time until a lease or a key ends, in milliseconds.

@@ -1,8 +1,10 @@
 //! `quorate lock` as the wrapper of a program: process group, signals, terminal and exit codes.
 
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
 
 use quorate_node::show::quoted;
+use quorate_server::secret::Secret;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
@@ -55,6 +57,9 @@ async fn exit_codes_are_those_of_timeout_only_on_request() {
     assert!(refusal.contains("held by \"a script\"") && refusal.contains("does not expire"), "{refusal}");
     let waited = server.quorate(&["lock", "l", "--wait", "1", "--exit-code", "--", "true"]).await;
     assert_eq!(waited.status.code(), Some(124), "{}", stderr(&waited));
+    for wait in ["0", "0.001"] {
+        server.ok(&["lock", &format!("free-{wait}"), "--wait", wait, "--", "true"]).await;
+    }
 }
 
 #[tokio::test]
@@ -89,7 +94,9 @@ async fn the_lock_outlives_all_processes_and_they_get_signals_and_time() {
 async fn the_program_ends_when_the_command_is_killed_and_a_waiter_leaves_the_queue_at_a_signal() {
     let cluster = Cluster::of(1).await;
     let server = &cluster.servers[0];
-    let mut holder = Holder::start(server, &[], "sleep 3600 & echo $QUORATE_LOCK_REVISION; wait").await;
+    let mut holder =
+        Holder::start(server, &[], "timeout 3600 sh -c 'echo $QUORATE_LOCK_REVISION; sleep 3600' & wait")
+            .await;
     let mut waiter =
         server.command(&["lock", "l", "--ttl", "1h", "--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
     let mut notes = BufReader::new(waiter.stderr.take().unwrap()).lines();
@@ -102,10 +109,46 @@ async fn the_program_ends_when_the_command_is_killed_and_a_waiter_leaves_the_que
     {}
     until("it is in the queue", async || !server.ok(&["range", "l.waiting/"]).await.is_empty()).await;
     signal(&waiter, "INT").await;
-    assert_eq!(waiter.wait().await.unwrap().code(), Some(130));
+    assert_eq!(waiter.wait().await.unwrap().signal(), Some(2), "or the calling script would go on");
     until("it has left", async || server.ok(&["range", "l.waiting/"]).await.is_empty()).await;
     signal(&holder.child, "KILL").await;
     assert_eq!(holder.next_line().await, None, "no process has the pipe any more");
+}
+
+#[tokio::test]
+async fn the_lock_covers_other_process_groups_while_standard_error_is_full() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    // `timeout` has a group of its own, and outlives the script. Nothing reads the pipe that `yes` fills.
+    let worker = r#"trap "echo term; kill -9 0" TERM; yes >&2 & sleep 1; echo started; wait"#;
+    let mut holder = Holder::start(server, &["-k", "1h"], &format!("timeout 3600 sh -c '{worker}' &")).await;
+    assert!(server.ok(&["get", "l"]).await.contains("pid"));
+    signal(&holder.child, "TERM").await;
+    assert_eq!(holder.next_line().await.as_deref(), Some("term"));
+    until("it is released", async || server.ok(&["range", "l"]).await.is_empty()).await;
+}
+
+#[tokio::test]
+async fn an_operator_finds_and_deletes_the_expiring_keys_of_a_token() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    let run = async |token: &str, line: &str| {
+        let arguments: Vec<_> = line.split(' ').collect();
+        let output = server.command(&arguments).env("QUORATE_TOKEN", token).output().await.unwrap();
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    let admin = run("", "token create --role admin").await;
+    let tenant = run(&admin, "token create --role write").await;
+    for (token, key) in [(&admin, "a"), (&tenant, "b"), (&admin, "c"), (&tenant, "d")] {
+        run(token, &format!("put {key} 1 --ttl 1h")).await;
+    }
+    let id = Secret::parse(&tenant).unwrap().digest().id();
+    assert_eq!(run(&admin, &format!("range --of-token {id}")).await, "b\t1\nd\t1");
+    let revoke = format!("lease revoke --of-token {id}");
+    assert!(run(&admin, &revoke).await.contains("2 keys of the token still expire"));
+    assert!(run(&admin, &format!("{revoke} --with-keys")).await.contains("deleted 2 keys"));
+    assert_eq!(run(&admin, "range").await, "a\t1\nc\t1");
 }
 
 /// `script` of util-linux provides the terminal. The shell reads from it again afterwards.

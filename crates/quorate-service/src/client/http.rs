@@ -40,6 +40,8 @@ pub struct Http {
     token: Option<HeaderValue>,
     /// The cluster of each server that a member has named.
     clusters: Arc<Mutex<HashMap<String, HeaderValue>>>,
+    /// The only cluster that may serve the requests, if there is such a restriction.
+    pub(super) only_cluster: Option<HeaderValue>,
 }
 
 /// A response whose body is still to be read.
@@ -65,7 +67,7 @@ impl Http {
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_MAX);
         let connections = builder.build(Connect::new(tls.clone(), token.is_some()));
-        Self { connections, tls, token, clusters: Arc::default() }
+        Self { connections, tls, token, clusters: Arc::default(), only_cluster: None }
     }
 
     pub fn with_tls(&self, tls: ClientTls) -> Self {
@@ -102,7 +104,7 @@ impl Http {
             request.headers_mut().insert(header::AUTHORIZATION, token.clone());
         }
         let server = request.uri().authority().map_or("", |server| server.as_str());
-        let cluster = self.clusters().get(server).cloned();
+        let cluster = self.only_cluster.clone().or_else(|| self.clusters().get(server).cloned());
         request.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
         match timeout_at(deadline, self.connections.request(request)).await {
             Ok(Ok(response)) => {

@@ -8,6 +8,9 @@ use tokio::time::Instant;
 /// through a tunnel.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
+/// Interval at which a client with a lease or a watch learns the members again.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(4);
+
 /// Maximum number of servers to remember.
 const SERVERS_MAX: usize = 64;
 
@@ -23,6 +26,7 @@ pub struct Route {
     responding: Option<String>,
     /// When each server that the user has not named failed to respond, unless it has responded since.
     failed: Vec<(String, Instant)>,
+    members_due: Option<Instant>,
 }
 
 impl Route {
@@ -34,6 +38,7 @@ impl Route {
             follows: true,
             responding: None,
             failed: Vec::new(),
+            members_due: None,
         };
         for server in servers {
             route.add(&server);
@@ -87,11 +92,34 @@ impl Route {
 
     /// Forgets a server that belongs to another cluster, unless the user has named it.
     pub fn forget(&mut self, server: &str) {
+        self.retain(|known| known != server);
+    }
+
+    /// Replaces the learned servers by the present members. Each former member would cost a request one attempt.
+    pub fn set_members(&mut self, members: &[&str]) {
+        if self.follows {
+            self.retain(|known| members.contains(&known));
+            members.iter().for_each(|member| self.add(member));
+        }
+    }
+
+    /// Whether the caller should learn the members again. Only one of the callers in each interval is told so.
+    pub fn take_members_due(&mut self) -> bool {
+        let next = Instant::now() + MEMBERS_INTERVAL;
+        let due = self.members_due.get_or_insert(next);
+        let is_due = self.follows && *due <= Instant::now();
+        if is_due {
+            *due = next;
+        }
+        is_due
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(&str) -> bool) {
         let (given, current) = (self.given, self.current());
         let mut number = 0_usize;
         self.servers.retain(|known| {
             number = number.saturating_add(1);
-            number <= given || known != server
+            number <= given || is_kept(known)
         });
         self.current = self.servers.iter().position(|known| *known == current).unwrap_or(0);
     }
@@ -179,9 +207,19 @@ mod tests {
     }
 
     #[test]
+    fn former_members_are_forgotten_unless_the_user_named_them() {
+        let mut route = route(&["a"]);
+        route.set_members(&["a", "b", "c"]);
+        route.follow("c");
+        route.set_members(&["c", "d"]);
+        assert_eq!(route.servers(), ["c", "d", "a"]);
+    }
+
+    #[test]
     fn a_pinned_route_stays() {
         let mut route = Route::pinned("a");
         route.follow("b");
+        route.set_members(&["b"]);
         assert!(!route.leave("a"));
         assert_eq!(route.servers(), ["a"]);
     }

@@ -1,0 +1,58 @@
+//! A summary of the keys whose events have left a [`Feed`](super::feed::Feed).
+//!
+//! A reader that comes from a failed member knows its position only roughly. Large events of other keys may have pushed that position out
+//! of the buffer since. The summary shows that none of them had the reader's prefix, so the reader can continue.
+
+/// Number of hash slots.
+const SLOTS: usize = 1024;
+
+/// Maximum number of prefixes of one key that are recorded.
+const PREFIXES_MAX: usize = 4;
+
+/// For each hash of a prefix, an upper bound for the index of its newest evicted event. A collision only raises a bound.
+#[derive(Default)]
+pub(super) struct EvictedKeys(Vec<u64>);
+
+impl EvictedKeys {
+    /// Records an eviction. `before` is the index up to which events were missing until now.
+    pub(super) fn add(&mut self, key: &str, index: u64, before: u64) {
+        // Most feeds have no keys, and need no slots.
+        if self.0.is_empty() && !key.is_empty() {
+            self.0 = vec![before; SLOTS];
+        }
+        for slot in slots(key) {
+            self.0.get_mut(slot).into_iter().for_each(|bound| *bound = index);
+        }
+    }
+
+    /// An index after which no evicted event has this prefix, if one is known.
+    pub(super) fn newest(&self, prefix: &str) -> Option<u64> {
+        slots(prefix).filter_map(|slot| self.0.get(slot)).min().copied()
+    }
+}
+
+/// The slots of the first byte of a key, and of its prefixes that end with `/`. Those of a prefix are among those of its keys.
+/// Recording every prefix would soon fill all slots.
+fn slots(key: &str) -> impl Iterator<Item = usize> {
+    let hashes = key.bytes().scan(0_usize, |hash, byte| {
+        *hash = (*hash * 31 + usize::from(byte)) % SLOTS;
+        Some((*hash, byte))
+    });
+    let recorded = hashes.enumerate().filter(|(at, (_, byte))| *at == 0 || *byte == b'/');
+    recorded.map(|(_, (hash, _))| hash).take(PREFIXES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounds_cover_every_prefix_of_an_evicted_key_and_spare_other_folders() {
+        let mut evicted = EvictedKeys::default();
+        assert_eq!(evicted.newest("a"), None);
+        let key = "tenant/a/b/c/d/e";
+        evicted.add(key, 9, 5);
+        assert!((1..=key.len()).all(|end| evicted.newest(&key[..end]) == Some(9)));
+        assert_eq!(["", "x", "tenant/b/"].map(|prefix| evicted.newest(prefix)), [None, Some(5), Some(5)]);
+    }
+}
