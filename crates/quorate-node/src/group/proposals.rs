@@ -66,6 +66,8 @@ pub(crate) struct Proposals {
     /// All proposals in this leader's log, until they are applied. Those of callers that gave up count too.
     proposed: Arc<InFlight>,
     window: Arc<Window>,
+    /// Small commands pass large ones, but thousands of them would fill the log too.
+    small_window: Arc<Window>,
     /// The sessions of local callers.
     sessions: sessions::Client,
     meter: Meter,
@@ -83,6 +85,7 @@ impl Proposals {
     ) -> Self {
         Self {
             window: Window::new(replica.timeouts().election_min / 2),
+            small_window: Window::new(replica.timeouts().election_min / 2),
             replica,
             leadership,
             reads,

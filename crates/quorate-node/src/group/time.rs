@@ -27,6 +27,7 @@ use crate::group::messages::{ClockReport, Elsewhere, Miss, Peers, Reading, Told}
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
 use crate::site::Site;
+use crate::site::clock::ClockReading;
 use crate::state::raft_types::StoredMembership;
 use crate::types::error::{NotAccepted, ProposeError};
 use crate::types::leadership::Leader;
@@ -58,6 +59,8 @@ pub(crate) struct ClusterTime {
     /// The newest record that this member has received, and the one on its disk.
     record: watch::Sender<Option<TimeRecord>>,
     stored: watch::Sender<Option<TimeRecord>>,
+    /// The last reading with which this member has looked for a step of its wall clock.
+    last_reading: Mutex<ClockReading>,
     requests: Mutex<Vec<StampRequest>>,
     requested: Notify,
     /// On a leader: the voters with a wrong wall clock, and by how many seconds it is ahead.
@@ -75,7 +78,20 @@ impl ClusterTime {
     ) -> Self {
         let (record, stored) = (watch::Sender::new(stored), watch::Sender::new(stored));
         let (requests, requested, wrong_dates) = Default::default();
-        Self { replica, leadership, peers, reads, data_dir, record, stored, requests, requested, wrong_dates }
+        let last_reading = Mutex::new(Site::default().clocks());
+        Self {
+            replica,
+            leadership,
+            peers,
+            reads,
+            data_dir,
+            record,
+            stored,
+            last_reading,
+            requests,
+            requested,
+            wrong_dates,
+        }
     }
 
     /// The time by the clocks of this member alone; `None` until the cluster uses it.
@@ -161,6 +177,10 @@ impl ClusterTime {
             // The leader stamps after this response. If all members stop then, the next leader must still learn of the slip.
             drop(self.stored.subscribe().wait_for(|stored| !lacks_slip(stored.as_ref(), &record)).await);
         }
+        let boot = self.record.borrow().and_then(|own| Some(own.anchor?.clocks.boot));
+        if boot.is_some_and(|boot| boot != lock(&self.last_reading).boot) {
+            self.note_wall_step();
+        }
         ClockReport { clocks: Site::default().clocks(), record: *self.record.borrow() }
     }
 
@@ -223,12 +243,16 @@ impl ClusterTime {
     /// Moves the anchor with a step of the wall clock. A leader would do that too, but there may be none before the next reboot.
     fn note_wall_step(&self) {
         let now = Site::default().clocks();
+        let last = mem::replace(&mut *lock(&self.last_reading), now);
         self.record.send_if_modified(|record| {
             let anchor = record.as_mut().and_then(|record| record.anchor.as_mut());
-            let Some(Anchor { clocks, .. }) = anchor.filter(|anchor| anchor.clocks.boot == now.boot) else {
-                return false;
+            let Some(Anchor { clocks, .. }) = anchor else { return false };
+            // For an anchor from before a reboot, only the steps since the start of this node can be told from elapsed time.
+            let passed = match clocks.boot == now.boot {
+                true => now.since(clocks),
+                false => last.since(clocks).saturating_add(now.since(&last)),
             };
-            clocks.wall = now.wall.saturating_sub(now.since(clocks));
+            clocks.wall = now.wall.saturating_sub(passed);
             true
         });
     }

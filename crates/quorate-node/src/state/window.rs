@@ -52,19 +52,24 @@ impl Window {
     pub(crate) async fn enter(self: &Arc<Self>, bytes: usize) -> WindowSlot {
         let _first = self.first.lock().await;
         loop {
-            if let Some(queued) = self.take(bytes) {
-                return WindowSlot { window: self.clone(), bytes, queued, since: NodeConfig::now() };
+            if let Some(slot) = self.take(bytes) {
+                return slot;
             }
             self.freed.notified().await;
         }
     }
 
-    fn take(&self, bytes: usize) -> Option<usize> {
+    /// Enters if there is room, and no other caller waits.
+    pub(crate) fn try_enter(self: &Arc<Self>, bytes: usize) -> Option<WindowSlot> {
+        self.first.try_lock().ok().and_then(|_first| self.take(bytes))
+    }
+
+    fn take(self: &Arc<Self>, bytes: usize) -> Option<WindowSlot> {
         let mut window = self.lock();
         let queued = window.used.saturating_add(bytes);
         (window.used == 0 || queued <= window.max).then(|| {
             window.used = queued;
-            queued
+            WindowSlot { window: self.clone(), bytes, queued, since: NodeConfig::now() }
         })
     }
 

@@ -16,11 +16,13 @@ use serde::{Deserialize, Serialize};
 /// 1. **Never early.** While a majority of the voters have right clocks, a duration lasts at least 91 % of its length, less 0.1 s; 99 %
 ///    without a slew. This holds for any jump of the other clocks, and for any pause or restart.
 /// 2. **Corrections do not count.** A step of any or all wall clocks neither ends durations nor extends them. The exception is a
-///    reboot, across which a machine has only its wall clock. So do not step those of a majority while their machines are off.
+///    reboot, across which a machine has only its wall clock. So do not step those of a majority between the last stop of their
+///    nodes before a reboot and the first start after it.
 /// 3. **It goes on.** An election extends a duration by at most its own length and 0.1 s, or 0.6 s if it depends on a wrong clock. A stop
 ///    of all voters extends it by at most 0.6 s, which are six heartbeats in a test cluster.
 ///
-/// The third rule needs a majority of right clocks that have kept in contact. While too few respond, the time runs as slowly as the
+/// The third rule needs a majority of right clocks that have kept in contact, with round trips of at most a tenth of the election
+/// timeout. Round trips that vary by more than 50 ms slow the time if every voter that runs is needed. While too few respond, the time runs as slowly as the
 /// slowest one that is needed. If a voter is needed at the moment of its return, the time may lose a fifth of its absence, but no more
 /// than the time in which no majority responded.
 ///

@@ -13,6 +13,7 @@ use tracing::{Span, debug_span};
 
 use crate::group::messages::{BATCH_BYTES_MAX, BATCH_MAX, Miss, Outcomes, Peers};
 use crate::state::command::Command;
+use crate::state::extras::SMALL_BYTES_MAX;
 use crate::state::raft_types::NodeConfig;
 use crate::types::member::{Member, NodeId};
 
@@ -25,10 +26,18 @@ const LANES_MAX: usize = 16;
 /// Maximum wait after a caller's deadline for its request to end. Only the transport knows whether it had a connection by then.
 const END_WITHIN: Duration = Duration::from_millis(10);
 
-/// One queue per leader, so that a leader that hangs delays only its own proposals. Urgent commands have a second one.
+/// One queue per leader, so that a leader that hangs delays only its own proposals, and per [`Priority`].
 pub(super) struct Batches {
     peers: Arc<Peers>,
-    batches: Mutex<BTreeMap<(NodeId, bool), (Member, mpsc::Sender<Waiting>)>>,
+    batches: Mutex<BTreeMap<(NodeId, Priority), (Member, mpsc::Sender<Waiting>)>>,
+}
+
+/// The leader lets small commands pass large ones. In one queue, they would wait here behind the requests that it holds back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    Urgent,
+    Small,
+    Large,
 }
 
 /// The queued commands of one caller. They are sent in one request.
@@ -63,7 +72,12 @@ impl Batches {
         let (reply, answer) = oneshot::channel();
         let number = commands.len();
         let bytes = commands.iter().map(|command| command.payload.len()).sum();
-        let lane = self.to(leader, commands.iter().all(Command::is_urgent));
+        let priority = match bytes {
+            _ if commands.iter().all(Command::is_urgent) => Priority::Urgent,
+            0..=SMALL_BYTES_MAX => Priority::Small,
+            _ => Priority::Large,
+        };
+        let lane = self.to(leader, priority);
         let offer = Offer::new(commands);
         let deadline = Instant::now() + within;
         let waiting = Waiting { commands: offer.clone(), number, bytes, deadline, reply };
@@ -88,9 +102,9 @@ impl Batches {
         self.batches.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    fn to(&self, (id, member): (NodeId, &Member), is_urgent: bool) -> mpsc::Sender<Waiting> {
+    fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<Waiting> {
         let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, lane)) = batches.get(&(id, is_urgent))
+        if let Some((known, lane)) = batches.get(&(id, priority))
             && known == member
         {
             return lane.clone();
@@ -100,7 +114,7 @@ impl Batches {
         }
         let (lane, queue) = mpsc::channel(QUEUE_MAX);
         TokioRuntime::spawn(run(self.peers.clone(), id, member.clone(), queue));
-        batches.insert((id, is_urgent), (member.clone(), lane.clone()));
+        batches.insert((id, priority), (member.clone(), lane.clone()));
         lane
     }
 }

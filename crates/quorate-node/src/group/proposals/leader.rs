@@ -1,5 +1,6 @@
 //! The leader's side of proposals: writes commands to the log, and waits until they are applied.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver as _;
@@ -16,7 +17,7 @@ use crate::state::command::{Command, Reply};
 use crate::state::extras::SMALL_BYTES_MAX;
 use crate::state::limits::{Admitted, RETRY_AFTER, Responder};
 use crate::state::raft_types::NodeConfig;
-use crate::state::window::WindowSlot;
+use crate::state::window::{Window, WindowSlot};
 use crate::types::error::{NotAccepted, OutcomeUnknown, ProposeError};
 use crate::types::member::{Member, NodeId};
 
@@ -24,6 +25,9 @@ pub(super) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 
 /// Minimum size of a command that takes a slow link noticeable time, in bytes.
 const LARGE_BYTES: usize = 16 * 1024;
+
+/// Maximum size of a command that waits for no window, such as the renewal of a lease, in bytes.
+const TINY_BYTES_MAX: usize = 256;
 
 /// The result of a command in the log.
 pub(super) type Written = Result<Reply, ClientWriteError<NodeConfig>>;
@@ -98,20 +102,25 @@ impl Proposals {
         self.applied(written, started, within).await
     }
 
-    /// Waits until the log has room for commands of this size, unless that is small.
+    /// Waits until the log has room for commands of this size, unless that is tiny.
     pub(super) async fn enter_window(
         &self,
         bytes: usize,
         within: Duration,
     ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
-        if bytes <= SMALL_BYTES_MAX {
+        if bytes <= TINY_BYTES_MAX {
             return Ok(Ok(None));
         }
-        Box::pin(self.wait_for_window(bytes, within)).await
+        let window = if bytes <= SMALL_BYTES_MAX { &self.small_window } else { &self.window };
+        if let Some(slot) = window.try_enter(bytes) {
+            return Ok(Ok(Some(slot)));
+        }
+        Box::pin(self.wait_for_window(window, bytes, within)).await
     }
 
     async fn wait_for_window(
         &self,
+        window: &Arc<Window>,
         bytes: usize,
         within: Duration,
     ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
@@ -119,7 +128,7 @@ impl Proposals {
         let deposed = self.leadership.until(|leader| !leader.here);
         tokio::select! {
             biased;
-            slot = timeout(within, self.window.enter(bytes)) => {
+            slot = timeout(within, window.enter(bytes)) => {
                 Ok(slot.map(Some).map_err(|_| ProposeError::Overloaded { retry_after: RETRY_AFTER }))
             }
             () = deposed => Err(self.leadership.elsewhere("this node does not lead")),

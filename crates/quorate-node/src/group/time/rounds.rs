@@ -128,7 +128,7 @@ impl<'a> Rounds<'a> {
         (is_complete || stopwatch.loss(readings) <= patience || waited >= patience).then_some(stopwatch)
     }
 
-    /// Reads the clocks of a quorum. A full round reads those of all members that respond within a heartbeat after it.
+    /// Reads the clocks of a quorum. A full round reads those of all members that respond soon after it.
     async fn ask(&mut self, is_full: bool) -> Round {
         let (membership, timeouts) = (self.time.membership(), self.time.replica.timeouts());
         let quorums = Quorums::of(membership.membership());
@@ -145,6 +145,10 @@ impl<'a> Rounds<'a> {
             self.silent.retain(|id| members.contains_key(id));
             self.stopwatch.iter_mut().for_each(|stopwatch| stopwatch.retain(|id| members.contains_key(id)));
         }
+        // An election timeout is at least ten round trips, but a heartbeat may be less than one. A distant voter that missed every
+        // round would have no anchor, and the time would stand still when a restart makes it part of the majority.
+        let grace =
+            if is_full { timeouts.heartbeat.max(timeouts.election_min / 5) } else { timeouts.heartbeat };
         let mut deadline = Instant::now() + timeouts.election_max;
         while let Ok(Some((id, number, response))) = timeout_at(deadline, self.requests.next()).await {
             self.asked.remove(&id);
@@ -178,7 +182,7 @@ impl<'a> Rounds<'a> {
                 if is_settled || !self.asked.iter().any(is_awaited) {
                     break;
                 }
-                deadline = deadline.min(Instant::now() + timeouts.heartbeat);
+                deadline = deadline.min(Instant::now() + grace);
             }
         }
         round

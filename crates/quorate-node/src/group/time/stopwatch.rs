@@ -67,10 +67,14 @@ impl Stopwatch {
         let date = newest.map_or(time, |record| record.date);
         let mut stopwatch = Self { time, stamped, slip, date, anchors: BTreeMap::new() };
         records.iter().for_each(|(id, record)| stopwatch.adopt(*id, record));
-        // The time begins at the date. Later, a date says nothing about it.
+        // The time begins at the date. Later, only the distance from a recorded date says something about it.
         if stopwatch.anchors.is_empty() {
+            let dated = newest.filter(|record| !record.confirmed.is_zero());
+            let time_at = |wall: Duration| {
+                dated.map_or(wall, |record| record.confirmed.saturating_add(wall.saturating_sub(record.date)))
+            };
             for (id, (clocks, _)) in &readings.members {
-                stopwatch.anchors.insert(*id, Anchor::new(*clocks, clocks.wall, slip));
+                stopwatch.anchors.insert(*id, Anchor::new(*clocks, time_at(clocks.wall), slip));
             }
         }
         stopwatch
