@@ -25,6 +25,10 @@ const HANDOVER_DELAY: Duration = Duration::from_secs(4);
 const PROMPT: Duration = Duration::from_millis(400);
 /// Time after a fault in which a connection may still be missing: an attempt that met the fault runs into its timeout of 2 s.
 const CONNECT_MAX: Duration = Duration::from_millis(2500);
+/// The same after a power failure. A machine that has accepted a connection and loses its power before it answers the handshake sends
+/// no reset, and the dialer sends nothing more that would cause one. So that attempt runs into the handshake timeout of 5 s, and all
+/// requests on its lane wait for it. After any other fault, the handshake continues or its connection is closed.
+const HANDSHAKE_MAX: Duration = Duration::from_millis(5500);
 /// Time for which idle groups are watched. It exceeds each election timeout and lease.
 const IDLE: Duration = Duration::from_millis(1200);
 /// Maximum messages that an idle node sends to another one in that time: 13 beats, and 13 responses.
@@ -150,6 +154,10 @@ impl Play<'_> {
         self.is_busy.set(false);
         self.fault(Verb::Heal, 0, 0);
         let connected = Instant::now() + if was_calm { Duration::ZERO } else { CONNECT_MAX };
+        let connected = self
+            .cluster
+            .last_power_failure()
+            .map_or(connected, |failed| connected.max(failed + HANDSHAKE_MAX));
         self.drain().await?;
         for backup in std::mem::take(&mut self.backups) {
             self.restore(backup, was_calm).await?;

@@ -8,6 +8,7 @@ use quorate_node::fleet::Limits;
 use quorate_node::site::fs;
 use quorate_node::testing::{Process, Random, SimulatedMachine, World};
 use quorate_node::tls::Authority;
+use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::model::{Promise, Verdict, Violation};
@@ -19,6 +20,8 @@ pub(crate) const QUOTA_BYTES: u64 = 256 << 10;
 const DISK_BYTES: u64 = 64 << 20;
 /// Acts have one digit for each machine.
 const MACHINES_MAX: Machine = 9;
+/// Time after the start of a node in which the others may not have stored that start yet.
+const FIRST_HANDSHAKE_MAX: Duration = Duration::from_millis(500);
 
 pub(crate) struct Cluster<'a> {
     world: &'a World,
@@ -42,6 +45,12 @@ struct Node {
     /// Whether its disk hangs, opens no file, or will lose its power.
     has_bad_disk: bool,
     is_full: bool,
+    /// When its process started.
+    started: Instant,
+    /// Since when it has no file descriptors.
+    without_files_since: Option<Instant>,
+    /// When its power last failed. For a failure between two writes, this is the time of the next start.
+    power_failed: Option<Instant>,
 }
 
 impl<'a> Cluster<'a> {
@@ -97,8 +106,7 @@ impl<'a> Cluster<'a> {
             self.offline(id, || install_certificate(authority, id))?;
         }
         let process = self.run(id, &machine);
-        let [is_halted, is_stopping, has_bad_disk, is_full] = [false; 4];
-        self.nodes.insert(id, Node { machine, process, is_halted, is_stopping, has_bad_disk, is_full });
+        self.nodes.insert(id, Node::new(machine, process));
         self.mend(id);
         Ok(Some(id))
     }
@@ -130,15 +138,19 @@ impl<'a> Cluster<'a> {
     pub(crate) fn start(&mut self, id: Machine) {
         let is_poisoned = record::with(|record| record.poisoned.iter().any(|(node, _)| *node == id));
         let Some(node) = self.nodes.get(&id) else { return };
-        let mut process = node.process.clone();
-        count("power failures between two writes", (node.has_bad_disk && !node.machine.is_on()).into());
+        let (mut process, mut started) = (node.process.clone(), node.started);
+        let has_lost_power = node.has_bad_disk && !node.machine.is_on();
+        count("power failures between two writes", has_lost_power.into());
         if node.is_stopping || is_poisoned || !process.is_alive() {
             process.kill();
             record::with(|record| record.poisoned.retain(|(node, _)| *node != id));
-            process = self.run(id, &node.machine);
+            (process, started) = (self.run(id, &node.machine), Instant::now());
         }
         process.resume();
-        self.change(id, |node| (node.process, node.is_halted, node.is_stopping) = (process, false, false));
+        self.change(id, |node| {
+            (node.process, node.started, node.is_halted, node.is_stopping) = (process, started, false, false);
+            node.power_failed = has_lost_power.then(Instant::now).or(node.power_failed);
+        });
     }
 
     pub(crate) fn heal(&mut self) {
@@ -168,7 +180,15 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn fail_power(&mut self, id: Machine) {
-        self.change(id, |node| node.machine.fail_power());
+        self.change(id, |node| {
+            node.machine.fail_power();
+            node.power_failed = Some(Instant::now());
+        });
+    }
+
+    /// The last power failure of a machine that is still part of the cluster.
+    pub(crate) fn last_power_failure(&self) -> Option<Instant> {
+        self.nodes.values().filter_map(|node| node.power_failed).max()
     }
 
     pub(crate) fn fail_power_after(&mut self, id: Machine, changes: u64) {
@@ -196,6 +216,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn exhaust_descriptors(&mut self, id: Machine) {
         record::with(|record| record.without_files.insert(id));
         self.spoil_disk(id, |machine| machine.disk(DATA).set_out_of_descriptors(true));
+        self.change(id, |node| _ = node.without_files_since.get_or_insert_with(Instant::now));
     }
 
     pub(crate) fn throttle(&mut self, id: Machine, step_time: Duration) {
@@ -228,11 +249,22 @@ impl<'a> Cluster<'a> {
     /// The fit nodes that reach each node which the fit ones may follow.
     pub(crate) fn callers(&self) -> Vec<Machine> {
         let fit = self.fit();
-        let is_cut =
-            |one, other| self.cuts.contains_key(&(one, other)) || self.cuts.contains_key(&(other, one));
+        let is_blocked = |from, to| self.cuts.contains_key(&(from, to)) || self.refuses(from, to);
+        let is_cut = |one, other| is_blocked(one, other) || is_blocked(other, one);
         let heard: Vec<_> =
             self.ids().into_iter().filter(|id| fit.iter().any(|to| !is_cut(*id, *to))).collect();
         fit.into_iter().filter(|id| !heard.iter().any(|other| is_cut(*id, *other))).collect()
+    }
+
+    /// Whether a running node without file descriptors may refuse all connections with another one, which has started since.
+    ///
+    /// A node stores each start of a member before it completes a handshake with it, so that it can reject an older copy of that
+    /// member's data directory. Without descriptors it cannot, and on a real machine it could not open a socket either. Its older
+    /// connections last, so it goes on leading with the other members. This is a partial partition, like a cut between the two nodes.
+    fn refuses(&self, id: Machine, other: Machine) -> bool {
+        let node = self.nodes.get(&id).filter(|node| id != other && node.process.is_alive());
+        let times = node.and_then(|node| node.without_files_since).zip(self.nodes.get(&other));
+        times.is_some_and(|(since, other)| since < other.started + FIRST_HANDSHAKE_MAX)
     }
 
     /// The limit of each shared log, in bytes.
@@ -253,7 +285,7 @@ impl<'a> Cluster<'a> {
             node.machine.disk(DATA).set_capacity(Some(DISK_BYTES));
             node.machine.disk(DATA).set_out_of_descriptors(false);
             node.machine.set_step_time(Duration::ZERO);
-            (node.has_bad_disk, node.is_full) = (false, false);
+            (node.has_bad_disk, node.is_full, node.without_files_since) = (false, false, None);
         });
     }
 
@@ -284,6 +316,20 @@ impl<'a> Cluster<'a> {
 }
 
 impl Node {
+    fn new(machine: SimulatedMachine, process: Process) -> Self {
+        Self {
+            machine,
+            process,
+            is_halted: false,
+            is_stopping: false,
+            has_bad_disk: false,
+            is_full: false,
+            started: Instant::now(),
+            without_files_since: None,
+            power_failed: None,
+        }
+    }
+
     fn works(&self) -> bool {
         self.process.is_alive() && !self.is_halted && !self.is_stopping && !self.has_bad_disk
     }
