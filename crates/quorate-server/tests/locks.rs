@@ -349,6 +349,7 @@ fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
     let (_holder, first) = cluster.hold();
     let waiter = cluster.world.machine([10, 0, 0, 8]).start();
     let second = waiter.run(async { client().lock("lock", b"second", TTL).await.unwrap().revision() });
+    cluster.pass(SOON);
     let operator = cluster.world.machine([10, 0, 0, 1]).start();
     for line in ["-s 10.0.0.1:7400 backup --to /backup", "restore --from /backup --id 1 --data /new"] {
         cluster.world.block_on(operator.run(command(line))).unwrap();

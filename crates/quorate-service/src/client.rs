@@ -385,14 +385,8 @@ impl<S> Client<S> {
                 Kind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
                 _ => deliver(attempt).await,
             };
-            let (stage, cause) = match self.answered(call, &server, delivered).await {
+            let (stage, cause) = match self.answered(call, &server, &attempts, delivered).await {
                 Ok(response) => return Ok((server, response)),
-                // Another program may have one of the user's addresses by now.
-                Err(Failure::Final(ClientError::Protocol { cause, .. }))
-                    if self.route().untried(&attempts.tried) > 0 =>
-                {
-                    (Stage::Unreachable, cause)
-                }
                 Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
                 Err(Failure::Expired { index, cause }) => {
                     self.applied.fetch_max(index, Ordering::Relaxed);
@@ -503,6 +497,7 @@ impl<S> Client<S> {
         &self,
         call: &Call<'_>,
         server: &str,
+        attempts: &Attempts,
         delivered: Result<Response, NoResponse>,
     ) -> Result<Response, Failure> {
         let response = delivered.map_err(|NoResponse { is_unseen, cause }| Failure::Retry {
@@ -525,7 +520,15 @@ impl<S> Client<S> {
         let status = response.status;
         match response.complete().await {
             Ok(response) if is_success => Ok(response),
-            Ok(response) => Err(failed(server, response).await),
+            Ok(response) => Err(match failed(server, response).await {
+                // Another program may have one of the user's addresses by now.
+                Failure::Final(ClientError::Protocol { cause, .. })
+                    if self.route().untried(&attempts.tried) > 0 =>
+                {
+                    Failure::Retry { stage: Stage::Unreachable, cause }
+                }
+                failure => failure,
+            }),
             Err(cause) => Err(Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") }),
         }
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_node::testing::{Program, TestCluster};
 use quorate_node::{Alarm, AlarmKind, NodeId, Role};
-use quorate_server::machine::KeyValue;
+use quorate_server::machine::{Command, KeyValue};
 use quorate_sim::dice::Dice;
 
 use crate::holders::Holders;
@@ -152,13 +152,15 @@ impl Sequence {
     fn play(&mut self) -> Result<(), Violation> {
         self.pass(Duration::from_secs(2))?;
         for _ in 0..ACTS {
-            match self.dice.below(12) {
+            match self.dice.below(14) {
                 0..3 => self.change_wrong_clock(),
                 3 => self.slew(),
                 4 => self.correct_dates()?,
                 5 => self.transfer()?,
                 6 => self.stop_all()?,
                 7 => self.bring_back_all(),
+                8 => self.jump_as_leader()?,
+                9 => self.swap_beside_slow_clock()?,
                 _ => self.replace_absent(),
             }
             let time = self.pick([0, 200, 1000, 3000, 8000]);
@@ -170,17 +172,19 @@ impl Sequence {
     fn change_wrong_clock(&mut self) {
         let Some(&id) = self.dice.pick(&Vec::from_iter(self.wrong.clone())) else { return };
         match self.dice.below(5) {
-            0 | 1 => {
-                let jump = Duration::from_millis(self.pick(JUMPS).unsigned_abs());
-                self.note(format_args!("the monotonic clock of {id} jumps by {jump:?}"));
-                self.cluster.advance_monotonic_clock(id, jump);
-            }
+            0 | 1 => self.jump(id),
             2 => self.step_dates(&[id]),
             _ => {
                 let rate = self.pick([0, 0, 500, 1000, 3000]);
                 self.set_rate(id, rate);
             }
         }
+    }
+
+    fn jump(&mut self, id: NodeId) {
+        let jump = Duration::from_millis(self.pick(JUMPS).unsigned_abs());
+        self.note(format_args!("the monotonic clock of {id} jumps by {jump:?}"));
+        self.cluster.advance_monotonic_clock(id, jump);
     }
 
     fn slew(&mut self) {
@@ -203,12 +207,43 @@ impl Sequence {
     fn transfer(&mut self) -> Result<(), Violation> {
         self.recover()?;
         for _ in 0..self.pick([1, 6]) {
-            let (to, begun) = (1 + self.dice.below(self.clocks.len() as u64), self.cluster.elapsed());
-            self.note(format_args!("transfer to {to}"));
-            drop(self.cluster.run(to, async |node| node.transfer_leader(to).await));
-            self.holders.excuse(self.cluster.elapsed() - begun);
-            self.pass(Duration::from_millis(1500))?;
+            let to = 1 + self.dice.below(self.clocks.len() as u64);
+            self.transfer_to(to)?;
         }
+        Ok(())
+    }
+
+    fn transfer_to(&mut self, to: NodeId) -> Result<(), Violation> {
+        let begun = self.cluster.elapsed();
+        self.note(format_args!("transfer to {to}"));
+        drop(self.cluster.run(to, async |node| node.transfer_leader(to).await));
+        self.holders.excuse(self.cluster.elapsed() - begun);
+        self.pass(Duration::from_millis(1500))
+    }
+
+    /// A leader's clock jumps just before it stamps a command, so no earlier round has seen the jump.
+    fn jump_as_leader(&mut self) -> Result<(), Violation> {
+        let Some(&id) = self.wrong.first() else { return Ok(()) };
+        self.recover()?;
+        self.transfer_to(id)?;
+        self.jump(id);
+        let command = Command::GrantLease { ttl_ms: 1000, prefix: String::new() };
+        self.cluster.spawn(id, |node| async move { drop(node.propose(command).await) });
+        Ok(())
+    }
+
+    /// The time falls behind while a slow clock is needed. Then an absent voter, which has not seen that, takes the place of the one
+    /// that has, and the slow clock jumps ahead of it.
+    fn swap_beside_slow_clock(&mut self) -> Result<(), Violation> {
+        let right = Vec::from_iter(self.cluster.ids().into_iter().filter(|id| !self.wrong.contains(id)));
+        let (Some(&slow), &[first, second]) = (self.wrong.first(), &*right) else { return Ok(()) };
+        self.recover()?;
+        self.set_rate(slow, 500);
+        self.take_away(first, Absence::Killed);
+        self.pass(Duration::from_secs(12))?;
+        self.take_away(second, Absence::Killed);
+        self.jump(slow);
+        self.bring_back(first);
         Ok(())
     }
 
@@ -239,7 +274,16 @@ impl Sequence {
         if late.is_some() && !self.wrong.is_empty() {
             self.holders.excuse(Duration::from_secs(time));
         }
-        ids.into_iter().filter(|id| Some(*id) != late).for_each(|id| self.bring_back(id));
+        let first = Vec::from_iter(ids.into_iter().filter(|id| Some(*id) != late));
+        first.iter().for_each(|id| self.bring_back(*id));
+        if reboots && self.dice.chance(1, 3) {
+            self.note(format_args!("all are cut off before an election"));
+            first.iter().for_each(|id| self.cluster.cut(&[*id]));
+            self.pass(STEP)?;
+            self.step_dates(&first);
+            self.pass(Duration::from_millis(1200))?;
+            self.cluster.heal();
+        }
         self.await_leader()
     }
 
