@@ -124,7 +124,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.machines.member(id).machine.set_calendar_offset(offset_ms);
     }
 
-    /// Sets the rate of a member's clocks; see [`Machine::set_clock_rate`](super::Machine::set_clock_rate).
+    /// Sets the rate of a member's clocks; see [`SimulatedMachine::set_clock_rate`](super::SimulatedMachine::set_clock_rate).
     #[track_caller]
     pub fn set_clock_rate(&mut self, id: NodeId, permille: u32) {
         self.machines.member(id).machine.set_clock_rate(permille);
