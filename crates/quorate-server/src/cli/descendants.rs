@@ -1,7 +1,27 @@
 //! Finds the process groups that a program has created, as `timeout` and shells with job control do. Only Linux lists them.
+//!
+//! Most descendants are found through their parents. Orphans become children of `quorate lock`, which proves nothing in two cases: after
+//! `sidecar & exec quorate lock …` it also adopts the orphans of the sidecar, and after its death `init` has them all. Then only a
+//! variable in their environment tells which are the program's.
 
 use std::collections::BTreeSet;
 use std::fs;
+
+use serde::{Deserialize, Serialize};
+
+/// Names the innermost `quorate lock` that a process runs under.
+pub(super) const HOLDER_VARIABLE: &str = "QUORATE_LOCK_HOLDER";
+
+/// How the descendants of one program are recognized.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Descendants {
+    /// Their value of [`HOLDER_VARIABLE`].
+    pub(super) holder: String,
+    /// A process whose children are all descendants, except in the `spared` groups.
+    pub(super) adopter: Option<i32>,
+    /// The groups of `quorate lock` and of its guard.
+    pub(super) spared: [i32; 2],
+}
 
 /// A running process.
 #[derive(Debug, Clone, Copy)]
@@ -12,26 +32,54 @@ struct ProcessInfo {
     session: i32,
 }
 
-/// Returns the groups of all descendants of `parent`, and of the members of `groups`. Leaves out the `excluded` groups, and daemons,
-/// which have started a session of their own.
-pub(super) fn groups_below(parent: i32, groups: &BTreeSet<i32>, excluded: &BTreeSet<i32>) -> BTreeSet<i32> {
-    let Some(own) = read("self") else { return groups.clone() };
-    let names = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let ids = names.filter_map(|entry| entry.file_name().into_string().ok());
-    let mut others: Vec<_> = ids
-        .filter(|id| id.bytes().all(|byte| byte.is_ascii_digit()))
-        .filter_map(|id| read(&id))
-        .filter(|process| process.session == own.session && !excluded.contains(&process.group))
-        .collect();
-    let (mut found, mut groups) = (BTreeSet::from([parent]), groups.clone());
-    while let Some(at) =
-        others.iter().position(|process| found.contains(&process.parent) || groups.contains(&process.group))
-    {
-        let process = others.swap_remove(at);
-        found.insert(process.id);
-        groups.insert(process.group);
+impl Descendants {
+    /// Returns the `known` groups, and those of all other descendants. Leaves out daemons, which have started a session of their own.
+    pub(super) fn groups(&self, known: &BTreeSet<i32>) -> BTreeSet<i32> {
+        let mut others = session();
+        others.retain(|process| !self.spared.contains(&process.group));
+        let (mut found, mut groups) = (BTreeSet::from_iter(self.adopter), known.clone());
+        if self.adopter.is_none() {
+            let marked = others.iter().filter(|process| holder_of(process.id).as_ref() == Some(&self.holder));
+            groups.extend(marked.map(|process| process.group));
+        }
+        while let Some(at) = others
+            .iter()
+            .position(|process| found.contains(&process.parent) || groups.contains(&process.group))
+        {
+            let process = others.swap_remove(at);
+            found.insert(process.id);
+            groups.insert(process.group);
+        }
+        groups
     }
-    groups
+
+    /// The groups that run under another `quorate lock`. That one passes signals on itself.
+    pub(super) fn nested(&self, groups: &BTreeSet<i32>) -> BTreeSet<i32> {
+        let members = session().into_iter().filter(|process| groups.contains(&process.group));
+        let nested =
+            members.filter(|process| holder_of(process.id).is_some_and(|holder| holder != self.holder));
+        nested.map(|process| process.group).collect()
+    }
+}
+
+/// Whether this process has another child than `known`.
+pub(super) fn has_other_child(known: i32) -> bool {
+    let own = std::process::id().cast_signed();
+    processes().any(|process| process.parent == own && process.id != known)
+}
+
+/// The processes in the session of this one.
+fn session() -> Vec<ProcessInfo> {
+    let own = read("self").map(|own| own.session);
+    processes().filter(|process| Some(process.session) == own).collect()
+}
+
+fn processes() -> impl Iterator<Item = ProcessInfo> {
+    // A new PID namespace may still see the `/proc` of the old one, whose ids name other processes.
+    let is_own = read("self").is_some_and(|own| own.id.cast_unsigned() == std::process::id());
+    let entries = fs::read_dir("/proc").into_iter().filter(move |_| is_own).flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|id| id.bytes().all(|byte| byte.is_ascii_digit())).filter_map(|id| read(&id))
 }
 
 fn read(id: &str) -> Option<ProcessInfo> {
@@ -42,4 +90,12 @@ fn read(id: &str) -> Option<ProcessInfo> {
     let mut numbers = [id].into_iter().chain(rest.split_whitespace().skip(1)).map(|field| field.parse().ok());
     let mut next = || numbers.next().flatten();
     Some(ProcessInfo { id: next()?, parent: next()?, group: next()?, session: next()? })
+}
+
+fn holder_of(id: i32) -> Option<String> {
+    let bytes = fs::read(format!("/proc/{id}/environ")).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    text.split('\0')
+        .find_map(|variable| variable.strip_prefix(HOLDER_VARIABLE)?.strip_prefix('='))
+        .map(str::to_owned)
 }

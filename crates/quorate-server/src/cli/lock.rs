@@ -5,7 +5,7 @@ use std::future::pending;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
-use std::process::{Command, ExitStatus};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::Args;
@@ -232,9 +232,7 @@ async fn run_program(
     if lock.lease().is_lost() || Instant::now() + args.ttl() / WARNING_PARTS >= deadline {
         return Err(args.lost("was not started"));
     }
-    let mut command = Command::new(args.program.first().cloned().unwrap_or_default());
-    command.args(args.program.iter().skip(1)).env("QUORATE_LOCK_REVISION", lock.revision().to_string());
-    let group = ProcessGroup::start(&mut command, guard, deadline).map_err(|error| {
+    let group = ProcessGroup::start(&args.program, lock.revision(), guard, deadline).map_err(|error| {
         let status = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_RUNNABLE };
         args.with_status(Failure::other(format!("cannot run {}: {error}", args.name())), status)
     })?;

@@ -5,6 +5,7 @@
 //! them before the lock can expire.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -12,20 +13,27 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{self as mask, SigSet, SigmaskHow};
+// In a PID namespace these return 0 for an id outside of it, which the types of `rustix` cannot hold.
+use nix::unistd::{getpgrp, getppid, tcgetpgrp, tcsetpgrp};
 use rustix::io::Errno;
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpgrp, getpid, getppid, kill_process_group, test_kill_process_group, wait,
-};
-use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process_group, test_kill_process_group, wait};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::{Instant, timeout};
 
-use crate::cli::descendants::groups_below;
+use crate::cli::descendants::{Descendants, HOLDER_VARIABLE, has_other_child};
 use crate::cli::signals::Signals;
 
-/// The running guard process. Each line of its input has the milliseconds that are left, and the ids of the groups to kill then. Those of
-/// the groups to spare follow with a minus sign.
+/// The running guard process. Each line of its input is an [`Order`].
 pub(super) struct Guard(Child);
+
+/// What the guard does unless another order follows in time.
+#[derive(Default, Serialize, Deserialize)]
+struct Order {
+    kill_after: Duration,
+    groups: BTreeSet<i32>,
+    descendants: Descendants,
+}
 
 /// A running program and its descendants.
 pub(super) struct ProcessGroup {
@@ -33,8 +41,7 @@ pub(super) struct ProcessGroup {
     id: Pid,
     /// That one, and the known groups of descendants, until they are empty.
     groups: BTreeSet<i32>,
-    /// The groups of this process, of its guard, and of children that it has inherited from a shell.
-    excluded: BTreeSet<i32>,
+    descendants: Descendants,
     guard: Guard,
     deadline: Instant,
     /// That of the program itself, once it has ended.
@@ -46,7 +53,9 @@ pub(super) struct ProcessGroup {
 impl Guard {
     /// Starts the guard. It has a process group of its own, so that Ctrl-C and Ctrl-Z do not reach it.
     pub(super) fn start() -> io::Result<Self> {
-        let mut command = Command::new(std::env::current_exe()?);
+        // An upgrade may have replaced the file.
+        let program = std::env::current_exe().ok().filter(|path| path.exists());
+        let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
         command
             .arg("lock-guard")
             .process_group(0)
@@ -60,24 +69,46 @@ impl Guard {
         Pid::from_child(&self.0)
     }
 
-    fn send(&mut self, line: &str) {
+    fn send(&mut self, order: &Order) {
+        let line = serde_json::to_string(order).unwrap_or_default() + "\n";
         // Without its guard, this process still does all that it can.
-        self.0.stdin.take_if(|input| input.write_all(format!("{line}\n").as_bytes()).is_err());
+        self.0.stdin.take_if(|input| input.write_all(line.as_bytes()).is_err());
     }
 }
 
 impl ProcessGroup {
     /// Starts a program, which may run until the deadline.
-    pub(super) fn start(command: &mut Command, guard: Guard, deadline: Instant) -> io::Result<Self> {
+    pub(super) fn start(
+        program: &[OsString],
+        revision: u64,
+        guard: Guard,
+        deadline: Instant,
+    ) -> io::Result<Self> {
         // Orphans become children of this process, where they can be found. In a container without an init, they would otherwise stay
         // in the group as zombies.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
-        let own = BTreeSet::from([getpgrp().as_raw_pid()]);
-        let excluded = &groups_below(getpid().as_raw_pid(), &BTreeSet::new(), &own) | &own;
-        let id = Pid::from_child(&command.process_group(0).spawn()?);
+        let (own, guard_id) = (getpid().as_raw_pid(), guard.id().as_raw_pid());
+        let descendants = Descendants {
+            holder: format!("{own}-{revision}"),
+            adopter: (!has_other_child(guard_id)).then_some(own),
+            spared: [getpgrp().as_raw(), guard_id],
+        };
+        let variables =
+            [("QUORATE_LOCK_REVISION", &revision.to_string()), (HOLDER_VARIABLE, &descendants.holder)];
+        let spawn = |command: &mut Command| command.envs(variables).process_group(0).spawn();
+        let (name, arguments) = program.split_first().ok_or(io::ErrorKind::NotFound)?;
+        let child = match spawn(Command::new(name).args(arguments)) {
+            // As with `execvp`, a file without `#!` is a shell script.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
+                spawn(Command::new("/bin/sh").args(["-c", r#"exec "$0" "$@""#]).args(program))
+            }
+            spawned => spawned,
+        };
+        let id = Pid::from_child(&child?);
         let groups = [id.as_raw_pid()].into();
-        let mut group = Self { id, groups, excluded, guard, deadline, status: None, needs_terminal: false };
+        let mut group =
+            Self { id, groups, descendants, guard, deadline, status: None, needs_terminal: false };
         group.tell_guard();
         Ok(group)
     }
@@ -92,7 +123,12 @@ impl ProcessGroup {
     /// Sends a signal to all processes. Stopped ones continue, or they would not see it.
     pub(super) fn signal(&mut self, signal: Signal) {
         self.discover();
-        for group in valid(&self.groups) {
+        // Many programs take a second SIGINT as the order to quit without cleaning up.
+        let is_passed_on = ![Signal::KILL, Signal::CONT].contains(&signal);
+        let nested = if is_passed_on { self.descendants.nested(&self.groups) } else { BTreeSet::new() };
+        for group in
+            valid(&self.groups).filter(|group| *group == self.id || !nested.contains(&group.as_raw_pid()))
+        {
             // The group may have just become empty.
             let _ = kill_process_group(group, signal).and_then(|()| kill_process_group(group, Signal::CONT));
         }
@@ -118,7 +154,7 @@ impl ProcessGroup {
             }
         }
         // The group gets the terminal only when it uses it. Until then, another command of the same pipeline can.
-        if self.needs_terminal && pass_terminal(getpgrp(), self.id) {
+        if self.needs_terminal && pass_terminal(getpgrp().as_raw(), self.id.as_raw_pid()) {
             self.needs_terminal = false;
             self.signal(Signal::CONT);
         }
@@ -131,12 +167,12 @@ impl ProcessGroup {
             self.tell_guard();
         }
         let status = self.status.filter(|_| self.groups.is_empty())?;
-        pass_terminal(self.id, getpgrp());
+        pass_terminal(self.id.as_raw_pid(), getpgrp().as_raw());
         Some(status)
     }
 
     fn discover(&mut self) {
-        let groups = groups_below(getpid().as_raw_pid(), &self.groups, &self.excluded);
+        let groups = self.descendants.groups(&self.groups);
         if groups != self.groups {
             self.groups = groups;
             self.tell_guard();
@@ -145,17 +181,19 @@ impl ProcessGroup {
 
     fn replace_guard(&mut self) {
         if let Ok(guard) = Guard::start() {
-            self.excluded.remove(&self.guard.id().as_raw_pid());
-            self.excluded.insert(guard.id().as_raw_pid());
+            self.descendants.spared = [getpgrp().as_raw(), guard.id().as_raw_pid()];
             self.guard = guard;
             self.tell_guard();
         }
     }
 
     fn tell_guard(&mut self) {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let ids = self.groups.iter().copied().chain(self.excluded.iter().map(|id| -id));
-        self.guard.send(&ids.fold(left.as_millis().to_string(), |line, id| format!("{line} {id}")));
+        let kill_after = self.deadline.saturating_duration_since(Instant::now());
+        self.guard.send(&Order {
+            kill_after,
+            groups: self.groups.clone(),
+            descendants: self.descendants.clone(),
+        });
     }
 }
 
@@ -163,23 +201,23 @@ impl ProcessGroup {
 pub(super) async fn guard() -> io::Result<()> {
     // `pkill quorate` and service managers signal the guard too. It must outlast the time that the program has to end.
     let _ignored = Signals::listen()?;
-    let parent = Pid::as_raw(getppid());
-    let (mut lines, mut left) = (BufReader::new(tokio::io::stdin()).lines(), Duration::MAX);
-    let (mut groups, mut excluded) = (BTreeSet::new(), BTreeSet::new());
-    while let Ok(Ok(Some(line))) = timeout(left, lines.next_line()).await {
-        let mut fields = line.split(' ');
-        left = Duration::from_millis(fields.next().and_then(|ms| ms.parse().ok()).unwrap_or(0));
-        let ids: Vec<i32> = fields.filter_map(|id| id.parse().ok()).collect();
-        groups = ids.iter().copied().filter(|id| *id > 0).collect();
-        excluded = ids.iter().filter(|id| **id <= 0).map(|id| id.saturating_neg()).collect();
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let mut order = Order { kill_after: Duration::MAX, ..Order::default() };
+    while let Ok(Ok(Some(line))) = timeout(order.kill_after, lines.next_line()).await {
+        order = serde_json::from_str(&line)?;
     }
-    if !groups.is_empty() {
-        // After the death of the parent, its id may belong to another process.
-        let parent = if Pid::as_raw(getppid()) == parent { parent } else { -1 };
-        for group in valid(&groups_below(parent, &groups, &excluded)) {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
+    let Order { groups, mut descendants, .. } = order;
+    if groups.is_empty() {
+        return Ok(());
     }
+    let kill = |groups| valid(&groups).for_each(|group| _ = kill_process_group(group, Signal::KILL));
+    // After the death of the parent, its id may belong to another process.
+    if descendants.adopter.is_some_and(|parent| parent == getppid().as_raw()) {
+        kill(descendants.groups(&groups));
+    }
+    // The parent may have died a moment ago.
+    descendants.adopter = None;
+    kill(descendants.groups(&groups));
     Ok(())
 }
 
@@ -189,7 +227,8 @@ fn valid(groups: &BTreeSet<i32>) -> impl Iterator<Item = Pid> {
 }
 
 /// Makes a group the foreground of the terminal, if another one is that now. Returns whether it did.
-fn pass_terminal(from: Pid, to: Pid) -> bool {
+fn pass_terminal(from: i32, to: i32) -> bool {
+    let [from, to] = [from, to].map(nix::unistd::Pid::from_raw);
     let Some(terminal) = File::open("/dev/tty").ok().filter(|terminal| tcgetpgrp(terminal) == Ok(from))
     else {
         return false;

@@ -66,7 +66,10 @@ pub(super) fn allow_background_output() {
 
 /// Ends this process by SIGINT. A shell goes on with its script after Ctrl-C if the command has ended in any other way.
 pub(super) fn exit_as_interrupted() {
-    let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
+    // The first process of a container cannot end itself by a signal, and would abort.
+    if std::process::id() != 1 {
+        let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
+    }
 }
 
 /// A handler would undo `nohup`: for this process, and for the program, which inherits only that a signal is ignored. Only Linux tells

@@ -129,6 +129,46 @@ async fn the_lock_covers_other_process_groups_while_standard_error_is_full() {
 }
 
 #[tokio::test]
+async fn an_orphan_in_a_new_group_ends_when_the_command_is_killed() {
+    let cluster = Cluster::of(1).await;
+    let script = "(sleep 0.2; timeout 3600 sh -c 'sleep 0.2; echo started; sleep 3600' &); sleep 3600";
+    let mut holder = Holder::start(&cluster.servers[0], &[], script).await;
+    signal(&holder.child, "KILL").await;
+    assert_eq!(holder.next_line().await, None, "no process has the pipe any more");
+}
+
+#[tokio::test]
+async fn the_lock_is_not_held_for_a_child_from_before_the_command() {
+    let (cluster, dir) = (Cluster::of(1).await, tempfile::tempdir().unwrap());
+    // While the program runs, the sidecar leaves an orphan in a new group, which lives as long as the directory.
+    let orphan = "timeout 3600 sh -c 'touch orphan; while [ -e orphan ]; do sleep 0.1; done'";
+    let sidecar = format!("until [ -e started ]; do sleep 0.1; done; {orphan} &");
+    // The program has no `#!` line.
+    let program = "echo 'touch started; until [ -e orphan ]; do sleep 0.1; done' >program; chmod +x program";
+    let lock = cluster.servers[0].command(&["lock", "l", "--", "./program"]);
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!(r#"{program}; ({sidecar}) >/dev/null 2>&1 & exec "$@""#), "sh"]);
+    shell.arg(lock.as_std().get_program()).args(lock.as_std().get_args()).current_dir(&dir);
+    assert!(timeout(LONG, shell.status()).await.expect("it hangs").unwrap().success());
+}
+
+#[tokio::test]
+async fn a_program_under_two_locks_gets_each_signal_from_the_inner_command_alone() {
+    let cluster = Cluster::of(1).await;
+    let inner = cluster.servers[0].command(&["lock", "inner", "--", "sh", "-c"]);
+    let words = [inner.as_std().get_program()].into_iter().chain(inner.as_std().get_args());
+    let inner: Vec<_> = words.map(|word| quoted(word.to_str().unwrap()).to_string()).collect();
+    // The inner command ignores SIGUSR1, so it passes on only SIGTERM. Of two pending signals, SIGUSR1 is delivered first.
+    let program = r#"exec env --default-signal sh -c "trap \"echo usr1\" USR1; trap \"echo term; exit\" TERM; echo started; while :; do sleep 0.1; done""#;
+    let script = format!("trap '' USR1; exec {} '{program}'", inner.join(" "));
+    let mut holder = Holder::start(&cluster.servers[0], &[], &script).await;
+    signal(&holder.child, "USR1").await;
+    signal(&holder.child, "TERM").await;
+    assert_eq!(holder.next_line().await.as_deref(), Some("term"));
+    assert_eq!(holder.next_line().await, None);
+}
+
+#[tokio::test]
 async fn an_operator_finds_and_deletes_the_expiring_keys_of_a_token() {
     let cluster = Cluster::of(1).await;
     let server = &cluster.servers[0];
