@@ -280,7 +280,16 @@ impl Sequence {
             self.note(format_args!("all are cut off before an election"));
             first.iter().for_each(|id| self.cluster.cut(&[*id]));
             self.pass(STEP)?;
+            let restarts = self.dice.chance(1, 2);
+            if restarts {
+                first.iter().for_each(|id| self.take_away(*id, Absence::Killed));
+            }
             self.step_dates(&first);
+            if restarts {
+                first.iter().for_each(|id| self.bring_back(*id));
+            }
+            // A step back may be deducted from the downtime.
+            self.holders.excuse(Duration::from_secs(time) + RESTART_LOSS);
             self.pass(Duration::from_millis(1200))?;
             self.cluster.heal();
         }

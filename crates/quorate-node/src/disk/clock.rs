@@ -19,6 +19,9 @@ const FILES: [&str; 2] = ["clock", "clock.copy"];
 /// Size to which the JSON is padded, in bytes.
 const JSON_BYTES: usize = 480;
 
+/// The least change of the wall clock against the monotonic one that counts as a step.
+pub(crate) const WALL_STEP_MIN: Duration = Duration::from_millis(50);
+
 /// What a leader has last told a member. Times are cluster times, since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeRecord {
@@ -37,22 +40,43 @@ pub(crate) struct TimeRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Anchor {
     pub(crate) clocks: ClockReading,
-    /// The time at that reading.
+    /// The time at that reading, without `downtime`.
     pub(crate) time: Duration,
     /// The [slip](TimeRecord::slip) at that reading.
     pub(crate) slip: Duration,
     /// How far the other members had advanced the time beyond `time`.
     pub(crate) lag: Duration,
+    /// What the wall clock has measured across reboots since a leader has set this anchor.
+    #[serde(default)]
+    pub(crate) downtime: Duration,
 }
 
 impl Anchor {
     pub(crate) fn new(clocks: ClockReading, time: Duration, slip: Duration) -> Self {
-        Self { clocks, time, slip, lag: Duration::ZERO }
+        Self { clocks, time, slip, lag: Duration::ZERO, downtime: Duration::ZERO }
     }
 
     /// The time at a later reading of the member's clocks.
     pub(crate) fn time_at(&self, clocks: &ClockReading) -> Duration {
-        self.time.saturating_add(clocks.since(&self.clocks))
+        self.time.saturating_add(self.downtime).saturating_add(clocks.since(&self.clocks))
+    }
+
+    /// Keeps steps of the wall clock from counting as elapsed time, while no leader sets a new anchor.
+    ///
+    /// The first reading after a reboot replaces the old one, so from then on the monotonic clock measures. A later step back has two
+    /// possible causes. Either the date was wrong before the reboot too, and the downtime is right. Or the machine has booted with a
+    /// date that was ahead, and the downtime is too long by the step. If both are possible, the shorter downtime ends no lease early.
+    pub(crate) fn follow_wall_clock(&mut self, now: ClockReading) {
+        let passed = now.since(&self.clocks);
+        let step_back = self.clocks.wall.saturating_add(passed).saturating_sub(now.wall);
+        if step_back >= WALL_STEP_MIN {
+            self.downtime = self.downtime.checked_sub(step_back).unwrap_or(self.downtime);
+        }
+        if self.clocks.boot == now.boot {
+            self.clocks.wall = now.wall.saturating_sub(passed);
+        } else {
+            (self.clocks, self.downtime) = (now, self.downtime.saturating_add(passed));
+        }
     }
 }
 
@@ -88,6 +112,29 @@ mod tests {
     const STORED: &str = r#"{"term":2,"confirmed":{"secs":9,"nanos":1},"date":{"secs":7,"nanos":0},"slip":{"secs":0,"nanos":0},
         "anchor":{"clocks":{"boot":5,"monotonic":{"secs":3,"nanos":0},"wall":{"secs":7,"nanos":0}},"time":{"secs":9,"nanos":0},
         "slip":{"secs":0,"nanos":0},"lag":{"secs":0,"nanos":0}}}"#;
+
+    #[test]
+    fn no_correction_after_a_reboot_lengthens_the_downtime() {
+        // Readings as boot, monotonic and wall clock, with the time that has passed by the last one. The true date begins at 10,000.
+        let sequences = [
+            ("behind in both boots", [(1, 50, 2_800), (2, 5, 2_830), (2, 9, 10_034)], 34),
+            ("ahead in both boots", [(1, 50, 17_200), (2, 5, 17_230), (2, 9, 10_034)], 34),
+            ("ahead in the second", [(1, 50, 10_000), (2, 5, 17_230), (2, 9, 10_034)], 34),
+            ("ahead in the second of three", [(1, 50, 10_000), (2, 5, 17_230), (3, 5, 10_060)], 60),
+            ("behind in the second", [(1, 50, 10_000), (2, 5, 2_830), (2, 9, 10_034)], 4),
+        ];
+        for (name, readings, passed) in sequences {
+            let [first, second, last] = readings.map(|(boot, monotonic, wall)| ClockReading {
+                boot: Some(boot),
+                monotonic: Duration::from_secs(monotonic),
+                wall: Duration::from_secs(wall),
+            });
+            let mut anchor = Anchor::new(first, Duration::ZERO, Duration::ZERO);
+            anchor.follow_wall_clock(second);
+            anchor.follow_wall_clock(last);
+            assert_eq!(anchor.time_at(&last).as_secs(), passed, "{name}");
+        }
+    }
 
     #[test]
     fn a_record_survives_the_loss_of_either_copy() {

@@ -21,13 +21,12 @@ pub(super) use self::rounds::INTERVAL;
 use self::rounds::Rounds;
 pub(super) use self::stopwatch::CORRECTION_PARTS;
 use self::stopwatch::{Readings, SLIP_STEP};
-use crate::disk::clock::{Anchor, TimeRecord};
+use crate::disk::clock::{Anchor, TimeRecord, WALL_STEP_MIN};
 use crate::group::leadership::Leadership;
 use crate::group::messages::{ClockReport, Elsewhere, Miss, Peers, Reading, Told};
 use crate::group::reads::Reads;
 use crate::group::replica::Replica;
 use crate::site::Site;
-use crate::site::clock::ClockReading;
 use crate::state::raft_types::StoredMembership;
 use crate::types::error::{NotAccepted, ProposeError};
 use crate::types::leadership::Leader;
@@ -36,9 +35,6 @@ use crate::types::time::Time;
 
 /// Interval at which a member stores its record. After a stop of all members, the time may lose a fifth of it.
 const STORE_INTERVAL: Duration = Duration::from_secs(3);
-
-/// Step of the wall clock after which the record is stored at once. After a reboot, the step would count as elapsed time.
-const WALL_STEP_MIN: Duration = Duration::from_millis(50);
 
 /// Difference between a wall clock and the others from which there is an alarm.
 const DIFFERENCE_MAX: Duration = Duration::from_secs(5);
@@ -59,8 +55,6 @@ pub(crate) struct ClusterTime {
     /// The newest record that this member has received, and the one on its disk.
     record: watch::Sender<Option<TimeRecord>>,
     stored: watch::Sender<Option<TimeRecord>>,
-    /// The last reading with which this member has looked for a step of its wall clock.
-    last_reading: Mutex<ClockReading>,
     requests: Mutex<Vec<StampRequest>>,
     requested: Notify,
     /// On a leader: the voters with a wrong wall clock, and by how many seconds it is ahead.
@@ -78,8 +72,7 @@ impl ClusterTime {
     ) -> Self {
         let (record, stored) = (watch::Sender::new(stored), watch::Sender::new(stored));
         let (requests, requested, wrong_dates) = Default::default();
-        let last_reading = Mutex::new(Site::default().clocks());
-        Self {
+        let time = Self {
             replica,
             leadership,
             peers,
@@ -87,11 +80,12 @@ impl ClusterTime {
             data_dir,
             record,
             stored,
-            last_reading,
             requests,
             requested,
             wrong_dates,
-        }
+        };
+        time.note_wall_step();
+        time
     }
 
     /// The time by the clocks of this member alone; `None` until the cluster uses it.
@@ -177,8 +171,7 @@ impl ClusterTime {
             // The leader stamps after this response. If all members stop then, the next leader must still learn of the slip.
             drop(self.stored.subscribe().wait_for(|stored| !lacks_slip(stored.as_ref(), &record)).await);
         }
-        let boot = self.record.borrow().and_then(|own| Some(own.anchor?.clocks.boot));
-        if boot.is_some_and(|boot| boot != lock(&self.last_reading).boot) {
+        if self.record.borrow().and_then(|own| own.anchor).is_some_and(|anchor| !anchor.downtime.is_zero()) {
             self.note_wall_step();
         }
         ClockReport { clocks: Site::default().clocks(), record: *self.record.borrow() }
@@ -243,17 +236,9 @@ impl ClusterTime {
     /// Moves the anchor with a step of the wall clock. A leader would do that too, but there may be none before the next reboot.
     fn note_wall_step(&self) {
         let now = Site::default().clocks();
-        let last = mem::replace(&mut *lock(&self.last_reading), now);
         self.record.send_if_modified(|record| {
             let anchor = record.as_mut().and_then(|record| record.anchor.as_mut());
-            let Some(Anchor { clocks, .. }) = anchor else { return false };
-            // For an anchor from before a reboot, only the steps since the start of this node can be told from elapsed time.
-            let passed = match clocks.boot == now.boot {
-                true => now.since(clocks),
-                false => last.since(clocks).saturating_add(now.since(&last)),
-            };
-            clocks.wall = now.wall.saturating_sub(passed);
-            true
+            anchor.map(|anchor| anchor.follow_wall_clock(now)).is_some()
         });
     }
 
@@ -303,6 +288,7 @@ fn lacks_slip(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
     })
 }
 
+/// A step of the wall clock is stored at once. After a reboot, it would count as elapsed time.
 fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
     let has_moved = match (stored.and_then(|stored| stored.anchor), record.anchor) {
         (Some(old), Some(new)) => {
