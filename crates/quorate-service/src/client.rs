@@ -10,6 +10,7 @@ pub mod route;
 mod state;
 mod tokens;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,6 +53,8 @@ const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(500);
 /// Minimum and maximum pause between two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+const NOT_JSON: &str = "it is not JSON";
 
 /// Client for one cluster. Clones share their connections and the known leader.
 ///
@@ -180,6 +183,8 @@ struct Attempts {
     count: u32,
     /// The servers that were tried.
     tried: Vec<String>,
+    /// Those of them at which another program responds.
+    foreign: BTreeSet<String>,
     /// Number of consecutive servers that belong to no cluster.
     uninitialized: usize,
     /// Why the outcome of an attempt is unknown, if it is.
@@ -385,8 +390,14 @@ impl<S> Client<S> {
                 Kind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
                 _ => deliver(attempt).await,
             };
-            let (stage, cause) = match self.answered(call, &server, &attempts, delivered).await {
+            let (stage, cause) = match self.answered(call, &server, delivered).await {
                 Ok(response) => return Ok((server, response)),
+                // Another program may have one of the addresses by now, while the nodes at the others are only away.
+                Err(Failure::Final(ClientError::Protocol { cause, .. }))
+                    if attempts.has_other_than(&server, &self.servers()) =>
+                {
+                    (Stage::Unreachable, cause)
+                }
                 Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
                 Err(Failure::Expired { index, cause }) => {
                     self.applied.fetch_max(index, Ordering::Relaxed);
@@ -497,7 +508,6 @@ impl<S> Client<S> {
         &self,
         call: &Call<'_>,
         server: &str,
-        attempts: &Attempts,
         delivered: Result<Response, NoResponse>,
     ) -> Result<Response, Failure> {
         let response = delivered.map_err(|NoResponse { is_unseen, cause }| Failure::Retry {
@@ -514,21 +524,16 @@ impl<S> Client<S> {
             self.route().forget(server);
         }
         let is_success = response.status.is_success();
-        if is_success && call.kind == Kind::Stream {
+        if is_success && call.kind == Kind::Stream && !response.is_foreign() {
             return Ok(response);
         }
         let status = response.status;
         match response.complete().await {
+            Ok(response) if is_success && response.is_foreign() => {
+                Err(Failure::Final(protocol(server, NOT_JSON.to_owned())))
+            }
             Ok(response) if is_success => Ok(response),
-            Ok(response) => Err(match failed(server, response).await {
-                // Another program may have one of the user's addresses by now.
-                Failure::Final(ClientError::Protocol { cause, .. })
-                    if self.route().untried(&attempts.tried) > 0 =>
-                {
-                    Failure::Retry { stage: Stage::Unreachable, cause }
-                }
-                failure => failure,
-            }),
+            Ok(response) => Err(failed(server, response).await),
             Err(cause) => Err(Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") }),
         }
     }
@@ -645,6 +650,12 @@ impl Attempts {
         }
     }
 
+    /// Notes that another program responds at `foreign`. Returns whether one of the `known` servers may still be a node.
+    fn has_other_than(&mut self, foreign: &str, known: &[String]) -> bool {
+        self.foreign.insert(foreign.to_owned());
+        known.iter().any(|server| !self.foreign.contains(server))
+    }
+
     /// How often each of the known servers was tried.
     fn rounds(&self, known: usize) -> u32 {
         self.count / u32::try_from(known.max(1)).unwrap_or(u32::MAX)
@@ -738,5 +749,5 @@ fn jitter(pause: Duration) -> Duration {
 /// Describes a response that cannot be parsed. Names the field if a node of another version sent it.
 #[doc(hidden)]
 pub fn misread(error: &serde_json::Error) -> String {
-    if error.is_data() { error.to_string() } else { "it is not JSON".to_owned() }
+    if error.is_data() { error.to_string() } else { NOT_JSON.to_owned() }
 }

@@ -262,9 +262,7 @@ impl Client {
                     Ok(WatchEvent::Delete { key: deleted, .. }) if deleted == key => current = None,
                     Ok(_) => {}
                     Err(ClientError::Refused(body)) if body.code == "dropped" => break,
-                    Err(error @ (ClientError::Refused(_) | ClientError::Protocol { .. })) => {
-                        return Err(error);
-                    }
+                    Err(error @ ClientError::Refused(_)) => return Err(error),
                     Err(_) => break sleep(PAUSE).await,
                 }
             }
