@@ -63,7 +63,7 @@ impl<'a> View<'a> {
         let (leases, prefix) = (self.state.leases(), self.covered(&range.prefix)?);
         let start = range.start.as_deref().unwrap_or_default().max(&prefix);
         // Each page begins at a key of the token, so the keys between them are not read.
-        let first = leases.keys_of_token(token, start).next().filter(|key| key.starts_with(&prefix));
+        let first = leases.first_key_of_token(token, &prefix, start);
         let Some(first) = first else {
             return Ok(Page { entries: Vec::new(), next: None, revision: self.state.revision() });
         };

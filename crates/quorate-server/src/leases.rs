@@ -102,11 +102,11 @@ impl Leases {
         }
     }
 
-    /// The keys from `start` on that expire, and count for the share of a token.
+    /// The first key with a prefix, from `start` on, that expires and counts for the share of a token.
     #[cfg(feature = "http")]
-    pub(crate) fn keys_of_token(&self, token: TokenId, start: &str) -> impl Iterator<Item = &Arc<str>> {
-        let keys = self.keys.range(Arc::from(start)..);
-        keys.filter(move |(_, expiring)| expiring.owner == Some(token)).map(|(key, _)| key)
+    pub(crate) fn first_key_of_token(&self, token: TokenId, prefix: &str, start: &str) -> Option<&Arc<str>> {
+        let mut keys = self.keys.range(Arc::from(start)..).take_while(|(key, _)| key.starts_with(prefix));
+        keys.find(|(_, expiring)| expiring.owner == Some(token)).map(|(key, _)| key)
     }
 
     /// All leases, and all keys that expire.

@@ -32,14 +32,13 @@ impl EvictedKeys {
 }
 
 /// The slots of the first byte of a key, and of its prefixes that end with `/`. Those of a prefix are among those of its keys.
-/// Recording every prefix would soon fill all slots.
+/// Recording every prefix would soon fill all slots. Each has two, so that one collision does not hide it.
 fn slots(key: &str) -> impl Iterator<Item = usize> {
-    let hashes = key.bytes().scan(0_usize, |hash, byte| {
-        *hash = (*hash * 31 + usize::from(byte)) % SLOTS;
-        Some((*hash, byte))
-    });
-    let recorded = hashes.enumerate().filter(|(at, (_, byte))| *at == 0 || *byte == b'/');
-    recorded.map(|(_, (hash, _))| hash).take(PREFIXES_MAX)
+    let ends = key.bytes().enumerate().filter(|(at, byte)| *at == 0 || *byte == b'/');
+    let prefixes = ends.filter_map(|(at, _)| key.as_bytes().get(..=at)).take(PREFIXES_MAX);
+    prefixes
+        .map(|prefix| crc32c::crc32c(prefix) as usize)
+        .flat_map(|hash| [hash % SLOTS, hash / SLOTS % SLOTS])
 }
 
 #[cfg(test)]
@@ -54,5 +53,13 @@ mod tests {
         evicted.add(key, 9, 5);
         assert!((1..=key.len()).all(|end| evicted.newest(&key[..end]) == Some(9)));
         assert_eq!(["", "x", "tenant/b/"].map(|prefix| evicted.newest(prefix)), [None, Some(5), Some(5)]);
+    }
+
+    #[test]
+    fn one_busy_folder_hides_none_of_a_thousand_siblings() {
+        let mut evicted = EvictedKeys::default();
+        evicted.add("t/100/key", 9, 5);
+        let hidden = (0..1000).filter(|number| evicted.newest(&format!("t/{number}/")) == Some(9));
+        assert_eq!(Vec::from_iter(hidden), [100]);
     }
 }
