@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::cluster::LONG;
+use crate::prerequisites::skip;
 
 /// Programs that understand the protocol.
 const PROGRAMS: [&str; 6] = [
@@ -32,13 +33,13 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser. Says so if none is installed.
+    /// Starts a browser. Skips the test if none is installed.
     pub(crate) async fn start() -> Option<Self> {
-        let folders = std::env::var_os("PATH")?;
+        let folders = std::env::var_os("PATH").unwrap_or_default();
         let mut programs =
             std::env::split_paths(&folders).flat_map(|folder| PROGRAMS.map(|name| folder.join(name)));
         let Some(program) = programs.find(|path| path.is_file()) else {
-            eprintln!("not tested: no Chromium is installed");
+            skip("Chromium");
             return None;
         };
         let profile = tempfile::tempdir().unwrap();

@@ -8,6 +8,7 @@ use quorate_node::AlarmKind;
 use tokio::process::Command;
 
 use crate::cluster::{Cluster, PROGRAM, STEADY, Server, fetch, quorate, stderr, until, write_script};
+use crate::prerequisites::has_program;
 
 /// A library that changes two things for a server. Syncs wait while the file `$DATA.hangs` exists, if their path contains its
 /// text. The date is twenty days later while the file `$DATA.later` exists.
@@ -71,6 +72,9 @@ async fn alarms(server: &Server) -> Vec<AlarmKind> {
 /// Nothing is written, so only the probes can notice it.
 #[tokio::test]
 async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
+    if !has_program("cc") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &STEADY).await;
     let [first, second, third] = &cluster.servers[..] else { panic!() };
@@ -100,6 +104,9 @@ async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
 
 #[tokio::test]
 async fn an_idle_leader_hands_over_whichever_of_its_disks_hangs() {
+    if !has_program("cc") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &["--state", "disk"]).await;
     for folder in ["snapshots", "state", "log"] {

@@ -10,6 +10,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
 use crate::cluster::{Cluster, PROGRAM, Server, fetch, quorate, stderr, until};
+use crate::prerequisites::can_mount;
 
 const MIB: u64 = 1024 * 1024;
 
@@ -22,14 +23,15 @@ struct SmallDisk {
 
 impl SmallDisk {
     async fn new(mib: u64) -> Option<Self> {
+        can_mount().then_some(())?;
         let dir = tempfile::tempdir().unwrap();
         let script = format!("mount -t tmpfs -o size={mib}m tmpfs \"$0\" && echo && exec cat");
         let mut command = Command::new("unshare");
         command.args(["-r", "-m", "sh", "-c", &script]).arg(dir.path());
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn();
-        let mut holder = spawned.ok()?;
-        holder.stdout.as_mut()?.read_u8().await.ok()?;
-        let path = format!("/proc/{}/root{}", holder.id()?, dir.path().display()).into();
+        let mut holder = spawned.unwrap();
+        holder.stdout.as_mut().unwrap().read_u8().await.unwrap();
+        let path = format!("/proc/{}/root{}", holder.id().unwrap(), dir.path().display()).into();
         Some(Self { path, _holder: holder, _mount_point: dir })
     }
 

@@ -22,6 +22,9 @@ mod lock;
 mod machines;
 mod migrate;
 mod page;
+#[cfg(feature = "disk")]
+mod power;
+mod prerequisites;
 mod quorums;
 mod secrets;
 mod small_third;

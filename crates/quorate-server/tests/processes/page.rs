@@ -12,6 +12,7 @@ use tokio::process::Command;
 
 use crate::browser::Browser;
 use crate::cluster::{Cluster, LONG, Server, Writer, program, signal, stderr, until};
+use crate::prerequisites::has_program;
 
 /// Width of the picture, in pixels of the page.
 const PICTURE_WIDTH: u64 = 1100;
@@ -156,9 +157,10 @@ async fn prints(cases: &str, expected: &str) {
     let page =
         include_str!("../../../quorate-service/src/http/page/page.js").strip_suffix("main();\n").unwrap();
     let script = format!("const location = {{}};\n{page}{cases}");
-    let Ok(output) = Command::new("node").args(["-e", &script]).output().await else {
-        return eprintln!("not tested: Node.js is not installed");
-    };
+    if !has_program("node") {
+        return;
+    }
+    let output = Command::new("node").args(["-e", &script]).output().await.unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{}", stderr(&output));
 }
 

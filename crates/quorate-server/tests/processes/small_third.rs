@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use quorate_server::api::{Done, MemberId};
 use quorate_server::client::{Client, Consistency};
-use tokio::process::Command;
 
 use crate::cluster::{Cluster, LONG, PROGRAM, Server, Writer, fetch, stderr, until, write_script};
+use crate::prerequisites::can_mount;
 
 /// Short logs, so that snapshots replace them all the time. The third must keep what one of the others lacks all the same.
 const SHORT_LOG: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
@@ -158,12 +158,11 @@ async fn the_small_third_is_replaced_only_when_both_machines_hold_all_writes() {
 /// While one machine is away, the third keeps everything for it, until its disk is full.
 #[tokio::test]
 async fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
-    let dir = tempfile::tempdir().unwrap();
-    let Some(program) = on_small_disk(dir.path()).await else {
-        eprintln!("not tested: this machine does not let a test mount a disk in memory");
+    if !can_mount() {
         return;
-    };
-    let mut cluster = start_with(program).await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = start_with(on_small_disk(dir.path()).await).await;
     let leader = cluster.leader_after(3).await;
     cluster.server(3 - leader).kill().await;
     let hasty = cluster.client.with_timeout(Duration::from_secs(2));
@@ -193,13 +192,8 @@ async fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
     assert_eq!(cluster.get("after").await.as_deref(), Some("2"));
 }
 
-/// A program that runs the server with its data on a disk of 64 MiB in memory. `None` if this machine does not let it mount one.
-async fn on_small_disk(dir: &Path) -> Option<PathBuf> {
-    let mount = async |place: &Path| {
-        let mut command = Command::new("unshare");
-        command.args(["-r", "-m", "mount", "-t", "tmpfs", "tmpfs"]).arg(place).output().await
-    };
-    mount(dir).await.ok().filter(|output| output.status.success())?;
+/// A program that runs the server with its data on a disk of 64 MiB in memory.
+async fn on_small_disk(dir: &Path) -> PathBuf {
     let program = dir.join("server");
     // The arguments are `serve --id ID --data DIR …`.
     let script = format!(
@@ -208,5 +202,5 @@ exec unshare -r -m sh -c 'mkdir -p "$5" && mount -t tmpfs -o size=64m tmpfs "$5"
 "#
     );
     write_script(&program, &script).await;
-    Some(program)
+    program
 }

@@ -18,7 +18,8 @@ use quorate_server::machine::{Command, Range};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use disk::{CALLS, Disk, read_calls};
+use self::disk::{CALLS, Disk, read_calls};
+use crate::prerequisites::has_program;
 
 /// The variable with the folder of the recorded node.
 const FOLDER: &str = "QUORATE_RECORDED";
@@ -65,10 +66,7 @@ async fn start(folder: &Path) -> Node<OnDisk<KeyValueOnDisk>> {
     builder.start_on_disk(KeyValueOnDisk::opener()).await.unwrap()
 }
 
-/// Does something only if the other test starts it.
-#[tokio::test]
-async fn writes_while_it_is_recorded() {
-    let Some(folder) = env::var_os(FOLDER).map(PathBuf::from) else { return };
+async fn write_while_recorded(folder: PathBuf) {
     let mut acknowledged = File::create(folder.join(ACKNOWLEDGED)).unwrap();
     let node = start(&folder).await;
     for batch in 0..BATCHES {
@@ -81,8 +79,11 @@ async fn writes_while_it_is_recorded() {
 
 #[tokio::test]
 async fn a_power_failure_loses_nothing_acknowledged() {
-    if process::Command::new("strace").arg("-V").output().is_err() {
-        println!("skipped: this needs strace");
+    // The recorded process runs this test too.
+    if let Some(folder) = env::var_os(FOLDER) {
+        return write_while_recorded(folder.into()).await;
+    }
+    if !has_program("strace") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -91,7 +92,7 @@ async fn a_power_failure_loses_nothing_acknowledged() {
     let mut strace = process::Command::new("strace");
     strace.args(["-f", "-y", "-xx", "-s", "1000000", "-e", &format!("trace={CALLS}"), "-o"]).arg(&recording);
     strace.arg(env::current_exe().unwrap()).env(FOLDER, &recorded);
-    strace.args(["--exact", "power::writes_while_it_is_recorded", "--nocapture"]);
+    strace.args(["--exact", "power::a_power_failure_loses_nothing_acknowledged", "--nocapture"]);
     assert!(strace.status().unwrap().success());
 
     let (calls, have_ended) = read_calls(&recording, &recorded);
