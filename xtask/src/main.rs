@@ -5,6 +5,7 @@
 
 mod bench;
 mod coverage;
+mod features;
 mod fuzz;
 mod lines;
 mod mutants;
@@ -32,6 +33,11 @@ const COMMANDS: &[Command] = &[
         run: tidy::run,
     },
     Command { name: "contract", about: "compare our public items with the contract's lists", run: contract },
+    Command {
+        name: "features",
+        about: "check the published crates feature by feature, and in pairs",
+        run: features::run,
+    },
     Command {
         name: "sim",
         about: "simulate the core, the whole library or the storage; see `sim --help`",

@@ -149,3 +149,10 @@ pub fn variant_name(input: TokenStream) -> TokenStream {
 fn or_error(outcome: syn::Result<proc_macro2::TokenStream>) -> TokenStream {
     outcome.unwrap_or_else(|error| error.into_compile_error()).into()
 }
+
+/// Accepts the attributes of serde, and derives nothing.
+#[doc(hidden)]
+#[proc_macro_derive(NoSerde, attributes(serde))]
+pub fn no_serde(_: TokenStream) -> TokenStream {
+    TokenStream::new()
+}

@@ -55,6 +55,18 @@ pub use quorate_rt_tokio::ordered_watch as watch;
 #[deprecated(note = "depend on `quorate-rt-tokio`")]
 pub use quorate_rt_tokio::{TokioInstant, TokioRuntime};
 
+/// The derives of serde if this crate has the feature `serde`, and else ones without effect.
+///
+/// That feature adds bounds to the traits here, and any crate of a build can turn it on. So the types of a crate that builds on these
+/// traits must follow it, and not a feature of their own.
+#[doc(hidden)]
+pub mod optional_serde {
+    #[cfg(not(feature = "serde"))]
+    pub use quorate_macros::{NoSerde as Deserialize, NoSerde as Serialize};
+    #[cfg(feature = "serde")]
+    pub use serde::{Deserialize, Serialize};
+}
+
 pub use crate::base::{AppData, AppDataResponse, OptionalSend, OptionalSerde, OptionalSync, TryAsRef};
 pub use crate::config::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 #[expect(deprecated, reason = "kept for those who still use it")]

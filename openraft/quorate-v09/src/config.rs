@@ -7,11 +7,12 @@ use clap::Parser;
 use rand08::Rng as _;
 use thiserror::Error as ThisError;
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 use crate::{AsyncRuntime, SnapshotPolicy};
 
 /// Settings of a node. Times are in milliseconds.
-#[derive(Debug, Clone, Parser)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, Parser, Serialize, Deserialize)]
 pub struct Config {
     /// Label of the cluster, for the application; the library ignores it
     #[arg(long, default_value = "foo")]

@@ -2,6 +2,8 @@
 
 use std::fmt::{self, Debug, Display, Formatter};
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 pub use payload::EntryPayload;
 
 use crate::{
@@ -10,7 +12,8 @@ use crate::{
 };
 
 /// The default log entry.
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Serialize, Deserialize)]
+#[serde(bound = "")]
 #[derive(Debug)]
 pub struct Entry<C: RaftTypeConfig> {
     /// The id.
@@ -122,8 +125,8 @@ pub mod payload {
     use super::*;
 
     /// Nothing, data of the application, or a membership.
-    #[derive(Clone, PartialEq)]
-    #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+    #[derive(Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(bound = "")]
     pub enum EntryPayload<C: RaftTypeConfig> {
         /// Nothing. A new leader writes such an entry first.
         Blank,

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 pub use quorate::errors::{Infallible, LearnerNotFound, NoForward, ReplicationClosed};
 pub use quorate_legacy::network_v1::{InstallSnapshotError, SnapshotMismatch};
 pub use rpc::{NetworkError, PayloadTooLarge, RPCError, RemoteError, StreamingError, Timeout, Unreachable};
@@ -22,12 +24,8 @@ pub mod decompose {
 pub mod into_ok {}
 
 /// The error of a call: its own one, or the reason why the node has stopped.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(bound(serialize = "E: serde::Serialize", deserialize = "E: serde::Deserialize<'de>"))
-)]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound(serialize = "E: serde::Serialize", deserialize = "E: serde::Deserialize<'de>"))]
 pub enum RaftError<NID: NodeId, E = Infallible> {
     /// The call failed; the node runs.
     #[error(transparent)]
@@ -91,8 +89,8 @@ impl<NID: NodeId, E> From<StorageError<NID>> for RaftError<NID, E> {
 }
 
 /// Why a node has stopped.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum Fatal<NID: NodeId> {
     /// A store failed.
     #[error(transparent)]
@@ -106,8 +104,8 @@ pub enum Fatal<NID: NodeId> {
 }
 
 /// Why a node cannot confirm that it leads.
-#[derive(Debug, Clone, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum CheckIsLeaderError<NID: NodeId, N: Node> {
     /// The node does not lead.
     #[error(transparent)]
@@ -118,8 +116,8 @@ pub enum CheckIsLeaderError<NID: NodeId, N: Node> {
 }
 
 /// Why a write or a membership change failed.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum ClientWriteError<NID: NodeId, N: Node> {
     /// The node does not lead. If it led when the call began, the next leader may still commit the entry.
     #[error(transparent)]
@@ -130,8 +128,8 @@ pub enum ClientWriteError<NID: NodeId, N: Node> {
 }
 
 /// Why a membership change is not allowed.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum ChangeMembershipError<NID: NodeId> {
     /// The previous change, or the leader's first entry, is not committed yet.
     #[error(transparent)]
@@ -145,8 +143,8 @@ pub enum ChangeMembershipError<NID: NodeId> {
 }
 
 /// Why a node cannot bootstrap a cluster.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum InitializeError<NID: NodeId, N: Node> {
     /// The node has a log or a vote.
     #[error(transparent)]
@@ -157,8 +155,8 @@ pub enum InitializeError<NID: NodeId, N: Node> {
 }
 
 /// The node does not lead.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("has to forward request to: {leader_id:?}, {leader_node:?}")]
 pub struct ForwardToLeader<NID: NodeId, N: Node> {
     /// The leader, if known.
@@ -180,8 +178,8 @@ impl<NID: NodeId, N: Node> ForwardToLeader<NID, N> {
 }
 
 /// Too few voters responded.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("not enough for a quorum, cluster: {cluster}, got: {got:?}")]
 pub struct QuorumNotEnough<NID: NodeId> {
     /// The membership, as text.
@@ -191,8 +189,8 @@ pub struct QuorumNotEnough<NID: NodeId> {
 }
 
 /// An entry must be committed before the next membership change.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error(
     "the cluster is already undergoing a configuration change at log {membership_log_id:?}, last committed membership log id: {committed:?}"
 )]
@@ -204,8 +202,8 @@ pub struct InProgress<NID: NodeId> {
 }
 
 /// A node with a log or a vote cannot bootstrap a cluster.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("not allowed to initialize due to current raft state: last_log_id: {last_log_id:?} vote: {vote}")]
 pub struct NotAllowed<NID: NodeId> {
     /// The node's last entry.
@@ -215,8 +213,8 @@ pub struct NotAllowed<NID: NodeId> {
 }
 
 /// A node cannot bootstrap a cluster without itself.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("node {node_id} has to be a member. membership:{membership:?}")]
 pub struct NotInMembers<NID: NodeId, N: Node> {
     /// The node.
@@ -226,14 +224,13 @@ pub struct NotInMembers<NID: NodeId, N: Node> {
 }
 
 /// A membership needs a voter.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
 #[error("new membership can not be empty")]
 pub struct EmptyMembership {}
 
 /// An entry is not in the log. The library never returns this error.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("store has no log at: {index:?}, last purged: {last_purged_log_id:?}")]
 pub struct LackEntry<NID: NodeId> {
     /// The index of the entry.

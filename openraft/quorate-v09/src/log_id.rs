@@ -2,11 +2,13 @@
 
 use std::fmt::{self, Display, Formatter};
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 use crate::{CommittedLeaderId, NodeId};
 
 /// Id of a log entry.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct LogId<NID: NodeId> {
     /// The leader that proposed the entry.
     pub leader_id: CommittedLeaderId<NID>,

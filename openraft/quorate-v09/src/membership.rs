@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 use crate::bridge::Convert as _;
 use crate::summary::optional;
 use crate::{LogId, Node, NodeId, RaftLogId};
 
 /// Voters in one or more configurations, and learners. A quorum is a majority of each configuration.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct Membership<NID: NodeId, N: Node> {
     pub(crate) configs: Vec<BTreeSet<NID>>,
     pub(crate) nodes: BTreeMap<NID, N>,
@@ -73,8 +75,8 @@ impl<NID: NodeId, N: Node> Display for Membership<NID, N> {
 }
 
 /// A membership, and the id of its entry. A state machine stores the last one that it applied.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct StoredMembership<NID: NodeId, N: Node> {
     pub(crate) log_id: Option<LogId<NID>>,
     pub(crate) membership: Membership<NID, N>,
@@ -186,8 +188,8 @@ impl<NID: NodeId, N: Node> MembershipState<NID, N> {
 }
 
 /// A change of the members. A list of ids converts to [`ReplaceAllVoters`](Self::ReplaceAllVoters).
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum ChangeMembers<NID: NodeId, N: Node> {
     /// Promotes learners.
     AddVoterIds(BTreeSet<NID>),
@@ -214,8 +216,7 @@ impl<NID: NodeId, N: Node, I: IntoIterator<Item = NID>> From<I> for ChangeMember
 }
 
 /// A node with an address.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BasicNode {
     /// The address, in any format that the network understands.
     pub addr: String,

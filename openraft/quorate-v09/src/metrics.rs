@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 pub use quorate::metrics::WaitError;
 
 use crate::error::Fatal;
@@ -15,8 +17,8 @@ use crate::{LogId, LogIdOptionExt as _, Node, NodeId, ServerState, StoredMembers
 pub(crate) type Replication<NID> = Option<BTreeMap<NID, Option<LogId<NID>>>>;
 
 /// All metrics of a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct RaftMetrics<NID: NodeId, N: Node> {
     /// The reason why the node has stopped, if it has.
     pub running_state: Result<(), Fatal<NID>>,
@@ -85,8 +87,8 @@ impl<NID: NodeId, N: Node> Display for RaftMetrics<NID, N> {
 }
 
 /// The metrics of the log and the state machine. [`RaftMetrics`] describes the fields.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[expect(missing_docs, reason = "the same as in `RaftMetrics`")]
 pub struct RaftDataMetrics<NID: NodeId> {
     /// The last entry.
@@ -117,8 +119,8 @@ fn progress<NID: NodeId>(replication: &Replication<NID>) -> String {
 }
 
 /// The metrics that change with an election or a membership. [`RaftMetrics`] describes the fields.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[expect(missing_docs, reason = "the same as in `RaftMetrics`")]
 pub struct RaftServerMetrics<NID: NodeId, N: Node> {
     pub id: NID,

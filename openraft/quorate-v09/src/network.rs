@@ -4,6 +4,8 @@ use std::fmt::{self, Debug, Display, Formatter};
 use std::iter;
 use std::time::Duration;
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 pub use quorate::network::{Backoff, RPCOption};
 
 use crate::error::{Fatal, InstallSnapshotError, RPCError, RaftError, ReplicationClosed, StreamingError};
@@ -100,8 +102,7 @@ pub trait RaftNetwork<C: RaftTypeConfig>: OptionalSend + OptionalSync + 'static 
 }
 
 /// Calls between nodes, as named in errors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RPCTypes {
     /// Vote request.
     Vote,

@@ -5,6 +5,8 @@ use std::io;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 pub use initial_state::StorageHelper;
 pub use single::{Adaptor, RaftStorage};
 use tokio::sync::oneshot;
@@ -241,8 +243,8 @@ impl<C: RaftTypeConfig> Display for Snapshot<C> {
 }
 
 /// What a snapshot covers.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct SnapshotMeta<NID: NodeId, N: Node> {
     /// The last applied entry.
     pub last_log_id: Option<LogId<NID>>,
@@ -277,8 +279,8 @@ impl<NID: NodeId, N: Node> Display for SnapshotMeta<NID, N> {
 }
 
 /// Names a snapshot in errors.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct SnapshotSignature<NID: NodeId> {
     /// The last applied entry.
     pub last_log_id: Option<LogId<NID>>,

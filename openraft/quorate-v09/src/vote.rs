@@ -3,6 +3,8 @@
 use std::cmp::Ordering;
 use std::fmt::{self, Display, Formatter};
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 #[cfg(not(feature = "single-term-leader"))]
 pub use leader_id_adv::{CommittedLeaderId, LeaderId};
 #[cfg(feature = "single-term-leader")]
@@ -13,8 +15,8 @@ use crate::bridge::Convert as _;
 use crate::bridge::types::EngineVote;
 
 /// A vote for a candidate or a leader.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct Vote<NID: NodeId> {
     /// The candidate or leader.
     pub leader_id: LeaderId<NID>,
@@ -83,8 +85,8 @@ mod leader_id_adv {
     use super::*;
 
     /// A candidate or leader, ordered by term and then by node id.
-    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-    #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(bound = "")]
     pub struct LeaderId<NID: NodeId> {
         /// The term.
         pub term: u64,
@@ -121,8 +123,8 @@ mod leader_id_std {
     use super::*;
 
     /// A candidate or leader. Different nodes in the same term have no order.
-    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-    #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(bound = "")]
     pub struct LeaderId<NID: NodeId> {
         /// The term.
         pub term: u64,
@@ -159,12 +161,8 @@ mod leader_id_std {
     }
 
     /// The leader in a log id: only its term.
-    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-    #[cfg_attr(
-        feature = "serde",
-        derive(serde::Serialize, serde::Deserialize),
-        serde(bound = "", transparent)
-    )]
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(bound = "", transparent)]
     pub struct CommittedLeaderId<NID> {
         /// The term.
         pub term: u64,

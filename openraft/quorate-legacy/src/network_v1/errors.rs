@@ -2,11 +2,12 @@
 
 use thiserror::Error as ThisError;
 
+use openraft::optional_serde::{Deserialize, Serialize};
+
 use super::SnapshotSegmentId;
 
 /// The chunk does not continue what the receiver has, so the sender must go back.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
 #[error("snapshot segment id mismatch, expect: {expect}, got: {got}")]
 pub struct SnapshotMismatch {
     /// Where the receiver can continue.
@@ -16,8 +17,7 @@ pub struct SnapshotMismatch {
 }
 
 /// Why a chunk was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
 pub enum InstallSnapshotError {
     /// The chunk does not continue what the receiver has.
     #[error(transparent)]

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::fmt::{Display, Formatter};
 
+use openraft::optional_serde::{Deserialize, Serialize};
 use openraft::raft::SnapshotResponse;
 use openraft::type_config::alias::{
     LogIdOf, SnapshotMetaOf, SnapshotSignatureOf, StoredMembershipOf, VoteOf,
@@ -10,8 +11,8 @@ use openraft::type_config::alias::{
 use openraft::{RaftTypeConfig, SnapshotId};
 
 /// A chunk of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct InstallSnapshotRequest<C: RaftTypeConfig> {
     /// The leader's vote.
     pub vote: VoteOf<C>,
@@ -37,8 +38,8 @@ impl<C: RaftTypeConfig> Display for InstallSnapshotRequest<C> {
 }
 
 /// The response to a chunk.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct InstallSnapshotResponse<C: RaftTypeConfig> {
     /// The receiver's vote. If it is greater than the sender's, the receiver does not want the snapshot.
     pub vote: VoteOf<C>,
@@ -57,8 +58,8 @@ impl<C: RaftTypeConfig> Display for InstallSnapshotResponse<C> {
 }
 
 /// The metadata of a snapshot, and the id that its chunks share.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct SnapshotMeta<C: RaftTypeConfig> {
     /// The last entry covered by the snapshot.
     pub last_log_id: Option<LogIdOf<C>>,
@@ -101,8 +102,7 @@ impl<C: RaftTypeConfig> Display for SnapshotMeta<C> {
 }
 
 /// A position in a snapshot.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SnapshotSegmentId {
     /// The id of the snapshot.
     pub id: SnapshotId,

@@ -5,6 +5,7 @@ use std::io;
 
 use anyerror::AnyError;
 use quorate::errors as engine;
+use quorate::optional_serde::{Deserialize, Serialize};
 use thiserror::Error as ThisError;
 
 use super::Convert;
@@ -17,8 +18,8 @@ use crate::error::{
 use crate::{ErrorSubject, ErrorVerb, NodeId, RPCTypes, RaftTypeConfig, StorageError, StorageIOError};
 
 /// The cause in an error of the engine.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub(crate) enum Cause<NID: NodeId> {
     #[error(transparent)]
     Store(Box<StorageError<NID>>),

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::fmt::{self, Debug, Display, Formatter};
 use std::marker::PhantomData;
 
+use quorate::optional_serde::{Deserialize, Serialize};
 use quorate::vote::{LeaderIdCompare, RaftLeaderId};
 
 use super::Convert;
@@ -40,7 +41,7 @@ impl<C: RaftTypeConfig> quorate::RaftTypeConfig for Types<C> {
 }
 
 /// Data of the application, which need not be printable.
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct Command<D>(pub(crate) D);
 
 impl<D> Debug for Command<D> {
@@ -56,8 +57,8 @@ impl<D> Display for Command<D> {
 }
 
 /// An entry of the application. A list of them is converted in place.
-#[derive(Debug)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub(crate) struct Entry<C: RaftTypeConfig>(pub(crate) C::Entry);
 
 impl<C: RaftTypeConfig> quorate::entry::RaftEntry for Entry<C> {
@@ -100,8 +101,8 @@ impl<C: RaftTypeConfig> Display for Entry<C> {
 }
 
 /// A leader id that always names a node, as the engine needs it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub(crate) struct Leader<NID: NodeId> {
     term: u64,
     node_id: NID,

@@ -7,16 +7,14 @@ use std::time::Duration;
 use anyerror::AnyError;
 use thiserror::Error as ThisError;
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 use super::{Fatal, ForwardToLeader, Infallible, RaftError, ReplicationClosed};
 use crate::{Node, NodeId, RPCTypes, RaftTypeConfig, StorageError, TryAsRef};
 
 /// Why a call to another node failed.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(bound(serialize = "E: serde::Serialize", deserialize = "E: for<'d> serde::Deserialize<'d>"))
-)]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound(serialize = "E: serde::Serialize", deserialize = "E: for<'d> serde::Deserialize<'d>"))]
 pub enum RPCError<NID: NodeId, N: Node, E: Error = Infallible> {
     /// No response arrived in time.
     #[error(transparent)]
@@ -46,12 +44,8 @@ impl<NID: NodeId, N: Node, E: Error> RPCError<NID, N, RaftError<NID, E>> {
 }
 
 /// Why the transfer of a snapshot failed.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(bound(serialize = "E: serde::Serialize", deserialize = "E: for<'d> serde::Deserialize<'d>"))
-)]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound(serialize = "E: serde::Serialize", deserialize = "E: for<'d> serde::Deserialize<'d>"))]
 pub enum StreamingError<C: RaftTypeConfig, E: Error = Infallible> {
     /// The transfer was cancelled.
     #[error(transparent)]
@@ -74,12 +68,8 @@ pub enum StreamingError<C: RaftTypeConfig, E: Error = Infallible> {
 }
 
 /// An error that another node returned.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(bound(serialize = "T: serde::Serialize", deserialize = "T: serde::Deserialize<'de>"))
-)]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound(serialize = "T: serde::Serialize", deserialize = "T: serde::Deserialize<'de>"))]
 #[error("error occur on remote peer {target}: {source}")]
 pub struct RemoteError<NID: NodeId, N: Node, T: Error> {
     /// The id of that node.
@@ -111,8 +101,7 @@ impl<NID: NodeId, N: Node, E: Error> From<RemoteError<NID, N, Fatal<NID>>>
 }
 
 /// A call failed, and an immediate retry may succeed.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
 #[error("NetworkError: {source}")]
 pub struct NetworkError {
     #[from]
@@ -127,8 +116,7 @@ impl NetworkError {
 }
 
 /// A call failed, and an immediate retry would fail too.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
 #[error("Unreachable node: {source}")]
 pub struct Unreachable {
     #[from]
@@ -143,8 +131,7 @@ impl Unreachable {
 }
 
 /// An append request has more entries than the network can send.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
 pub struct PayloadTooLarge {
     action: RPCTypes,
     entries_hint: u64,
@@ -183,8 +170,8 @@ impl Display for PayloadTooLarge {
 }
 
 /// No response arrived in time.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("timeout after {timeout:?} when {action} {id}->{target}")]
 pub struct Timeout<NID: NodeId> {
     /// The kind of call.

@@ -4,6 +4,8 @@ use std::io;
 use std::ops::Bound;
 
 use anyerror::AnyError;
+use quorate::optional_serde::{Deserialize, Serialize};
+
 pub use quorate::ErrorVerb;
 use thiserror::Error as ThisError;
 
@@ -11,8 +13,8 @@ use crate::storage::SnapshotSignature;
 use crate::{LogId, NodeId, Vote};
 
 /// An error of a store. It stops the node.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum StorageError<NID: NodeId> {
     /// A check of the store failed.
     #[error(transparent)]
@@ -48,8 +50,8 @@ impl<NID: NodeId> StorageError<NID> {
 }
 
 /// Reading or writing failed.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("when {verb:?} {subject:?}: {source}")]
 pub struct StorageIOError<NID: NodeId> {
     subject: ErrorSubject<NID>,
@@ -92,8 +94,8 @@ impl<NID: NodeId> StorageIOError<NID> {
 }
 
 /// The data that an error is about.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum ErrorSubject<NID: NodeId> {
     /// The store as a whole.
     Store,
@@ -131,8 +133,8 @@ impl<NID: NodeId, T> ToStorageResult<NID, T> for Result<T, io::Error> {
 }
 
 /// A store found that a call or its own data breaks a rule.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[error("'{subject:?}' violates: '{violation}'")]
 pub struct DefensiveError<NID: NodeId> {
     /// The data.
@@ -151,8 +153,8 @@ impl<NID: NodeId> DefensiveError<NID> {
 }
 
 /// Rules that a store may check.
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
 #[expect(missing_docs, reason = "the message of each variant explains it")]
 pub enum Violation<NID: NodeId> {
     #[error("the vote {to} is not greater than {curr}")]

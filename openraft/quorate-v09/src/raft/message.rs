@@ -3,13 +3,15 @@
 use std::borrow::Borrow;
 use std::fmt::{self, Debug, Display, Formatter};
 
+use quorate::optional_serde::{Deserialize, Serialize};
+
 use crate::error::ClientWriteError;
 use crate::summary::optional;
 use crate::{LogId, Membership, NodeId, RaftTypeConfig, SnapshotMeta, Vote};
 
 /// Entries from the leader, or a heartbeat if there are none.
-#[derive(Debug)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct AppendEntriesRequest<C: RaftTypeConfig> {
     /// The leader's committed vote.
     pub vote: Vote<C::NodeId>,
@@ -36,8 +38,8 @@ where
 }
 
 /// Response to an [`AppendEntriesRequest`].
-#[derive(Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub enum AppendEntriesResponse<NID: NodeId> {
     /// All entries are durable on the follower.
     Success,
@@ -72,8 +74,8 @@ impl<NID: NodeId> Display for AppendEntriesResponse<NID> {
 }
 
 /// A candidate's request for a vote.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct VoteRequest<NID: NodeId> {
     /// The requested vote.
     pub vote: Vote<NID>,
@@ -95,8 +97,8 @@ impl<NID: NodeId> Display for VoteRequest<NID> {
 }
 
 /// Response to a [`VoteRequest`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct VoteResponse<NID: NodeId> {
     /// The voter's vote after the request.
     pub vote: Vote<NID>,
@@ -125,8 +127,8 @@ impl<NID: NodeId> Display for VoteResponse<NID> {
 }
 
 /// A chunk of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct InstallSnapshotRequest<C: RaftTypeConfig> {
     /// The leader's committed vote.
     pub vote: Vote<C::NodeId>,
@@ -151,8 +153,8 @@ impl<C: RaftTypeConfig> Display for InstallSnapshotRequest<C> {
 }
 
 /// Response to an [`InstallSnapshotRequest`].
-#[derive(Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct InstallSnapshotResponse<NID: NodeId> {
     /// The receiver's vote.
     pub vote: Vote<NID>,
@@ -171,8 +173,8 @@ impl<NID: NodeId> Display for InstallSnapshotResponse<NID> {
 }
 
 /// Response to a whole snapshot.
-#[derive(Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct SnapshotResponse<NID: NodeId> {
     /// The receiver's vote.
     pub vote: Vote<NID>,
@@ -198,8 +200,8 @@ pub type ClientWriteResult<C> = Result<
 >;
 
 /// An entry was applied.
-#[derive(Debug)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub struct ClientWriteResponse<C: RaftTypeConfig> {
     /// The id of the entry.
     pub log_id: LogId<C::NodeId>,

@@ -1,0 +1,131 @@
+//! Checks that the features of the published crates are additive.
+//!
+//! Cargo unifies features: what one crate of a build turns on in a dependency is on for all others. A build of the whole workspace hides
+//! both a crate that breaks through the features of another, and one that works only through them.
+
+use std::fs;
+use std::path::Path;
+
+use crate::{cargo, print, repo};
+
+const HELP: &str = "\
+Usage: cargo xtask features [CRATE...]
+
+Runs `cargo check` on each published crate without features, with each one alone, and
+without features beside each other crate with all of its own. Names restrict the crates.
+";
+
+/// Features that are left out, as `crate/feature`, or as `feature` for all crates.
+const EXCLUDED: &[&str] = &[
+    // These remove the `Send` bounds of a whole program, as in openraft. Crates that spawn on Tokio cannot follow.
+    "single-threaded",
+    "singlethreaded",
+    // These need a nightly toolchain, and a C++ library.
+    "bt",
+    "rocksdb",
+    // Former features of openraft, each a compile error with advice.
+    "quorate/adapt-network-v1",
+    "quorate/generic-snapshot-data",
+    "quorate/loosen-follower-log-revert",
+    "quorate/single-term-leader",
+    "quorate/storage-v2",
+];
+
+/// A published crate.
+struct Package {
+    name: String,
+    /// Each as `crate/feature`.
+    features: Vec<String>,
+}
+
+pub(crate) fn run(names: &[String]) -> Result<bool, String> {
+    if names.iter().any(|name| name == "--help" || name == "-h") {
+        return print(HELP).map(|()| true);
+    }
+    let top = repo::top()?;
+    let mut packages = published(Path::new(&top))?;
+    if let Some(unknown) = names.iter().find(|name| packages.iter().all(|package| package.name != **name)) {
+        return Err(format!("no published crate `{unknown}`\n\n{HELP}"));
+    }
+    packages.retain(|package| names.is_empty() || names.contains(&package.name));
+    let (builds, mut failed) = (builds(&packages), 0);
+    for build in &builds {
+        let mut check = cargo("check", Path::new(&top))?;
+        let output =
+            check.args(build.split(' ')).output().map_err(|error| format!("cannot run cargo: {error}"))?;
+        // Warnings count too: they show code that one feature leaves unused.
+        let messages = String::from_utf8_lossy(&output.stderr);
+        if !output.status.success() || !messages.is_empty() {
+            let first: Vec<_> = messages.lines().take(12).collect();
+            print(&format!("FAILED: cargo check {build}\n{}\n\n", first.join("\n")))?;
+            failed += 1;
+        }
+    }
+    print(&format!("{} builds, {failed} failed\n", builds.len())).map(|()| failed == 0)
+}
+
+/// The arguments of each check.
+fn builds(packages: &[Package]) -> Vec<String> {
+    let mut builds = Vec::new();
+    for package in packages {
+        let alone = format!("--no-default-features -p {}", package.name);
+        builds.push(alone.clone());
+        builds.extend(package.features.iter().map(|feature| format!("{alone} --features={feature}")));
+        let others = packages.iter().filter(|other| other.name != package.name);
+        builds.extend(
+            others.map(|other| format!("{alone} -p {} --features={}", other.name, other.features.join(","))),
+        );
+    }
+    builds
+}
+
+fn published(top: &Path) -> Result<Vec<Package>, String> {
+    let mut packages = Vec::new();
+    for path in
+        repo::git(&["ls-files", "--full-name", ":/crates/*/Cargo.toml", ":/openraft/quorate-*/Cargo.toml"])?
+            .lines()
+    {
+        let text = fs::read_to_string(top.join(path)).map_err(|error| format!("{path}: {error}"))?;
+        packages.push(package(&text).ok_or_else(|| format!("{path} is no manifest of a package"))?);
+    }
+    Ok(packages)
+}
+
+fn package(manifest: &str) -> Option<Package> {
+    let manifest: toml::Table = manifest.parse().ok()?;
+    let name = manifest.get("package")?.get("name")?.as_str()?.to_owned();
+    let declared =
+        manifest.get("features").and_then(toml::Value::as_table).into_iter().flat_map(toml::Table::keys);
+    let features = declared
+        .filter(|feature| !EXCLUDED.contains(&feature.as_str()))
+        .map(|feature| format!("{name}/{feature}"))
+        .filter(|feature| !EXCLUDED.contains(&feature.as_str()))
+        .collect();
+    Some(Package { name, features })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_crate_meets_each_feature_of_its_own_and_all_of_another() {
+        let manifests = [
+            "package.name = 'quorate'\n[features]\nserde = []\nclap = []\nbt = []\nstorage-v2 = []",
+            "package.name = 'old'\n[features]\nstorage-v2 = []",
+        ];
+        let builds = builds(&manifests.map(|manifest| package(manifest).unwrap()));
+        assert_eq!(
+            Vec::from_iter(builds.iter().filter_map(|build| build.strip_prefix("--no-default-features "))),
+            [
+                "-p quorate",
+                "-p quorate --features=quorate/clap",
+                "-p quorate --features=quorate/serde",
+                "-p quorate -p old --features=old/storage-v2",
+                "-p old",
+                "-p old --features=old/storage-v2",
+                "-p old -p quorate --features=quorate/clap,quorate/serde",
+            ]
+        );
+    }
+}
