@@ -119,6 +119,18 @@ fn the_time_follows_a_majority_slowly_and_never_goes_back() {
 }
 
 #[test]
+fn a_new_member_knows_the_time_when_it_is_ready() {
+    let mut cluster = start::<Timers>();
+    error_ms(&mut cluster);
+    cluster.pass(600 * SECOND);
+    let new = cluster.add_member();
+    cluster.run(new, async |node| node.ready(60 * SECOND).await).unwrap();
+    let time = cluster.run(new, async |node| node.time()).unwrap();
+    let error = time.as_millis() as i64 - 1_800_000_000_000 - cluster.elapsed().as_millis() as i64;
+    assert!(error.abs() < 1000, "{error} ms");
+}
+
+#[test]
 fn timers_ring_while_the_disks_are_full() {
     let mut cluster = start::<Timers>();
     cluster.propose(600).unwrap();

@@ -65,12 +65,12 @@ impl Anchor {
     ///
     /// The first reading after a reboot replaces the old one, so from then on the monotonic clock measures. A later step back has two
     /// possible causes. Either the date was wrong before the reboot too, and the downtime is right. Or the machine has booted with a
-    /// date that was ahead, and the downtime is too long by the step. If both are possible, the shorter downtime ends no lease early.
+    /// date that was ahead, and the downtime is too long by the step. Assuming the latter ends no lease early.
     pub(crate) fn follow_wall_clock(&mut self, now: ClockReading) {
         let passed = now.since(&self.clocks);
         let step_back = self.clocks.wall.saturating_add(passed).saturating_sub(now.wall);
         if step_back >= WALL_STEP_MIN {
-            self.downtime = self.downtime.checked_sub(step_back).unwrap_or(self.downtime);
+            self.downtime = self.downtime.saturating_sub(step_back);
         }
         if self.clocks.boot == now.boot {
             self.clocks.wall = now.wall.saturating_sub(passed);
@@ -118,7 +118,8 @@ mod tests {
         // Readings as boot, monotonic and wall clock, with the time that has passed by the last one. The true date begins at 10,000.
         let sequences = [
             ("behind in both boots", [(1, 50, 2_800), (2, 5, 2_830), (2, 9, 10_034)], 34),
-            ("ahead in both boots", [(1, 50, 17_200), (2, 5, 17_230), (2, 9, 10_034)], 34),
+            ("ahead in both boots", [(1, 50, 17_200), (2, 5, 17_230), (2, 9, 10_034)], 4),
+            ("further ahead in the second", [(1, 50, 10_060), (2, 5, 17_230), (2, 9, 10_034)], 4),
             ("ahead in the second", [(1, 50, 10_000), (2, 5, 17_230), (2, 9, 10_034)], 34),
             ("ahead in the second of three", [(1, 50, 10_000), (2, 5, 17_230), (3, 5, 10_060)], 60),
             ("behind in the second", [(1, 50, 10_000), (2, 5, 2_830), (2, 9, 10_034)], 4),

@@ -8,14 +8,14 @@ mod stopwatch;
 
 use std::mem;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::watch;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 pub(super) use self::rounds::INTERVAL;
 use self::rounds::Rounds;
@@ -36,6 +36,9 @@ use crate::types::time::Time;
 /// Interval at which a member stores its record. After a stop of all members, the time may lose a fifth of it.
 const STORE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Maximum time for which a missing anchor delays readiness. A leader of release acaaaa0 sends the time every two seconds.
+const ANCHOR_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// Difference between a wall clock and the others from which there is an alarm.
 const DIFFERENCE_MAX: Duration = Duration::from_secs(5);
 
@@ -55,6 +58,7 @@ pub(crate) struct ClusterTime {
     /// The newest record that this member has received, and the one on its disk.
     record: watch::Sender<Option<TimeRecord>>,
     stored: watch::Sender<Option<TimeRecord>>,
+    anchor_deadline: OnceLock<Instant>,
     requests: Mutex<Vec<StampRequest>>,
     requested: Notify,
     /// On a leader: the voters with a wrong wall clock, and by how many seconds it is ahead.
@@ -71,7 +75,7 @@ impl ClusterTime {
         stored: Option<TimeRecord>,
     ) -> Self {
         let (record, stored) = (watch::Sender::new(stored), watch::Sender::new(stored));
-        let (requests, requested, wrong_dates) = Default::default();
+        let (anchor_deadline, requests, requested, wrong_dates) = Default::default();
         let time = Self {
             replica,
             leadership,
@@ -80,6 +84,7 @@ impl ClusterTime {
             data_dir,
             record,
             stored,
+            anchor_deadline,
             requests,
             requested,
             wrong_dates,
@@ -96,7 +101,7 @@ impl ClusterTime {
                 anchor.time_at(&clocks).max(confirmed)
             }
             Some(TimeRecord { confirmed, .. }) => confirmed,
-            None => stamped.map(|_| clocks.wall)?,
+            None => return stamped,
         };
         stamped.max(Some(Time::default() + estimate))
     }
@@ -164,6 +169,35 @@ impl ClusterTime {
         }
     }
 
+    /// Waits until this member has stored an anchor, if the cluster uses time. Call it after catching up with a leader.
+    ///
+    /// A new member has none, and nor has one that ran release acaaaa0 until now. If a rolling restart went on without it, too few voters
+    /// would know the time. It would then continue from the last stamp, or from the wall clocks.
+    pub(crate) async fn until_anchored(&self) {
+        let is_anchored = |record: &Option<TimeRecord>| record.is_some_and(|record| record.anchor.is_some());
+        let deadline =
+            *self.anchor_deadline.get_or_init(|| Instant::now() + Site::default().paced(ANCHOR_WAIT_MAX));
+        if is_anchored(&self.stored.borrow()) || Instant::now() >= deadline {
+            return;
+        }
+        let anchored = async {
+            if self.estimate().is_some() || (self.replica.is_log_only() && self.leader_uses_time().await) {
+                drop(self.stored.subscribe().wait_for(is_anchored).await);
+            }
+        };
+        drop(timeout_at(deadline, anchored).await);
+    }
+
+    /// A log-only member applies no stamps, so it must ask.
+    async fn leader_uses_time(&self) -> bool {
+        let (membership, within) = (self.membership(), self.replica.timeouts().election_max);
+        let leader = self.leadership.watch().borrow().as_ref().map(|leader| leader.id);
+        let Some((id, member)) = membership.nodes().find(|(id, _)| Some(**id) == leader) else {
+            return false;
+        };
+        self.peers.time((*id, member), None, within).await.is_ok_and(|reading| reading.running.is_some())
+    }
+
     /// Keeps the record that a leader has sent, and reads the clocks of this member.
     pub(super) async fn receive(&self, record: Option<TimeRecord>) -> ClockReport {
         if let Some(record) = record {
@@ -222,12 +256,15 @@ impl ClusterTime {
 
     /// Replaces the record, unless this one was delayed on its way.
     fn keep(&self, record: TimeRecord) {
+        let boot = Site::default().clocks().boot;
         self.record.send_if_modified(|own| {
             let is_newest =
                 own.is_none_or(|own| (own.term, own.confirmed) <= (record.term, record.confirmed));
             if is_newest {
-                *own =
-                    Some(TimeRecord { anchor: record.anchor.or(own.and_then(|own| own.anchor)), ..record });
+                // A leader's anchor from before a reboot knows nothing of the steps of the wall clock since then.
+                let current = record.anchor.filter(|anchor| anchor.clocks.boot == boot);
+                let anchor = current.or(own.and_then(|own| own.anchor)).or(record.anchor);
+                *own = Some(TimeRecord { anchor, ..record });
             }
             is_newest
         });

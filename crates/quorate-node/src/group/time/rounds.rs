@@ -165,6 +165,7 @@ impl<'a> Rounds<'a> {
                     round.readings.members.insert(id, (clocks, clocks));
                     if let Some((stopwatch, record)) = self.stopwatch.as_mut().zip(record) {
                         stopwatch.adopt(id, &record);
+                        stopwatch.discount_step(id, &record, &clocks);
                     }
                     round.records.extend(record.map(|record| (id, record)));
                 }

@@ -28,6 +28,9 @@ pub(super) const SLIP_STEP: Duration = Duration::from_millis(25);
 /// The slip of a round in which too few voters have an anchor: ten years. The anchors of the absent members then count for nothing.
 const SLIP_UNKNOWN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
+/// By how much a member of release acaaaa0 may be behind: it ignores a time that is older.
+const BROADCAST_DELAY_MAX: Duration = Duration::from_secs(1);
+
 /// One right clock gains on another by at most one part in so many: each may be slewed by 8.3 %, and the time by 1 %.
 const DRIFT_PARTS: u32 = 5;
 
@@ -88,6 +91,20 @@ impl Stopwatch {
             anchor.time = anchor.time.saturating_sub(2 * SLIP_STEP);
         }
         self.anchors.entry(id).or_insert(anchor);
+    }
+
+    /// Takes over the anchor of a member if that shows a step of its wall clock, which this leader would count as elapsed time.
+    ///
+    /// The leader measures with a member's wall clock in two cases. A member that has rebooted has [followed](Anchor::follow_wall_clock)
+    /// the steps since its first start. One of release acaaaa0 reports the time that it was last sent, advanced by its monotonic clock.
+    pub(super) fn discount_step(&mut self, id: NodeId, record: &TimeRecord, clocks: &ClockReading) {
+        let Some((known, own)) = self.anchors.get(&id).zip(record.anchor) else { return };
+        let margin = if clocks.boot.is_some() { 4 * TOLERANCE } else { BROADCAST_DELAY_MAX };
+        let uses_wall = clocks.boot.is_none() || clocks.boot != known.clocks.boot;
+        if uses_wall && known.time_at(clocks) > own.time_at(clocks).saturating_add(margin) {
+            self.anchors.remove(&id);
+            self.adopt(id, record);
+        }
     }
 
     /// Whether further readings could not advance the time noticeably.
@@ -252,6 +269,31 @@ mod tests {
             if leader.advance(&readings) && stamps && !is_new {
                 self.stamps.push((self.now, leader.stamp()));
             }
+        }
+    }
+
+    /// Two of three voters have rebooted, or run release acaaaa0. Their dates step by two hours while one second passes.
+    #[test]
+    fn a_leader_does_not_count_a_step_that_the_members_have_seen() {
+        const SECOND: Duration = Duration::from_secs(1);
+        for (before, after) in [(Some(1), Some(2)), (None, None)] {
+            let mut voters = Voters::new(3);
+            voters.clocks[1..].iter_mut().for_each(|(clocks, _)| clocks.boot = before);
+            (0..2).for_each(|_| voters.round(&[0, 1, 2], true));
+            voters.pass(SECOND);
+            for id in [1, 2] {
+                let clocks = &mut voters.clocks[id as usize].0;
+                (clocks.boot, clocks.wall) = (after, clocks.wall + 7200 * SECOND);
+                let anchor = Some(Anchor::new(*clocks, DATE + SECOND, Duration::ZERO));
+                let record = TimeRecord { anchor, ..voters.records[&id] };
+                voters.leader.as_mut().unwrap().discount_step(id, &record, clocks);
+            }
+            (0..2).for_each(|_| voters.round(&[0, 1, 2], true));
+            assert!(
+                voters.stamps.last().unwrap().1.abs_diff(DATE + SECOND) < SECOND / 10,
+                "{:?}",
+                voters.stamps
+            );
         }
     }
 
