@@ -5,12 +5,17 @@
 //! variable in their environment tells which are the program's.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::time::Duration;
+use std::{fs, thread};
 
 use serde::{Deserialize, Serialize};
 
 /// Names the innermost `quorate lock` that a process runs under.
 pub(super) const HOLDER_VARIABLE: &str = "QUORATE_LOCK_HOLDER";
+
+/// Pause between two reads of a process that is in `exec`, and their maximum number.
+const EXEC_PAUSE: Duration = Duration::from_millis(1);
+const EXEC_READS_MAX: u32 = 100;
 
 /// How the descendants of one program are recognized.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -30,6 +35,7 @@ struct ProcessInfo {
     parent: i32,
     group: i32,
     session: i32,
+    is_zombie: bool,
 }
 
 impl Descendants {
@@ -89,13 +95,34 @@ fn read(id: &str) -> Option<ProcessInfo> {
     let (id, rest) = (text.split_once(' ')?.0, text.rsplit_once(')')?.1);
     let mut numbers = [id].into_iter().chain(rest.split_whitespace().skip(1)).map(|field| field.parse().ok());
     let mut next = || numbers.next().flatten();
-    Some(ProcessInfo { id: next()?, parent: next()?, group: next()?, session: next()? })
+    Some(ProcessInfo {
+        id: next()?,
+        parent: next()?,
+        group: next()?,
+        session: next()?,
+        is_zombie: rest.starts_with(" Z"),
+    })
 }
 
 fn holder_of(id: i32) -> Option<String> {
-    let bytes = fs::read(format!("/proc/{id}/environ")).ok()?;
+    let bytes = environment(id)?;
     let text = String::from_utf8_lossy(&bytes);
-    text.split('\0')
-        .find_map(|variable| variable.strip_prefix(HOLDER_VARIABLE)?.strip_prefix('='))
-        .map(str::to_owned)
+    let holder =
+        text.split('\0').find_map(|variable| variable.strip_prefix(HOLDER_VARIABLE)?.strip_prefix('='));
+    holder.map(str::to_owned)
+}
+
+/// During `exec`, the environment reads as empty, and for most of that time the command line too. So this waits a little.
+fn environment(id: i32) -> Option<Vec<u8>> {
+    let file = |name| fs::read(format!("/proc/{id}/{name}")).ok();
+    let mut times_empty = 0;
+    for _ in 0..EXEC_READS_MAX {
+        let bytes = file("environ")?;
+        times_empty = if bytes.is_empty() && !file("cmdline")?.is_empty() { times_empty + 1 } else { 0 };
+        if !bytes.is_empty() || times_empty == 3 || read(&id.to_string())?.is_zombie {
+            return Some(bytes);
+        }
+        thread::sleep(EXEC_PAUSE);
+    }
+    None
 }
