@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use quorate_service::client::http::{NoResponse, Response};
-use quorate_service::client::{self as service, Attempt, Call, Kind, decode, misread, protocol};
+use quorate_service::client::{self as service, Attempt, Call, Kind, decode};
 pub use quorate_service::client::{BackupStream, ClientError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -128,21 +128,18 @@ impl Client {
         query.extend(consistency.param());
         let operation = (consistency == Consistency::Linearizable).then_some(Operation::Read(key));
         let call = Call { method: Method::GET, path: "/v1/kv", query, body: None, kind: Kind::Read };
-        let (server, response) = match self.send(&call, operation).await {
-            Err(ClientError::Refused(body)) if body.code == "not_found" => return Ok(None),
-            other => other?,
-        };
-        let revision = response.header(REVISION_HEADER).and_then(|value| value.parse().ok());
-        let bytes = response.bytes().await.map_err(|cause| protocol(&server, cause))?;
-        if let Some(revision) = revision {
-            return Ok(Some(Value { bytes, revision }));
-        }
-        // The response was part of a batch.
-        let pair = serde_json::from_slice::<Pair>(&bytes).map_err(|error| misread(&error));
-        let value = pair.and_then(|Pair { value, revision, .. }| {
+        let read = |_: &str, response: Response| {
+            if let Some(revision) = response.header(REVISION_HEADER).and_then(|value| value.parse().ok()) {
+                return Ok(Value { bytes: response.content(), revision });
+            }
+            // The response was part of a batch.
+            let Pair { value, revision, .. } = decode(&response)?;
             Ok(Value { bytes: value.into_bytes().map_err(|error| error.to_string())?, revision })
-        });
-        value.map(Some).map_err(|cause| protocol(&server, cause))
+        };
+        match self.send(&call, operation, read).await {
+            Err(ClientError::Refused(body)) if body.code == "not_found" => Ok(None),
+            other => other.map(Some),
+        }
     }
 
     /// Returns one page of a range of keys.
@@ -224,17 +221,18 @@ impl Client {
         call: &Call<'_>,
         operation: Option<Operation<'_>>,
     ) -> Result<T, ClientError> {
-        decode(self.send(call, operation).await?).await
+        self.send(call, operation, |_, response| decode(&response)).await
     }
 
     /// Sends the request until a server answers it, or the time is up. `operation` is the same request as a part of a batch.
-    async fn send(
+    async fn send<T>(
         &self,
         call: &Call<'_>,
         operation: Option<Operation<'_>>,
-    ) -> Result<(String, Response), ClientError> {
+        read: impl Fn(&str, Response) -> Result<T, String>,
+    ) -> Result<T, ClientError> {
         check_url(call)?;
-        self.service.send_with(call, |attempt| self.deliver(call, operation, attempt)).await
+        self.service.send_with(call, |attempt| self.deliver(call, operation, attempt), read).await
     }
 
     /// Sends the request, or lets it join others that wait for the same server.

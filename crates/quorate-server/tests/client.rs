@@ -237,12 +237,13 @@ async fn an_answer_from_someone_else_is_no_success() {
 
 #[tokio::test]
 async fn another_program_at_one_address_does_not_end_a_request_while_a_node_is_away() {
-    for status in [200, 404].map(|code| reqwest::StatusCode::from_u16(code).unwrap()) {
-        let other = Fake::new(move |_, _| (status, "<html>").into_response()).await;
+    for (code, body) in [(200, "<html>"), (200, ""), (200, r#"{"status":"ok"}"#), (404, "<html>")] {
+        let status = reqwest::StatusCode::from_u16(code).unwrap();
+        let other = Fake::new(move |_, _| (status, body).into_response()).await;
         let node =
             Fake::new(|seen, _| if seen < 3 { error(503, "no_leader", "not_accepted") } else { written() })
                 .await;
-        assert_eq!(put(&client(&[&other.address, &node.address])).await, Ok(7), "{status}");
+        assert_eq!(put(&client(&[&other.address, &node.address])).await, Ok(7), "{status} {body}");
         assert!(other.requests() > 1);
     }
 }

@@ -10,7 +10,7 @@ pub mod route;
 mod state;
 mod tokens;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,8 +53,6 @@ const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(500);
 /// Minimum and maximum pause between two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-
-const NOT_JSON: &str = "it is not JSON";
 
 /// Client for one cluster. Clones share their connections and the known leader.
 ///
@@ -159,6 +157,11 @@ enum Failure {
         index: u64,
         cause: String,
     },
+    /// The response is not that of a node.
+    Foreign {
+        stage: Stage,
+        cause: String,
+    },
     /// The request had no effect, or is idempotent.
     Retry {
         stage: Stage,
@@ -183,8 +186,8 @@ struct Attempts {
     count: u32,
     /// The servers that were tried.
     tried: Vec<String>,
-    /// Those of them at which another program responds.
-    foreign: BTreeSet<String>,
+    /// Those of them at which another program responds, and what was wrong with its response.
+    foreign: BTreeMap<String, String>,
     /// Number of consecutive servers that belong to no cluster.
     uninitialized: usize,
     /// Why the outcome of an attempt is unknown, if it is.
@@ -355,20 +358,28 @@ impl<S> Client<S> {
     }
 
     async fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
-        decode(self.send(call).await?).await
+        self.send(call, |_, response| decode(&response)).await
     }
 
-    async fn send(&self, call: &Call<'_>) -> Result<(String, Response), ClientError> {
-        self.send_with(call, |attempt| self.deliver(call, attempt)).await
+    async fn send<T>(
+        &self,
+        call: &Call<'_>,
+        read: impl Fn(&str, Response) -> Result<T, String>,
+    ) -> Result<T, ClientError> {
+        self.send_with(call, |attempt| self.deliver(call, attempt), read).await
     }
 
-    /// Passes the request to `deliver` until a server answers it, or the time is up. Returns that server and its response.
+    /// Passes the request to `deliver` until a server answers it, or the time is up.
+    ///
+    /// `read` gets the server and its successful response. If it fails, another program may have that address by now, while the nodes
+    /// at the others are only away. So the request goes on there.
     #[doc(hidden)]
-    pub async fn send_with<F: Future<Output = Result<Response, NoResponse>>>(
+    pub async fn send_with<T, F: Future<Output = Result<Response, NoResponse>>>(
         &self,
         call: &Call<'_>,
         deliver: impl Fn(Attempt) -> F,
-    ) -> Result<(String, Response), ClientError> {
+        read: impl Fn(&str, Response) -> Result<T, String>,
+    ) -> Result<T, ClientError> {
         let started = Instant::now();
         let deadline = started + self.timeout.min(TIMEOUT_MAX);
         let mut attempts = Attempts::default();
@@ -390,13 +401,22 @@ impl<S> Client<S> {
                 Kind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
                 _ => deliver(attempt).await,
             };
-            let (stage, cause) = match self.answered(call, &server, delivered).await {
-                Ok(response) => return Ok((server, response)),
-                // Another program may have one of the addresses by now, while the nodes at the others are only away.
-                Err(Failure::Final(ClientError::Protocol { cause, .. }))
-                    if attempts.has_other_than(&server, &self.servers()) =>
-                {
-                    (Stage::Unreachable, cause)
+            let answered = self.answered(call, &server, delivered).await.and_then(|response| {
+                let is_from_node = response.has_header_of_node();
+                read(&server, response).map_err(|cause| match is_from_node {
+                    true => Failure::Final(protocol(&server, cause)),
+                    // A leader of another version sends no such header either, and has applied the request.
+                    false => Failure::Foreign { stage: Stage::Silent, cause },
+                })
+            });
+            let (stage, cause) = match answered {
+                Ok(value) => return Ok(value),
+                Err(Failure::Foreign { stage, cause }) => {
+                    attempts.foreign.insert(server.clone(), cause.clone());
+                    if self.servers().iter().all(|known| attempts.foreign.contains_key(known)) {
+                        return Err(protocol(&server, cause).after(write.as_ref()));
+                    }
+                    (stage, cause)
                 }
                 Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
                 Err(Failure::Expired { index, cause }) => {
@@ -524,16 +544,13 @@ impl<S> Client<S> {
             self.route().forget(server);
         }
         let is_success = response.status.is_success();
-        if is_success && call.kind == Kind::Stream && !response.is_foreign() {
+        if is_success && call.kind == Kind::Stream {
             return Ok(response);
         }
         let status = response.status;
         match response.complete().await {
-            Ok(response) if is_success && response.is_foreign() => {
-                Err(Failure::Final(protocol(server, NOT_JSON.to_owned())))
-            }
             Ok(response) if is_success => Ok(response),
-            Ok(response) => Err(failed(server, response).await),
+            Ok(response) => Err(failed(&response)),
             Err(cause) => Err(Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") }),
         }
     }
@@ -577,6 +594,11 @@ impl ClientError {
                     && write.is_some_and(sessions::Request::is_in_doubt) =>
             {
                 Self::OutcomeUnknown { cause: body.error }
+            }
+            Self::Protocol { server, cause } if write.is_some_and(sessions::Request::is_in_doubt) => {
+                Self::OutcomeUnknown {
+                    cause: doubt(Kind::Write, &server, &format!("unexpected response ({cause})")),
+                }
             }
             other => other,
         }
@@ -650,12 +672,6 @@ impl Attempts {
         }
     }
 
-    /// Notes that another program responds at `foreign`. Returns whether one of the `known` servers may still be a node.
-    fn has_other_than(&mut self, foreign: &str, known: &[String]) -> bool {
-        self.foreign.insert(foreign.to_owned());
-        known.iter().any(|server| !self.foreign.contains(server))
-    }
-
     /// How often each of the known servers was tried.
     fn rounds(&self, known: usize) -> u32 {
         self.count / u32::try_from(known.max(1)).unwrap_or(u32::MAX)
@@ -666,16 +682,26 @@ impl Attempts {
         match (self.doubt, self.told) {
             (Some(cause), _) if is_in_doubt => ClientError::OutcomeUnknown { cause },
             (_, Some((_, cause))) => ClientError::NotAccepted { attempts: self.count, waited, cause },
-            (_, None) => ClientError::Unavailable { server, waited, cause },
+            (_, None) => match self.foreign.first_key_value() {
+                None => ClientError::Unavailable { server, waited, cause },
+                Some((other, response)) => ClientError::Unavailable {
+                    server: self
+                        .tried
+                        .into_iter()
+                        .find(|tried| !self.foreign.contains_key(tried))
+                        .unwrap_or(server),
+                    waited,
+                    cause: format!("{other} has responded instead, but not as a node does ({response})"),
+                },
+            },
         }
     }
 }
 
 /// Reads the JSON in the response of a server.
 #[doc(hidden)]
-pub async fn decode<T: DeserializeOwned>((server, response): (String, Response)) -> Result<T, ClientError> {
-    let bytes = response.bytes().await.map_err(|cause| protocol(&server, cause))?;
-    serde_json::from_slice(&bytes).map_err(|error| protocol(&server, misread(&error)))
+pub fn decode<T: DeserializeOwned>(response: &Response) -> Result<T, String> {
+    serde_json::from_slice(&response.content()).map_err(|error| misread(&error))
 }
 
 /// The time that a server gets for a request, of the time that its client has left.
@@ -708,19 +734,17 @@ pub fn protocol(server: &str, cause: String) -> ClientError {
 }
 
 /// Interprets a response with an error status.
-async fn failed(server: &str, response: Response) -> Failure {
+fn failed(response: &Response) -> Failure {
     let status = response.status;
-    let body = match response.bytes().await {
-        Ok(bytes) => serde_json::from_slice::<ErrorBody>(&bytes).map_err(|error| misread(&error)),
-        Err(cause) => Err(cause),
-    };
-    let body = match body {
+    let body: ErrorBody = match decode(response) {
         Ok(body) => body,
         // A proxy that cannot reach the server.
         Err(cause) if status.is_server_error() => {
             return Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") };
         }
-        Err(cause) => return Failure::Final(protocol(server, format!("{status}, {cause}"))),
+        Err(cause) => {
+            return Failure::Foreign { stage: Stage::Unreachable, cause: format!("{status}, {cause}") };
+        }
     };
     if let Some(index) = body.index {
         return Failure::Expired { index, cause: body.error };
@@ -749,5 +773,5 @@ fn jitter(pause: Duration) -> Duration {
 /// Describes a response that cannot be parsed. Names the field if a node of another version sent it.
 #[doc(hidden)]
 pub fn misread(error: &serde_json::Error) -> String {
-    if error.is_data() { error.to_string() } else { NOT_JSON.to_owned() }
+    if error.is_data() { error.to_string() } else { "it is not JSON".to_owned() }
 }

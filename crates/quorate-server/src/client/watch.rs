@@ -133,12 +133,12 @@ impl WatchStream {
         query.extend(after.as_deref().map(|after| ("after", after)));
         let call = Call { method: Method::GET, path: "/v1/watch", query, body: None, kind: Kind::Stream };
         let call = &call;
-        let ask = |member| async move { Client::over(member).send(call, None).await };
-        let (server, response) = self.client.service.on_any_member(ask).await?;
-        let Some(period) = response.header(PROGRESS_HEADER).and_then(|value| value.parse::<u32>().ok())
-        else {
-            return Err(ClientError::Protocol { server, cause: "the progress header is missing".to_owned() });
+        let read = |server: &str, response: Response| {
+            let period = response.header(PROGRESS_HEADER).and_then(|value| value.parse::<u32>().ok());
+            Ok((server.to_owned(), period.ok_or("the progress header is missing")?, response))
         };
+        let ask = |member| async move { Client::over(member).send(call, None, read).await };
+        let (server, period, response) = self.client.service.on_any_member(ask).await?;
         let silence_max = Duration::from_millis(period.into()).saturating_mul(PERIODS_MAX);
         Ok(Connection {
             server,

@@ -7,7 +7,8 @@ use hyper::Method;
 use tokio::time::timeout;
 
 use super::http::{NO_RESPONSE, Response};
-use super::{Call, Client, ClientError, Kind, protocol};
+use super::{Call, Client, ClientError, Kind, decode, protocol};
+use crate::api::StatusReply;
 
 /// Maximum pause while a server sends a backup.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -31,15 +32,17 @@ impl<S> Client<S> {
 
     pub(crate) async fn backup_at(&self, route: &str) -> Result<BackupStream, ClientError> {
         // A server that is silent for long may be dead, or prepare a backup. So look for one that responds to a short request.
-        let (first, _) = self.send(&get("/v1/status", Kind::Read)).await?;
+        let responder = |server: &str, response| decode(&response).map(|_: StatusReply| server.to_owned());
+        let first = self.send(&get("/v1/status", Kind::Read), responder).await?;
         let mut servers = self.servers();
         servers.retain(|server| *server != first);
         servers.insert(0, first);
         let mut failure = None;
         for server in servers {
             let only = self.pinned(&server).with_unreachable_max(Duration::ZERO);
-            match only.send(&get(route, Kind::Stream)).await {
-                Ok((server, response)) => return Ok(BackupStream { server, response }),
+            let stream = |server: &str, response| Ok(BackupStream { server: server.to_owned(), response });
+            match only.send(&get(route, Kind::Stream), stream).await {
+                Ok(stream) => return Ok(stream),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }

@@ -138,16 +138,16 @@ impl Response {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// Whether another program than a node has sent this success. Nodes respond with JSON, a stream, or a header of their own.
-    pub(super) fn is_foreign(&self) -> bool {
-        let has_other_content = match &self.body {
-            Either::Left(_) => self.header("content-type").is_some_and(|kind| kind.starts_with("text/html")),
-            // Objects are the common case, and are not parsed twice.
-            Either::Right(body) => body.clone().into_inner().is_some_and(|bytes| {
-                !bytes.starts_with(b"{") && serde_json::from_slice::<serde::de::IgnoredAny>(&bytes).is_err()
-            }),
-        };
-        has_other_content && !self.headers.keys().any(|name| name.as_str().starts_with("quorate-"))
+    pub(super) fn has_header_of_node(&self) -> bool {
+        self.headers.keys().any(|name| name.as_str().starts_with("quorate-"))
+    }
+
+    /// The body of a [complete](Self::complete) response.
+    pub fn content(&self) -> Bytes {
+        match &self.body {
+            Either::Left(_) => Bytes::new(),
+            Either::Right(body) => body.clone().into_inner().unwrap_or_default(),
+        }
     }
 
     /// Waits for the whole body.

@@ -7,7 +7,7 @@ use quorate_node::StateMachine;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{ATTEMPT_MAX, Call, Client, ClientError, Kind, decode, protocol};
+use super::{ATTEMPT_MAX, Call, Client, ClientError, Kind, decode};
 use crate::api::{FeedPage, INDEX_HEADER};
 
 impl<S: StateMachine> Client<S> {
@@ -50,11 +50,12 @@ impl<S: StateMachine> Client<S> {
         &self,
         query: &impl Serialize,
     ) -> Result<(A, u64), ClientError> {
-        let (server, response) = self.send(&Call::post("/v1/query", query, Kind::Read)?).await?;
-        let index = response.header(INDEX_HEADER).and_then(|index| index.parse().ok());
-        let index =
-            index.ok_or_else(|| protocol(&server, format!("the header {INDEX_HEADER} is missing")))?;
-        Ok((decode((server, response)).await?, index))
+        self.send(&Call::post("/v1/query", query, Kind::Read)?, |_, response| {
+            let index = response.header(INDEX_HEADER).and_then(|index| index.parse().ok());
+            let index = index.ok_or_else(|| format!("the header {INDEX_HEADER} is missing"))?;
+            Ok((decode(&response)?, index))
+        })
+        .await
     }
 
     /// Waits for the next events of the [feed](crate::Service::feed) after an index, and advances that index. Continues on any
