@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_core::log::next_index;
 use quorate_core::{Membership, Options};
-use quorate_sim::tier_a::wire::{Body, Envelope};
-use quorate_sim::tier_a::{Cluster, Std};
+use quorate_sim::core::wire::{Body, Envelope};
+use quorate_sim::core::{Cluster, Std};
 
 const STEP_US: u64 = 5_000;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::message::{Append, EntryIds};
 use quorate_core::{Options, Time};
-use quorate_sim::tier_a::{Cluster, Std};
+use quorate_sim::core::{Cluster, Std};
 
 /// Three voters with default settings: heartbeats every 50 ms, election timeouts of 150 to 300 ms. Node 1 leads.
 fn founded() -> Cluster<Std> {

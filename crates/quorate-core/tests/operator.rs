@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_core::message::{AppendReply, VoteReply, VoteRequest};
 use quorate_core::work::{Ask, Event, Write};
 use quorate_core::{ChangeRefusal, Membership, Options, Refusal, ServerState};
-use quorate_sim::tier_a::wire::Body;
-use quorate_sim::tier_a::{Cluster, Std};
+use quorate_sim::core::wire::Body;
+use quorate_sim::core::{Cluster, Std};
 
 fn founded(count: u64, options: Options) -> Cluster<Std> {
     let mut cluster: Cluster<Std> = Cluster::new(Options { snapshot_after: None, ..options }, 1, None);
@@ -51,7 +51,7 @@ fn entries_go_to_the_log_store_in_pieces_no_larger_than_set() {
     assert_eq!(appends(&mut cluster), [4, 4, 4, 2]);
     let last = cluster.propose(1, 1).unwrap();
     cluster.stabilize();
-    assert!(cluster.ghost.canon.has(&last));
+    assert!(cluster.oracle.committed_log.has(&last));
 }
 
 /// Links fail in one direction: the followers hear the leader, but it hears none of them. Its repeated requests would
@@ -74,7 +74,7 @@ fn a_leader_that_lost_its_quorum_is_silent_with_entries_and_reads_too() {
     assert_ne!(leader, 1);
     let last = cluster.propose(leader, 1).unwrap();
     cluster.stabilize();
-    assert!(cluster.ghost.canon.has(&last));
+    assert!(cluster.oracle.committed_log.has(&last));
 }
 
 /// Found by seed 2027420: a leader that heard no other node stayed, because the only possible winner waited too long.

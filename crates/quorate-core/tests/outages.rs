@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_core::ids::Vote;
 use quorate_core::message::VoteRequest;
 use quorate_core::{ChangeRefusal, Membership, Options, Rule, Standing, Time};
-use quorate_sim::tier_a::wire::{Body, Context};
-use quorate_sim::tier_a::{Cluster, Std};
+use quorate_sim::core::wire::{Body, Context};
+use quorate_sim::core::{Cluster, Std};
 
 const LOG_ONLY: Standing = Standing { log_only: true, priority: 0 };
 
@@ -45,7 +45,7 @@ fn a_leader_learns_late_that_a_node_is_log_only() {
     let mut cluster = with_one_away();
     cluster.replica(4).set_standings([(4, LOG_ONLY)]);
     cluster.node_mut(4).standing = LOG_ONLY;
-    cluster.ghost.log_only.insert(4);
+    cluster.oracle.log_only.insert(4);
     cluster.change(1, members(&[&[1, 2, 3]], &[4]), None).unwrap();
     cluster.run(100);
     assert!(cluster.node(4).replica.log().first_index() > 5, "it received a snapshot");
@@ -117,10 +117,10 @@ fn the_only_possible_leader_stays_while_its_disk_hangs() {
     cluster.run(700);
     cluster.node_mut(1).disk_hangs = false;
     cluster.run(5000);
-    let committed = cluster.ghost.canon.end();
+    let committed = cluster.oracle.committed_log.end();
     cluster.propose(1, 1).expect("the disk works again, and no other node could lead");
     cluster.run(100);
-    assert!(cluster.ghost.canon.end() > committed);
+    assert!(cluster.oracle.committed_log.end() > committed);
 }
 
 fn founded(options: Options, voters: u64, others: u64) -> Cluster<Std> {
@@ -180,7 +180,7 @@ fn a_silent_leader_sends_again_when_a_voter_is_back() {
     cluster.restart(2);
     // The silence would last for another 1,100 ms. 2 asks for pre-votes within 600 ms.
     cluster.run(700);
-    assert!(cluster.ghost.canon.has(&last));
+    assert!(cluster.oracle.committed_log.has(&last));
     assert_eq!(*cluster.node(1).replica.vote(), vote);
 }
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::quorum::Quorum;
 use quorate_core::rule::{GROUPS_MAX, Group, InvalidRule, Thresholds};
 use quorate_core::{Membership, Rule};
-use quorate_sim::dice::Dice;
+use quorate_sim::core::rules;
 use quorate_sim::invariants::quorum::intersect;
-use quorate_sim::tier_a::rules;
+use quorate_sim::rng::SeededRng;
 
 const ROUNDS: u64 = 2000;
 
@@ -26,10 +26,10 @@ fn group(need: u64, voters: &[u64]) -> Thresholds<u64> {
 
 #[test]
 fn a_read_quorum_is_whatever_meets_every_write_quorum() {
-    let mut dice = Dice(1);
+    let mut rng = SeededRng(1);
     for _ in 0..ROUNDS {
-        let count = 1 + dice.below(8);
-        let rule = rules::draw(&mut dice, voters(count));
+        let count = 1 + rng.below(8);
+        let rule = rules::draw(&mut rng, voters(count));
         if matches!(rule, Rule::Majority(_)) {
             continue;
         }
@@ -58,12 +58,12 @@ fn a_majority_finds_what_another_majority_committed() {
 
 #[test]
 fn a_write_quorum_has_reached_what_each_of_its_voters_has() {
-    let mut dice = Dice(2);
+    let mut rng = SeededRng(2);
     for _ in 0..ROUNDS {
-        let count = 1 + dice.below(7);
-        let joint = (0..1 + dice.below(2)).map(|_| rules::draw(&mut dice, voters(count)));
+        let count = 1 + rng.below(7);
+        let joint = (0..1 + rng.below(2)).map(|_| rules::draw(&mut rng, voters(count)));
         let membership = Membership::with_rules(joint.collect::<Vec<_>>(), []);
-        let at: BTreeMap<u64, u64> = (1..=count).map(|id| (id, dice.below(5))).collect();
+        let at: BTreeMap<u64, u64> = (1..=count).map(|id| (id, rng.below(5))).collect();
         let reached = membership.reached(|id| at[id]).unwrap();
         let have = |least: u64| membership.is_quorum(Quorum::Write, |id| at[id] >= least);
         assert!(have(reached) && !have(reached + 1), "{membership:?} {at:?} {reached}");
@@ -73,13 +73,13 @@ fn a_write_quorum_has_reached_what_each_of_its_voters_has() {
 /// Compared with an observer that counts in another way, and tries all sets of nodes.
 #[test]
 fn a_membership_follows_another_exactly_if_their_quorums_intersect() {
-    let mut dice = Dice(3);
+    let mut rng = SeededRng(3);
     let (mut direct, mut refused) = (0, 0);
     for _ in 0..2 * ROUNDS {
         let mut one = || {
-            let rules = (0..1 + dice.below(5) / 4).map(|_| {
-                let some: BTreeSet<u64> = (1..=6).filter(|_| dice.chance(3, 4)).collect();
-                rules::draw(&mut dice, if some.is_empty() { voters(1) } else { some })
+            let rules = (0..1 + rng.below(5) / 4).map(|_| {
+                let some: BTreeSet<u64> = (1..=6).filter(|_| rng.chance(3, 4)).collect();
+                rules::draw(&mut rng, if some.is_empty() { voters(1) } else { some })
             });
             Membership::with_rules(rules.collect::<Vec<_>>(), [])
         };

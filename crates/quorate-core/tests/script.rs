@@ -1,13 +1,13 @@
 //! Runs every text script in `tests/scripts`: commands, then `----`, then the expected trace.
 //!
 //! `REWRITE=1 cargo test -p quorate-core script::` rewrites the traces; review the diff before you keep it. The
-//! commands are listed in `proof/quorate-sim/src/tier_a/script.rs`.
+//! commands are listed in `proof/quorate-sim/src/core/script.rs`.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-use quorate_sim::tier_a::script::Script;
+use quorate_sim::core::script::Script;
 
 /// One step of a script: the comments above it, its commands, and the expected trace.
 struct Block {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_core::ids::Vote;
 use quorate_core::message::VoteRequest;
 use quorate_core::{ChangeRefusal, Membership, Mode, Options, Refusal, ServerState};
-use quorate_sim::tier_a::wire::{Body, Envelope, Payload};
-use quorate_sim::tier_a::{Cluster, Std};
+use quorate_sim::core::wire::{Body, Envelope, Payload};
+use quorate_sim::core::{Cluster, Std};
 use quorate_sim::trace::Trace;
 
 fn options() -> Options {
@@ -124,7 +124,7 @@ mod section_3_4_election {
         let mut cluster = cluster(3);
         cluster.run(5000);
         assert_eq!(cluster.leader(), Some(1));
-        assert_eq!(cluster.ghost.elections, 1);
+        assert_eq!(cluster.oracle.elections, 1);
     }
 
     #[test]
@@ -147,7 +147,7 @@ mod section_3_4_election {
         cluster.elect(2, false);
         cluster.elect(3, false);
         cluster.stabilize();
-        // Each voted for itself; the checker `ghost` would have noticed a second vote.
+        // Each voted for itself; the checker `oracle` would have noticed a second vote.
         assert!(cluster.leader().is_none());
         assert!(happened(&cluster, "refused <T2-"));
     }
@@ -164,7 +164,7 @@ mod section_3_5_replication {
         cluster.crash(5, 0, false);
         let log_id = cluster.propose(1, 1).unwrap();
         cluster.stabilize();
-        assert!(cluster.ghost.canon.has(&log_id));
+        assert!(cluster.oracle.committed_log.has(&log_id));
     }
 
     #[test]
@@ -173,7 +173,7 @@ mod section_3_5_replication {
         cluster.partition(&voters(&[1, 2]));
         let log_id = cluster.propose(1, 1).unwrap();
         cluster.stabilize();
-        assert!(!cluster.ghost.canon.has(&log_id));
+        assert!(!cluster.oracle.committed_log.has(&log_id));
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod section_3_6_safety {
         leases_run_out(&mut cluster);
         cluster.elect(1, false);
         cluster.stabilize();
-        assert!(cluster.ghost.canon.has(&old));
+        assert!(cluster.oracle.committed_log.has(&old));
         assert_eq!(cluster.node(1).view.get(3).unwrap().payload, Payload::Blank);
     }
 }
@@ -253,7 +253,7 @@ fn section_3_7_requests_that_come_twice_do_no_harm() {
     cluster.net.extend(copies);
     cluster.stabilize();
     assert_eq!(cluster.node(2).view.end(), 5);
-    assert_eq!(cluster.ghost.canon.end(), 5);
+    assert_eq!(cluster.oracle.committed_log.end(), 5);
     assert!(!happened(&cluster, "truncates"), "entries that are there stay as they are");
 }
 
@@ -349,7 +349,7 @@ mod section_3_10_transfer {
         cluster.net = late;
         cluster.stabilize();
         assert_eq!(cluster.leader(), Some(3));
-        assert!(cluster.ghost.canon.has(&log_id));
+        assert!(cluster.oracle.committed_log.has(&log_id));
     }
 
     #[test]
@@ -490,7 +490,7 @@ mod section_4_2_availability {
         cluster.partition(&voters(&[1, 4]));
         let log_id = cluster.propose(1, 1).unwrap();
         cluster.stabilize();
-        assert!(!cluster.ghost.canon.has(&log_id));
+        assert!(!cluster.oracle.committed_log.has(&log_id));
     }
 
     /// §4.2.2, scenario 30
@@ -545,10 +545,10 @@ mod section_4_3_joint_consensus {
         cluster.partition(&voters(&[4, 5]));
         let log_id = cluster.change(1, joint(), None).unwrap();
         cluster.stabilize();
-        assert!(!cluster.ghost.canon.has(&log_id));
+        assert!(!cluster.oracle.committed_log.has(&log_id));
         cluster.heal();
         cluster.run(100);
-        assert!(cluster.ghost.canon.has(&log_id));
+        assert!(cluster.oracle.committed_log.has(&log_id));
     }
 
     #[test]
@@ -750,7 +750,7 @@ mod section_9_6_pre_vote {
         cluster.heal();
         cluster.run(1000);
         assert_eq!(cluster.leader(), Some(1));
-        assert_eq!(cluster.ghost.elections, 1);
+        assert_eq!(cluster.oracle.elections, 1);
     }
 
     #[test]
@@ -793,7 +793,7 @@ mod section_10_2_1_parallel_writes {
         cluster.node_mut(1).disk_hangs = true;
         let log_id = cluster.propose(1, 1).unwrap();
         cluster.stabilize();
-        assert!(cluster.ghost.canon.has(&log_id));
+        assert!(cluster.oracle.committed_log.has(&log_id));
         assert_eq!(cluster.node(1).durable.end(), log_id.index);
     }
 

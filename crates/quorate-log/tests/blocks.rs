@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read, Write};
 use quorate_log::sim_disk::{PowerCut, SimDisk};
 use quorate_log::{Directory, EntryBatch, LogError, Opened, SnapshotStore};
 
-use crate::common::{Contents, Dice, ignore, open, payload};
+use crate::common::{Contents, SeededRng, ignore, open, payload};
 
 const BLOCK: u64 = 4096;
 /// Number of 1000-byte entries that fill two segments and begin a third.
@@ -45,10 +45,10 @@ fn used() -> SimDisk {
 
 fn spoil(disk: &SimDisk, name: &str, block: u64, bad: Bad) {
     let range = block * BLOCK..(block + 1) * BLOCK;
-    let mut dice = Dice(block);
+    let mut rng = SeededRng(block);
     match bad {
         Bad::Zero => disk.rot_all(name, range, |_, _| 0),
-        Bad::Garbage => disk.rot_all(name, range, |_, _| dice.roll(256) as u8),
+        Bad::Garbage => disk.rot_all(name, range, |_, _| rng.below(256) as u8),
         Bad::Read => disk.fail_reads(name, range, u64::MAX),
         Bad::Write => disk.fail_writes(name, range, ErrorKind::Other, u64::MAX),
         Bad::Full => disk.fail_writes(name, range, ErrorKind::StorageFull, u64::MAX),

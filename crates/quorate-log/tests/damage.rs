@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use quorate_log::sim_disk::{Fault, PowerCut, SimDisk};
 use quorate_log::{Directory, EntryBatch, Log, LogError, OpenReport, Opened, Options, Writer};
 
-use crate::common::{Contents, Dice, ignore, open, payload, small};
+use crate::common::{Contents, SeededRng, ignore, open, payload, small};
 
 const HEADER: u64 = 4096;
 const FIRST: &str = "log-0000000000000001.seg";
@@ -146,9 +146,9 @@ fn a_torn_last_batch_is_cut_and_said_and_never_glued_onto() {
 #[test]
 fn garbage_behind_the_end_is_cut() {
     let disk = ten_entries(false);
-    let mut dice = Dice(5);
+    let mut rng = SeededRng(5);
     for offset in 0..1000 {
-        let byte = dice.roll(256) as u8;
+        let byte = rng.below(256) as u8;
         disk.rot(FIRST, at(10) + offset, |_| byte);
     }
     let (report, found) = report(&disk);
@@ -186,9 +186,9 @@ fn an_unreadable_sector_is_an_error_and_not_an_end() {
 fn each_bit_of_a_complete_segment_matters() {
     let disk = three_segments();
     let written = disk.contents(FIRST).unwrap().iter().rposition(|byte| *byte != 0).unwrap() as u64;
-    let mut dice = Dice(1);
+    let mut rng = SeededRng(1);
     for _ in 0..60 {
-        let (offset, bit) = (dice.roll(written - 47), dice.roll(8));
+        let (offset, bit) = (rng.below(written - 47), rng.below(8));
         disk.rot(FIRST, offset, |byte| byte ^ (1 << bit));
         let padding = open(&disk).is_ok();
         assert!(

@@ -1,4 +1,4 @@
-//! One log for many groups. Tier S of the simulator searches its crashes and full disks at random.
+//! One log for many groups. The storage simulator searches its crashes and full disks at random.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -6,8 +6,8 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Once};
 
 use futures_util::FutureExt;
-use quorate_sim::dice::Dice;
 use quorate_sim::linearizability::{self, Verdict};
+use quorate_sim::rng::SeededRng;
 use tokio::runtime::{Builder, RngSeed};
 
 use crate::cluster::Cluster;
@@ -58,13 +58,13 @@ thread_local! {
     /// The panics of the run on this thread; tokio catches those of tasks.
     static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
     /// The source of the libraries' random numbers.
-    static DICE: RefCell<Dice> = const { RefCell::new(Dice(0)) };
+    static RNG: RefCell<SeededRng> = const { RefCell::new(SeededRng(0)) };
 }
 
 /// Runs a story, and checks it.
 pub fn run(story: Story, settings: Settings) -> Outcome {
     record_panics();
-    DICE.set(Dice::of(settings.seed, 0, 2));
+    RNG.set(SeededRng::of(settings.seed, 0, 2));
     let seed = RngSeed::from_bytes(&settings.seed.to_le_bytes());
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).rng_seed(seed).build();
     let mut outcome = runtime.expect("a runtime without I/O starts").block_on(async {
@@ -103,7 +103,7 @@ fn is_fault_of_openraft(panic: &str) -> bool {
 
 /// A seed for a library's random number generator.
 pub(crate) fn random() -> u64 {
-    DICE.with_borrow_mut(Dice::roll)
+    RNG.with_borrow_mut(SeededRng::next_u64)
 }
 
 fn record_panics() {

@@ -1,6 +1,6 @@
 //! What is fixed during a run: the libraries, the application's configuration, and the speed of disks.
 
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -73,8 +73,8 @@ pub struct Settings {
 impl Settings {
     /// Draws the settings of a mixed cluster.
     pub fn new(version: Version, seed: u64) -> Self {
-        let mut dice = Dice::of(seed, 0, 0);
-        let mut one_of = |values: &[u64]| values[dice.below(values.len() as u64) as usize];
+        let mut rng = SeededRng::of(seed, 0, 0);
+        let mut one_of = |values: &[u64]| values[rng.below(values.len() as u64) as usize];
         Self {
             seed,
             version,

@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_sim::dice::Dice;
 use quorate_sim::linearizability::Operation;
+use quorate_sim::rng::SeededRng;
 use tokio::time::Instant;
 
 use crate::disk::Disk;
@@ -23,7 +23,7 @@ pub(crate) struct World {
 }
 
 pub(crate) struct Shared {
-    pub(crate) dice: Dice,
+    pub(crate) rng: SeededRng,
     pub(crate) running: BTreeMap<u64, Running>,
     pub(crate) weather: Weather,
     /// By index, the first entry that any member applied, and the digest of the state after it.
@@ -50,7 +50,7 @@ impl World {
             settings.format = Format::Json;
         }
         let shared = Shared {
-            dice: Dice::of(settings.seed, 0, 1),
+            rng: SeededRng::of(settings.seed, 0, 1),
             running: BTreeMap::new(),
             weather: Weather::default(),
             applied: BTreeMap::new(),
@@ -69,7 +69,7 @@ impl World {
     }
 
     pub(crate) fn below(&self, end: u64) -> u64 {
-        self.lock().dice.below(end)
+        self.lock().rng.below(end)
     }
 
     pub(crate) fn percent(&self, chance: u64) -> bool {

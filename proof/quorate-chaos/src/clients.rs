@@ -8,9 +8,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_server::client::{Client, ClientError, Consistency};
 use quorate_server::machine::{Expect, Value};
-use quorate_sim::dice::Dice;
 use quorate_sim::linearizability::{Operation, What};
 use quorate_sim::revisions;
+use quorate_sim::rng::SeededRng;
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
@@ -130,7 +130,7 @@ fn number(bytes: &[u8]) -> Option<u64> {
 /// One client.
 pub(crate) struct Worker {
     pub(crate) number: u64,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SeededRng,
     pub(crate) round: u64,
     pub(crate) plan: Arc<Plan>,
     pub(crate) ledger: Arc<Ledger>,
@@ -144,11 +144,11 @@ impl Worker {
         let mut last: BTreeMap<String, Option<u64>> = BTreeMap::new();
         let mut counter = None;
         while !*stop.borrow() {
-            let key = key(self.round, self.dice.below(self.plan.keys));
+            let key = key(self.round, self.rng.below(self.plan.keys));
             let loyal = self.number <= LOYAL;
             let client = if loyal { self.own_node(&client) } else { client.clone() };
             let began = self.ledger.now();
-            match self.dice.below(if loyal { 30 } else { 10 }) {
+            match self.rng.below(if loyal { 30 } else { 10 }) {
                 4..7 => self.put(&client, key, began, &mut last).await,
                 7..9 => self.cas(&client, key, began, &mut last).await,
                 9 => self.delete(&client, key, began, &mut last).await,
@@ -166,13 +166,13 @@ impl Worker {
     /// Timeouts differ, so that some clients continue soon while a node is halted.
     pub(crate) fn client(&mut self) -> Client {
         let timeout_max = u64::try_from(self.plan.timeout.as_millis()).unwrap_or(u64::MAX);
-        let timeout = TIMEOUT_MIN_MS + self.dice.below(timeout_max);
+        let timeout = TIMEOUT_MIN_MS + self.rng.below(timeout_max);
         self.cluster.client(std::time::Duration::from_millis(timeout))
     }
 
     pub(crate) async fn pause(&mut self) {
         let longest = u64::try_from(self.plan.pause.as_micros()).unwrap_or(u64::MAX);
-        tokio::time::sleep(std::time::Duration::from_micros(self.dice.below(longest))).await;
+        tokio::time::sleep(std::time::Duration::from_micros(self.rng.below(longest))).await;
     }
 
     /// The same client for the node that it stays with. That node forwards requests that it cannot answer.
@@ -186,7 +186,7 @@ impl Worker {
     }
 
     fn length(&mut self) -> u64 {
-        self.dice.below(self.plan.value_bytes)
+        self.rng.below(self.plan.value_bytes)
     }
 
     async fn get(

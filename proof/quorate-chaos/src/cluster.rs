@@ -12,7 +12,7 @@ use quorate_server::api::{Done, JoinRequest, MemberId, SnapshotReply};
 
 use quorate_server::api::NewMember;
 use quorate_server::client::{Client, ClientError};
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 use tokio::sync::Mutex;
 
 use crate::disk::Disk;
@@ -73,7 +73,7 @@ pub(crate) struct Cluster {
     pub(crate) network: Arc<Network>,
     pub(crate) dir: PathBuf,
     launch: Arc<Launch>,
-    ports: BlockingMutex<Dice>,
+    ports: BlockingMutex<SeededRng>,
     next: BlockingMutex<Place>,
     /// Why no disk can be filled, if so.
     pub(crate) no_disk: BlockingMutex<Option<String>>,
@@ -94,7 +94,7 @@ impl Cluster {
             dir,
             launch: Arc::new(launch),
             // The process id differs between runs with the same seed, so that they can run at the same time.
-            ports: BlockingMutex::new(Dice(seed ^ u64::from(std::process::id()) << 32)),
+            ports: BlockingMutex::new(SeededRng(seed ^ u64::from(std::process::id()) << 32)),
             next: BlockingMutex::new(1),
             no_disk: BlockingMutex::default(),
             tally,
@@ -220,9 +220,9 @@ impl Cluster {
     }
 
     fn free_port(&self) -> std::io::Result<SocketAddr> {
-        let mut dice = self.ports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = self.ports.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
-            let port = u16::try_from(PORTS.start + dice.below(PORTS.end - PORTS.start)).unwrap_or(u16::MAX);
+            let port = u16::try_from(PORTS.start + rng.below(PORTS.end - PORTS.start)).unwrap_or(u16::MAX);
             match TcpListener::bind(("127.0.0.1", port)) {
                 Ok(listener) => return listener.local_addr(),
                 Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}

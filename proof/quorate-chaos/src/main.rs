@@ -21,7 +21,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_node::tls::Authority;
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -231,9 +231,9 @@ async fn round(
     let (stop, stopped) = watch::channel(false);
     let mut workers = JoinSet::new();
     for client in 1..=clients::CLIENTS + 1 + store::TRANSACTORS {
-        let dice = Dice(seed ^ number << 32 ^ client << 48);
+        let rng = SeededRng(seed ^ number << 32 ^ client << 48);
         let (plan, ledger, cluster) = (plan.clone(), ledger.clone(), cluster.clone());
-        let worker = Worker { number: client, dice, round: number, plan, ledger, cluster };
+        let worker = Worker { number: client, rng, round: number, plan, ledger, cluster };
         match client.saturating_sub(clients::CLIENTS) {
             0 => workers.spawn(worker.run(stopped.clone())),
             1 => workers.spawn(worker.follow(stopped.clone())),
@@ -267,16 +267,16 @@ async fn round(
 
 /// The flags of all servers in a run, with small limits so that much happens.
 fn flags(seed: u64) -> Vec<String> {
-    let mut dice = Dice(seed);
-    let heartbeat = 60 + dice.below(60);
-    let election = heartbeat * (5 + dice.below(6));
-    let every = plan::one_of(&mut dice, &[100, 500, 3000]);
-    let keep = plan::one_of(&mut dice, &[0, 50, 1000]);
+    let mut rng = SeededRng(seed);
+    let heartbeat = 60 + rng.below(60);
+    let election = heartbeat * (5 + rng.below(6));
+    let every = plan::one_of(&mut rng, &[100, 500, 3000]);
+    let keep = plan::one_of(&mut rng, &[0, 50, 1000]);
     let flags = [
         ("--heartbeat-ms", heartbeat),
         ("--election-min-ms", election),
         ("--election-max-ms", 2 * election),
-        ("--request-timeout-ms", 1000 + dice.below(4000)),
+        ("--request-timeout-ms", 1000 + rng.below(4000)),
         ("--snapshot-every", every),
         ("--snapshot-keep", keep),
     ];

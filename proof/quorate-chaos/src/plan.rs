@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 
 /// One action of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,39 +98,38 @@ pub(crate) struct Plan {
 
 const KINDS: u64 = 10;
 
-fn ms(dice: &mut Dice, from: u64, to: u64) -> Duration {
-    Duration::from_millis(from + dice.below(to - from))
+fn ms(rng: &mut SeededRng, from: u64, to: u64) -> Duration {
+    Duration::from_millis(from + rng.below(to - from))
 }
 
-pub(crate) fn one_of(dice: &mut Dice, numbers: &[u64]) -> u64 {
-    dice.pick(numbers).copied().unwrap_or(0)
+pub(crate) fn one_of(rng: &mut SeededRng, numbers: &[u64]) -> u64 {
+    rng.pick(numbers).copied().unwrap_or(0)
 }
 
 impl Plan {
     /// Draws the plan of a round that takes at most `lasts`.
     pub(crate) fn draw(seed: u64, round: u64, lasts: Duration) -> Self {
-        let mut dice = Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ round);
+        let mut rng = SeededRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ round);
         let longest = u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX).max(6001);
-        let lasts = ms(&mut dice, 6000, longest);
+        let lasts = ms(&mut rng, 6000, longest);
         // Each round has its own mixture of faults, so that rare pairs also occur without others.
-        let kinds: Vec<u64> = (0..KINDS).filter(|_| dice.chance(1, 2)).collect();
+        let kinds: Vec<u64> = (0..KINDS).filter(|_| rng.chance(1, 2)).collect();
         let kinds = if kinds.len() < 2 { (0..KINDS).collect() } else { kinds };
-        let gap = one_of(&mut dice, &[300, 1000, 2500]);
+        let gap = one_of(&mut rng, &[300, 1000, 2500]);
         let mut plan = Self {
             lasts,
-            keys: 3 + dice.below(5),
-            value_bytes: one_of(&mut dice, &[100, 4000, 100_000]),
-            pause: ms(&mut dice, 1, 25),
-            timeout: ms(&mut dice, 1000, 5000),
+            keys: 3 + rng.below(5),
+            value_bytes: one_of(&mut rng, &[100, 4000, 100_000]),
+            pause: ms(&mut rng, 1, 25),
+            timeout: ms(&mut rng, 1000, 5000),
             steps: Vec::new(),
         };
-        let mut at = ms(&mut dice, 0, 500);
+        let mut at = ms(&mut rng, 0, 500);
         while at < lasts {
-            let what = What::draw(one_of(&mut dice, &kinds), &mut dice);
-            let lasts =
-                if dice.chance(1, 6) { ms(&mut dice, 2000, 10_000) } else { ms(&mut dice, 100, 2500) };
+            let what = What::draw(one_of(&mut rng, &kinds), &mut rng);
+            let lasts = if rng.chance(1, 6) { ms(&mut rng, 2000, 10_000) } else { ms(&mut rng, 100, 2500) };
             plan.steps.push(Step { at, lasts, what });
-            at += ms(&mut dice, 50, 2 * gap);
+            at += ms(&mut rng, 50, 2 * gap);
         }
         plan
     }
@@ -145,20 +144,20 @@ impl Plan {
 }
 
 impl What {
-    fn draw(kind: u64, dice: &mut Dice) -> Self {
+    fn draw(kind: u64, rng: &mut SeededRng) -> Self {
         match kind {
-            0 => Self::Processes(Blow::Kill, Whom::draw(dice)),
-            1 => Self::Processes(Blow::Halt, Whom::draw(dice)),
-            2 if dice.chance(1, 3) => Self::Processes(Blow::Terminate, Whom::draw(dice)),
+            0 => Self::Processes(Blow::Kill, Whom::draw(rng)),
+            1 => Self::Processes(Blow::Halt, Whom::draw(rng)),
+            2 if rng.chance(1, 3) => Self::Processes(Blow::Terminate, Whom::draw(rng)),
             2 => Self::Processes(Blow::Kill, Whom::Leader),
-            3 => Self::Links(Shape::draw(dice), Harm::Cut),
-            4 => Self::Links(Shape::draw(dice), Harm::HalfOpen),
-            5 => Self::Links(Shape::draw(dice), Harm::Refused),
-            6 => Self::Links(Shape::draw(dice), Harm::Slow(ms(dice, 5, 800))),
+            3 => Self::Links(Shape::draw(rng), Harm::Cut),
+            4 => Self::Links(Shape::draw(rng), Harm::HalfOpen),
+            5 => Self::Links(Shape::draw(rng), Harm::Refused),
+            6 => Self::Links(Shape::draw(rng), Harm::Slow(ms(rng, 5, 800))),
             7 => Self::FillDisk,
-            8 if dice.chance(1, 2) => Self::Transfer,
+            8 if rng.chance(1, 2) => Self::Transfer,
             8 => Self::Snapshot,
-            _ => match dice.below(3) {
+            _ => match rng.below(3) {
                 0 => Self::AddMember,
                 1 => Self::RemoveMember,
                 _ => Self::ReplaceMember,
@@ -168,27 +167,27 @@ impl What {
 }
 
 impl Whom {
-    fn draw(dice: &mut Dice) -> Self {
-        match dice.below(10) {
+    fn draw(rng: &mut SeededRng) -> Self {
+        match rng.below(10) {
             0..4 => Self::Leader,
-            4..8 => Self::Any(dice.below(60)),
-            8 => Self::Majority(dice.below(60)),
+            4..8 => Self::Any(rng.below(60)),
+            8 => Self::Majority(rng.below(60)),
             _ => Self::All,
         }
     }
 }
 
 impl Shape {
-    fn draw(dice: &mut Dice) -> Self {
-        match dice.below(9) {
+    fn draw(rng: &mut SeededRng) -> Self {
+        match rng.below(9) {
             0 => Self::Leader,
-            1 => Self::Two(dice.below(60)),
+            1 => Self::Two(rng.below(60)),
             2 => Self::FromLeader,
             3 => Self::ToLeader,
             4 => Self::Ring,
-            5 => Self::One(dice.below(60), dice.below(60)),
-            6 => Self::Clients(dice.below(60)),
-            7 => Self::LeaderAndOne(dice.below(60)),
+            5 => Self::One(rng.below(60), rng.below(60)),
+            6 => Self::Clients(rng.below(60)),
+            7 => Self::LeaderAndOne(rng.below(60)),
             _ => Self::All,
         }
     }

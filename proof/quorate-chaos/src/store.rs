@@ -41,9 +41,9 @@ impl Worker {
         let (client, mut known) = (self.client(), revisions::Client::new(&prefix(self.round), &LIFETIMES));
         while !*stop.borrow() {
             let (value, began) = (self.ledger.fresh_value(), self.ledger.now());
-            let lifetime = self.dice.pick(&LIFETIMES).copied().filter(|_| self.dice.chance(1, 12));
+            let lifetime = self.rng.pick(&LIFETIMES).copied().filter(|_| self.rng.chance(1, 12));
             let operation = match lifetime {
-                None => send(&client, &self.ledger, known.draw(&mut self.dice, value)).await,
+                None => send(&client, &self.ledger, known.draw(&mut self.rng, value)).await,
                 Some(lifetime) => {
                     client.grant_lease(Duration::from_micros(lifetime)).await.ok().map(|lease| {
                         let request = Request::Renew { lease, lifetime };

@@ -144,8 +144,8 @@ impl Talk {
             6 => self.lose(usize::from(input.byte())),
             7 => {
                 self.now_ms += u64::from(input.byte());
-                let (now, dice) = (self.now(), input.number());
-                self.nodes[at].timeout(now, dice);
+                let (now, rng) = (self.now(), input.number());
+                self.nodes[at].timeout(now, rng);
                 self.work(at);
             }
             8 | 9 => self.work(at),

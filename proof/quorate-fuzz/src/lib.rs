@@ -19,10 +19,10 @@
 #![forbid(unsafe_code)]
 
 pub mod conversation;
-pub mod dice;
 pub mod family;
 pub mod input;
 pub mod log;
+pub mod mutations;
 pub mod node;
 pub mod patches;
 pub mod raft;

@@ -30,7 +30,7 @@ const STEPS_MAX: usize = 24;
 /// Maximum bytes that determine the responses of peers.
 const ANSWERS_MAX: usize = 4096;
 /// Timeout of a call to the node, on the paused clock.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 thread_local! {
     static RUNTIME: LazyCell<tokio::runtime::Runtime> = LazyCell::new(|| {
@@ -75,7 +75,7 @@ async fn play(data: &[u8]) {
 
 async fn step(raft: &Node, input: &mut Input<'_>) {
     let patiently =
-        |wait: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| tokio::time::timeout(PATIENCE, wait);
+        |wait: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| tokio::time::timeout(TIMEOUT, wait);
     let raft = raft.clone();
     let wait: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = match input.below(11) {
         0..=2 => {

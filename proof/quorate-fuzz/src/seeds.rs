@@ -15,7 +15,7 @@ use quorate_node::testing::Command as Envelope;
 use quorate_node::{Member, Uid, decoders};
 use quorate_server::access::{Digest, Token, TokenRole};
 use quorate_server::machine::Command;
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 
 use crate::log::{put, snapshot_bytes};
 use crate::types::{LeaderId, Types, encoded, entries, log_id, members, vote};
@@ -364,6 +364,6 @@ fn chunks() -> Vec<Vec<u8>> {
 
 /// Random inputs, one for each kind of start.
 fn plays(count: u8) -> Vec<Vec<u8>> {
-    let mut dice = Dice(u64::from(count));
-    (0..count).map(|kind| tagged(kind, (0..160).map(|_| dice.roll() as u8).collect::<Vec<u8>>())).collect()
+    let mut rng = SeededRng(u64::from(count));
+    (0..count).map(|kind| tagged(kind, (0..160).map(|_| rng.next_u64() as u8).collect::<Vec<u8>>())).collect()
 }

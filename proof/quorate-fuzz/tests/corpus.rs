@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use quorate_fuzz::dice::{below, mutant};
+use quorate_fuzz::mutations::{below, mutant};
 use quorate_fuzz::{TARGETS, Target};
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 
 fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
@@ -33,12 +33,12 @@ fn run_target(name: &str) {
     let target = quorate_fuzz::target_named(name).unwrap();
     let inputs = inputs(name);
     run(target, "nothing", &[]);
-    let mut dice = Dice(1);
+    let mut rng = SeededRng(1);
     for (name, bytes) in &inputs {
         run(target, name, bytes);
         for number in 0..target.mutants {
-            let other = inputs.values().nth(below(&mut dice, inputs.len())).unwrap();
-            run(target, &format!("{name}, changed {number}"), &mutant(&mut dice, bytes, other));
+            let other = inputs.values().nth(below(&mut rng, inputs.len())).unwrap();
+            run(target, &format!("{name}, changed {number}"), &mutant(&mut rng, bytes, other));
         }
     }
 }

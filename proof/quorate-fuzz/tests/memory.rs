@@ -8,9 +8,9 @@ use std::alloc::System;
 use std::path::Path;
 
 use cap::Cap;
-use quorate_fuzz::dice::{below, mutant};
+use quorate_fuzz::mutations::{below, mutant};
 use quorate_fuzz::{TARGETS, Target};
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 
 #[global_allocator]
 static MEMORY: Cap<System> = Cap::new(System, usize::MAX);
@@ -36,14 +36,14 @@ fn no_input_takes_more_memory_than_its_target_allows() {
             std::fs::read_dir(folder).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap());
         let mut inputs: Vec<Vec<u8>> = files.collect();
         inputs.sort_unstable();
-        let mut dice = Dice(2);
+        let mut rng = SeededRng(2);
         // The first run allocates what a target keeps, so that it does not count.
         (target.run)(&[]);
         for bytes in &inputs {
             run(target, bytes, says);
             for _ in 0..MUTANTS.min(target.mutants) {
-                let other = &inputs[below(&mut dice, inputs.len())];
-                run(target, &mutant(&mut dice, bytes, other), says);
+                let other = &inputs[below(&mut rng, inputs.len())];
+                run(target, &mutant(&mut rng, bytes, other), says);
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::program::{DATA, Machine, id_of, machine_of, renamed};
 use crate::record::{self, count};
 
 /// Maximum time until something holds: 15 election timeouts.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a leader leads before it hands over to the preferred voter. It doubles with each handover, up to six times.
 const HANDOVER_DELAY: Duration = Duration::from_secs(4);
 /// Maximum time of a call in a calm cluster. An election, or a second attempt after a timeout, takes longer.
@@ -43,7 +43,7 @@ pub(crate) async fn until<T>(
     promise: Promise,
     attempt: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, Violation> {
-    within(PATIENCE, promise, attempt).await
+    within(TIMEOUT, promise, attempt).await
 }
 
 async fn within<T>(
@@ -64,7 +64,7 @@ async fn within<T>(
 }
 
 pub(crate) async fn answer<T, E: Display>(call: Call<Result<T, E>>) -> Result<T, String> {
-    match timeout(PATIENCE, call).await {
+    match timeout(TIMEOUT, call).await {
         Ok(Ok(result)) => result.map_err(|error| error.to_string()),
         Ok(Err(_)) => Err("the node is down".to_owned()),
         Err(_) => Err("a call does not end".to_owned()),
@@ -231,16 +231,12 @@ impl Play<'_> {
         change: Change,
     ) -> Verdict {
         let removes = matches!(change, Change::Remove | Change::Abandon);
-        let attempt = async || match timeout(
-            PATIENCE,
-            self.cluster.clients.change(node, group, change.clone()),
-        )
-        .await
-        {
-            Ok(Ok(Ok(()))) => Ok(()),
-            Ok(Ok(Err(GroupError::NotFound { .. }))) if removes => Ok(()),
-            failed => Err(format!("{change:?} on node {node} gives {failed:?}")),
-        };
+        let attempt =
+            async || match timeout(TIMEOUT, self.cluster.clients.change(node, group, change.clone())).await {
+                Ok(Ok(Ok(()))) => Ok(()),
+                Ok(Ok(Err(GroupError::NotFound { .. }))) if removes => Ok(()),
+                failed => Err(format!("{change:?} on node {node} gives {failed:?}")),
+            };
         self.explained(group, until(promise, attempt).await).await
     }
 
@@ -291,7 +287,7 @@ impl Play<'_> {
             let way_out = match clients.write(node, group, self.load(group), false).await {
                 Ok(Ok(view)) => return Ok(Some(view)),
                 Ok(Err(GroupError::NotFound { .. })) if removals > 0 => Change::Remove,
-                Ok(Err(_)) if copies > 0 && begun.elapsed() > PATIENCE / 3 => Change::Abandon,
+                Ok(Err(_)) if copies > 0 && begun.elapsed() > TIMEOUT / 3 => Change::Abandon,
                 failed => return Err(format!("node {node} gets {failed:?}")),
             };
             count("interrupted changes that an operator completed", 1);
@@ -327,7 +323,7 @@ impl Play<'_> {
                     })
                 };
                 // Between two handovers of one replica, it has won another term.
-                let time = PATIENCE.max(HANDOVER_DELAY * (1 << (status.term / 2).min(6)) + HANDOVER_DELAY);
+                let time = TIMEOUT.max(HANDOVER_DELAY * (1 << (status.term / 2).min(6)) + HANDOVER_DELAY);
                 self.explained(group, within(time, Promise::Moves, is_preferred).await).await?;
             }
             let has_all = async || {

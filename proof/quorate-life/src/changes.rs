@@ -3,7 +3,7 @@
 use quorate_sim::revisions::{Change, Operation, Request, Response};
 use serde_json::Value;
 
-use crate::ground::Pending;
+use crate::backend::Pending;
 use crate::http;
 use crate::model::{ClusterId, Promise};
 use crate::store::{pair_of, wire};
@@ -45,7 +45,7 @@ impl World {
     pub(crate) fn end_following(&mut self) -> Result<(), Trouble> {
         if let Some((number, ..)) = self.some_server().filter(|_| self.store.follower.is_some()) {
             self.follow(number)?;
-            self.ground.pause(1);
+            self.backend.pause(1);
         }
         self.collect_changes(false)
     }
@@ -55,7 +55,7 @@ impl World {
         let Some(follower) = &mut self.store.follower else { return false };
         let (_, path, _) = wire(&Request::Watch(follower.after));
         let headers = format!("{token}last-event-id: {}\r\n", follower.id);
-        follower.stream = self.ground.open(&http::Request::stream(address, &path, &headers, ANSWER_MAX));
+        follower.stream = self.backend.open(&http::Request::stream(address, &path, &headers, ANSWER_MAX));
         follower.stream.is_some()
     }
 
@@ -67,11 +67,10 @@ impl World {
         let complete = text.rsplit_once("\n\n").map_or("", |(complete, _)| complete);
         let events: Vec<&str> = complete.split("\n\n").collect();
         let changes = (1..).zip(&events).filter(|(_, event)| field(event, "event: ") == Some("change"));
-        let mut dice = self.dice(&follower.cluster);
-        let end = dice.pick(&changes.map(|(end, _)| end).collect::<Vec<usize>>()).copied();
+        let mut rng = self.rng(&follower.cluster);
+        let end = rng.pick(&changes.map(|(end, _)| end).collect::<Vec<usize>>()).copied();
         let (after, mut changes) = (follower.after, std::mem::take(&mut follower.partial));
-        for event in events.iter().take(end.filter(|_| may_break && dice.chance(2, 3)).unwrap_or(usize::MAX))
-        {
+        for event in events.iter().take(end.filter(|_| may_break && rng.chance(2, 3)).unwrap_or(usize::MAX)) {
             if field(event, "event: ") == Some("change") {
                 let change = change_of(
                     &field(event, "data: ").and_then(|data| data.parse().ok()).unwrap_or_default(),

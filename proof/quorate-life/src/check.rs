@@ -36,10 +36,10 @@ type Late = Option<(Promise, u8, String)>;
 impl World {
     /// Waits long enough for nodes to find each other.
     pub(crate) fn settle(&mut self) -> Result<(), Trouble> {
-        let end = self.ground.now() + SETTLE * self.terms.slowness;
-        while self.ground.now() < end {
+        let end = self.backend.now() + SETTLE * self.terms.slowness;
+        while self.backend.now() < end {
             self.observe()?;
-            self.ground.pause(PAUSES);
+            self.backend.pause(PAUSES);
         }
         // Only by now does a leader know who is missing.
         let reports = self.observe()?;
@@ -82,11 +82,11 @@ impl World {
                 }
             }
             let Some((promise, number, what)) = late else { return Ok(()) };
-            if self.ground.now() > deadline {
+            if self.backend.now() > deadline {
                 let words = self.machine(number).last_words();
                 return broken(promise, format!("machine {number} {what}:\n{words}"));
             }
-            self.ground.pause(PAUSES);
+            self.backend.pause(PAUSES);
         }
     }
 
@@ -302,16 +302,17 @@ impl World {
         else {
             return Ok(());
         };
-        let end = self.ground.now() + Duration::from_millis((PREFERRED_TIMEOUTS * self.election_ms()).into());
+        let end =
+            self.backend.now() + Duration::from_millis((PREFERRED_TIMEOUTS * self.election_ms()).into());
         let mut has_followed = false;
-        while self.ground.now() < end && !self.serving().is_empty() {
+        while self.backend.now() < end && !self.serving().is_empty() {
             self.ensure_not_interrupted()?;
             let Some(report) = self.report(number)? else { break };
             if report.leads() && has_followed {
                 return self.suspect(format!("machine {number} is not fit, and got the leadership back"));
             }
             has_followed |= !report.leads();
-            self.ground.sleep(PREFERRED_PAUSE);
+            self.backend.sleep(PREFERRED_PAUSE);
         }
         self.reach.add("preferred nodes that were not fit", 1);
         Ok(())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::ground::Pending;
+use crate::backend::Pending;
 use crate::http::{Request, Response, Silence};
 use crate::model::{ClusterId, Promise, Writes};
 use crate::store::{JSON, fast, wire};
@@ -136,10 +136,11 @@ impl World {
 
     /// Writes this many megabytes in values that the model does not follow. They make the state large.
     pub(crate) fn load(&mut self, number: u8, megabytes: u8) -> bool {
-        let mut dice = quorate_sim::dice::Dice(self.next());
+        let mut rng = quorate_sim::rng::SeededRng(self.next());
         // Random, so that no two parts of a snapshot are alike.
-        let mut letters =
-            || (0..BULK_BYTES / 8).flat_map(|_| dice.roll().to_ne_bytes()).map(|byte| byte & 127).collect();
+        let mut letters = || {
+            (0..BULK_BYTES / 8).flat_map(|_| rng.next_u64().to_ne_bytes()).map(|byte| byte & 127).collect()
+        };
         let count = ((usize::from(megabytes) << 20) / BULK_BYTES).div_ceil(self.load_divisor);
         (0..count).all(|_| {
             self.bulk += 1;
@@ -174,10 +175,10 @@ impl World {
         let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
         let within = ANSWER_MAX * self.terms.slowness;
         // Every other write is a transaction, if the sequence has any. The client cannot react to responses.
-        let (mut dice, mut others) = (self.dice(&cluster), Vec::new());
+        let (mut rng, mut others) = (self.rng(&cluster), Vec::new());
         for place in 0..BUSY_WRITES_MAX {
             let (value, is_other) = (self.next(), self.store.is_used && place % 2 == 1);
-            others.push(is_other.then(|| self.ledger(&cluster).client.write(&mut dice, value)));
+            others.push(is_other.then(|| self.ledger(&cluster).client.write(&mut rng, value)));
         }
         let request = |(key, other): (&String, &Option<_>)| {
             let put = || ("PUT", format!("/v1/kv/{key}"), value_of(key));
@@ -185,11 +186,11 @@ impl World {
             Request::new(address, (method, &path, &body), &(token.clone() + JSON), within)
         };
         let requests = keys.iter().zip(&others).map(request).collect();
-        let (earliest, client) = (self.note_time(), self.ground.repeat(requests, BUSY_PAUSE));
+        let (earliest, client) = (self.note_time(), self.backend.repeat(requests, BUSY_PAUSE));
         let latest = self.note_time();
-        self.ground.sleep(BUSY_PAUSE * 3);
+        self.backend.sleep(BUSY_PAUSE * 3);
         let done = act(self);
-        self.ground.sleep(BUSY_AFTER);
+        self.backend.sleep(BUSY_AFTER);
         let (mut last, mut longest, mut began) = (Duration::ZERO, Duration::ZERO, earliest);
         for ((key, other), (answer, time)) in keys.iter().zip(others).zip(client()) {
             longest = longest.max(time - last);
@@ -269,7 +270,7 @@ impl World {
         let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
         let request =
             Request::stream(address, &format!("/v1/watch?prefix=k&after={after}"), &token, ANSWER_MAX);
-        self.watch = self.ground.open(&request).map(|stream| Watch { stream, cluster, after });
+        self.watch = self.backend.open(&request).map(|stream| Watch { stream, cluster, after });
         Ok(self.watch.is_some())
     }
 

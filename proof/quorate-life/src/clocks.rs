@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_node::testing::{Program, TestCluster};
 use quorate_node::{Alarm, AlarmKind, NodeId, Role};
 use quorate_server::machine::{Command, KeyValue};
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 
 use crate::holders::Holders;
 use crate::print;
@@ -48,7 +48,7 @@ type Violation = String;
 /// One drawn sequence.
 struct Sequence {
     cluster: TestCluster<KeyValue>,
-    dice: Dice,
+    rng: SeededRng,
     holders: Holders,
     acts: Vec<String>,
     /// The minority whose clocks may do anything.
@@ -117,19 +117,19 @@ pub(crate) fn search(wanted: &Search) -> Result<bool, String> {
 
 /// Returns the number of locks that were taken.
 fn play(seed: u64) -> Result<u64, Violation> {
-    let mut dice = Dice(seed);
-    let size = if dice.chance(1, 5) { 5 } else { 3 };
+    let mut rng = SeededRng(seed);
+    let size = if rng.chance(1, 5) { 5 } else { 3 };
     let cluster =
         TestCluster::start(seed, size, Program::new(KeyValue::default).heartbeat(Duration::from_millis(100)));
-    let (first, has_slews) = (dice.below(size), dice.chance(1, 3));
+    let (first, has_slews) = (rng.below(size), rng.chance(1, 3));
     let wrong =
-        (0..if dice.chance(2, 3) { size / 2 } else { 0 }).map(|more| (first + more) % size + 1).collect();
+        (0..if rng.chance(2, 3) { size / 2 } else { 0 }).map(|more| (first + more) % size + 1).collect();
     let clocks =
         (1..=size).map(|id| (id, Clock { rate_permille: 1000, offset_ms: 0, drift_ms: 0.0 })).collect();
-    let holders = Holders::new(&mut dice, has_slews);
+    let holders = Holders::new(&mut rng, has_slews);
     let mut sequence = Sequence {
         cluster,
-        dice,
+        rng,
         holders,
         acts: Vec::new(),
         wrong,
@@ -152,7 +152,7 @@ impl Sequence {
     fn play(&mut self) -> Result<(), Violation> {
         self.pass(Duration::from_secs(2))?;
         for _ in 0..ACTS {
-            match self.dice.below(14) {
+            match self.rng.below(14) {
                 0..3 => self.change_wrong_clock(),
                 3 => self.slew(),
                 4 => self.correct_dates()?,
@@ -170,8 +170,8 @@ impl Sequence {
     }
 
     fn change_wrong_clock(&mut self) {
-        let Some(&id) = self.dice.pick(&Vec::from_iter(self.wrong.clone())) else { return };
-        match self.dice.below(5) {
+        let Some(&id) = self.rng.pick(&Vec::from_iter(self.wrong.clone())) else { return };
+        match self.rng.below(5) {
             0 | 1 => self.jump(id),
             2 => self.step_dates(&[id]),
             _ => {
@@ -189,7 +189,7 @@ impl Sequence {
 
     fn slew(&mut self) {
         for id in self.cluster.ids() {
-            if self.has_slews && self.dice.chance(2, 3) {
+            if self.has_slews && self.rng.chance(2, 3) {
                 let rate = self.pick([917, 1000, 1083]);
                 self.set_rate(id, rate);
             }
@@ -207,7 +207,7 @@ impl Sequence {
     fn transfer(&mut self) -> Result<(), Violation> {
         self.recover()?;
         for _ in 0..self.pick([1, 6]) {
-            let to = 1 + self.dice.below(self.clocks.len() as u64);
+            let to = 1 + self.rng.below(self.clocks.len() as u64);
             self.transfer_to(to)?;
         }
         Ok(())
@@ -250,7 +250,7 @@ impl Sequence {
     /// A cold start. Its time counts, so little is excused.
     fn stop_all(&mut self) -> Result<(), Violation> {
         self.recover()?;
-        let (ids, reboots, corrects) = (self.cluster.ids(), self.dice.chance(1, 2), self.dice.chance(1, 3));
+        let (ids, reboots, corrects) = (self.cluster.ids(), self.rng.chance(1, 2), self.rng.chance(1, 3));
         if reboots && corrects {
             self.note(format_args!("all are cut off"));
             ids.iter().for_each(|id| self.cluster.cut(&[*id]));
@@ -270,17 +270,17 @@ impl Sequence {
         self.change_wrong_clock();
         self.holders.excuse(RESTART_LOSS);
         // The first round of a leader uses the voters that respond at once.
-        let late = self.dice.chance(1, 3).then(|| 1 + self.dice.below(ids.len() as u64));
+        let late = self.rng.chance(1, 3).then(|| 1 + self.rng.below(ids.len() as u64));
         if late.is_some() && !self.wrong.is_empty() {
             self.holders.excuse(Duration::from_secs(time));
         }
         let first = Vec::from_iter(ids.into_iter().filter(|id| Some(*id) != late));
         first.iter().for_each(|id| self.bring_back(*id));
-        if reboots && self.dice.chance(1, 3) {
+        if reboots && self.rng.chance(1, 3) {
             self.note(format_args!("all are cut off before an election"));
             first.iter().for_each(|id| self.cluster.cut(&[*id]));
             self.pass(STEP)?;
-            let restarts = self.dice.chance(1, 2);
+            let restarts = self.rng.chance(1, 2);
             if restarts {
                 first.iter().for_each(|id| self.take_away(*id, Absence::Killed));
             }
@@ -298,8 +298,8 @@ impl Sequence {
 
     /// Takes a member away, often the leader, and mostly brings another one back at the same moment.
     fn replace_absent(&mut self) {
-        let any = 1 + self.dice.below(self.clocks.len() as u64);
-        let id = self.leader.map(|(id, _)| id).filter(|_| self.dice.chance(1, 3)).unwrap_or(any);
+        let any = 1 + self.rng.below(self.clocks.len() as u64);
+        let id = self.leader.map(|(id, _)| id).filter(|_| self.rng.chance(1, 3)).unwrap_or(any);
         if self.away.contains_key(&id) {
             return self.bring_back(id);
         }
@@ -308,10 +308,10 @@ impl Sequence {
             self.away.clone(),
         );
         self.take_away(id, absence);
-        if self.dice.chance(1, 2) {
+        if self.rng.chance(1, 2) {
             self.change_wrong_clock();
         }
-        if earlier.len() >= self.clocks.len() / 2 && self.dice.chance(5, 6) {
+        if earlier.len() >= self.clocks.len() / 2 && self.rng.chance(5, 6) {
             earlier.into_keys().take(1).for_each(|id| self.bring_back(id));
         }
     }
@@ -462,7 +462,7 @@ impl Sequence {
 
     #[expect(clippy::indexing_slicing, reason = "the number is below the length")]
     fn pick<T: Copy, const N: usize>(&mut self, from: [T; N]) -> T {
-        from[self.dice.below(N as u64) as usize]
+        from[self.rng.below(N as u64) as usize]
     }
 
     fn note(&mut self, act: std::fmt::Arguments<'_>) {

@@ -45,15 +45,15 @@ impl World {
     /// Removes a part of a directory, and keeps it aside. Returns false if it is not there.
     pub(crate) fn lose(&mut self, number: u8, part: Part) -> Result<bool, Trouble> {
         let from = self.machine(number).data().join(part.path());
-        if !self.ground.exists(&from) {
+        if !self.backend.exists(&from) {
             return Ok(false);
         }
         self.kill(number);
         self.open_up(number)?;
         let place = self.aside(number, "lost");
-        self.ground.rename(&from, &place)?;
+        self.backend.rename(&from, &place)?;
         if matches!(part, Part::LogFiles | Part::StateFiles) {
-            self.ground.create_folder(&from)?;
+            self.backend.create_folder(&from)?;
         }
         let state = self.disk(number).clone();
         let uid = state.uid.clone().unwrap_or_default();
@@ -96,10 +96,10 @@ impl World {
         let files = self.machine(number).state_files().into_iter();
         for (file, _) in files.filter(|(_, size)| is_stored && *size < SEARCHED_BYTES_MAX) {
             // The node may delete the file at any moment.
-            let bytes = self.ground.read(&file).unwrap_or_default();
+            let bytes = self.backend.read(&file).unwrap_or_default();
             let found = bytes.windows(value.len()).position(|part| part == value.as_bytes());
             if found
-                .is_some_and(|at| self.ground.overwrite(&file, (at + value.len() / 2) as u64, b"!").is_ok())
+                .is_some_and(|at| self.backend.overwrite(&file, (at + value.len() / 2) as u64, b"!").is_ok())
             {
                 self.model.rots(&uid, &key);
                 return Ok(true);
@@ -137,14 +137,14 @@ impl World {
         // Older builds do not keep the vote.
         !self.is_mixed
             && has_others
-            && self.ground.exists(&data.join("vote"))
+            && self.backend.exists(&data.join("vote"))
             && (before.damage.is_none() || before.heals)
     }
 
     /// The other voters that a directory lists.
     fn other_voters(&mut self, number: u8) -> Vec<String> {
         let file = self.machine(number).data().join("voters");
-        String::from_utf8_lossy(&self.ground.read(&file).unwrap_or_default())
+        String::from_utf8_lossy(&self.backend.read(&file).unwrap_or_default())
             .lines()
             .map(str::to_owned)
             .collect()
@@ -156,11 +156,11 @@ impl World {
         self.kill(number);
         self.open_up(number)?;
         let to = self.machine(number).data().join(lost.part);
-        self.ground.remove(&to)?;
+        self.backend.remove(&to)?;
         if let Some(parent) = to.parent() {
-            self.ground.create_folder(parent)?;
+            self.backend.create_folder(parent)?;
         }
-        self.ground.rename(&lost.place, &to)?;
+        self.backend.rename(&lost.place, &to)?;
         self.came_back(number, lost);
         Ok(true)
     }
@@ -168,12 +168,12 @@ impl World {
     /// Copies the directory of a machine that is down.
     pub(crate) fn copy(&mut self, number: u8) -> Result<bool, Trouble> {
         let data = self.machine(number).data();
-        if self.machine(number).runs() || !self.ground.exists(&data) {
+        if self.machine(number).runs() || !self.backend.exists(&data) {
             return Ok(false);
         }
         self.open_up(number)?;
         let place = self.aside(number, "copy");
-        self.ground.copy(&data, &place)?;
+        self.backend.copy(&data, &place)?;
         let state = self.disk(number).clone();
         let directory = self.model.directory(state.uid.as_deref().unwrap_or_default());
         let id = self.machine(number).id;
@@ -187,7 +187,7 @@ impl World {
         self.kill(number);
         self.open_up(number)?;
         let data = self.machine(number).data();
-        self.ground.copy(&kept.place, &data)?;
+        self.backend.copy(&kept.place, &data)?;
         self.came_back(number, kept);
         Ok(true)
     }

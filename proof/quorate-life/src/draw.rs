@@ -1,6 +1,6 @@
 //! Draws a sequence from a seed. A sketch of the machines keeps acts away that would do nothing.
 
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 
 use crate::acts::{Act, Acts, MACHINES, Verb};
 use crate::play::{HANDOVERS, SUDDEN};
@@ -217,7 +217,7 @@ struct Sketch {
 
 /// A sequence while it is drawn.
 struct Draft {
-    dice: Dice,
+    rng: SeededRng,
     acts: Vec<Act>,
     machines: [Sketch; MACHINES as usize],
     weights: Vec<(Verb, u64)>,
@@ -229,13 +229,13 @@ struct Draft {
 
 /// The sequence of a seed.
 pub(crate) fn draw(seed: u64) -> Acts {
-    let mut dice = Dice(seed);
-    let is_rich = dice.chance(3, 4);
-    let nodes = dice.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 1, 2]).copied().unwrap_or(3);
-    let (is_busy, is_calm) = (is_rich && dice.chance(1, 2), is_rich && dice.chance(2, 3));
+    let mut rng = SeededRng(seed);
+    let is_rich = rng.chance(3, 4);
+    let nodes = rng.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 1, 2]).copied().unwrap_or(3);
+    let (is_busy, is_calm) = (is_rich && rng.chance(1, 2), is_rich && rng.chance(2, 3));
     let weights = if is_calm { CALM } else { STORMY }.to_vec();
     let mut draft = Draft {
-        dice,
+        rng,
         acts: Vec::new(),
         machines: Default::default(),
         weights,
@@ -243,12 +243,12 @@ pub(crate) fn draw(seed: u64) -> Acts {
         is_busy,
         megabytes: 0,
     };
-    for _ in 0..=draft.dice.below(KINDS_MAX) {
-        let kinds = if is_rich && draft.dice.chance(3, 5) { FAULTS } else { SOMETIMES };
-        draft.weights.extend(draft.dice.pick(kinds).copied().unwrap_or_default());
+    for _ in 0..=draft.rng.below(KINDS_MAX) {
+        let kinds = if is_rich && draft.rng.chance(3, 5) { FAULTS } else { SOMETIMES };
+        draft.weights.extend(draft.rng.pick(kinds).copied().unwrap_or_default());
     }
     draft.form(nodes);
-    let length = draft.acts.len() as u64 + ACTS.start + draft.dice.below(ACTS.end - ACTS.start);
+    let length = draft.acts.len() as u64 + ACTS.start + draft.rng.below(ACTS.end - ACTS.start);
     while (draft.acts.len() as u64) < length {
         draft.extend();
     }
@@ -264,24 +264,24 @@ impl Draft {
     fn form(&mut self, nodes: u8) {
         let mut later = Vec::new();
         for (verb, chance, kinds) in SETUP {
-            if !self.is_rich || !self.dice.chance(*chance, 12) {
+            if !self.is_rich || !self.rng.chance(*chance, 12) {
                 continue;
             }
-            if self.dice.chance(2, 3) {
-                self.weights.extend(self.dice.pick(kinds).copied().unwrap_or_default());
+            if self.rng.chance(2, 3) {
+                self.weights.extend(self.rng.pick(kinds).copied().unwrap_or_default());
             }
             let on: Vec<u8> = match verb {
                 Verb::OnDisk => {
-                    (1..=MACHINES).filter(|number| *number == 1 || self.dice.chance(1, 2)).collect()
+                    (1..=MACHINES).filter(|number| *number == 1 || self.rng.chance(1, 2)).collect()
                 }
                 Verb::LogOnly => (nodes > 1).then_some(nodes).into_iter().collect(),
-                Verb::Prefer => vec![if nodes > 1 && self.dice.chance(1, 2) { 2 } else { 1 }],
+                Verb::Prefer => vec![if nodes > 1 && self.rng.chance(1, 2) { 2 } else { 1 }],
                 _ => vec![0],
             };
             for number in on {
                 let act = Act::new(*verb, &[number]);
                 // A node that moves its state to disk has a purged log, and so it sends snapshots.
-                if *verb == Verb::OnDisk && number == 1 && self.dice.chance(1, 2) {
+                if *verb == Verb::OnDisk && number == 1 && self.rng.chance(1, 2) {
                     later.extend([act, Act::new(Verb::Transfer, &[1])]);
                 } else {
                     self.push(act);
@@ -290,7 +290,7 @@ impl Draft {
         }
         self.push(Act::new(Verb::Form, &[nodes]));
         for verb in [Verb::Watch, Verb::WriteIf] {
-            if self.is_rich && self.dice.chance(1, 3) {
+            if self.is_rich && self.rng.chance(1, 3) {
                 self.weights.push((verb, 3));
                 later.push(Act::new(if verb == Verb::Watch { verb } else { Verb::Write }, &[1]));
             }
@@ -300,22 +300,22 @@ impl Draft {
 
     /// Draws the next act, with those that follow it.
     fn extend(&mut self) {
-        if let Some(next) = self.acts.last().and_then(|last| follow(*last, &self.machines, &mut self.dice)) {
+        if let Some(next) = self.acts.last().and_then(|last| follow(*last, &self.machines, &mut self.rng)) {
             return self.push(next);
         }
-        let Some(verb) = weighted(&mut self.dice, self.weights.iter().copied(), 0) else { return };
-        let Some(on) = choose(verb, &self.machines, &mut self.dice) else { return };
+        let Some(verb) = weighted(&mut self.rng, self.weights.iter().copied(), 0) else { return };
+        let Some(on) = choose(verb, &self.machines, &mut self.rng) else { return };
         let has_backup = self.acts.iter().any(|act| act.verb == Verb::Backup);
         if verb == Verb::Restore && !has_backup {
             return;
         }
         self.push(Act::new(verb, &on));
         let sequels = SEQUELS.iter().filter(|(after, ..)| *after == verb && self.is_rich);
-        let sequel = weighted(&mut self.dice, sequels.map(|(_, chance, sequel)| (*sequel, *chance)), 10);
+        let sequel = weighted(&mut self.rng, sequels.map(|(_, chance, sequel)| (*sequel, *chance)), 10);
         let mut last = on;
         for (verb, whom) in sequel.unwrap_or_default() {
             let Some(any) =
-                choose(*verb, &self.machines, &mut self.dice).or((*whom != On::Any).then_some([0, 0]))
+                choose(*verb, &self.machines, &mut self.rng).or((*whom != On::Any).then_some([0, 0]))
             else {
                 return;
             };
@@ -325,7 +325,7 @@ impl Draft {
                 On::Last => last,
                 On::Leader | On::Follower => {
                     let fits = |machine: &Sketch| machine.runs && machine.leads == (*whom == On::Leader);
-                    let Some(number) = one_of(&self.machines, &mut self.dice, fits) else { return };
+                    let Some(number) = one_of(&self.machines, &mut self.rng, fits) else { return };
                     [number, any[1]]
                 }
             };
@@ -336,26 +336,26 @@ impl Draft {
     /// Lets the power fail in the middle of some acts: mostly on a machine of the act, and mostly at one of its first changes.
     fn cut_power(&mut self) {
         let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) as u64 + 1;
-        for _ in 0..self.dice.pick(&[0, 0, 1, 2, 3]).copied().unwrap_or(0) {
-            let at = (formed + self.dice.below(self.acts.len() as u64 - formed)) as usize;
+        for _ in 0..self.rng.pick(&[0, 0, 1, 2, 3]).copied().unwrap_or(0) {
+            let at = (formed + self.rng.below(self.acts.len() as u64 - formed)) as usize;
             let Some([before, act]) = self.acts.get(at - 1..=at) else { continue };
             let own = if matches!(act.verb, Verb::Replace | Verb::Clone) { act.on[1] } else { act.on[0] };
-            let is_own = (1..=MACHINES).contains(&own) && self.dice.chance(3, 4);
-            let number = if is_own { own } else { 1 + self.dice.below(3) as u8 };
-            let changes = self.dice.pick(&POWER_CHANGES).copied().unwrap_or(1);
+            let is_own = (1..=MACHINES).contains(&own) && self.rng.chance(3, 4);
+            let number = if is_own { own } else { 1 + self.rng.below(3) as u8 };
+            let changes = self.rng.pick(&POWER_CHANGES).copied().unwrap_or(1);
             if before.verb != Verb::Busy {
                 self.acts
-                    .insert(at, Act::new(Verb::PowerFailAt, &[number, 1 + self.dice.below(changes) as u8]));
+                    .insert(at, Act::new(Verb::PowerFailAt, &[number, 1 + self.rng.below(changes) as u8]));
             }
         }
     }
 
     /// Adds the acts of [`CLIENTS`] and [`CLOCKS`]. They change no machine, so the other acts still fit.
     fn add_clients(&mut self) {
-        if self.dice.chance(1, 2) {
+        if self.rng.chance(1, 2) {
             return;
         }
-        let clocks = if self.dice.chance(1, 3) { CLOCKS } else { &[] };
+        let clocks = if self.rng.chance(1, 3) { CLOCKS } else { &[] };
         let (mut machines, mut has_lease) = (<[Sketch; MACHINES as usize]>::default(), false);
         for act in std::mem::take(&mut self.acts) {
             change(act.verb, act.on, &mut machines);
@@ -364,10 +364,10 @@ impl Draft {
             let count = match act.verb {
                 Verb::Form => 3,
                 Verb::Busy => 0,
-                _ => self.dice.pick(&[0, 0, 0, 1, 2]).copied().unwrap_or(0),
+                _ => self.rng.pick(&[0, 0, 0, 1, 2]).copied().unwrap_or(0),
             };
             for place in (0..count).filter(|_| machines.iter().any(|machine| machine.has_node)) {
-                let drawn = weighted(&mut self.dice, CLIENTS.iter().chain(clocks).copied(), 0);
+                let drawn = weighted(&mut self.rng, CLIENTS.iter().chain(clocks).copied(), 0);
                 let verb = match drawn.unwrap_or(Verb::Transact) {
                     _ if act.verb == Verb::Form && place == 2 && !has_lease => Verb::Lock,
                     Verb::Prolong | Verb::Unlock | Verb::AwaitExpiry if !has_lease => Verb::Lock,
@@ -375,7 +375,7 @@ impl Draft {
                     verb => verb,
                 };
                 has_lease |= verb == Verb::Lock;
-                self.acts.extend(choose(verb, &machines, &mut self.dice).map(|on| Act::new(verb, &on)));
+                self.acts.extend(choose(verb, &machines, &mut self.rng).map(|on| Act::new(verb, &on)));
             }
         }
     }
@@ -388,10 +388,10 @@ impl Draft {
         }
         let is_log_only =
             self.machines.get(usize::from(number).wrapping_sub(1)).is_some_and(|old| old.is_log_only);
-        if verb == Verb::Replace && is_log_only && self.dice.chance(3, 4) {
+        if verb == Verb::Replace && is_log_only && self.rng.chance(3, 4) {
             self.push(Act::new(Verb::LogOnly, &[other]));
         }
-        if self.is_busy && (HANDOVERS.contains(&verb) || SUDDEN.contains(&verb)) && self.dice.chance(2, 3) {
+        if self.is_busy && (HANDOVERS.contains(&verb) || SUDDEN.contains(&verb)) && self.rng.chance(2, 3) {
             self.acts.push(Act::new(Verb::Busy, &[]));
         }
         change(verb, act.on, &mut self.machines);
@@ -400,8 +400,12 @@ impl Draft {
 }
 
 /// One of these choices, by their weights. If they add up to less than `whole`, the rest is the chance of none.
-fn weighted<T>(dice: &mut Dice, choices: impl Iterator<Item = (T, u64)> + Clone, whole: u64) -> Option<T> {
-    let mut place = dice.below(whole.max(choices.clone().map(|(_, weight)| weight).sum()));
+fn weighted<T>(
+    rng: &mut SeededRng,
+    choices: impl Iterator<Item = (T, u64)> + Clone,
+    whole: u64,
+) -> Option<T> {
+    let mut place = rng.below(whole.max(choices.clone().map(|(_, weight)| weight).sum()));
     for (choice, weight) in choices {
         if place < weight {
             return Some(choice);
@@ -413,13 +417,13 @@ fn weighted<T>(dice: &mut Dice, choices: impl Iterator<Item = (T, u64)> + Clone,
 
 /// What comes next, most of the time: what was repaired is started, clients go on with what is left, and after an outage of
 /// all, some machines come back before the others.
-fn follow(last: Act, machines: &[Sketch], dice: &mut Dice) -> Option<Act> {
+fn follow(last: Act, machines: &[Sketch], rng: &mut SeededRng) -> Option<Act> {
     let running = machines.iter().filter(|machine| machine.runs).count();
     let nodes = machines.iter().filter(|machine| machine.has_node).count();
     let has_copy = machines.iter().any(|machine| machine.has_copy && !machine.runs);
     let (verb, chance) = match last.verb {
         Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk => (Verb::Start, 7),
-        Verb::Copy | Verb::Older | Verb::Return if dice.chance(1, 2) => (Verb::Only, 10),
+        Verb::Copy | Verb::Older | Verb::Return if rng.chance(1, 2) => (Verb::Only, 10),
         Verb::Copy | Verb::Older | Verb::Return => (Verb::Start, 8),
         Verb::Only => (Verb::Write, 7),
         Verb::Backup => (Verb::KillAll, 5),
@@ -427,10 +431,10 @@ fn follow(last: Act, machines: &[Sketch], dice: &mut Dice) -> Option<Act> {
         Verb::KillAll | Verb::StopAll if has_copy => (Verb::Older, 6),
         Verb::Start if running <= nodes / 2 => (Verb::Start, 5),
         Verb::Start if running < nodes => (Verb::Write, 4),
-        Verb::Start if has_copy || dice.chance(1, 4) => (Verb::Stop, 4),
+        Verb::Start if has_copy || rng.chance(1, 4) => (Verb::Stop, 4),
         _ => return None,
     };
-    if !dice.chance(chance, 10) {
+    if !rng.chance(chance, 10) {
         return None;
     }
     let is_same = match last.verb {
@@ -439,7 +443,7 @@ fn follow(last: Act, machines: &[Sketch], dice: &mut Dice) -> Option<Act> {
         Verb::Stop | Verb::Kill | Verb::Start => false,
         _ => verb == Verb::Start,
     };
-    let mut on = choose(verb, machines, dice)?;
+    let mut on = choose(verb, machines, rng)?;
     if is_same || verb == Verb::Only {
         // What was repaired is among those that run.
         on[0] = last.on[0];
@@ -450,14 +454,14 @@ fn follow(last: Act, machines: &[Sketch], dice: &mut Dice) -> Option<Act> {
     Some(Act::new(verb, &on))
 }
 
-fn one_of(machines: &[Sketch], dice: &mut Dice, fits: impl Fn(&Sketch) -> bool) -> Option<u8> {
+fn one_of(machines: &[Sketch], rng: &mut SeededRng, fits: impl Fn(&Sketch) -> bool) -> Option<u8> {
     let fitting = (1..).zip(machines).filter(|(_, machine)| fits(machine)).map(|(number, _)| number);
-    dice.pick(&fitting.collect::<Vec<u8>>()).copied()
+    rng.pick(&fitting.collect::<Vec<u8>>()).copied()
 }
 
 /// Machines for an act, or `None` if it would do nothing.
-fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
-    let one = |dice: &mut Dice, fits: fn(&Sketch) -> bool| one_of(machines, dice, fits);
+fn choose(verb: Verb, machines: &[Sketch], rng: &mut SeededRng) -> Option<[u8; 2]> {
+    let one = |rng: &mut SeededRng, fits: fn(&Sketch) -> bool| one_of(machines, rng, fits);
     let is_down = |machine: &Sketch| machine.has_node && !machine.runs;
     let hits_leader = matches!(
         verb,
@@ -470,23 +474,23 @@ fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
             | Verb::Fill
             | Verb::Halt
     );
-    let leader = one(dice, |machine| machine.is_preferred && machine.runs)
-        .or_else(|| one(dice, |machine| machine.leads));
-    let leader = leader.filter(|_| hits_leader && dice.chance(2, 3));
+    let leader = one(rng, |machine| machine.is_preferred && machine.runs)
+        .or_else(|| one(rng, |machine| machine.leads));
+    let leader = leader.filter(|_| hits_leader && rng.chance(2, 3));
     let first = match verb {
         _ if leader.is_some() => leader?,
-        Verb::Rule => return Some([dice.pick(&[1, 2, 3, 3, 4, 4]).copied()?, 0]),
-        Verb::Rot => one(dice, |machine| machine.is_on_disk && machine.leads)
-            .or_else(|| one(dice, |machine| machine.is_on_disk && machine.runs))?,
+        Verb::Rule => return Some([rng.pick(&[1, 2, 3, 3, 4, 4]).copied()?, 0]),
+        Verb::Rot => one(rng, |machine| machine.is_on_disk && machine.leads)
+            .or_else(|| one(rng, |machine| machine.is_on_disk && machine.runs))?,
         Verb::EmptyState | Verb::LoseState | Verb::StateApart => {
-            one(dice, |machine| machine.is_on_disk && machine.has_node)?
+            one(rng, |machine| machine.is_on_disk && machine.has_node)?
         }
-        Verb::Unhang | Verb::Free | Verb::Renew => one(dice, |machine| machine.has_fault)?,
-        Verb::Replace if dice.chance(1, 2) => one(dice, |machine| machine.is_log_only && machine.has_node)?,
+        Verb::Unhang | Verb::Free | Verb::Renew => one(rng, |machine| machine.has_fault)?,
+        Verb::Replace if rng.chance(1, 2) => one(rng, |machine| machine.is_log_only && machine.has_node)?,
         // Time costs nothing while no node runs.
-        Verb::Sleep if machines.iter().all(|machine| !machine.runs) => dice.pick(&[3, 30, 250]).copied()?,
-        Verb::Sleep => dice.pick(&[1, 1, 2, 8]).copied()?,
-        Verb::ClockAhead | Verb::ClockBack | Verb::ClockRight => one(dice, |machine| machine.has_node)?,
+        Verb::Sleep if machines.iter().all(|machine| !machine.runs) => rng.pick(&[3, 30, 250]).copied()?,
+        Verb::Sleep => rng.pick(&[1, 1, 2, 8]).copied()?,
+        Verb::ClockAhead | Verb::ClockBack | Verb::ClockRight => one(rng, |machine| machine.has_node)?,
         Verb::Write
         | Verb::Read
         | Verb::WriteIf
@@ -497,29 +501,29 @@ fn choose(verb: Verb, machines: &[Sketch], dice: &mut Dice) -> Option<[u8; 2]> {
         | Verb::DeletePrefix
         | Verb::Lock
         | Verb::Prolong
-        | Verb::Unlock => one(dice, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?,
-        Verb::StartAll => return one(dice, is_down).map(|_| [0, 0]),
+        | Verb::Unlock => one(rng, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?,
+        Verb::StartAll => return one(rng, is_down).map(|_| [0, 0]),
         Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => {
-            return one(dice, |machine| machine.runs).map(|_| [0, 0]);
+            return one(rng, |machine| machine.runs).map(|_| [0, 0]);
         }
         Verb::Check | Verb::AtOnce | Verb::Mend | Verb::AwaitExpiry => return Some([0, 0]),
-        Verb::Interrupt => return Some([u8::try_from(1 + dice.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
+        Verb::Interrupt => return Some([u8::try_from(1 + rng.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
         Verb::Start | Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk | Verb::Copy => {
-            one(dice, is_down)?
+            one(rng, is_down)?
         }
-        Verb::Only => one(dice, |machine| machine.has_node)?,
-        Verb::Return => one(dice, |machine| machine.has_lost)?,
-        Verb::Older => one(dice, |machine| machine.has_copy && !machine.runs)?,
-        Verb::Resume => one(dice, |machine| machine.is_halted)?,
+        Verb::Only => one(rng, |machine| machine.has_node)?,
+        Verb::Return => one(rng, |machine| machine.has_lost)?,
+        Verb::Older => one(rng, |machine| machine.has_copy && !machine.runs)?,
+        Verb::Resume => one(rng, |machine| machine.is_halted)?,
         Verb::Restore | Verb::Clone | Verb::Recover | Verb::RecoverCut | Verb::Replace => {
-            one(dice, |machine| machine.has_node)?
+            one(rng, |machine| machine.has_node)?
         }
         Verb::Join | Verb::JoinCut | Verb::Add | Verb::Learn | Verb::ReplaceUnknown => {
-            one(dice, |machine| !machine.runs)?
+            one(rng, |machine| !machine.runs)?
         }
-        _ => one(dice, is_awake)?,
+        _ => one(rng, is_awake)?,
     };
-    Some([first, choose_second(verb, first, machines, dice)?])
+    Some([first, choose_second(verb, first, machines, rng)?])
 }
 
 fn is_awake(machine: &Sketch) -> bool {
@@ -527,15 +531,15 @@ fn is_awake(machine: &Sketch) -> bool {
 }
 
 /// The second number of an act.
-fn choose_second(verb: Verb, first: u8, machines: &[Sketch], dice: &mut Dice) -> Option<u8> {
-    let one = |dice: &mut Dice, fits: fn(&Sketch) -> bool| one_of(machines, dice, fits);
+fn choose_second(verb: Verb, first: u8, machines: &[Sketch], rng: &mut SeededRng) -> Option<u8> {
+    let one = |rng: &mut SeededRng, fits: fn(&Sketch) -> bool| one_of(machines, rng, fits);
     Some(match verb {
-        Verb::RecoverCut => u8::try_from(1 + dice.below(CHANGES_MAX)).unwrap_or(1),
-        Verb::Clone | Verb::Replace => one(dice, |machine| !machine.runs).filter(|other| *other != first)?,
-        Verb::Lock => dice.pick(&LEASE_SECONDS).copied()?,
-        Verb::Load => dice.pick(&[4, 16, MEGABYTES_MAX, MEGABYTES_MAX]).copied()?,
-        Verb::StopTwo | Verb::Cut | Verb::Bridge => one(dice, is_awake).filter(|other| *other != first)?,
-        Verb::Only => one(dice, |machine| machine.has_node).filter(|other| *other != first)?,
+        Verb::RecoverCut => u8::try_from(1 + rng.below(CHANGES_MAX)).unwrap_or(1),
+        Verb::Clone | Verb::Replace => one(rng, |machine| !machine.runs).filter(|other| *other != first)?,
+        Verb::Lock => rng.pick(&LEASE_SECONDS).copied()?,
+        Verb::Load => rng.pick(&[4, 16, MEGABYTES_MAX, MEGABYTES_MAX]).copied()?,
+        Verb::StopTwo | Verb::Cut | Verb::Bridge => one(rng, is_awake).filter(|other| *other != first)?,
+        Verb::Only => one(rng, |machine| machine.has_node).filter(|other| *other != first)?,
         _ => 0,
     })
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::acts::MACHINES;
-use crate::ground::{ROOMY_BYTES, Signal};
+use crate::backend::{ROOMY_BYTES, Signal};
 use crate::machine::Room;
 use crate::world::{ANSWER_MAX, Trouble, World};
 
@@ -17,12 +17,12 @@ const RELOAD_MAX: Duration = Duration::from_secs(6);
 impl World {
     /// Tells the machines their present faults.
     pub(crate) fn switch(&self) -> Result<(), Trouble> {
-        Ok(self.ground.switch(&self.machines, &self.cuts, self.days_ahead)?)
+        Ok(self.backend.switch(&self.machines, &self.cuts, self.days_ahead)?)
     }
 
     /// Lets each sync of a running node wait, or go on.
     pub(crate) fn hang(&mut self, number: u8, hangs: bool) -> Result<bool, Trouble> {
-        let (can_switch, machine) = (self.ground.can_switch(), self.machine(number));
+        let (can_switch, machine) = (self.backend.can_switch(), self.machine(number));
         if !machine.runs() || !can_switch || machine.hangs == hangs {
             return Ok(false);
         }
@@ -32,7 +32,7 @@ impl World {
 
     /// Cuts the links between a machine and these others, in both directions.
     pub(crate) fn cut(&mut self, number: u8, is_cut: impl Fn(u8) -> bool) -> Result<bool, Trouble> {
-        if !self.ground.can_switch() {
+        if !self.backend.can_switch() {
             return Ok(false);
         }
         for other in (1..=MACHINES).filter(|other| *other != number && is_cut(*other)) {
@@ -48,7 +48,7 @@ impl World {
 
     /// Another program takes the free space of a disk, or gives it back.
     pub(crate) fn leave_room(&mut self, number: u8, room: Room) -> Result<bool, Trouble> {
-        let (ground, machine) = (self.ground.clone(), self.machine(number));
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
         if machine.free().is_none() || room == Room::Plenty && machine.room == room {
             return Ok(false);
         }
@@ -58,22 +58,22 @@ impl World {
             Room::Little => state / 8 + CRAMPED_BYTES,
             Room::None => 0,
         };
-        ground.leave(machine, free)?;
+        backend.leave(machine, free)?;
         machine.room = room;
         Ok(true)
     }
 
     /// Restarts a node with the folder of its state on another small disk.
     pub(crate) fn move_state_apart(&mut self, number: u8) -> Result<bool, Trouble> {
-        let (ground, machine) = (self.ground.clone(), self.machine(number));
-        if !ground.can_move_state(machine)
-            || !ground.exists(&machine.data().join("state"))
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
+        if !backend.can_move_state(machine)
+            || !backend.exists(&machine.data().join("state"))
             || !self.stop(number)?
         {
             return Ok(false);
         }
         self.open_up(number)?;
-        ground.move_state(self.machine(number))?;
+        backend.move_state(self.machine(number))?;
         self.start_as_usual(number).map(|()| true)
     }
 
@@ -86,22 +86,22 @@ impl World {
         }
         numbers.iter().try_fold(false, |any, number| {
             self.kill(*number);
-            Ok(self.ground.clone().lose_unsynced(self.machine(*number))? || any)
+            Ok(self.backend.clone().lose_unsynced(self.machine(*number))? || any)
         })
     }
 
     /// The power of a machine fails at this change of its files from now on, or at none.
     pub(crate) fn fail_power_at(&mut self, number: u8, change: Option<u8>) -> bool {
-        let (ground, machine) = (self.ground.clone(), self.machine(number));
-        let can = ground.fail_power_at(machine, change);
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
+        let can = backend.fail_power_at(machine, change);
         machine.loses_power = can && change.is_some();
         can
     }
 
     /// Whether that has happened since the last call.
     pub(crate) fn has_power_failed(&mut self, number: u8) -> bool {
-        let (ground, machine) = (self.ground.clone(), self.machine(number));
-        let has_failed = machine.loses_power && ground.has_power_failed(machine);
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
+        let has_failed = machine.loses_power && backend.has_power_failed(machine);
         machine.loses_power &= !has_failed;
         self.reach.add("power failures between two writes", has_failed.into());
         has_failed
@@ -120,26 +120,26 @@ impl World {
     pub(crate) fn open_up(&mut self, number: u8) -> Result<(), Trouble> {
         self.machine(number).hangs = false;
         self.switch()?;
-        self.ground.clone().sync_all(self.machine(number))?;
+        self.backend.clone().sync_all(self.machine(number))?;
         self.leave_room(number, Room::Plenty).map(drop)
     }
 
     /// The certificate of a running node expires: it gets one for a day, and then two days pass for all machines.
     pub(crate) fn expire(&mut self, number: u8) -> Result<bool, Trouble> {
-        let can_expire = self.setup.has_tls && self.ground.can_switch();
+        let can_expire = self.setup.has_tls && self.backend.can_switch();
         if !can_expire || !self.awake().contains(&number) || self.machine(number).has_expired {
             return Ok(false);
         }
         self.certify(number, self.days_ahead + 1)?;
-        let deadline = self.ground.now() + RELOAD_MAX;
-        while self.days_left(number).is_none_or(|days| days > 1.5) && self.ground.now() < deadline {
+        let deadline = self.backend.now() + RELOAD_MAX;
+        while self.days_left(number).is_none_or(|days| days > 1.5) && self.backend.now() < deadline {
             // An earlier signal could end a node that is still starting.
             if self.disk(number).unproven.is_none() {
                 self.machine(number).signal(Signal::Reload);
             }
-            self.ground.pause(10);
+            self.backend.pause(10);
         }
-        if self.ground.now() >= deadline {
+        if self.backend.now() >= deadline {
             return self.certify(number, YEAR).map(|()| false);
         }
         self.machine(number).has_expired = true;

@@ -8,7 +8,7 @@ use quorate_node::testing::TestCluster;
 use quorate_server::machine::{
     Command, Comparison, Expect, Expiry, KeyValue, Operation, Response, Transaction,
 };
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 
 /// Times to live, in seconds. Without short ones, the log has no stamps for long.
 const TTLS: [&[u64]; 3] = [&[3, 7, 20, 300], &[5, 40], &[20, 60]];
@@ -66,7 +66,7 @@ struct Holder {
 }
 
 impl Holders {
-    pub(crate) fn new(dice: &mut Dice, has_slews: bool) -> Self {
+    pub(crate) fn new(rng: &mut SeededRng, has_slews: bool) -> Self {
         let lock = |seconds: &u64| Lock {
             key: format!("lock-{seconds}"),
             ttl: Duration::from_secs(*seconds),
@@ -74,7 +74,7 @@ impl Holders {
             holder: None,
             trusted_until: Duration::ZERO,
         };
-        let locks = dice.pick(&TTLS).copied().unwrap_or_default().iter().map(lock).collect();
+        let locks = rng.pick(&TTLS).copied().unwrap_or_default().iter().map(lock).collect();
         Self { locks, rates: if has_slews { SLEWED_RATES } else { RATES }, excused: Duration::ZERO, taken: 0 }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::ground::Answer;
+use crate::backend::Answer;
 
 /// Time for a node to find out that it cannot answer, before the client gives up.
 pub(crate) const GRACE: Duration = Duration::from_millis(700);

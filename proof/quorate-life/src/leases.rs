@@ -95,14 +95,14 @@ impl World {
 
     pub(crate) fn sleep(&mut self, seconds: u8) -> bool {
         let time = Duration::from_secs(seconds.into());
-        self.ground.sleep(if self.ground.is_virtual() { time } else { time.min(REAL_SLEEP_MAX) });
+        self.backend.sleep(if self.backend.is_virtual() { time } else { time.min(REAL_SLEEP_MAX) });
         true
     }
 
     /// Sets the calendar of a machine far ahead (1), far back (-1), or right (0).
     pub(crate) fn set_calendar(&mut self, number: u8, direction: i64) -> Result<bool, Trouble> {
         let offset = direction * if self.setup.has_tls { WRONG_MS[1] } else { WRONG_MS[0] };
-        if !self.ground.is_virtual()
+        if !self.backend.is_virtual()
             || std::mem::replace(&mut self.machine(number).calendar_ms, offset) == offset
         {
             return Ok(false);
@@ -124,7 +124,7 @@ impl World {
     pub(crate) fn slack(&self) -> u64 {
         let Calendars { may_differ, has_restarted, .. } = self.store.calendars;
         // With some rules, a minority commits without knowing the calendars of a majority.
-        match (has_restarted, self.ground.is_virtual()) {
+        match (has_restarted, self.backend.is_virtual()) {
             (true, _) if may_differ || self.setup.has_rules => u64::MAX,
             (_, false) => REAL_LAG_MAX,
             (true, true) => LAG_MAX,
@@ -135,7 +135,7 @@ impl World {
     /// Waits, without a write, until the keys with a short lifetime have expired. Returns whether there were any.
     pub(crate) fn await_expiry(&mut self) -> Result<bool, Trouble> {
         let (deadline, mut any) = (self.deadline() + Duration::from_micros(SHORT), false);
-        let is_exact = self.ground.is_virtual() && !self.store.calendars.may_differ && !self.setup.has_rules;
+        let is_exact = self.backend.is_virtual() && !self.store.calendars.may_differ && !self.setup.has_rules;
         let (begun, mut serves_since, mut overdue_reads) = (self.note_time(), None, 0);
         while self.store.is_used {
             self.observe()?;
@@ -145,16 +145,16 @@ impl World {
             if differ && self.store.calendars.has_restarted && !self.is_calm(&uid) {
                 break;
             }
-            let asked = self.ground.now();
+            let asked = self.backend.now();
             let found = self.read_store(number, &cluster)?;
             let now = self.note_time();
             serves_since = serves_since.or(Some(now)).filter(|_| found.is_some() && self.is_calm(&uid));
             let Some(Response::Found { pairs, .. }) = found else {
                 // The check of `Serves` reports that.
-                if self.ground.now() > deadline {
+                if self.backend.now() > deadline {
                     break;
                 }
-                self.ground.sleep(LOOK_PAUSE);
+                self.backend.sleep(LOOK_PAUSE);
                 continue;
             };
             let mut ends = ends(&self.ledger(&cluster).history, &pairs);
@@ -173,7 +173,7 @@ impl World {
             (any, overdue_reads) = (true, overdue_reads + u32::from(now > end.earliest));
             // The clock of histories is fast.
             let left = Duration::from_micros(end.earliest.saturating_sub(now + LAST_LOOK) / 101 * 100);
-            self.ground.sleep(if left.is_zero() { LOOK_PAUSE } else { left });
+            self.backend.sleep(if left.is_zero() { LOOK_PAUSE } else { left });
         }
         self.reach.add("expiries that were awaited", any.into());
         Ok(any)
@@ -199,11 +199,11 @@ impl World {
             let position =
                 |report: Report| Some((report.number("/node/term")?, report.number("/node/last_log")?));
             let before = self.report(number)?.and_then(position);
-            self.ground.sleep(IDLE);
+            self.backend.sleep(IDLE);
             match (before, self.report(number)?.and_then(position)) {
                 // A new leader writes an entry.
                 (Some((term, first)), Some((same, last))) if term == same && first < last => {
-                    if self.ground.now() > deadline {
+                    if self.backend.now() > deadline {
                         return broken(
                             Promise::Rests,
                             format!("the log of an idle cluster grows from {first} to {last}"),
@@ -229,7 +229,7 @@ impl World {
 
     /// What is not true about calendars in the report of a leader whose members are all fit.
     pub(crate) fn calendar_lie(&self, report: &Report) -> Option<&'static str> {
-        let cluster = report.cluster.as_ref().filter(|_| self.ground.is_virtual() && report.leads())?;
+        let cluster = report.cluster.as_ref().filter(|_| self.backend.is_virtual() && report.leads())?;
         let uses_time = !self.store.ledgers.get(cluster)?.client.leases.is_empty();
         let has_alarm = report.alarms.iter().any(|(kind, _)| kind == "clock_drift");
         let serving = self.serving();

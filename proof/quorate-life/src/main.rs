@@ -2,6 +2,7 @@
 //! checks what must hold.
 
 mod acts;
+mod backend;
 mod changes;
 mod check;
 mod clients;
@@ -9,7 +10,6 @@ mod clocks;
 mod damage;
 mod draw;
 mod faults;
-mod ground;
 mod holders;
 mod http;
 mod leases;
@@ -72,7 +72,8 @@ Plays random sequences of what operators and machines do to whole nodes: real pr
   --go-on         search on after a violation
   --keep          keep data and logs of sequences that hold too
   --whole         do not shorten sequences that fail
-  --patience S    seconds within which healthy nodes must serve (default: 20, and more on a busy machine)
+  --serve-timeout S
+                  seconds within which healthy nodes must serve (default: 20, and more on a busy machine)
   --waive NAME    do not check the promise Truth, HandsOver or Heals, for a build that is known to break it
   --mutant N      switch on seeded bug N in the program
   --mutants       instead, check that each seeded bug of `cases.txt` is found by its sequences; with --mutant, only that one
@@ -125,7 +126,7 @@ fn defaults() -> Result<Search, String> {
     Ok(Search {
         programs: Programs { newer: own.with_file_name("quorate"), older: None, rig: Arc::new(Rig::none()) },
         simulator: None,
-        terms: Terms { mutant: None, has_older: false, slowness: 1, patience: None, waived: Vec::new() },
+        terms: Terms { mutant: None, has_older: false, slowness: 1, serve_timeout: None, waived: Vec::new() },
         dir: std::env::temp_dir(),
         time: Duration::from_secs(60),
         first: wall_clock().as_secs(),
@@ -154,8 +155,8 @@ fn parse(arguments: &[String]) -> Result<Search, String> {
             "--twice" => wanted.simulator.get_or_insert_default().plays_twice = true,
             "--draw" => wanted.draws = true,
             "--with" => wanted.with = value()?.split(',').map(str::parse).collect::<Result<_, _>>()?,
-            "--patience" => {
-                wanted.terms.patience = Some(Duration::from_secs(number::<u16>(name, value()?)?.into()))
+            "--serve-timeout" => {
+                wanted.terms.serve_timeout = Some(Duration::from_secs(number::<u16>(name, value()?)?.into()))
             }
             "--waive" => {
                 let wanted_name = value()?;

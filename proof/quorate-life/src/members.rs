@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::ground::Signal;
+use crate::backend::Signal;
 use crate::model::{Promise, Uid};
 use crate::observe::{Member, members_of};
 use crate::operate::CUT_MAX;
@@ -37,13 +37,13 @@ impl World {
             self.awake().into_iter().filter(|other| ![leader, number].contains(other)).collect();
         let (before, address) = (self.machine(leader).log_bytes(), self.machine(leader).peer());
         let joining = self.spawn(&["join", &address], &[number])?;
-        let deadline = self.ground.now() + CUT_MAX;
+        let deadline = self.backend.now() + CUT_MAX;
         // The leader logs a change before it writes it.
-        while self.machine(leader).log_bytes() == before && self.ground.now() < deadline {
-            self.ground.sleep(Duration::ZERO);
+        while self.machine(leader).log_bytes() == before && self.backend.now() < deadline {
+            self.backend.sleep(Duration::ZERO);
         }
         others.iter().for_each(|other| self.machine(*other).signal(Signal::Kill));
-        self.ground.sleep(LEADER_OUTLIVES);
+        self.backend.sleep(LEADER_OUTLIVES);
         self.kill(leader);
         drop(joining);
         self.kill(number);

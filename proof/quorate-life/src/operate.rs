@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::ground::Outcome;
+use crate::backend::Outcome;
 use crate::machine::Room;
 use crate::model::{Promise, Uid, Writes};
 use crate::store::Ledger;
@@ -34,10 +34,10 @@ impl World {
         self.newest = cluster.clone();
         let deadline = self.deadline();
         while !self.model.has_voters(&cluster, all.len()) {
-            if self.ground.now() > deadline {
+            if self.backend.now() > deadline {
                 return broken(Promise::Joins, format!("{nodes} new nodes formed no cluster in time"));
             }
-            self.ground.pause(1);
+            self.backend.pause(1);
             self.observe()?;
         }
         Ok(())
@@ -70,10 +70,10 @@ impl World {
             if is_hurried || !can || self.disk(number).is_log_only {
                 return Ok(false);
             }
-            if self.ground.now() > deadline {
+            if self.backend.now() > deadline {
                 return broken(Promise::WayOut, format!("machine {number} takes no backup: {}", done.error));
             }
-            self.ground.pause(1);
+            self.backend.pause(1);
         }
     }
 
@@ -118,9 +118,9 @@ impl World {
         self.renew_certificate(number)?;
         self.start_as_usual(number)?;
         let deadline = self.deadline();
-        while self.disk(number).uid.is_none() && self.ground.now() < deadline {
+        while self.disk(number).uid.is_none() && self.backend.now() < deadline {
             self.observe()?;
-            self.ground.pause(1);
+            self.backend.pause(1);
         }
         let Some(uid) = self.disk(number).uid.clone() else {
             let words = self.machine(number).last_words();
@@ -168,7 +168,7 @@ impl World {
         if let Some(change) = cut {
             // Its operator does not see the result.
             let arguments = self.arguments(&arguments, &[]);
-            self.ground.clone().command_until(&arguments, self.machine(number), change)?;
+            self.backend.clone().command_until(&arguments, self.machine(number), change)?;
         }
         let done = self.offline(number, &arguments)?;
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::acts::{Act, Acts, Verb};
+use crate::backend::Signal;
 use crate::damage::Part;
-use crate::ground::Signal;
 use crate::http::{Request, Response};
 use crate::machine::Room;
 use crate::model::Promise;
@@ -28,7 +28,7 @@ pub(crate) const SUDDEN: [Verb; 8] = [
 impl World {
     /// Plays all acts, ends all faults, starts what is down, and checks everything at the end.
     pub(crate) fn play(&mut self, acts: &Acts) -> Result<(), Trouble> {
-        self.ground.equip(&self.machines, acts)?;
+        self.backend.equip(&self.machines, acts)?;
         self.switch()?;
         // Another build may lack the features of the acts that follow `upgrade` in the list, or have known faults in them.
         if acts
@@ -40,7 +40,7 @@ impl World {
         }
         self.store.is_used = acts.has(&[Verb::Transact, Verb::DeletePrefix, Verb::Lock]);
         for act in &acts.0 {
-            self.ground.record(*act)?;
+            self.backend.record(*act)?;
             self.observe()?;
             let is_busy = std::mem::take(&mut self.is_busy);
             if if is_busy { self.perform_busily(*act)? } else { self.perform(*act)? } {
@@ -255,7 +255,7 @@ impl World {
     fn change_ports(&mut self, number: u8) -> Result<bool, Trouble> {
         let did_run = self.stop(number)?;
         let old = self.machine(number).addresses;
-        self.machine(number).addresses = self.ground.addresses(number, &old)?;
+        self.machine(number).addresses = self.backend.addresses(number, &old)?;
         self.switch()?;
         if did_run { self.start_again(number) } else { Ok(true) }
     }
@@ -312,7 +312,7 @@ impl World {
         self.machine(other).id = id;
         let Some(copied) = copied else { return Ok(false) };
         let data = self.machine(other).data();
-        self.ground.copy(&copied.place, &data)?;
+        self.backend.copy(&copied.place, &data)?;
         *self.disk(other) = copied.state.clone();
         let uid = copied.state.uid.unwrap_or_default();
         // Both copies go on, so nobody can tell which start is the later one.
@@ -334,7 +334,7 @@ impl World {
         let request =
             Request::new(self.machine(number).addresses[0], ("GET", "/v1/status", ""), "", ANSWER_MAX);
         let done = self.command(&["init"], &[number])?;
-        let status = Response::of(self.ground.exchange(&request)).ok();
+        let status = Response::of(self.backend.exchange(&request)).ok();
         let text = |name: &str| Some(status.as_ref()?.body.pointer(name)?.as_str()?.to_owned());
         if let (Some(uid), Some(cluster)) = (text("/node/uid"), text("/node/cluster_id"))
             && done.is_ok()

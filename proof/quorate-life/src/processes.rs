@@ -24,7 +24,7 @@ use self::faults::Equipment;
 use self::ports::Ports;
 use self::rig::Rig;
 use crate::acts::{Act, Acts};
-use crate::ground::{Ground, Outcome, Process, Signal};
+use crate::backend::{Backend, Outcome, Process, Signal};
 use crate::machine::Machine;
 use crate::operate::CUT_MAX;
 use crate::reach::Reach;
@@ -34,7 +34,7 @@ use crate::world::{Terms, Trouble, World};
 pub(crate) const SERVE_MAX: Duration = Duration::from_secs(20);
 
 /// How much more time a busy machine gets.
-const PATIENCE_MAX: f64 = 5.0;
+const LOAD_FACTOR_MAX: f64 = 5.0;
 
 /// Pause between two looks at a process.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
@@ -72,7 +72,7 @@ impl Programs {
         interrupted: &Arc<AtomicBool>,
         reach: &mut Reach,
     ) -> Result<(), Trouble> {
-        let ground = Rc::new(Processes {
+        let backend = Rc::new(Processes {
             programs: self.clone(),
             mutant: terms.mutant,
             begun: Instant::now(),
@@ -81,10 +81,10 @@ impl Programs {
             equipment: RefCell::default(),
         });
         let terms = Terms { has_older: self.older.is_some(), ..terms.clone() };
-        let mut world = World::new(&terms, ground.clone(), dir, interrupted)?;
+        let mut world = World::new(&terms, backend.clone(), dir, interrupted)?;
         let outcome = world.play(acts);
         *reach = std::mem::take(&mut world.reach);
-        reach.add("files that lost unsynced writes", ground.equipment.borrow().undone);
+        reach.add("files that lost unsynced writes", backend.equipment.borrow().undone);
         outcome
     }
 }
@@ -101,7 +101,7 @@ impl Processes {
     }
 }
 
-impl Ground for Processes {
+impl Backend for Processes {
     fn now(&self) -> Duration {
         self.begun.elapsed()
     }
@@ -119,11 +119,11 @@ impl Ground for Processes {
     }
 
     /// It is longer if this machine has more to do than it can.
-    fn patience(&self) -> Duration {
+    fn serve_timeout(&self) -> Duration {
         let load = fs::read_to_string("/proc/loadavg").ok();
         let load = load.and_then(|load| load.split(' ').next()?.parse::<f64>().ok()).unwrap_or(0.0);
         let cores = std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64);
-        SERVE_MAX.mul_f64((load / cores).clamp(1.0, PATIENCE_MAX))
+        SERVE_MAX.mul_f64((load / cores).clamp(1.0, LOAD_FACTOR_MAX))
     }
 
     fn record(&self, act: Act) -> io::Result<()> {

@@ -92,7 +92,7 @@ impl World {
     pub(crate) fn certify(&mut self, number: u8, days: u16) -> Result<(), Trouble> {
         let (folder, name) = (self.dir.join("tls"), self.certificate_name(number));
         let (dir, id, days) = (folder.display().to_string(), name.to_string(), days.to_string());
-        if !self.ground.exists(&folder) {
+        if !self.backend.exists(&folder) {
             self.command(&["tls", "init", "--dir", &dir], &[])?;
         }
         let done = self.command(&["tls", "issue", &id, "--days", &days, "--dir", &dir], &[])?;
@@ -101,7 +101,7 @@ impl World {
         }
         for end in ["key", "pem"] {
             let to = self.machine(number).dir.join(format!("node.{end}"));
-            self.ground.rename(&folder.join(format!("node-{name}.{end}")), &to)?;
+            self.backend.rename(&folder.join(format!("node-{name}.{end}")), &to)?;
         }
         let machine = self.machine(number);
         (machine.certified, machine.has_expired) = (Some(name), false);

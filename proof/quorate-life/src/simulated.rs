@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use self::sites::{ROOT, Sites};
 use crate::acts::{Acts, Verb};
-use crate::ground::Ground as _;
+use crate::backend::Backend as _;
 use crate::model::Promise;
 use crate::print;
 use crate::processes::rig::{LIBRARY, build};

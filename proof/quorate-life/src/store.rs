@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use quorate_sim::dice::Dice;
 use quorate_sim::revisions::{
     self, Client, Expiry, Fault, Operation, Pair, Request, Response, Transaction, Verdict,
 };
+use quorate_sim::rng::SeededRng;
 use serde_json::{Value, json};
 
 use crate::changes::Follower;
@@ -77,7 +77,7 @@ impl World {
 
     /// The present time. Virtual time may stand still between two requests, which would let them overlap.
     pub(crate) fn note_time(&mut self) -> u64 {
-        self.store.last_time = fast(self.ground.now()).max(self.store.last_time + 1);
+        self.store.last_time = fast(self.backend.now()).max(self.store.last_time + 1);
         self.store.last_time
     }
 
@@ -91,10 +91,10 @@ impl World {
     }
 
     /// Random numbers for a client. The id of a cluster depends on the seed of a simulation.
-    pub(crate) fn dice(&mut self, cluster: &str) -> Dice {
+    pub(crate) fn rng(&mut self, cluster: &str) -> SeededRng {
         let mut hasher = DefaultHasher::new();
         (cluster, self.next()).hash(&mut hasher);
-        Dice(hasher.finish())
+        SeededRng(hasher.finish())
     }
 
     /// Sends requests through this machine, as long as they have responses, and then looks at all members. `draw` gets the client,
@@ -103,13 +103,13 @@ impl World {
         &mut self,
         number: u8,
         count: usize,
-        draw: impl Fn(&Client, &mut Dice, u64, usize) -> Option<Request>,
+        draw: impl Fn(&Client, &mut SeededRng, u64, usize) -> Option<Request>,
     ) -> Result<bool, Trouble> {
         let Some((_, cluster)) = self.identity(number)? else { return Ok(false) };
-        let (mut dice, mut any) = (self.dice(&cluster), false);
+        let (mut rng, mut any) = (self.rng(&cluster), false);
         for step in 0..count {
             let value = self.next();
-            let Some(request) = draw(&self.ledger(&cluster).client, &mut dice, value, step) else { break };
+            let Some(request) = draw(&self.ledger(&cluster).client, &mut rng, value, step) else { break };
             if self.request(number, &cluster, request)?.is_none() {
                 break;
             }
@@ -123,15 +123,15 @@ impl World {
 
     /// Random transactions, reads and other requests.
     pub(crate) fn transact(&mut self, number: u8) -> Result<bool, Trouble> {
-        self.send_drawn(number, REQUESTS, |client, dice, value, _| Some(client.draw(dice, value)))
+        self.send_drawn(number, REQUESTS, |client, rng, value, _| Some(client.draw(rng, value)))
     }
 
     /// Writes all keys, some of them with a lease if there is one, and deletes a prefix.
     pub(crate) fn delete_prefix(&mut self, number: u8) -> Result<bool, Trouble> {
-        self.send_drawn(number, 2, |client, dice, value, step| match (step, client.leases.last()) {
-            (0, Some((lease, _))) if dice.chance(1, 2) => Some(client.fill(value, Expiry::Lease(*lease))),
+        self.send_drawn(number, 2, |client, rng, value, step| match (step, client.leases.last()) {
+            (0, Some((lease, _))) if rng.chance(1, 2) => Some(client.fill(value, Expiry::Lease(*lease))),
             (0, _) => Some(client.fill(value, Expiry::Never)),
-            _ => Some(client.delete_prefix(dice)),
+            _ => Some(client.delete_prefix(rng)),
         })
     }
 

@@ -47,13 +47,13 @@ impl World {
             if !self.serving().contains(&uid) {
                 return Ok(false);
             }
-            if self.ground.now() > deadline {
+            if self.backend.now() > deadline {
                 return broken(
                     Promise::WayOut,
                     format!("machine {number} creates no token with --admin-token"),
                 );
             }
-            self.ground.pause(1);
+            self.backend.pause(1);
         }
     }
 
@@ -61,7 +61,7 @@ impl World {
     fn token_folder(&mut self, dir: PathBuf) -> Result<PathBuf, Trouble> {
         let name = format!("token-{}", self.next());
         let folder = dir.join(name);
-        self.ground.create_folder(&folder)?;
+        self.backend.create_folder(&folder)?;
         Ok(folder)
     }
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::acts::MACHINES;
+use crate::backend::{Backend, Outcome, Process};
 use crate::clients::Watch;
-use crate::ground::{Ground, Outcome, Process};
 use crate::http::{Request, Response, Silence};
 use crate::machine::{Machine, Room};
 use crate::model::{Broken, ClusterId, Directory, Model, Promise, Uid, Writes};
@@ -33,7 +33,7 @@ const COMMAND_PAUSE: Duration = Duration::from_millis(10);
 const START_MAX: Duration = Duration::from_secs(4);
 
 /// Number of large values for which nodes get as much time again.
-const BULK_PER_PATIENCE: u32 = 64;
+const BULK_PER_TIMEOUT: u32 = 64;
 
 /// After this time, two nodes that run know each other.
 const MEET_MAX: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ pub(crate) struct Terms {
     /// Factor for the election timeouts.
     pub(crate) slowness: u32,
     /// The time within which healthy nodes serve, if it should not follow the load of this machine.
-    pub(crate) patience: Option<Duration>,
+    pub(crate) serve_timeout: Option<Duration>,
     /// Promises that are not checked.
     pub(crate) waived: Vec<Promise>,
 }
@@ -128,7 +128,7 @@ pub(crate) enum Haste {
 /// Everything that a sequence plays with. Ends all its processes when it is dropped.
 pub(crate) struct World {
     pub(crate) terms: Terms,
-    pub(crate) ground: Rc<dyn Ground>,
+    pub(crate) backend: Rc<dyn Backend>,
     pub(crate) dir: PathBuf,
     pub(crate) machines: Vec<Machine>,
     pub(crate) disks: Vec<Disk>,
@@ -178,15 +178,15 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(
         terms: &Terms,
-        ground: Rc<dyn Ground>,
+        backend: Rc<dyn Backend>,
         dir: &Path,
         interrupted: &Arc<AtomicBool>,
     ) -> Result<Self, Trouble> {
-        let machine = |number| Machine::new(number, dir, &ground);
+        let machine = |number| Machine::new(number, dir, &backend);
         let machines = (1..=MACHINES).map(machine).collect::<Result<Vec<_>, std::io::Error>>()?;
         Ok(Self {
             terms: terms.clone(),
-            ground,
+            backend,
             dir: dir.to_owned(),
             disks: vec![Disk::default(); machines.len()],
             machines,
@@ -276,8 +276,8 @@ impl World {
     /// The time by which healthy nodes serve.
     pub(crate) fn deadline(&self) -> Duration {
         // A large state takes time to reach a member.
-        let factor = self.terms.slowness + self.bulk / BULK_PER_PATIENCE;
-        self.ground.now() + self.terms.patience.unwrap_or_else(|| self.ground.patience()) * factor
+        let factor = self.terms.slowness + self.bulk / BULK_PER_TIMEOUT;
+        self.backend.now() + self.terms.serve_timeout.unwrap_or_else(|| self.backend.serve_timeout()) * factor
     }
 
     pub(crate) fn ensure_not_interrupted(&self) -> Result<(), Trouble> {
@@ -321,15 +321,15 @@ impl World {
         }
         // Before it says anything: what it says is judged by what can be known.
         self.note_running();
-        let deadline = self.ground.now() + START_MAX;
-        while self.ground.now() < deadline {
+        let deadline = self.backend.now() + START_MAX;
+        while self.backend.now() < deadline {
             self.ensure_not_interrupted()?;
             self.judge_end(number)?;
             self.report(number)?;
             if !self.machine(number).runs() || self.disk(number).unproven.is_none() {
                 break;
             }
-            self.ground.pause(1);
+            self.backend.pause(1);
         }
         self.note_running();
         Ok(())
@@ -337,7 +337,7 @@ impl World {
 
     /// Tells the model who runs, and who has met whom.
     pub(crate) fn note_running(&mut self) {
-        let (awake, now) = (self.awake_uids(), self.ground.now());
+        let (awake, now) = (self.awake_uids(), self.backend.now());
         let fit = self.fit_uids(Room::Little);
         self.together.retain(|(one, other), _| fit.contains(one) && fit.contains(other));
         for (one, other) in fit.iter().flat_map(|one| fit.iter().map(move |other| (one, other))) {
@@ -446,7 +446,7 @@ impl World {
         within: Duration,
     ) -> Result<Response, Silence> {
         let (address, headers) = (self.machine(number).addresses[0], self.token_header(number) + headers);
-        Response::of(self.ground.exchange(&Request::new(address, request, &headers, within)))
+        Response::of(self.backend.exchange(&Request::new(address, request, &headers, within)))
     }
 
     pub(crate) fn token_header(&mut self, number: u8) -> String {
@@ -463,7 +463,7 @@ impl World {
 
     /// The token in a file, if it is there.
     pub(crate) fn read_token(&self, file: &Path) -> Option<String> {
-        let text = String::from_utf8(self.ground.read(file).ok()?).ok()?;
+        let text = String::from_utf8(self.backend.read(file).ok()?).ok()?;
         Some(text.trim().to_owned()).filter(|token| !token.is_empty())
     }
 
@@ -485,16 +485,17 @@ impl World {
             }
             None => {}
         }
-        let deadline = self.ground.now() + within;
-        while !command.has_ended() && self.ground.now() <= deadline && self.ensure_not_interrupted().is_ok() {
-            self.ground.sleep(COMMAND_PAUSE);
+        let deadline = self.backend.now() + within;
+        while !command.has_ended() && self.backend.now() <= deadline && self.ensure_not_interrupted().is_ok()
+        {
+            self.backend.sleep(COMMAND_PAUSE);
         }
         Ok(command.end())
     }
 
     pub(crate) fn spawn(&mut self, arguments: &[&str], servers: &[u8]) -> Result<Box<dyn Process>, Trouble> {
         let arguments = self.arguments(arguments, servers);
-        Ok(self.ground.command(&arguments)?)
+        Ok(self.backend.command(&arguments)?)
     }
 
     /// Adds the options that the operator gives to each command.

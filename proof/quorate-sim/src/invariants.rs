@@ -2,39 +2,39 @@
 //!
 //! Each invariant is a value that survives crashes of the simulated nodes. It is told each event as it happens, and
 //! panics with its number on a violation. Invariants know nodes, votes, log ids and fingerprints of payloads, so that
-//! they do not depend on a tier. Tier B checks those marked `b` with an observer of its own (`tier_b::observer`).
+//! they do not depend on a layer. The simulation of the library has an observer of its own (`library::observer`).
 //!
-//! | | rule | file | tiers |
+//! | | rule | file | layers |
 //! |---|---|---|---|
-//! | I1 | a node votes once per term | `i01_vote_once.rs` | a, b |
-//! | I2 | a term has one leader | `i02_one_leader.rs` | a, b |
-//! | I3 | a leader's log only grows | `i03_append_only.rs` | a |
-//! | I4 | equal log ids mean equal entries, and equal previous entries | `i04_log_matching.rs` | a, b |
-//! | I5 | committed entries never change | `i05_canon.rs` | a, b |
-//! | I6 | a leader has all entries that earlier leaders committed | `i06_leader_complete.rs` | a, b |
-//! | I7 | entries that a leader counts as committed are on the disks of a quorum | `i07_durable_quorum.rs` | a, b |
-//! | I8 | a leader counts copies of its own entries only | `i08_own_entries.rs` | a |
-//! | I9 | a node's durable vote, and its commit and applied indexes, never decrease | `i09_monotonic.rs` | a, b |
-//! | I10 | each entry is applied once, in order | `i10_apply_once.rs` | a, b |
-//! | I11 | purged ≤ snapshot ≤ applied ≤ committed ≤ last | `i11_order.rs` | a, b |
-//! | I12 | quorums of adjacent memberships overlap; the last one in the log is in force | `i12_membership.rs` | a, b |
-//! | I13 | acknowledged entries survive in every quorum | `i13_durable_acks.rs` | a, b |
-//! | I14 | a read sees everything that anyone saw before it began | `i14_fresh_reads.rs` | a, b |
-//! | I15 | while a leader can read by its lease, no later leader commits | `i15_lease.rs` | a, b |
-//! | I16 | nodes receive entries and snapshots exactly as proposed and built | `i16_true_bytes.rs` | a, b |
-//! | I17 | after the same entries, all snapshots and states are equal; a snapshot never moves a state back | `i17_snapshot.rs` | a, b |
-//! | I18 | after faults end, the cluster recovers without help and stays stable | `i18_liveness.rs` | a, b |
-//! | I19 | queues and windows stay within their configured limits | `i19_resources.rs` | a |
-//! | I20 | the same seed repeats exactly; nothing panics | [`run`](crate::run) | a, b |
-//! | I21 | a request of a client is applied once, however often it is proposed | `tier_s/sessions.rs`, `tier_b/once.rs` | b, s |
+//! | I1 | a node votes once per term | `i01_vote_once.rs` | core, library |
+//! | I2 | a term has one leader | `i02_one_leader.rs` | core, library |
+//! | I3 | a leader's log only grows | `i03_append_only.rs` | core |
+//! | I4 | equal log ids mean equal entries, and equal previous entries | `i04_log_matching.rs` | core, library |
+//! | I5 | committed entries never change | `i05_committed_log.rs` | core, library |
+//! | I6 | a leader has all entries that earlier leaders committed | `i06_leader_complete.rs` | core, library |
+//! | I7 | entries that a leader counts as committed are on the disks of a quorum | `i07_durable_quorum.rs` | core, library |
+//! | I8 | a leader counts copies of its own entries only | `i08_own_entries.rs` | core |
+//! | I9 | a node's durable vote, and its commit and applied indexes, never decrease | `i09_monotonic.rs` | core, library |
+//! | I10 | each entry is applied once, in order | `i10_apply_once.rs` | core, library |
+//! | I11 | purged ≤ snapshot ≤ applied ≤ committed ≤ last | `i11_order.rs` | core, library |
+//! | I12 | quorums of adjacent memberships overlap; the last one in the log is in force | `i12_membership.rs` | core, library |
+//! | I13 | acknowledged entries survive in every quorum | `i13_durable_acks.rs` | core, library |
+//! | I14 | a read sees everything that anyone saw before it began | `i14_fresh_reads.rs` | core, library |
+//! | I15 | while a leader can read by its lease, no later leader commits | `i15_lease.rs` | core, library |
+//! | I16 | nodes receive entries and snapshots exactly as proposed and built | `i16_true_bytes.rs` | core, library |
+//! | I17 | after the same entries, all snapshots and states are equal; a snapshot never moves a state back | `i17_snapshot.rs` | core, library |
+//! | I18 | after faults end, the cluster recovers without help and stays stable | `i18_liveness.rs` | core, library |
+//! | I19 | queues and windows stay within their configured limits | `i19_resources.rs` | core |
+//! | I20 | the same seed repeats exactly; nothing panics | [`run`](crate::run) | core, library |
+//! | I21 | a request of a client is applied once, however often it is proposed | `storage/sessions.rs`, `library/once.rs` | library, storage |
 //!
-//! Where a tier has client histories, these are checked as well.
+//! Where a layer has client histories, these are checked as well.
 
 pub mod i01_vote_once;
 pub mod i02_one_leader;
 pub mod i03_append_only;
 pub mod i04_log_matching;
-pub mod i05_canon;
+pub mod i05_committed_log;
 pub mod i06_leader_complete;
 pub mod i07_durable_quorum;
 pub mod i08_own_entries;
@@ -62,7 +62,7 @@ use crate::invariants::i01_vote_once::VoteOnce;
 use crate::invariants::i02_one_leader::OneLeader;
 use crate::invariants::i03_append_only::AppendOnly;
 use crate::invariants::i04_log_matching::LogMatching;
-use crate::invariants::i05_canon::Canon;
+use crate::invariants::i05_committed_log::CommittedLog;
 use crate::invariants::i09_monotonic::Monotonic;
 use crate::invariants::i10_apply_once::ApplyOnce;
 use crate::invariants::i13_durable_acks::DurableAcks;
@@ -84,7 +84,7 @@ pub struct EntryView<'a, L: Ids> {
 
 /// The observer, with the state of each invariant.
 #[derive(Debug)]
-pub struct Ghost<L: Ids> {
+pub struct Oracle<L: Ids> {
     /// I1.
     pub votes: VoteOnce<L>,
     /// I2.
@@ -94,7 +94,7 @@ pub struct Ghost<L: Ids> {
     /// I4.
     pub entries: LogMatching<L>,
     /// I5. Other invariants also use this list of everything that was ever committed.
-    pub canon: Canon<L>,
+    pub committed_log: CommittedLog<L>,
     /// I9.
     pub monotonic: Monotonic<L>,
     /// I10.
@@ -117,14 +117,14 @@ pub struct Ghost<L: Ids> {
     pub changes: u64,
 }
 
-impl<L: Ids> Default for Ghost<L> {
+impl<L: Ids> Default for Oracle<L> {
     fn default() -> Self {
         Self {
             votes: VoteOnce::default(),
             leaders: OneLeader::default(),
             append_only: AppendOnly::default(),
             entries: LogMatching::default(),
-            canon: Canon::default(),
+            committed_log: CommittedLog::default(),
             monotonic: Monotonic::default(),
             applied: ApplyOnce::default(),
             acks: DurableAcks::default(),
@@ -139,12 +139,12 @@ impl<L: Ids> Default for Ghost<L> {
     }
 }
 
-impl<L: Ids> Ghost<L> {
+impl<L: Ids> Oracle<L> {
     /// I2, I6: a node won an election. `has` tells whether its log or a snapshot covers an entry.
     pub fn leads(&mut self, node: u64, vote: &Vote<L>, has: impl Fn(&Id<L>) -> bool) {
         self.elections += 1;
         self.leaders.leads(node, vote);
-        i06_leader_complete::check(&self.canon, vote, has);
+        i06_leader_complete::check(&self.committed_log, vote, has);
     }
 
     /// I4: consecutive entries leave a node or become durable. `prev` comes before the first of them.
@@ -166,14 +166,14 @@ impl<L: Ids> Ghost<L> {
     /// I5, I12: a node learns that an entry is committed, from the leader `by` or as that leader.
     pub fn committed(&mut self, entry: &EntryView<'_, L>, by: &L::Committed) {
         let index = entry.id.index;
-        let is_new = index == self.canon.end();
+        let is_new = index == self.committed_log.end();
         if is_new && let Some(next) = entry.config {
-            if let Some(before) = self.canon.config_at(index) {
+            if let Some(before) = self.committed_log.config_at(index) {
                 i12_membership::check_adjacent(before, next);
             }
             self.changes += 1;
         }
-        self.canon.committed(entry, by);
+        self.committed_log.committed(entry, by);
         if is_new {
             self.lease.committed(by);
         }
@@ -183,7 +183,7 @@ impl<L: Ids> Ghost<L> {
     ///
     /// `holds` tells whether a node's disk has the entry or a snapshot that covers it.
     pub fn acknowledged(&mut self, id: &Id<L>, holds: impl Fn(u64) -> bool) {
-        assert!(self.canon.has(id), "I13: {id} was acknowledged and is not committed");
+        assert!(self.committed_log.has(id), "I13: {id} was acknowledged and is not committed");
         self.acks.acknowledged(id.index);
         self.reads.saw(id.index + 1);
         self.check_survives(id.index, holds);
@@ -191,7 +191,7 @@ impl<L: Ids> Ghost<L> {
 
     /// I13 for one entry: every quorum has a node that holds it.
     pub fn check_survives(&self, index: u64, holds: impl Fn(u64) -> bool) {
-        if let Some(config) = self.canon.config_at(self.canon.end()) {
+        if let Some(config) = self.committed_log.config_at(self.committed_log.end()) {
             i13_durable_acks::check(config, &self.log_only, index, holds);
         }
     }
@@ -217,44 +217,44 @@ pub(crate) mod tests {
 
     #[test]
     fn a_write_that_is_committed_and_kept_may_be_acknowledged() {
-        let mut ghost = Ghost::<Std>::default();
+        let mut oracle = Oracle::<Std>::default();
         let config = Membership::new(vec![[1, 2, 3].into()], []);
-        ghost.committed(&EntryView { config: Some(&config), ..view(&id(1, 0), 3) }, &id(1, 0).leader_id);
-        ghost.acknowledged(&id(1, 0), |node| node != 1);
-        assert_eq!((ghost.reads.begins(), ghost.changes), (1, 1));
+        oracle.committed(&EntryView { config: Some(&config), ..view(&id(1, 0), 3) }, &id(1, 0).leader_id);
+        oracle.acknowledged(&id(1, 0), |node| node != 1);
+        assert_eq!((oracle.reads.begins(), oracle.changes), (1, 1));
     }
 
     #[test]
     #[should_panic(expected = "I13:")]
     fn a_write_that_is_acknowledged_too_early_is_seen() {
-        Ghost::<Std>::default().acknowledged(&id(1, 0), |_| true);
+        Oracle::<Std>::default().acknowledged(&id(1, 0), |_| true);
     }
 
     #[test]
     #[should_panic(expected = "I12:")]
-    fn the_ghost_compares_memberships_as_they_are_committed() {
-        let mut ghost = Ghost::<Std>::default();
+    fn the_oracle_compares_memberships_as_they_are_committed() {
+        let mut oracle = Oracle::<Std>::default();
         for (index, voter) in [(0, 1), (1, 2)] {
             let config = Membership::new(vec![[voter].into()], []);
             let entry = id(1, index);
-            ghost.committed(&EntryView { config: Some(&config), ..view(&entry, 3) }, &entry.leader_id);
+            oracle.committed(&EntryView { config: Some(&config), ..view(&entry, 3) }, &entry.leader_id);
         }
     }
 
     #[test]
     #[should_panic(expected = "I4:")]
-    fn the_ghost_compares_runs_of_entries() {
-        let mut ghost = Ghost::<Std>::default();
+    fn the_oracle_compares_runs_of_entries() {
+        let mut oracle = Oracle::<Std>::default();
         let (first, second) = (id(1, 0), id(1, 1));
-        ghost.entries_seen([view(&first, 3), view(&second, 4)].into_iter(), None);
-        ghost.entries_seen([view(&second, 4)].into_iter(), Some(&id(2, 0)));
+        oracle.entries_seen([view(&first, 3), view(&second, 4)].into_iter(), None);
+        oracle.entries_seen([view(&second, 4)].into_iter(), Some(&id(2, 0)));
     }
 
     #[test]
     #[should_panic(expected = "I6:")]
-    fn the_ghost_asks_new_leaders_for_what_is_committed() {
-        let mut ghost = Ghost::<Std>::default();
-        ghost.committed(&view(&id(1, 0), 3), &id(1, 0).leader_id);
-        ghost.leads(2, &Vote::new_committed(2, 2), |_| false);
+    fn the_oracle_asks_new_leaders_for_what_is_committed() {
+        let mut oracle = Oracle::<Std>::default();
+        oracle.committed(&view(&id(1, 0), 3), &id(1, 0).leader_id);
+        oracle.leads(2, &Vote::new_committed(2, 2), |_| false);
     }
 }

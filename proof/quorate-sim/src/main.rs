@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use quorate_sim::layer::Layer;
 use quorate_sim::mutants::{Mutant, Trial};
 use quorate_sim::plan::Plan;
 use quorate_sim::run::{Found, Search, Violation};
-use quorate_sim::tier::Tier;
 use quorate_sim::{mutants, run, shrink, timeline};
 
 const HELP: &str = "\
@@ -18,8 +18,8 @@ Usage: cargo xtask sim [options]
 
 Runs random schedules. Each seed is one cluster with its own faults and settings.
 
-  --tier T           `a`: the core alone (default); `b`: the whole library; `s`: the storage of one node
-  --seeds N          number of seeds (default 2000 in tier a, or as many as --minutes allows)
+  --layer L          `core` alone (default), the whole `library`, or the `storage` of one node
+  --seeds N          number of seeds (default 2000 for the core, or as many as --minutes allows)
   --first N          first seed (default 1)
   --minutes M        stop after M minutes; fractions allowed
   --jobs N           threads (default: one per core)
@@ -30,7 +30,7 @@ Runs random schedules. Each seed is one cluster with its own faults and settings
   --mutants          switch on each seeded bug in turn and report the invariant that finds it. Then replay the seed that
                      found it without the bug: if it fails again, the product itself is broken
                        --mutant N   only bug N
-                       --tier T     only the bugs of tier T
+                       --layer L    only the bugs of layer L
                        --some K     only K bugs
                        --turn N     with --some: the Nth group of K bugs, starting over after the last
   --canary           only the seeded bug that every run must find
@@ -43,10 +43,10 @@ const LINES_DEFAULT: u64 = 250;
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
 struct Arguments {
-    /// The search. `seeds` holds the default of the tier unless `--seeds` or `--minutes` is given.
+    /// The search. `seeds` holds the default of the layer unless `--seeds` or `--minutes` is given.
     search: Search,
     seeds: Option<u64>,
-    tier: Option<Tier>,
+    layer: Option<Layer>,
     seed: Option<u64>,
     lines: u64,
     shrink: bool,
@@ -77,7 +77,7 @@ fn main() -> ExitCode {
 fn parse(arguments: &[String]) -> Result<Arguments, String> {
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
     let search = Search {
-        tier: Tier::A,
+        layer: Layer::Core,
         first: 1,
         seeds: u64::MAX,
         time: None,
@@ -87,7 +87,7 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
     let mut parsed = Arguments {
         search,
         seeds: None,
-        tier: None,
+        layer: None,
         seed: None,
         lines: LINES_DEFAULT,
         shrink: false,
@@ -104,7 +104,7 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
             "--floor" => parsed.floor = true,
             "--mutants" => parsed.mutants = true,
             "--canary" => (parsed.mutants, parsed.mutant) = (true, Some(mutants::CANARY)),
-            "--tier" => parsed.tier = Some(rest.next().ok_or("`--tier` wants a tier")?.parse()?),
+            "--layer" => parsed.layer = Some(rest.next().ok_or("`--layer` wants a layer")?.parse()?),
             "--minutes" => {
                 let minutes: f64 = value(name, rest.next())?;
                 let time = Duration::try_from_secs_f64(minutes * 60.0).map_err(|error| error.to_string())?;
@@ -121,9 +121,9 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
             other => return Err(format!("no option `{other}`")),
         }
     }
-    parsed.search.tier = parsed.tier.unwrap_or_default();
+    parsed.search.layer = parsed.layer.unwrap_or_default();
     let unbounded = parsed.search.time.map(|_| u64::MAX);
-    let default = parsed.search.tier.search_seeds();
+    let default = parsed.search.layer.search_seeds();
     parsed.search.seeds = parsed.seeds.or(unbounded).unwrap_or(default);
     Ok(parsed)
 }
@@ -141,14 +141,14 @@ fn obey(arguments: &Arguments) -> Result<bool, String> {
     match arguments.seed {
         Some(seed) if arguments.shrink => Ok(show_shortest(arguments, seed)),
         None if arguments.shrink => Err("`--shrink` wants the --seed that fails".to_owned()),
-        Some(seed) => Ok(replay(arguments.search.tier, seed, arguments.lines)),
+        Some(seed) => Ok(replay(arguments.search.layer, seed, arguments.lines)),
         None => Ok(search(arguments)),
     }
 }
 
 /// Replays one seed and prints its trace, settings and faults first.
-fn replay(tier: Tier, seed: u64, shown: u64) -> bool {
-    let (lines, outcome) = run::explain(tier, seed, &Plan::default());
+fn replay(layer: Layer, seed: u64, shown: u64) -> bool {
+    let (lines, outcome) = run::explain(layer, seed, &Plan::default());
     let shown = usize::try_from(shown).unwrap_or(usize::MAX);
     let skipped = lines.len().saturating_sub(shown).max(2);
     for line in lines.iter().take(2) {
@@ -172,12 +172,12 @@ fn replay(tier: Tier, seed: u64, shown: u64) -> bool {
 
 /// Prints the shortest failing part of one seed's run as a timeline.
 fn show_shortest(arguments: &Arguments, seed: u64) -> bool {
-    let tier = arguments.search.tier;
-    let Some(shrunk) = shrink::shrink(tier, seed) else {
+    let layer = arguments.search.layer;
+    let Some(shrunk) = shrink::shrink(layer, seed) else {
         print(&format!("seed {seed} keeps every invariant: there is nothing to shrink\n"));
         return true;
     };
-    let (lines, _) = run::explain(tier, seed, &shrunk.plan);
+    let (lines, _) = run::explain(layer, seed, &shrunk.plan);
     print(&timeline::draw(&lines));
     print(&format!("\nseed {seed}: {}\n", shrunk.violation.what));
     print(&format!(
@@ -212,7 +212,7 @@ fn search(arguments: &Arguments) -> bool {
         print(&format!("replay: {}\n", replay_command(arguments, violation.seed)));
     }
     let mut enough = true;
-    for (name, least) in arguments.search.tier.floor().iter().filter(|_| arguments.floor) {
+    for (name, least) in arguments.search.layer.floor().iter().filter(|_| arguments.floor) {
         let count = found.tally.rows().iter().find(|row| row.0 == *name).map_or(0, |row| row.1);
         if count < *least {
             print(&format!("\ntoo little: {count} {name}, at least {least} required\n"));
@@ -251,14 +251,14 @@ fn summarise(found: &Found, jobs: usize) {
 /// The command that replays this seed.
 fn replay_command(arguments: &Arguments, seed: u64) -> String {
     let mutant = arguments.mutant.map_or(String::new(), |number| format!(" --mutant {number}"));
-    format!("cargo xtask sim --tier {} --seed {seed}{mutant}", arguments.search.tier)
+    format!("cargo xtask sim --layer {} --seed {seed}{mutant}", arguments.search.layer)
 }
 
-/// Tries each seeded bug in its tier until an invariant breaks or its seeds are used up.
+/// Tries each seeded bug in its layer until an invariant breaks or its seeds are used up.
 fn try_mutants(arguments: &Arguments) -> Result<bool, String> {
     let chosen = |mutant: &&Mutant| {
         arguments.mutant.is_none_or(|one| one == mutant.number)
-            && arguments.tier.is_none_or(|tier| tier == mutant.tier)
+            && arguments.layer.is_none_or(|layer| layer == mutant.layer)
     };
     let chosen: Vec<Mutant> = mutants::MUTANTS.iter().filter(chosen).copied().collect();
     let chosen = mutants::in_turn(&chosen, arguments.some.unwrap_or(chosen.len()), arguments.turn);
@@ -266,21 +266,21 @@ fn try_mutants(arguments: &Arguments) -> Result<bool, String> {
         return Err("there is no such seeded bug".to_owned());
     }
     print(
-        "| bug | what it does | tier | killed by | seed | seeds | seconds |\n|--:|---|---|---|--:|--:|--:|\n",
+        "| bug | what it does | layer | killed by | seed | seeds | seconds |\n|--:|---|---|---|--:|--:|--:|\n",
     );
     let (mut killed, mut broken) = (0, Vec::new());
     for mutant in &chosen {
         let trial = try_mutant(arguments, *mutant)?;
         killed += usize::from(trial.kill().is_some());
-        broken.extend(trial.control.map(|control| (mutant.tier, control)));
+        broken.extend(trial.control.map(|control| (mutant.layer, control)));
     }
     mutants::switch_on(0)?;
     print(&format!("\n{killed} of {} killed\n", chosen.len()));
-    for (tier, Violation { seed, what }) in &broken {
+    for (layer, Violation { seed, what }) in &broken {
         print(&format!(
             "\nthe product itself is broken: seed {seed} fails with no seeded bug switched on: {what}\n"
         ));
-        print(&format!("replay: cargo xtask sim --tier {tier} --seed {seed}\n"));
+        print(&format!("replay: cargo xtask sim --layer {layer} --seed {seed}\n"));
     }
     Ok(killed == chosen.len())
 }
@@ -288,7 +288,7 @@ fn try_mutants(arguments: &Arguments) -> Result<bool, String> {
 /// Searches for one seeded bug and prints its row.
 fn try_mutant(arguments: &Arguments, mutant: Mutant) -> Result<Trial, String> {
     let unbounded = arguments.search.time.map(|_| u64::MAX);
-    let seeds = arguments.seeds.or(unbounded).unwrap_or(mutant.tier.mutant_seeds());
+    let seeds = arguments.seeds.or(unbounded).unwrap_or(mutant.layer.mutant_seeds());
     let trial = mutants::try_bug(mutant, Search { seeds, ..arguments.search }, |number, search| {
         mutants::switch_on(number).map(|()| search.run(|_| {}))
     })?;
@@ -302,7 +302,7 @@ fn try_mutant(arguments: &Arguments, mutant: Mutant) -> Result<Trial, String> {
         "| {} | {} | {} | {} | {} | {} | {:.1} |\n",
         mutant.number,
         mutant.what,
-        mutant.tier,
+        mutant.layer,
         outcome,
         violation.map_or("".to_owned(), |violation| violation.seed.to_string()),
         trial.found.seeds,

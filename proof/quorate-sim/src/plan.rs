@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 /// A part of a run. Random numbers are drawn as in the whole run; only the acts that they select are skipped.
 ///
-/// A tier asks the plan before each step and each act. An act is a fault, an action of a client or operator, or the
+/// A simulation asks the plan before each step and each act. An act is a fault, an action of a client or operator, or the
 /// next action of a node. As far as possible, the number of an act does not depend on which others were left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {

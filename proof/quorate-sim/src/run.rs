@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 
+use crate::layer::Layer;
 use crate::plan::Plan;
 use crate::tally::Tally;
-use crate::tier::Tier;
 use crate::trace::{Trace, TraceLine};
 
 /// One seed in this many runs twice, to check that it repeats exactly.
@@ -58,7 +58,7 @@ pub struct Outcome {
 #[derive(Clone, Copy, Debug)]
 pub struct Search {
     /// What is simulated.
-    pub tier: Tier,
+    pub layer: Layer,
     /// First seed; the others follow it.
     pub first: u64,
     /// Number of seeds; `u64::MAX` for as many as the time allows.
@@ -87,9 +87,9 @@ pub struct Found {
 }
 
 /// Runs one seed and returns a broken invariant as a violation. Prints nothing.
-pub fn check_seed(tier: Tier, seed: u64, plan: &Plan, trace: Option<Trace>) -> Result<Outcome, Violation> {
+pub fn check_seed(layer: Layer, seed: u64, plan: &Plan, trace: Option<Trace>) -> Result<Outcome, Violation> {
     keep_panics_quiet();
-    catch_unwind(AssertUnwindSafe(|| tier.run(seed, plan, trace)))
+    catch_unwind(AssertUnwindSafe(|| layer.run(seed, plan, trace)))
         .map_err(|_| Violation { seed, what: LAST_PANIC.with_borrow(String::clone) })
 }
 
@@ -110,9 +110,9 @@ fn keep_panics_quiet() {
 }
 
 /// The trace of a seed, with its outcome or violation.
-pub fn explain(tier: Tier, seed: u64, plan: &Plan) -> (Vec<TraceLine>, Result<Outcome, Violation>) {
+pub fn explain(layer: Layer, seed: u64, plan: &Plan) -> (Vec<TraceLine>, Result<Outcome, Violation>) {
     let trace = Trace::default();
-    let outcome = check_seed(tier, seed, plan, Some(trace.clone()));
+    let outcome = check_seed(layer, seed, plan, Some(trace.clone()));
     let lines = trace.take();
     (lines, outcome)
 }
@@ -131,7 +131,7 @@ impl Search {
                         if seed - self.first >= self.seeds {
                             return;
                         }
-                        let outcome = check_twice(self.tier, seed);
+                        let outcome = check_twice(self.layer, seed);
                         let mut found = found.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
                         found.note(seed, outcome);
                         found.took = began.elapsed();
@@ -168,10 +168,10 @@ fn is_repeated(seed: u64) -> bool {
 }
 
 /// I20: the same seed repeats exactly, to the last step.
-fn check_twice(tier: Tier, seed: u64) -> Result<Outcome, Violation> {
+fn check_twice(layer: Layer, seed: u64) -> Result<Outcome, Violation> {
     let whole = Plan::default();
-    let outcome = check_seed(tier, seed, &whole, None)?;
-    if is_repeated(seed) && check_seed(tier, seed, &whole, None)? != outcome {
+    let outcome = check_seed(layer, seed, &whole, None)?;
+    if is_repeated(seed) && check_seed(layer, seed, &whole, None)? != outcome {
         return Err(Violation { seed, what: "I20: a second run of the seed differed".to_owned() });
     }
     Ok(outcome)

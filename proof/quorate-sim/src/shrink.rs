@@ -1,9 +1,9 @@
 //! Shrinks a failing run: first its steps, then its acts, as long as the same invariant still fails.
 
+use crate::layer::Layer;
 use crate::plan::{Done, Plan};
 use crate::run;
 use crate::run::Violation;
-use crate::tier::Tier;
 
 /// The shortest failing run that was found.
 #[derive(Clone, Debug)]
@@ -28,8 +28,8 @@ struct Search<'a> {
 }
 
 /// Shrinks a seed's run. Returns `None` if it does not fail.
-pub fn shrink(tier: Tier, seed: u64) -> Option<Shrunk> {
-    shrink_by(tier.shrink_runs(), &|plan| run::check_seed(tier, seed, plan, None).err())
+pub fn shrink(layer: Layer, seed: u64) -> Option<Shrunk> {
+    shrink_by(layer.shrink_runs(), &|plan| run::check_seed(layer, seed, plan, None).err())
 }
 
 /// Shrinks the run that `run` does, in at most `runs_max` runs.

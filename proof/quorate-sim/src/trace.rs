@@ -14,7 +14,7 @@ pub struct TraceLine {
     pub at_us: u64,
     /// The node that the event happened to; `None` for the cluster as a whole.
     pub node: Option<u64>,
-    /// The node's state after the event, if the tier can tell.
+    /// The node's state after the event, if the layer can tell.
     pub look: Option<Look>,
     /// What happened. The text names its nodes, so that it can be read alone.
     pub text: String,

@@ -12,15 +12,15 @@ use std::time::Duration;
 use quorate::{ChangeMembers, Config, SnapshotPolicy};
 use quorate_log::sim_disk::{PowerCut, SimDisk};
 use quorate_log::{Directory, Options};
-use quorate_sim::dice::Dice;
+use quorate_sim::library::client::{Client, ClientTally, Habits};
+use quorate_sim::library::cluster::Cluster;
+use quorate_sim::library::net::{Net, NetFaults};
+use quorate_sim::library::types::Std;
+use quorate_sim::library::world::World;
+use quorate_sim::library::{cluster, world};
 use quorate_sim::linearizability;
 use quorate_sim::linearizability::Verdict;
-use quorate_sim::tier_b::client::{Client, ClientTally, Habits};
-use quorate_sim::tier_b::cluster::Cluster;
-use quorate_sim::tier_b::net::{Net, NetFaults};
-use quorate_sim::tier_b::types::Std;
-use quorate_sim::tier_b::world::World;
-use quorate_sim::tier_b::{cluster, world};
+use quorate_sim::rng::SeededRng;
 
 const MS: u64 = 1_000_000;
 const BLOCK: u64 = 4096;
@@ -137,10 +137,10 @@ fn is_end(disk: &SimDisk, name: &str, block: u64) -> bool {
 
 fn spoil(disk: &SimDisk, name: &str, block: u64, bad: Bad) {
     let range = block * BLOCK..(block + 1) * BLOCK;
-    let mut dice = Dice(block);
+    let mut rng = SeededRng(block);
     match bad {
         Bad::Zero => disk.rot_all(name, range, |_, _| 0),
-        Bad::Garbage => disk.rot_all(name, range, |_, _| dice.roll() as u8),
+        Bad::Garbage => disk.rot_all(name, range, |_, _| rng.next_u64() as u8),
         Bad::Read => disk.fail_reads(name, range, u64::MAX),
         Bad::Write => disk.fail_writes(name, range, ErrorKind::Other, u64::MAX),
         Bad::Full => disk.fail_writes(name, range, ErrorKind::StorageFull, u64::MAX),

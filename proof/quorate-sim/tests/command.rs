@@ -11,7 +11,7 @@ fn sim(arguments: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn a_search_tells_what_it_did() {
-    let (code, text) = sim(&["--tier", "a", "--seeds", "20", "--jobs", "2"]);
+    let (code, text) = sim(&["--layer", "core", "--seeds", "20", "--jobs", "2"]);
     assert_eq!(code, Some(0), "{text}");
     for row in ["20 seeds in", "on 2 threads", "simulated hours", "operations checked", "0  violations"] {
         assert!(text.contains(row), "{row}: {text}");
@@ -48,7 +48,7 @@ fn what_it_cannot_make_sense_of_is_refused_with_the_usage() {
         (&["--nonsense"][..], "--nonsense"),
         (&["--seeds", "many"], "many"),
         (&["--seeds"], "wants a number"),
-        (&["--tier", "z"], "z"),
+        (&["--layer", "z"], "z"),
         (&["--minutes", "-1"], "negative"),
         (&["--mutants", "--mutant", "9999"], "no such seeded bug"),
     ] {

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_sim::dice::Dice;
 use quorate_sim::linearizability::{Operation, Verdict, What, check, check_within, read_at_the_end};
+use quorate_sim::rng::SeededRng;
 
 type Op = Operation<u64, u64>;
 
@@ -156,35 +156,35 @@ fn hundreds_of_open_writes_cost_little() {
 /// The history of clients on a map that changes at one moment within each operation. Operations overlap, and some
 /// responses are lost.
 fn recorded(seed: u64, keys: u64, clients: u64, operations: u64) -> Vec<Op> {
-    let mut dice = Dice(seed);
+    let mut rng = SeededRng(seed);
     // Each client is busy from the start to the end of an operation. The operation takes effect at a random moment in
     // between; if its response is lost, also later or never.
     let mut free = vec![0; clients as usize];
     let mut planned = Vec::new();
     for value in 1..=operations {
-        let client = dice.below(clients) as usize;
-        let began = free[client] + dice.below(20);
-        let ended = began + dice.below(30);
+        let client = rng.below(clients) as usize;
+        let began = free[client] + rng.below(20);
+        let ended = began + rng.below(30);
         free[client] = ended + 1;
-        let known = !dice.chance(1, 20);
-        let moment = if known { began + dice.below(ended - began + 1) } else { began + dice.below(2000) };
-        planned.push((moment, value, client as u64, dice.below(keys), began, known.then_some(ended)));
+        let known = !rng.chance(1, 20);
+        let moment = if known { began + rng.below(ended - began + 1) } else { began + rng.below(2000) };
+        planned.push((moment, value, client as u64, rng.below(keys), began, known.then_some(ended)));
     }
     planned.sort_unstable();
     let mut map = BTreeMap::new();
     let mut history = Vec::new();
     for (_, value, client, key, began, ended) in planned {
         let now = map.get(&key).copied();
-        let what = match dice.below(10) {
+        let what = match rng.below(10) {
             0..3 => What::Put(value),
             3 => What::Delete,
             4..6 => {
-                let expect = if dice.chance(2, 3) { now } else { Some(dice.below(value)) };
+                let expect = if rng.chance(2, 3) { now } else { Some(rng.below(value)) };
                 What::Cas { expect, new: value, met: expect == now }
             }
             _ => What::Get(now),
         };
-        let happens = ended.is_some() || dice.chance(1, 2);
+        let happens = ended.is_some() || rng.chance(1, 2);
         match &what {
             What::Put(new) | What::Cas { new, met: true, .. } if happens => drop(map.insert(key, *new)),
             What::Delete if happens => drop(map.remove(&key)),
@@ -218,12 +218,12 @@ fn one_answer_altered_is_found() {
     let mut found = 0;
     for seed in 0..200 {
         let mut history = recorded(seed, 2, 6, 200);
-        let mut dice = Dice(seed);
+        let mut rng = SeededRng(seed);
         loop {
-            let place = dice.below(200) as usize;
+            let place = rng.below(200) as usize;
             if let Operation { ended: Some(_), what: What::Get(Some(value)), .. } = &mut history[place] {
                 // A value from another moment, or one that nobody wrote.
-                *value = dice.below(200) + 1;
+                *value = rng.below(200) + 1;
                 break;
             }
         }
@@ -257,23 +257,23 @@ fn has_an_order(left: &[&Op], state: Option<u64>) -> bool {
 
 #[test]
 fn a_search_through_all_orders_agrees() {
-    let mut dice = Dice(7);
+    let mut rng = SeededRng(7);
     let (mut good, mut bad) = (0, 0);
     for case in 0..20_000 {
-        let length = 2 + dice.below(5);
-        let value = |dice: &mut Dice| dice.below(3);
-        let maybe = |dice: &mut Dice| dice.chance(3, 4).then(|| dice.below(3));
+        let length = 2 + rng.below(5);
+        let value = |rng: &mut SeededRng| rng.below(3);
+        let maybe = |rng: &mut SeededRng| rng.chance(3, 4).then(|| rng.below(3));
         let mut history: Vec<Op> = Vec::new();
         for client in 0..length {
-            let began = dice.below(12);
-            let ended = began + dice.below(6);
-            let what = match dice.below(8) {
-                0..3 => What::Put(value(&mut dice)),
+            let began = rng.below(12);
+            let ended = began + rng.below(6);
+            let what = match rng.below(8) {
+                0..3 => What::Put(value(&mut rng)),
                 3 => What::Delete,
-                4 => cas(maybe(&mut dice), value(&mut dice), dice.chance(1, 2)),
-                _ => What::Get(maybe(&mut dice)),
+                4 => cas(maybe(&mut rng), value(&mut rng), rng.chance(1, 2)),
+                _ => What::Get(maybe(&mut rng)),
             };
-            let ended = dice.chance(4, 5).then_some(ended);
+            let ended = rng.chance(4, 5).then_some(ended);
             history.push(Operation { client, key: 1, began, ended, what });
         }
         let expected = has_an_order(&history.iter().collect::<Vec<_>>(), None);

@@ -10,10 +10,10 @@ use quorate::{EntryPayload, LogId};
 use quorate_grpc::{SnapshotFiles as _, SnapshotSink as _, SnapshotSource as _};
 use quorate_log::sim_disk::{Left, PowerCut, SimDisk};
 use quorate_node::testing::{Command, encode};
-use quorate_sim::tier_b::engine::{Engine, SimFolders};
-use quorate_sim::tier_b::types::{Adv, Machine, Shared, Snapshots};
-use quorate_sim::tier_b::world::{self, World};
-use quorate_sim::tier_s::node::finish;
+use quorate_sim::library::engine::{Engine, SimFolders};
+use quorate_sim::library::types::{Adv, Machine, Shared, Snapshots};
+use quorate_sim::library::world::{self, World};
+use quorate_sim::storage::node::finish;
 
 /// The key that each entry sets to its own index.
 const KEY: &str = "last";

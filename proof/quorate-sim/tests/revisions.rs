@@ -1,10 +1,10 @@
 //! Tests of the checker of histories with revisions: histories to accept, histories to reject, and random ones with altered responses.
 
-use quorate_sim::dice::Dice;
 use quorate_sim::revisions::{
     Change, Client, Expiry, Fault, Operation, Pair, Request, Response, Store, Transaction, Verdict, check,
     up_to,
 };
+use quorate_sim::rng::SeededRng;
 
 use Expiry::{After, Lease, Never};
 use Response::{Done, Mismatch, NoLease, Unknown};
@@ -214,19 +214,19 @@ fn a_copy_has_what_it_held_and_maybe_more() {
 
 /// Overlapping operations on a correct store, with expiry and lost responses. Every other history has a watch.
 fn random(seed: u64) -> Vec<Operation> {
-    let (mut dice, mut client, mut store) = (Dice(seed), Client::new("", &[30, 200]), Store::default());
+    let (mut rng, mut client, mut store) = (SeededRng(seed), Client::new("", &[30, 200]), Store::default());
     let (mut history, mut reported, mut revision, mut due) = (Vec::new(), Vec::new(), 0, Vec::new());
     for step in 1..80 {
         let (now, index) = (10 * step + 50, 3 * step);
         let grant = Request::Renew { lease: index, lifetime: 100 };
-        let request = if dice.chance(1, 10) { grant } else { client.draw(&mut dice, step) };
-        let began = now - dice.below(25);
+        let request = if rng.chance(1, 10) { grant } else { client.draw(&mut rng, step) };
+        let began = now - rng.below(25);
         let mut expired = store.delete(|_, expiry| matches!(expiry, After(due) if due <= now));
         for (lease, _) in due.extract_if(.., |(_, end): &mut (u64, u64)| *end <= now) {
             expired.extend(store.end(lease));
         }
-        let is_lost = dice.chance(1, 8);
-        let (mut response, changes) = match is_lost && dice.chance(1, 2) {
+        let is_lost = rng.chance(1, 8);
+        let (mut response, changes) = match is_lost && rng.chance(1, 2) {
             true => (Unknown, Default::default()),
             false => store.apply(&request, began, index),
         };
@@ -243,7 +243,7 @@ fn random(seed: u64) -> Vec<Operation> {
             _ => {}
         }
         let response = if is_lost { Unknown } else { response };
-        history.push(Operation { began, ended: now + dice.below(25), request, response });
+        history.push(Operation { began, ended: now + rng.below(25), request, response });
         client.hear(history.last().unwrap()).unwrap();
     }
     let response = Response::Changes { until: revision, changes: reported };

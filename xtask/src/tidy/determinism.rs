@@ -190,7 +190,7 @@ const EXCEPTIONS: &[Exception] = &[
         why: "the search runs seeds in parallel with a time limit; neither affects a seed",
     },
     Exception {
-        place: "proof/quorate-sim/src/tier_b/runtime.rs",
+        place: "proof/quorate-sim/src/library/runtime.rs",
         names: &["std::thread::spawn"],
         why: "the test suite for runtimes needs blocking calls on another thread; simulations do not",
     },

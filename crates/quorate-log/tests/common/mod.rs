@@ -39,10 +39,10 @@ pub fn ignore() -> Completion {
 }
 
 /// Random number generator (splitmix64).
-pub struct Dice(pub u64);
+pub struct SeededRng(pub u64);
 
-impl Dice {
-    pub fn roll(&mut self, sides: u64) -> u64 {
+impl SeededRng {
+    pub fn below(&mut self, sides: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -54,8 +54,8 @@ impl Dice {
 /// A payload that identifies its index and write.
 pub fn payload(index: u64, write: u64, len: usize) -> Vec<u8> {
     let mut bytes = format!("entry {index} of write {write} ").into_bytes();
-    let mut dice = Dice(index ^ (write << 32));
-    let noise: Vec<u8> = (0..64).map(|_| dice.roll(256) as u8).collect();
+    let mut rng = SeededRng(index ^ (write << 32));
+    let noise: Vec<u8> = (0..64).map(|_| rng.below(256) as u8).collect();
     while bytes.len() < len {
         bytes.extend_from_slice(&noise);
     }
@@ -93,7 +93,7 @@ impl Contents {
 
 /// Applies random writes to a log and to a model, and records each state that a crash may leave.
 pub struct Workload {
-    pub dice: Dice,
+    pub rng: SeededRng,
     pub states: Vec<Contents>,
     pub votes: Vec<Option<Vec<u8>>>,
     pub acknowledged: Arc<AtomicUsize>,
@@ -104,7 +104,7 @@ pub struct Workload {
 impl Workload {
     pub fn new(seed: u64) -> Self {
         Self {
-            dice: Dice(seed),
+            rng: SeededRng(seed),
             states: vec![Contents::default()],
             votes: vec![None],
             acknowledged: Arc::default(),
@@ -124,10 +124,10 @@ impl Workload {
     /// Performs one write or one step of the writer.
     pub fn act(&mut self, log: &Log<SimDisk>, writer: &mut Writer<SimDisk>) -> Result<(), LogError> {
         self.writes += 1;
-        match self.dice.roll(16) {
+        match self.rng.below(16) {
             0..=5 => self.append(log)?,
             6 => {
-                let from = self.now().next().saturating_sub(self.dice.roll(4));
+                let from = self.now().next().saturating_sub(self.rng.below(4));
                 let mut after = self.now().clone();
                 let from = from.max(after.first);
                 after.entries.truncate((from - after.first) as usize);
@@ -135,7 +135,7 @@ impl Workload {
                 log.truncate(from, self.done())?;
             }
             7 => {
-                let upto = self.now().first + self.dice.roll(self.now().entries.len() as u64 + 2);
+                let upto = self.now().first + self.rng.below(self.now().entries.len() as u64 + 2);
                 let mut after = self.now().clone();
                 after.purged = Some(upto);
                 let gone = ((upto + 1 - after.first) as usize).min(after.entries.len());
@@ -160,9 +160,9 @@ impl Workload {
 
     pub fn append(&mut self, log: &Log<SimDisk>) -> Result<(), LogError> {
         let mut batch = EntryBatch::new();
-        for _ in 0..=self.dice.roll(6) {
+        for _ in 0..=self.rng.below(6) {
             let index = self.now().next();
-            let len = self.dice.roll(3000) as usize;
+            let len = self.rng.below(3000) as usize;
             let bytes = payload(index, self.writes, len);
             batch.push(index, 7, &bytes);
             let mut after = self.now().clone();

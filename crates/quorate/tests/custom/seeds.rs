@@ -9,9 +9,9 @@ use quorate_kit::Cluster;
 
 use crate::thin::Thin;
 
-type Dice = DeterministicRng<Thin>;
+type SeededRuntime = DeterministicRng<Thin>;
 
-quorate::declare_raft_types!(pub Seeded: D = u64, R = u64, AsyncRuntime = Dice);
+quorate::declare_raft_types!(pub Seeded: D = u64, R = u64, AsyncRuntime = SeededRuntime);
 quorate_kit::kind_of_numbers!(Seeded);
 
 /// Stops the first leader. Returns the next one, and how long its election took.
@@ -27,7 +27,7 @@ async fn next_leader() -> (u64, Duration) {
 fn run(seed: u64) -> (u64, Duration) {
     let mut one_thread = tokio::runtime::Builder::new_current_thread();
     let runtime = one_thread.enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(Dice::scope(seed, next_leader()))
+    runtime.block_on(SeededRuntime::scope(seed, next_leader()))
 }
 
 #[test]

@@ -15,9 +15,9 @@ use crate::stores::{Machine, Types};
 const NODES: u64 = 5;
 
 /// A random number generator with a seed.
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
@@ -54,7 +54,7 @@ async fn make_voters(
 struct Trouble {
     cluster: Cluster,
     load: Load,
-    dice: Dice,
+    rng: SeededRng,
     changes: tokio::task::JoinSet<bool>,
 }
 
@@ -79,7 +79,7 @@ impl Trouble {
             self.cluster.disks[&id].log.append_gate.open();
             self.cluster.disks[&id].log.vote_gate.open();
             self.cluster.crash(id).await;
-            if self.dice.below(2) == 0 {
+            if self.rng.below(2) == 0 {
                 self.cluster.disks.get_mut(&id).unwrap().machine = Machine::default();
             }
             self.load.see(&self.cluster);
@@ -105,9 +105,9 @@ impl Trouble {
     }
 
     async fn round(&mut self) {
-        for _ in 0..=self.dice.below(2) {
-            let id = self.dice.node();
-            match self.dice.below(7) {
+        for _ in 0..=self.rng.below(2) {
+            let id = self.rng.node();
+            match self.rng.below(7) {
                 0 => self.cluster.router.isolate(id),
                 1 => self.cluster.router.cut(id, 1 + id % NODES),
                 2 => self.kill(id).await,
@@ -119,7 +119,7 @@ impl Trouble {
                 }
                 _ => {
                     for leader in self.leaders() {
-                        let voters = self.dice.voters();
+                        let voters = self.rng.voters();
                         self.changes.spawn(async move {
                             let change = make_voters(&leader, voters);
                             let changed = tokio::time::timeout(Duration::from_secs(2), change).await;
@@ -129,10 +129,10 @@ impl Trouble {
                 }
             }
         }
-        elapse(Duration::from_millis(50 + self.dice.below(700))).await;
-        if self.dice.below(3) == 0 {
+        elapse(Duration::from_millis(50 + self.rng.below(700))).await;
+        if self.rng.below(3) == 0 {
             self.heal().await;
-            elapse(Duration::from_millis(self.dice.below(1500))).await;
+            elapse(Duration::from_millis(self.rng.below(1500))).await;
         }
     }
 
@@ -166,7 +166,7 @@ async fn scenario_40_changes_partitions_kills_and_pauses_together_lose_and_fork_
         cluster.router.delay(Duration::from_millis(1 + seed % 3));
         cluster.found(1..=NODES).await;
         let load = Load::start(&cluster, 3);
-        let mut trouble = Trouble { cluster, load, dice: Dice(seed), changes: Default::default() };
+        let mut trouble = Trouble { cluster, load, rng: SeededRng(seed), changes: Default::default() };
         for _ in 0..25 {
             trouble.round().await;
         }

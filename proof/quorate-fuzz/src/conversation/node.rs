@@ -62,9 +62,9 @@ impl Node {
         let _ = self.replica.propose(now, count);
     }
 
-    pub(super) fn timeout(&mut self, now: Time, dice: u64) {
+    pub(super) fn timeout(&mut self, now: Time, rng: u64) {
         if !self.is_stopped() && self.replica.deadline().is_some_and(|deadline| deadline <= now) {
-            self.replica.timeout(now, dice);
+            self.replica.timeout(now, rng);
         }
     }
 

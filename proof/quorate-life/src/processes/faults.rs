@@ -10,7 +10,7 @@ use super::Processes;
 use super::journal::undo;
 use super::rig::Mount;
 use crate::acts::{Acts, Verb};
-use crate::ground::{Faults, Files as _};
+use crate::backend::{Faults, Files as _};
 use crate::machine::Machine;
 
 /// Attempts to fill the disk of a node that writes.

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use super::Processes;
-use crate::ground::Files;
+use crate::backend::Files;
 
 /// Size of the files whose changes count as steps of a command.
 const SMALL_BYTES: u64 = 64 * 1024;

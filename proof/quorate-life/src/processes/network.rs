@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::Processes;
-use crate::ground::{Answer, Network, Pending};
+use crate::backend::{Answer, Network, Pending};
 use crate::http::{GRACE, RESPONSE_BYTES_MAX, Request, STREAM_BEGINS, Silence};
 
 impl Network for Processes {

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::ground::ROOMY_BYTES;
+use crate::backend::ROOMY_BYTES;
 
 /// Set in a process that has mounts of its own.
 const OWN_MOUNTS: &str = "QUORATE_LIFE_OWN_MOUNTS";

@@ -12,7 +12,7 @@ use quorate_node::testing;
 use super::events;
 use super::sites::{OPERATOR, ROOT, Sites, address};
 use crate::acts::Acts;
-use crate::ground::{Faults, Files as _, ROOMY_BYTES};
+use crate::backend::{Faults, Files as _, ROOMY_BYTES};
 use crate::machine::Machine;
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;

@@ -8,7 +8,7 @@ use quorate_node::site::StoredFile as _;
 use quorate_node::site::fs::{self, OpenOptions};
 
 use super::sites::Sites;
-use crate::ground::Files;
+use crate::backend::Files;
 
 /// A file with its content, or a folder with all below it. Paths are relative, and folders come first and have no content.
 type Tree = Vec<(PathBuf, Option<Vec<u8>>)>;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::events;
 use super::sites::{Sites, address};
-use crate::ground::{Answer, Ground as _, Network, Pending};
+use crate::backend::{Answer, Backend as _, Network, Pending};
 use crate::http::{GRACE, RESPONSE_BYTES_MAX, Request, STREAM_BEGINS, Silence};
 
 /// The first port of each machine.

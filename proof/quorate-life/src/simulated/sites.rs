@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use quorate_node::testing::{self, World};
 use quorate_server::cli::simulated::{self, Console};
-use quorate_sim::dice::Dice;
+use quorate_sim::rng::SeededRng;
 use tokio::sync::{mpsc, oneshot};
 
 use super::events;
 use super::faults::Condition;
 use crate::acts::Act;
-use crate::ground::{Ground, Outcome, Process, Signal};
+use crate::backend::{Backend, Outcome, Process, Signal};
 use crate::machine::Machine;
 use crate::operate::CUT_MAX;
 use crate::processes::SERVE_MAX;
@@ -40,7 +40,7 @@ const PANICKED: u8 = 101;
 pub(super) struct Sites {
     pub(super) world: Rc<World>,
     pub(super) conditions: RefCell<BTreeMap<IpAddr, Condition>>,
-    dice: RefCell<Dice>,
+    rng: RefCell<SeededRng>,
 }
 
 /// `quorate` in a simulated process.
@@ -66,9 +66,9 @@ pub(super) fn address(number: u8) -> IpAddr {
 
 impl Sites {
     pub(super) fn new(seed: u64) -> Self {
-        let (world, mut dice) = (Rc::new(World::new(seed)), Dice(seed));
-        world.set_delay(Duration::from_millis(dice.pick(&[0, 1, 1, 3]).copied().unwrap_or(0)));
-        Self { world, conditions: RefCell::default(), dice: RefCell::new(dice) }
+        let (world, mut rng) = (Rc::new(World::new(seed)), SeededRng(seed));
+        world.set_delay(Duration::from_millis(rng.pick(&[0, 1, 1, 3]).copied().unwrap_or(0)));
+        Self { world, conditions: RefCell::default(), rng: RefCell::new(rng) }
     }
 
     /// The machine whose files have this path.
@@ -110,7 +110,7 @@ impl Sites {
     }
 }
 
-impl Ground for Sites {
+impl Backend for Sites {
     fn now(&self) -> Duration {
         self.world.elapsed()
     }
@@ -127,7 +127,7 @@ impl Ground for Sites {
         self.sleep(LOOK_PAUSE * times);
     }
 
-    fn patience(&self) -> Duration {
+    fn serve_timeout(&self) -> Duration {
         SERVE_MAX
     }
 
@@ -152,11 +152,8 @@ impl Ground for Sites {
     fn command_until(&self, arguments: &[String], machine: &Machine, change: u8) -> io::Result<Outcome> {
         let mut command = self.command(arguments)?;
         let (changes, is_power) = {
-            let mut dice = self.dice.borrow_mut();
-            (
-                (u64::from(change) * STEP_CHANGES).saturating_sub(1 + dice.below(STEP_CHANGES)),
-                dice.chance(1, 2),
-            )
+            let mut rng = self.rng.borrow_mut();
+            ((u64::from(change) * STEP_CHANGES).saturating_sub(1 + rng.below(STEP_CHANGES)), rng.chance(1, 2))
         };
         self.undisturbed(address(machine.number), |site| {
             if is_power {

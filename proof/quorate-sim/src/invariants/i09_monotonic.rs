@@ -30,8 +30,8 @@ impl<L: Ids> Monotonic<L> {
     }
 
     /// `node` starts with this vote from its disk, and counts the entries below `commit` as committed. Those below
-    /// `canon_end` really are.
-    pub fn started(&mut self, node: u64, vote: Option<&Vote<L>>, commit: u64, canon_end: u64) {
+    /// `committed_end` really are.
+    pub fn started(&mut self, node: u64, vote: Option<&Vote<L>>, commit: u64, committed_end: u64) {
         let before = self.votes.get(&node);
         let kept = before.is_none_or(|before| vote.is_some_and(|vote| vote >= before));
         assert!(kept, "I9: {node} starts with {vote:?}, although it saved {before:?}");
@@ -39,7 +39,7 @@ impl<L: Ids> Monotonic<L> {
             self.votes.insert(node, vote.clone());
         }
         self.commits.remove(&node);
-        self.commits_to(node, commit, canon_end);
+        self.commits_to(node, commit, committed_end);
     }
 
     /// An operator gave `node` an empty disk under its old name, against all advice. Earlier promises no longer count.
@@ -48,11 +48,11 @@ impl<L: Ids> Monotonic<L> {
         self.commits.remove(&node);
     }
 
-    /// `node` counts the entries below `commit` as committed. Those below `canon_end` really are.
-    pub fn commits_to(&mut self, node: u64, commit: u64, canon_end: u64) {
+    /// `node` counts the entries below `commit` as committed. Those below `committed_end` really are.
+    pub fn commits_to(&mut self, node: u64, commit: u64, committed_end: u64) {
         let before = self.commits.insert(node, commit).unwrap_or(0);
         assert!(before <= commit, "I9: the commit of {node} goes back from {before} to {commit}");
-        assert!(commit <= canon_end, "I9: {node} counts entries as committed that are not");
+        assert!(commit <= committed_end, "I9: {node} counts entries as committed that are not");
     }
 }
 

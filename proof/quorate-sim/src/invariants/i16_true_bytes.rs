@@ -2,7 +2,7 @@
 
 use crate::ids::{Id, Ids};
 use crate::invariants::EntryView;
-use crate::invariants::i05_canon::Canon;
+use crate::invariants::i05_committed_log::CommittedLog;
 use crate::invariants::places::Places;
 
 /// The fingerprint of the last entry proposed with each log id.
@@ -36,8 +36,8 @@ impl<L: Ids> TrueBytes<L> {
     }
 
     /// `node` receives a snapshot of the entries below `end`, with `state` as their chained fingerprints.
-    pub fn received_snapshot(&self, node: u64, end: u64, state: u64, canon: &Canon<L>) {
-        let same = end <= canon.end() && state == canon.chain_at(end);
+    pub fn received_snapshot(&self, node: u64, end: u64, state: u64, committed_log: &CommittedLog<L>) {
+        let same = end <= committed_log.end() && state == committed_log.chain_at(end);
         assert!(same, "I16: {node} received a snapshot up to {end} that differs from the one built");
     }
 }
@@ -68,10 +68,10 @@ mod tests {
     #[test]
     #[should_panic(expected = "I16:")]
     fn another_snapshot_is_seen() {
-        let mut canon = Canon::<Std>::default();
-        canon.committed(&view(&id(1, 0), 7), &id(1, 0).leader_id);
-        TrueBytes::default().received_snapshot(1, 1, canon.chain_at(1), &canon);
-        TrueBytes::default().received_snapshot(1, 1, 7, &canon);
+        let mut committed_log = CommittedLog::<Std>::default();
+        committed_log.committed(&view(&id(1, 0), 7), &id(1, 0).leader_id);
+        TrueBytes::default().received_snapshot(1, 1, committed_log.chain_at(1), &committed_log);
+        TrueBytes::default().received_snapshot(1, 1, 7, &committed_log);
     }
 
     #[test]

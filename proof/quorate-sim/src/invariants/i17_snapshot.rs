@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_core::Membership;
 
 use crate::ids::Ids;
-use crate::invariants::i05_canon::Canon;
+use crate::invariants::i05_committed_log::CommittedLog;
 
 /// A fingerprint of the snapshot at each end.
 #[derive(Debug, Default)]
@@ -23,10 +23,10 @@ impl Snapshots {
 }
 
 /// Checks a state, or a snapshot of one, that contains the entries below `end`; `state` are their chained fingerprints.
-pub fn check<L: Ids>(canon: &Canon<L>, end: u64, state: u64, membership: &Membership<u64>) {
-    assert!(end <= canon.end(), "I17: a snapshot contains entries that are not committed");
-    assert_eq!(state, canon.chain_at(end), "I17: a state differs from the result of its entries");
-    let truth = canon.config_at(end);
+pub fn check<L: Ids>(committed_log: &CommittedLog<L>, end: u64, state: u64, membership: &Membership<u64>) {
+    assert!(end <= committed_log.end(), "I17: a snapshot contains entries that are not committed");
+    assert_eq!(state, committed_log.chain_at(end), "I17: a state differs from the result of its entries");
+    let truth = committed_log.config_at(end);
     let same = truth.map_or_else(|| *membership == Membership::default(), |truth| membership == truth);
     assert!(same, "I17: a snapshot up to {end} with the membership {membership:?}, not {truth:?}");
 }
@@ -47,12 +47,12 @@ mod tests {
         Membership::new(vec![[1].into()], [])
     }
 
-    fn canon() -> Canon<Std> {
-        let mut canon = Canon::default();
+    fn committed_log() -> CommittedLog<Std> {
+        let mut committed_log = CommittedLog::default();
         let by = id(1, 0).leader_id;
-        canon.committed(&view(&id(1, 0), 10), &by);
-        canon.committed(&EntryView { config: Some(&voter()), ..view(&id(1, 1), 11) }, &by);
-        canon
+        committed_log.committed(&view(&id(1, 0), 10), &by);
+        committed_log.committed(&EntryView { config: Some(&voter()), ..view(&id(1, 1), 11) }, &by);
+        committed_log
     }
 
     #[test]
@@ -60,27 +60,27 @@ mod tests {
         let mut snapshots = Snapshots::default();
         snapshots.built(2, 77);
         snapshots.built(2, 77);
-        check(&canon(), 1, canon().chain_at(1), &Membership::default());
-        check(&canon(), 2, canon().chain_at(2), &voter());
+        check(&committed_log(), 1, committed_log().chain_at(1), &Membership::default());
+        check(&committed_log(), 2, committed_log().chain_at(2), &voter());
         check_install(1, 2, 2);
     }
 
     #[test]
     #[should_panic(expected = "I17:")]
     fn another_state_is_seen() {
-        check(&canon(), 2, canon().chain_at(1), &voter());
+        check(&committed_log(), 2, committed_log().chain_at(1), &voter());
     }
 
     #[test]
     #[should_panic(expected = "I17:")]
     fn another_membership_is_seen() {
-        check(&canon(), 2, canon().chain_at(2), &Membership::default());
+        check(&committed_log(), 2, committed_log().chain_at(2), &Membership::default());
     }
 
     #[test]
     #[should_panic(expected = "I17:")]
     fn a_snapshot_of_what_is_not_committed_is_seen() {
-        check(&canon(), 3, canon().chain_at(3), &voter());
+        check(&committed_log(), 3, committed_log().chain_at(3), &voter());
     }
 
     #[test]

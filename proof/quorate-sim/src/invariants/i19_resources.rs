@@ -56,9 +56,9 @@ pub fn check_kept<L: Ids>(replica: &Replica<L>, options: &Options, now: Time, fi
 
 /// The first entry that each peer needs after a snapshot, unless the peer is gone at this time.
 fn needs<L: Ids>(replica: &Replica<L>, options: &Options, at: Time) -> impl Iterator<Item = u64> {
-    let patience = options.election_timeout_max * GONE_TIMEOUTS;
+    let timeout = options.election_timeout_max * GONE_TIMEOUTS;
     let peers = replica.leading().into_iter().flat_map(|leader| leader.peers());
-    let present = peers.filter(move |(_, peer)| peer.acked_time().is_some_and(|acked| at < acked + patience));
+    let present = peers.filter(move |(_, peer)| peer.acked_time().is_some_and(|acked| at < acked + timeout));
     present.filter_map(|(_, peer)| peer.needed_from())
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Expiry, Operation, Pair, Request, Response, Transaction};
-use crate::dice::Dice;
+use crate::rng::SeededRng;
 
 /// Keys inside the prefix `a/`, and on both sides of it.
 const KEYS: [&str; 5] = ["a", "a/1", "a/2", "a0", "lock"];
@@ -35,32 +35,32 @@ impl Client {
     }
 
     /// Draws any request but a grant or a watch. `value` was not used before.
-    pub fn draw(&self, dice: &mut Dice, value: u64) -> Request {
-        match (dice.below(14), self.lease(dice)) {
-            (0, _) => self.delete_prefix(dice),
+    pub fn draw(&self, rng: &mut SeededRng, value: u64) -> Request {
+        match (rng.below(14), self.lease(rng)) {
+            (0, _) => self.delete_prefix(rng),
             (1, Some((lease, lifetime))) => Request::Renew { lease, lifetime },
-            (2, Some((lease, _))) if dice.chance(1, 2) => Request::Revoke(lease),
+            (2, Some((lease, _))) if rng.chance(1, 2) => Request::Revoke(lease),
             (3, _) => Request::Read(KEYS.iter().chain(&TWINS).map(|key| self.key(key)).collect()),
             (4 | 5, _) => Request::Range(self.prefix.clone()),
             (6 | 7, lease) => {
                 let expiry =
-                    lease.filter(|_| dice.chance(1, 2)).map_or(Expiry::Never, |(id, _)| Expiry::Lease(id));
+                    lease.filter(|_| rng.chance(1, 2)).map_or(Expiry::Never, |(id, _)| Expiry::Lease(id));
                 let puts = TWINS.iter().map(|key| (self.key(key), expiry)).collect();
-                let expect = TWINS.iter().map(|key| self.expect(dice, self.key(key))).collect();
+                let expect = TWINS.iter().map(|key| self.expect(rng, self.key(key))).collect();
                 Request::Transaction(Transaction { expect, value, puts, deletes: Vec::new() })
             }
-            (8 | 9, _) => self.put(dice.pick(&KEYS).copied().unwrap_or_default(), value, Expiry::Never),
-            _ => self.transaction(dice, value),
+            (8 | 9, _) => self.put(rng.pick(&KEYS).copied().unwrap_or_default(), value, Expiry::Never),
+            _ => self.transaction(rng, value),
         }
     }
 
     /// Draws a write of several keys, without conditions.
-    pub fn write(&self, dice: &mut Dice, value: u64) -> Request {
-        if dice.chance(1, 3) { self.delete_prefix(dice) } else { self.fill(value, Expiry::Never) }
+    pub fn write(&self, rng: &mut SeededRng, value: u64) -> Request {
+        if rng.chance(1, 3) { self.delete_prefix(rng) } else { self.fill(value, Expiry::Never) }
     }
 
-    pub fn delete_prefix(&self, dice: &mut Dice) -> Request {
-        Request::DeletePrefix(self.key(dice.pick(&PREFIXES).copied().unwrap_or_default()))
+    pub fn delete_prefix(&self, rng: &mut SeededRng) -> Request {
+        Request::DeletePrefix(self.key(rng.pick(&PREFIXES).copied().unwrap_or_default()))
     }
 
     /// Writes all keys but the lock, without conditions.
@@ -108,16 +108,16 @@ impl Client {
         Ok(())
     }
 
-    fn transaction(&self, dice: &mut Dice, value: u64) -> Request {
+    fn transaction(&self, rng: &mut SeededRng, value: u64) -> Request {
         let mut transaction = Transaction { value, ..Transaction::default() };
         for key in KEYS.map(|key| self.key(key)) {
-            if dice.chance(1, 4) {
-                transaction.expect.push(self.expect(dice, key.clone()));
+            if rng.chance(1, 4) {
+                transaction.expect.push(self.expect(rng, key.clone()));
             }
-            let expiry = match dice.below(10) {
+            let expiry = match rng.below(10) {
                 0 | 1 => Some(Expiry::Never),
-                2 => self.lease(dice).map(|(lease, _)| Expiry::Lease(lease)),
-                3 => dice.pick(&self.lifetimes).map(|lifetime| Expiry::After(*lifetime)),
+                2 => self.lease(rng).map(|(lease, _)| Expiry::Lease(lease)),
+                3 => rng.pick(&self.lifetimes).map(|lifetime| Expiry::After(*lifetime)),
                 4 => {
                     transaction.deletes.push(key.clone());
                     None
@@ -127,24 +127,24 @@ impl Client {
             transaction.puts.extend(expiry.map(|expiry| (key, expiry)));
         }
         // Stores must not rely on sorted keys.
-        if dice.chance(1, 2) {
+        if rng.chance(1, 2) {
             transaction.puts.reverse();
         }
         Request::Transaction(transaction)
     }
 
     /// Mostly what the client has seen. Otherwise no key, or a value and a revision that no key has.
-    fn expect(&self, dice: &mut Dice, key: String) -> (String, Option<Pair>) {
-        let pair = match dice.below(12) {
+    fn expect(&self, rng: &mut SeededRng, key: String) -> (String, Option<Pair>) {
+        let pair = match rng.below(12) {
             0 => None,
-            1 => Some(Pair { value: u64::MAX - dice.below(2), revision: 1 }),
+            1 => Some(Pair { value: u64::MAX - rng.below(2), revision: 1 }),
             _ => self.seen.get(&key).copied(),
         };
         (key, pair)
     }
 
-    fn lease(&self, dice: &mut Dice) -> Option<(u64, u64)> {
-        dice.pick(&self.leases[self.leases.len().saturating_sub(LEASES_MAX)..]).copied()
+    fn lease(&self, rng: &mut SeededRng) -> Option<(u64, u64)> {
+        rng.pick(&self.leases[self.leases.len().saturating_sub(LEASES_MAX)..]).copied()
     }
 
     fn key(&self, name: &str) -> String {

@@ -1,0 +1,343 @@
+//! The simulated cluster: nodes, messages in flight, time, and the checks after every step.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::log::next_index;
+use quorate_core::work::{Born, Event};
+use quorate_core::{Options, Replica, Standing};
+
+use crate::core::node::{Clock, Node};
+use crate::core::wire::{Body, Entry, Envelope, Ids, Members, Payload};
+use crate::invariants::Oracle;
+use crate::rng::SeededRng;
+use crate::tally::Tally;
+use crate::trace::{Trace, TraceLine};
+
+/// Maximum messages that wait for a paused node.
+const WAITING_MAX: usize = 64;
+
+pub struct Cluster<L: Ids> {
+    pub nodes: BTreeMap<u64, Node<L>>,
+    pub net: Vec<Envelope<L>>,
+    /// Cut links, as (from, to).
+    pub cut: BTreeSet<(u64, u64)>,
+    /// Links that repeatedly fail and recover, and links with long delays.
+    pub flapping: BTreeSet<(u64, u64)>,
+    pub slow: BTreeSet<(u64, u64)>,
+    pub now_us: u64,
+    pub options: Options,
+    pub oracle: Oracle<L>,
+    pub rng: SeededRng,
+    pub trace: Option<Trace>,
+    pub requests: u64,
+    /// Whether lease reads are safe: no operator forced an election, and all clocks keep their bound.
+    pub lease_reads: bool,
+    /// Whether the log stores save the commit index; the storage trait allows both.
+    pub saves_commit: bool,
+    /// Whether a leader sends its present state in place of its last snapshot, as with a state on disk.
+    pub sends_state: bool,
+    /// Counts of what happened so far.
+    pub tally: Tally,
+    /// A hash over every step: two runs that differ anywhere have different hashes.
+    pub hash: u64,
+    pub ops: u64,
+}
+
+impl<L: Ids> Cluster<L> {
+    pub fn new(options: Options, seed: u64, trace: Option<Trace>) -> Self {
+        Self {
+            nodes: BTreeMap::new(),
+            net: Vec::new(),
+            cut: BTreeSet::new(),
+            flapping: BTreeSet::new(),
+            slow: BTreeSet::new(),
+            now_us: 0,
+            options,
+            oracle: Oracle::default(),
+            rng: SeededRng(seed),
+            trace,
+            requests: 0,
+            lease_reads: true,
+            saves_commit: true,
+            sends_state: false,
+            tally: Tally::default(),
+            hash: 0,
+            ops: 0,
+        }
+    }
+
+    pub fn add_node(&mut self, clock: Clock) -> u64 {
+        let id = self.nodes.len() as u64 + 1;
+        let rng = self.rng.next_u64();
+        self.nodes.insert(id, Node::new(id, self.options.clone(), clock, self.now_us, rng));
+        self.tell_standings();
+        id
+    }
+
+    /// Adds an event of the whole cluster to the trace.
+    pub fn say(&self, line: impl FnOnce() -> String) {
+        self.note(None, line);
+    }
+
+    /// Adds an event of one node to the trace.
+    pub fn tell(&self, node: u64, line: impl FnOnce() -> String) {
+        self.note(Some(node), line);
+    }
+
+    fn note(&self, node: Option<u64>, line: impl FnOnce() -> String) {
+        if let Some(trace) = &self.trace {
+            let look = node.and_then(|id| self.nodes.get(&id)).map(|node| node.look(self.now_us));
+            let line = TraceLine { at_us: self.now_us, node, look, text: line() };
+            trace.borrow_mut().push(line);
+        }
+    }
+
+    pub fn node(&self, id: u64) -> &Node<L> {
+        &self.nodes[&id]
+    }
+
+    pub fn node_mut(&mut self, id: u64) -> &mut Node<L> {
+        self.nodes.get_mut(&id).unwrap()
+    }
+
+    /// Sets what is expected of a node that was never a member.
+    pub fn set_standing(&mut self, id: u64, standing: Standing) {
+        self.node_mut(id).standing = standing;
+        if standing.log_only {
+            self.oracle.log_only.insert(id);
+        }
+        self.tell_standings();
+    }
+
+    /// Tells all nodes what is expected of each.
+    pub(crate) fn tell_standings(&mut self) {
+        let standings: Vec<_> = self.nodes.values().map(|node| (node.id, node.standing)).collect();
+        for node in self.nodes.values_mut() {
+            node.replica.set_standings(standings.clone());
+        }
+    }
+
+    pub fn replica(&mut self, id: u64) -> &mut Replica<L> {
+        &mut self.node_mut(id).replica
+    }
+
+    /// Whether a node is up and not paused.
+    pub fn is_awake(&self, id: u64) -> bool {
+        let node = self.node(id);
+        node.up && self.now_us >= node.paused_until
+    }
+
+    /// All nodes that are up and not paused.
+    pub fn awake(&self) -> Vec<u64> {
+        self.nodes.keys().copied().filter(|id| self.is_awake(*id)).collect()
+    }
+
+    pub fn ids(&self) -> Vec<u64> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// The leader with the greatest term.
+    pub fn leader(&self) -> Option<u64> {
+        let leading = self.nodes.values().filter(|node| node.up && node.replica.leading().is_some());
+        leading.max_by_key(|node| node.replica.vote().leader_id.term()).map(|node| node.id)
+    }
+
+    /// Finishes a step of a node: queues its new entries, sends responses that are now allowed, and checks all
+    /// invariants.
+    pub fn settle(&mut self, id: u64) {
+        if !self.node(id).up {
+            return;
+        }
+        self.tally.events += 1;
+        self.mix(id);
+        self.take_born(id);
+        for event in self.replica(id).take_events() {
+            self.note_event(id, event);
+        }
+        self.release_replies(id);
+        self.note_commit(id);
+        self.check_node(id);
+        self.finish_reads(id);
+        if let Err(broken) = self.node(id).replica.check() {
+            panic!("{id}: {broken}");
+        }
+    }
+
+    /// Mixes this step of the node into the hash of the run.
+    fn mix(&mut self, id: u64) {
+        let replica = &self.node(id).replica;
+        let vote = replica.vote();
+        let words = [
+            id,
+            self.now_us,
+            replica.flushed_seq(),
+            replica.log().next_index(),
+            next_index(replica.committed()),
+            vote.leader_id.term() << 1 | u64::from(vote.committed),
+            self.net.len() as u64,
+            self.rng.0,
+        ];
+        self.hash = words
+            .iter()
+            .fold(self.hash, |hash, word| (hash.rotate_left(5) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15));
+    }
+
+    fn take_born(&mut self, id: u64) {
+        for born in self.replica(id).take_born() {
+            let entry = match born {
+                Born::Blank(log_id) => Entry { id: log_id, payload: Payload::Blank },
+                Born::Membership(log_id, membership) => {
+                    self.tell(id, || format!("{id} proposes {}", Members(&membership)));
+                    self.check_proposed_membership(id, &log_id);
+                    Entry { id: log_id, payload: Payload::Config((*membership).clone()) }
+                }
+            };
+            self.note_proposal(id, entry);
+        }
+    }
+
+    /// Queues an entry that a node proposed, to be written.
+    pub(crate) fn note_proposal(&mut self, id: u64, entry: Entry<L>) {
+        self.oracle.bytes.proposed(&entry.id, entry.payload.print());
+        let node = self.node_mut(id);
+        node.config_moved |= entry.config().is_some();
+        node.pending.push_back(entry);
+    }
+
+    fn note_event(&mut self, id: u64, event: Event<L>) {
+        match event {
+            Event::Campaign { vote, pre } => {
+                let word = if pre { "asks for pre-votes" } else { "campaigns" };
+                self.tell(id, || format!("{id} {word} {}", vote.leader_id));
+            }
+            Event::Leading(vote) => {
+                self.tell(id, || format!("{id} leads {}", vote.leader_id));
+                self.node_mut(id).elected = self.node(id).clock.at(self.now_us);
+                let Self { oracle, nodes, .. } = self;
+                oracle.leads(id, &vote, |entry| nodes[&id].replica.log().has(entry));
+                let node = self.node(id);
+                let own = node.durable.vote.as_ref().is_some_and(|own| own.leader_id == vote.leader_id);
+                let membership = &node.replica.effective_membership().membership;
+                self.oracle.votes.elected(&vote, own, membership);
+            }
+            Event::SteppedDown(vote) => self.tell(id, || format!("{id} steps down for {vote}")),
+            Event::Truncated(index) => {
+                self.tell(id, || format!("{id} truncates from {index}"));
+                let node = self.node_mut(id);
+                node.config_moved = true;
+                node.clients.retain(|client| client.index < index);
+            }
+            Event::Installed(last) => {
+                self.tally.installed += 1;
+                self.tell(id, || format!("{id} installed {last}"));
+                let node = self.node_mut(id);
+                node.seen_committed = node.seen_committed.max(last.index + 1);
+                node.config_moved = true;
+                node.clients.retain(|client| client.index > last.index);
+                self.check_committed_membership(id);
+            }
+            Event::Reverted { peer, .. } => panic!("I13: {id}: {peer} lost entries that no crash took"),
+            Event::Contradiction(index) => panic!("I5: {id}: a leader contradicts the commit at {index}"),
+            Event::TransferAbandoned(to) => self.tell(id, || format!("{id} gives up the transfer to {to}")),
+        }
+    }
+
+    /// Sends responses whose writes are durable. I1 counts votes when they leave.
+    pub fn release_replies(&mut self, id: u64) {
+        let flushed = self.node(id).replica.flushed_seq();
+        let (free, wait) =
+            self.node_mut(id).replies.drain(..).partition(|(after, _): &(u64, _)| *after <= flushed);
+        self.node_mut(id).replies = wait;
+        let free: Vec<(u64, Envelope<L>)> = free;
+        for (_, envelope) in free {
+            if let Body::VoteReply(reply) = &envelope.body
+                && reply.granted
+            {
+                self.oracle.votes.vote_leaves(id, &reply.vote);
+            }
+            self.post(envelope);
+        }
+    }
+
+    /// Sends a message. It is lost if the link is cut, or if too many messages wait for a paused receiver.
+    pub fn post(&mut self, envelope: Envelope<L>) {
+        let to = envelope.to;
+        let waits = |envelope: &&Envelope<L>| envelope.to == to && !matches!(envelope.body, Body::Lost);
+        let full = !self.is_awake(to) && self.net.iter().filter(waits).count() >= WAITING_MAX;
+        if full || self.cut.contains(&(envelope.from, to)) {
+            self.lose(envelope);
+        } else {
+            self.net.push(envelope);
+        }
+    }
+
+    /// Loses a message. If the sender waits for a response, it will learn of the loss.
+    pub fn lose(&mut self, envelope: Envelope<L>) {
+        let Envelope { from, to, req, body } = envelope;
+        if req == 0 {
+            return;
+        }
+        let lost = match body {
+            Body::Lost => Envelope { from, to, req, body },
+            body if body.is_request() => Envelope { from: to, to: from, req, body: Body::Lost },
+            _ => Envelope { from, to, req, body: Body::Lost },
+        };
+        self.net.push(lost);
+    }
+
+    fn note_commit(&mut self, id: u64) {
+        let node = self.node(id);
+        let (from, end) = (node.seen_committed, next_index(node.replica.committed()));
+        if end == from {
+            return;
+        }
+        let leads = node.replica.leading().is_some();
+        if leads {
+            self.check_counted(id);
+        }
+        let by = self.node(id).replica.vote().leader_id.to_committed();
+        let changes = self.oracle.changes;
+        for index in from..end {
+            let node = self.node(id);
+            let log_id = node.replica.log().get(index);
+            let entry = log_id.and_then(|log_id| node.entry(&log_id)).cloned();
+            let Some(entry) = entry else { panic!("I5: {id}: committed {index} is not held") };
+            self.oracle.committed(&entry.view(), &by);
+        }
+        self.oracle.monotonic.commits_to(id, end, self.oracle.committed_log.end());
+        for other in self.ids().into_iter().filter(|other| self.node(*other).up) {
+            self.check_lease(other);
+        }
+        if self.oracle.changes > changes {
+            self.check_all_acks();
+        }
+        self.node_mut(id).seen_committed = end;
+        self.check_committed_membership(id);
+        let node = self.node(id);
+        let commit = node.replica.committed().cloned();
+        self.tell(id, || format!("{id} commits {}", commit.unwrap()));
+    }
+
+    /// I14: a completed read has seen everything that anyone saw before it began.
+    fn finish_reads(&mut self, id: u64) {
+        let reads = std::mem::take(&mut self.node_mut(id).reads);
+        for reading in reads {
+            let node = self.node(id);
+            let answer = if reading.leased { Some(true) } else { node.replica.read_confirmed(&reading.read) };
+            let (confirmed, lost) = (answer == Some(true), answer.is_none());
+            let seen = node.sm.next();
+            if confirmed && seen > reading.read.log_id.index {
+                if reading.leased {
+                    self.oracle.lease.reads(id, reading.floor, seen);
+                }
+                self.oracle.reads.completes(reading.floor, seen);
+                *(if reading.leased { &mut self.tally.leased } else { &mut self.tally.reads }) += 1;
+                self.tell(id, || format!("{id} reads up to {}", seen - 1));
+            } else if lost {
+                self.tell(id, || format!("{id} fails a read"));
+            } else {
+                self.node_mut(id).reads.push(reading);
+            }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The types of the server on the simulated runtime, with both kinds of leader ids.
+
+use quorate::type_config::alias;
+use quorate_log::sim_disk::SimDisk;
+use quorate_node::testing::{Command, NodeTypes, Reply};
+use quorate_node::{Member, testing};
+use quorate_server::machine::KeyValue;
+
+use crate::library::runtime::SimRuntime;
+use crate::library::watched::WatchedMachine;
+
+quorate::declare_raft_types!(
+    /// Leaders ordered by term and node: a term may have several, one after another.
+    pub Adv:
+        D = Command,
+        R = Reply,
+        NodeId = u64,
+        Node = Member,
+        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
+        AsyncRuntime = SimRuntime,
+);
+
+quorate::declare_raft_types!(
+    /// One leader per term, as in the thesis.
+    pub Std:
+        D = Command,
+        R = Reply,
+        NodeId = u64,
+        Node = Member,
+        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
+        LeaderId = quorate::vote::leader_id_std::LeaderId<u64, u64>,
+        AsyncRuntime = SimRuntime,
+);
+
+/// Common bounds of both.
+pub trait Types:
+    NodeTypes<AsyncRuntime = SimRuntime, Term = u64, Vote = quorate::Vote<alias::LeaderIdOf<Self>>>
+{
+}
+
+impl Types for Adv {}
+impl Types for Std {}
+
+pub type LogId<C> = alias::LogIdOf<C>;
+pub type Vote<C> = alias::VoteOf<C>;
+pub type Machine<C> = testing::Machine<C, SimDisk>;
+pub type Shared<C> = testing::Shared<C>;
+pub type State = testing::State<KeyValue>;
+pub type Snapshots<C> = testing::Snapshots<C, SimDisk>;
+pub type SnapshotFile<C> = testing::SnapshotFile<C, SimDisk>;
+pub type Raft<C> = quorate::Raft<C, WatchedMachine<C>>;
