@@ -305,6 +305,7 @@ impl<S: StateMachine> Node<S> {
     /// Waits until this node does its part: it has caught up with a leader, and none of its disks hangs. For readiness
     /// checks, also of [log-only](Builder::log_only) nodes. Cancellation safe.
     ///
+    /// A node that is new, upgraded or rebooted also waits up to five seconds until it has stored the cluster's [time](crate::Time).
     /// The node of a [fleet](crate::fleet) is ready only after each replica that it had at its start has loaded and caught up.
     ///
     /// # Errors

@@ -46,19 +46,19 @@ pub(crate) struct Anchor {
     pub(crate) slip: Duration,
     /// How far the other members had advanced the time beyond `time`.
     pub(crate) lag: Duration,
-    /// What the wall clock has measured across reboots since a leader has set this anchor.
+    /// What the wall clock has measured across reboots since a leader has set this anchor. `None` without a reboot.
     #[serde(default)]
-    pub(crate) downtime: Duration,
+    pub(crate) downtime: Option<Duration>,
 }
 
 impl Anchor {
     pub(crate) fn new(clocks: ClockReading, time: Duration, slip: Duration) -> Self {
-        Self { clocks, time, slip, lag: Duration::ZERO, downtime: Duration::ZERO }
+        Self { clocks, time, slip, lag: Duration::ZERO, downtime: None }
     }
 
     /// The time at a later reading of the member's clocks.
     pub(crate) fn time_at(&self, clocks: &ClockReading) -> Duration {
-        self.time.saturating_add(self.downtime).saturating_add(clocks.since(&self.clocks))
+        self.time.saturating_add(self.downtime.unwrap_or_default()).saturating_add(clocks.since(&self.clocks))
     }
 
     /// Keeps steps of the wall clock from counting as elapsed time, while no leader sets a new anchor.
@@ -70,12 +70,13 @@ impl Anchor {
         let passed = now.since(&self.clocks);
         let step_back = self.clocks.wall.saturating_add(passed).saturating_sub(now.wall);
         if step_back >= WALL_STEP_MIN {
-            self.downtime = self.downtime.saturating_sub(step_back);
+            self.downtime = self.downtime.map(|downtime| downtime.saturating_sub(step_back));
         }
         if self.clocks.boot == now.boot {
             self.clocks.wall = now.wall.saturating_sub(passed);
         } else {
-            (self.clocks, self.downtime) = (now, self.downtime.saturating_add(passed));
+            (self.clocks, self.downtime) =
+                (now, Some(self.downtime.unwrap_or_default().saturating_add(passed)));
         }
     }
 }

@@ -169,12 +169,14 @@ impl ClusterTime {
         }
     }
 
-    /// Waits until this member has stored an anchor, if the cluster uses time. Call it after catching up with a leader.
+    /// Waits until this member has stored an anchor of this boot, if the cluster uses time. Call it after catching up with a leader.
     ///
-    /// A new member has none, and nor has one that ran release acaaaa0 until now. If a rolling restart went on without it, too few voters
-    /// would know the time. It would then continue from the last stamp, or from the wall clocks.
+    /// A new member has none, and one that ran release acaaaa0 until now has none or an old one. If a rolling restart went on without it,
+    /// too few voters would know the time. It would then continue from the last stamp, or from the wall clocks.
     pub(crate) async fn until_anchored(&self) {
-        let is_anchored = |record: &Option<TimeRecord>| record.is_some_and(|record| record.anchor.is_some());
+        let is_anchored = |record: &Option<TimeRecord>| {
+            record.and_then(|record| record.anchor).is_some_and(|anchor| anchor.downtime.is_none())
+        };
         let deadline =
             *self.anchor_deadline.get_or_init(|| Instant::now() + Site::default().paced(ANCHOR_WAIT_MAX));
         if is_anchored(&self.stored.borrow()) || Instant::now() >= deadline {
@@ -205,7 +207,7 @@ impl ClusterTime {
             // The leader stamps after this response. If all members stop then, the next leader must still learn of the slip.
             drop(self.stored.subscribe().wait_for(|stored| !lacks_slip(stored.as_ref(), &record)).await);
         }
-        if self.record.borrow().and_then(|own| own.anchor).is_some_and(|anchor| !anchor.downtime.is_zero()) {
+        if self.record.borrow().and_then(|own| own.anchor).is_some_and(|anchor| anchor.downtime.is_some()) {
             self.note_wall_step();
         }
         ClockReport { clocks: Site::default().clocks(), record: *self.record.borrow() }
@@ -215,12 +217,9 @@ impl ClusterTime {
     pub(super) fn receive_broadcast(&self, told: Option<Told>) -> Reading {
         let (clocks, record) = (Site::default().clocks(), *self.record.borrow());
         if let Some(Told { term, time }) = told {
-            let own = record.unwrap_or_default();
-            self.keep(TimeRecord {
-                term,
-                anchor: Some(Anchor::new(clocks, since_1970(time), own.slip)),
-                ..own
-            });
+            let (confirmed, slip) = (since_1970(time), record.unwrap_or_default().slip);
+            let anchor = Some(Anchor::new(clocks, confirmed, slip));
+            self.keep(TimeRecord { term, confirmed, date: clocks.wall, slip, anchor });
         }
         let running = record.and_then(|record| {
             Some(Told { term: record.term, time: Time::default() + record.anchor?.time_at(&clocks) })
@@ -334,6 +333,7 @@ fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
             passed >= Site::default().paced(STORE_INTERVAL)
                 || stepped >= WALL_STEP_MIN
                 || old.clocks.boot != new.clocks.boot
+                || old.downtime != new.downtime
         }
         (old, new) => old != new,
     };
