@@ -25,7 +25,7 @@ pub use crate::requests::{
 /// Response header: revision of the value that was read.
 pub const REVISION_HEADER: &str = "quorate-revision";
 
-/// Response header: the lease of the key that was read, if it has one.
+/// Response header: the lease of the key that was read, if it has one, or the lease that was renewed.
 pub const LEASE_HEADER: &str = "quorate-lease";
 
 /// Response header: time until the key that was read expires, in milliseconds. Absent if it is permanent.

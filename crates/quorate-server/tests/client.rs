@@ -249,6 +249,20 @@ async fn another_program_at_one_address_does_not_end_a_request_while_a_node_is_a
 }
 
 #[tokio::test]
+async fn only_a_node_can_confirm_a_renewal() {
+    let other = Fake::new(|_, _| r#"{"ok":true}"#.into_response()).await;
+    let failed = client(&[&other.address]).renew_lease(7).await.unwrap_err();
+    assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
+    // Release acaaaa0 sends no header with it.
+    let lease = r#"{"id":7,"ttl_ms":5000,"remaining_ms":4999,"prefix":"","keys":[]}"#;
+    let older = Fake::new(move |_, request| {
+        if request.method() == "GET" { lease } else { r#"{"ok":true}"# }.into_response()
+    })
+    .await;
+    assert_eq!(client(&[&older.address]).renew_lease(7).await, Ok(true));
+}
+
+#[tokio::test]
 async fn any_key_survives_the_request_line() {
     for key in ["a/b", "..", "a b+c&d=e%", "ключ", "/", "\n"] {
         let fake = Fake::new(|_, request| {

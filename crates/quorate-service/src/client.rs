@@ -157,10 +157,11 @@ enum Failure {
         index: u64,
         cause: String,
     },
-    /// The response is not that of a node.
-    Foreign {
+    /// The response is that of another program, or of a node of another version.
+    Unreadable {
         stage: Stage,
         cause: String,
+        is_from_node: bool,
     },
     /// The request had no effect, or is idempotent.
     Retry {
@@ -401,21 +402,13 @@ impl<S> Client<S> {
                 Kind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
                 _ => deliver(attempt).await,
             };
-            let answered = self.answered(call, &server, delivered).await.and_then(|response| {
-                let is_from_node = response.has_header_of_node();
-                read(&server, response).map_err(|cause| match is_from_node {
-                    true => Failure::Final(protocol(&server, cause)),
-                    // A leader of another version sends no such header either, and has applied the request.
-                    false => Failure::Foreign { stage: Stage::Silent, cause },
-                })
-            });
-            let (stage, cause) = match answered {
+            let mut is_final = false;
+            let (stage, cause) = match self.answered(call, &server, delivered, &read).await {
                 Ok(value) => return Ok(value),
-                Err(Failure::Foreign { stage, cause }) => {
+                Err(Failure::Unreadable { stage, cause, is_from_node }) => {
                     attempts.foreign.insert(server.clone(), cause.clone());
-                    if self.servers().iter().all(|known| attempts.foreign.contains_key(known)) {
-                        return Err(protocol(&server, cause).after(write.as_ref()));
-                    }
+                    is_final = is_from_node
+                        || self.servers().iter().all(|known| attempts.foreign.contains_key(known));
                     (stage, cause)
                 }
                 Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
@@ -434,29 +427,40 @@ impl<S> Client<S> {
             if let Some(write) = write.as_mut().filter(|write| stage.is_in_doubt() && write.id().after > 0) {
                 write.unanswered();
             }
+            if is_final {
+                return Err(protocol(&server, cause).after(write.as_ref()));
+            }
             let is_in_doubt =
                 write.as_ref().map_or(call.kind == Kind::Change, sessions::Request::is_in_doubt);
-            let pause = self.move_on(&server, stage, &attempts);
-            let (known, untried) = {
-                let route = self.route();
-                (route.len(), route.untried(&attempts.tried))
+            let (pause, waited) = (self.move_on(&server, stage, &attempts), started.elapsed());
+            let needed = if self.needs_whole_attempt(call.kind, is_in_doubt, &attempts) {
+                pause + took
+            } else {
+                pause
             };
-            // Stop if the time left is shorter than the last attempt took. Reads check this from the second round on.
-            // Writes check it before every retry: a response that came too late would leave the outcome unknown. If it is
-            // unknown already, use all of the time.
-            let is_repeated = attempts.rounds(known) > 0 || !matches!(call.kind, Kind::Read | Kind::Stream);
-            let is_open = call.kind == Kind::Write && is_in_doubt;
-            let is_final = is_repeated && attempts.reached && !is_open && untried == 0;
-            let needed = if is_final { pause + took } else { pause };
-            let waited = started.elapsed();
-            if attempts.uninitialized >= known
-                || Instant::now() + needed >= deadline
-                || (!attempts.reached && untried == 0 && waited >= self.unreachable_max)
-            {
+            if Instant::now() + needed >= deadline || self.is_hopeless(&attempts, waited) {
                 return Err(attempts.error(is_in_doubt, server, waited, cause));
             }
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Whether to stop if the time left is shorter than the last attempt took.
+    ///
+    /// Reads check this from the second round on. Writes check it before every retry: a response that came too late would leave the
+    /// outcome unknown. If it is unknown already, they use all of the time.
+    fn needs_whole_attempt(&self, kind: Kind, is_in_doubt: bool, attempts: &Attempts) -> bool {
+        let route = self.route();
+        let is_repeated = attempts.rounds(route.len()) > 0 || !matches!(kind, Kind::Read | Kind::Stream);
+        let is_open = kind == Kind::Write && is_in_doubt;
+        is_repeated && attempts.reached && !is_open && route.untried(&attempts.tried) == 0
+    }
+
+    /// Whether no server belongs to a cluster, or none could be reached for too long.
+    fn is_hopeless(&self, attempts: &Attempts, waited: Duration) -> bool {
+        let route = self.route();
+        attempts.uninitialized >= route.len()
+            || (!attempts.reached && route.untried(&attempts.tried) == 0 && waited >= self.unreachable_max)
     }
 
     /// Leaves a server that has failed, and returns the pause before the next attempt.
@@ -524,12 +528,13 @@ impl<S> Client<S> {
         self.http.send(request, attempt.deadline, call.kind == Kind::Stream).await
     }
 
-    async fn answered(
+    async fn answered<T>(
         &self,
         call: &Call<'_>,
         server: &str,
         delivered: Result<Response, NoResponse>,
-    ) -> Result<Response, Failure> {
+        read: impl Fn(&str, Response) -> Result<T, String>,
+    ) -> Result<T, Failure> {
         let response = delivered.map_err(|NoResponse { is_unseen, cause }| Failure::Retry {
             stage: if is_unseen { Stage::Unreachable } else { Stage::Silent },
             cause,
@@ -543,13 +548,15 @@ impl<S> Client<S> {
             self.http.assign(server, None);
             self.route().forget(server);
         }
-        let is_success = response.status.is_success();
+        let (is_success, is_from_node) = (response.status.is_success(), response.has_header_of_node());
+        // A leader sends no such header, and has applied the request.
+        let unreadable = |cause| Failure::Unreadable { stage: Stage::Silent, cause, is_from_node };
         if is_success && call.kind == Kind::Stream {
-            return Ok(response);
+            return read(server, response).map_err(unreadable);
         }
         let status = response.status;
         match response.complete().await {
-            Ok(response) if is_success => Ok(response),
+            Ok(response) if is_success => read(server, response).map_err(unreadable),
             Ok(response) => Err(failed(&response)),
             Err(cause) => Err(Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") }),
         }
@@ -743,7 +750,11 @@ fn failed(response: &Response) -> Failure {
             return Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") };
         }
         Err(cause) => {
-            return Failure::Foreign { stage: Stage::Unreachable, cause: format!("{status}, {cause}") };
+            return Failure::Unreadable {
+                is_from_node: false,
+                stage: Stage::Unreachable,
+                cause: format!("{status}, {cause}"),
+            };
         }
     };
     if let Some(index) = body.index {

@@ -5,8 +5,10 @@
 //! variable in their environment tells which are the program's.
 
 use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +17,10 @@ pub(super) const HOLDER_VARIABLE: &str = "QUORATE_LOCK_HOLDER";
 
 /// Pause between two reads of a process that is in `exec`, and their maximum number.
 const EXEC_PAUSE: Duration = Duration::from_millis(1);
-const EXEC_READS_MAX: u32 = 100;
+const EXEC_READS: u32 = 100;
+
+/// What Linux allows with its default stack size.
+const ENVIRONMENT_BYTES: usize = 2 << 20;
 
 /// How the descendants of one program are recognized.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -114,9 +119,15 @@ fn holder_of(id: i32) -> Option<String> {
 
 /// During `exec`, the environment reads as empty, and for most of that time the command line too. So this waits a little.
 fn environment(id: i32) -> Option<Vec<u8>> {
-    let file = |name| fs::read(format!("/proc/{id}/{name}")).ok();
+    // An `exec` between two reads of one file would cut it off.
+    let file = |name| {
+        let mut bytes = vec![0; ENVIRONMENT_BYTES];
+        let len = File::open(format!("/proc/{id}/{name}")).ok()?.read(&mut bytes).ok()?;
+        bytes.truncate(len);
+        Some(bytes)
+    };
     let mut times_empty = 0;
-    for _ in 0..EXEC_READS_MAX {
+    for _ in 0..EXEC_READS {
         let bytes = file("environ")?;
         times_empty = if bytes.is_empty() && !file("cmdline")?.is_empty() { times_empty + 1 } else { 0 };
         if !bytes.is_empty() || times_empty == 3 || read(&id.to_string())?.is_zombie {

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 
-use super::{Call, Client, ClientError, Kind};
+use super::{Call, Client, ClientError, Kind, Response, decode};
 use crate::access::TokenId;
-use crate::api::{Done, Written};
+use crate::api::{Done, LEASE_HEADER, Written};
 use crate::machine::Expiry;
 use crate::requests::{
     LeaseGranted, LeaseInfo, LeasePage, LeaseRequest, LeaseUsage, PrefixDeleted, PrefixRequest, Transacted,
@@ -71,7 +71,24 @@ impl Client {
     ///
     /// As [`put`](Self::put).
     pub async fn renew_lease(&self, id: u64) -> Result<bool, ClientError> {
-        Ok(self.of_lease::<Done>(Method::POST, &format!("/v1/leases/{id}/renew")).await?.is_some())
+        let path = format!("/v1/leases/{id}/renew");
+        let call =
+            Call { method: Method::POST, path: &path, query: Vec::new(), body: None, kind: Kind::Write };
+        let read = |server: &str, response: Response| {
+            decode::<Done>(&response).map(|_| (server.to_owned(), response.header(LEASE_HEADER).is_some()))
+        };
+        match self.send(&call, None, read).await {
+            Ok((_, true)) => Ok(true),
+            // Any program may respond with `{"ok":true}`, as release acaaaa0 does. Only a node can describe the lease.
+            Ok((server, false)) => {
+                let described = Self::over(self.service.pinned(&server)).lease(id).await;
+                described
+                    .map(|lease| lease.is_some())
+                    .inspect_err(|_| _ = self.service.route().leave(&server))
+            }
+            Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Ends a lease, and deletes its keys. Returns `false` if the lease had ended before.

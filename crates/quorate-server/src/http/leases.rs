@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use axum::Json;
 use axum::http::Uri;
+use axum::response::IntoResponse;
 use quorate_node::{Node, Time};
 
 use super::app::{Caller, Requested};
@@ -13,7 +14,7 @@ use super::json::Sent;
 use super::query::Params;
 use super::transaction::{refusal, rejected};
 use crate::access::{AccessError, TokenId};
-use crate::api::{Done, RANGE_BYTES_MAX, RANGE_LIMIT_MAX};
+use crate::api::{Done, LEASE_HEADER, RANGE_BYTES_MAX, RANGE_LIMIT_MAX};
 use crate::machine::{
     Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Expiry, Readable, Rejection, Response as Applied, check_key,
 };
@@ -49,8 +50,10 @@ pub(super) async fn renew(
     grant: Grant,
     Requested(id): Requested,
     uri: Uri,
-) -> Result<Json<Done>, ApiError> {
-    done(node.propose_for_client(id, grant.command(Command::RenewLease(lease_of(&uri)?))?).await?)
+) -> Result<impl IntoResponse, ApiError> {
+    let lease = lease_of(&uri)?;
+    let renewed = done(node.propose_for_client(id, grant.command(Command::RenewLease(lease))?).await?)?;
+    Ok(([(LEASE_HEADER, lease.to_string())], renewed))
 }
 
 pub(super) async fn revoke(

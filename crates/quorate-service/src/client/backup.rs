@@ -40,7 +40,10 @@ impl<S> Client<S> {
         let mut failure = None;
         for server in servers {
             let only = self.pinned(&server).with_unreachable_max(Duration::ZERO);
-            let stream = |server: &str, response| Ok(BackupStream { server: server.to_owned(), response });
+            let stream = |server: &str, response: Response| match response.header("content-type") {
+                Some("application/octet-stream") => Ok(BackupStream { server: server.to_owned(), response }),
+                _ => Err("it is no backup".to_owned()),
+            };
             match only.send(&get(route, Kind::Stream), stream).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => failure = failure.or(Some(error)),
