@@ -160,7 +160,7 @@ fn count_product(lines: &mut Lines, repo: &Repo) {
     });
     for (path, lines) in lines.iter_mut() {
         let Some(source) = repo.sources.get(path) else { continue };
-        lines.retain(|number, _| !source.is_test(number.saturating_sub(1)));
+        lines.retain(|number, _| !source.is_test(*number));
     }
     lines.retain(|_, lines| !lines.is_empty());
 }
@@ -259,7 +259,10 @@ mod tests {
         ];
         let report: String = files.iter().map(|(path, _)| file(path, 3, 7)).collect();
         let mut lines = lines(&report);
-        count_product(&mut lines, &Repo::from_files(files.map(|(path, text)| (path.into(), text.into()))));
+        count_product(
+            &mut lines,
+            &Repo::from_files(files.map(|(path, text)| (path.into(), text.into()))).unwrap(),
+        );
         assert_eq!(lines.keys().collect::<Vec<_>>(), ["crates/a/src/lib.rs"]);
         assert_eq!(lines["crates/a/src/lib.rs"].keys().copied().collect::<Vec<_>>(), [1, 2, 3]);
     }

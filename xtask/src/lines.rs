@@ -2,18 +2,36 @@
 
 use crate::repo::Repo;
 
-/// The line counts of one crate, or of all crates.
+/// The line counts of some files.
 #[derive(Default)]
-struct Count {
+pub(crate) struct Count {
     files: usize,
     /// Lines with code, except tests.
-    code: usize,
+    pub(crate) code: usize,
     tests: usize,
     /// Lines with only a comment, including documentation.
     comments: usize,
 }
 
 impl Count {
+    /// Counts the lines of the Rust files whose paths satisfy `is_counted`.
+    pub(crate) fn of(repo: &Repo, is_counted: impl Fn(&str) -> bool) -> Count {
+        let mut count = Count::default();
+        for (path, text) in repo.texts.iter().filter(|(path, _)| is_counted(path)) {
+            let Some(source) = repo.sources.get(path) else { continue };
+            count.files += 1;
+            for (line, text) in (1..).zip(text.lines().map(str::trim)) {
+                match text {
+                    "" => {}
+                    _ if text.starts_with("//") => count.comments += 1,
+                    _ if source.is_test(line) => count.tests += 1,
+                    _ => count.code += 1,
+                }
+            }
+        }
+        count
+    }
+
     fn row(&self, name: &str) -> String {
         format!("{name:<16}{:>8}{:>8}{:>8}{:>10}\n", self.files, self.code, self.tests, self.comments)
     }
@@ -28,28 +46,10 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
 
 fn table(repo: &Repo) -> String {
     let mut text = format!("{:<16}{:>8}{:>8}{:>8}{:>10}\n", "crate", "files", "code", "tests", "comments");
-    let mut total = Count::default();
     for each in &repo.crates {
-        let mut count = Count::default();
-        for (_, source) in repo.sources.iter().filter(|(path, _)| each.holds(path)) {
-            count.files += 1;
-            count.code += source.product_lines().count();
-            count.tests += source.test_lines().count();
-            let lines = source.code.iter().zip(&source.comments);
-            count.comments += lines.filter(|(code, note)| is_blank(code) && !is_blank(note)).count();
-        }
-        text.push_str(&count.row(each.name()));
-        total.files += count.files;
-        total.code += count.code;
-        total.tests += count.tests;
-        total.comments += count.comments;
+        text.push_str(&Count::of(repo, |path| each.holds(path)).row(each.name()));
     }
-    text.push_str(&total.row("all"));
-    text
-}
-
-fn is_blank(line: &str) -> bool {
-    line.trim().is_empty()
+    text + &Count::of(repo, |_| true).row("all")
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
             ("crates/ab/Cargo.toml", ""),
             ("crates/ab/src/lib.rs", "fn f() {\n}\n"),
         ];
-        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned())));
+        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned()))).unwrap();
         let rows: Vec<String> =
             table(&repo).lines().map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(rows, ["crate files code tests comments", "a 2 1 4 3", "ab 1 2 0 0", "all 3 3 4 3"]);

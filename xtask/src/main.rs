@@ -9,7 +9,6 @@ mod features;
 mod fuzz;
 mod lines;
 mod mutants;
-mod paths;
 mod repo;
 mod source;
 mod tidy;
@@ -29,7 +28,7 @@ struct Command {
 const COMMANDS: &[Command] = &[
     Command {
         name: "tidy",
-        about: "check the house rules in all tracked files; `tidy --rules` lists them",
+        about: "check the project's rules in all tracked files; `tidy --rules` lists them",
         run: tidy::run,
     },
     Command { name: "contract", about: "compare our public items with the contract's lists", run: contract },

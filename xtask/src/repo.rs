@@ -1,10 +1,10 @@
 //! The tracked files of the repository, read once for all rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use crate::source::Source;
+use crate::source::{Source, line};
 
 /// Starts of paths that the rules leave alone: programs outside the workspace, and generated code.
 pub(crate) const OUTSIDE: &[&str] =
@@ -18,7 +18,7 @@ const TEXT_ENDINGS: &[&str] =
 pub(crate) struct Repo {
     /// The text of each file by path, with `/` as the separator. Empty for files that are not text.
     pub(crate) texts: BTreeMap<String, String>,
-    /// The Rust files, split into code and comments.
+    /// The parsed Rust files.
     pub(crate) sources: BTreeMap<String, Source>,
     /// The crates of the workspace.
     pub(crate) crates: Vec<Crate>,
@@ -28,7 +28,7 @@ pub(crate) struct Repo {
 pub(crate) struct Crate {
     /// The folder of the crate.
     pub(crate) path: String,
-    pub(crate) manifest: Manifest,
+    pub(crate) manifest: toml::Value,
 }
 
 impl Crate {
@@ -40,6 +40,11 @@ impl Crate {
     /// The path of a file in the crate.
     pub(crate) fn file(&self, path: &str) -> String {
         format!("{}/{path}", self.path)
+    }
+
+    /// The value of the manifest at a dotted key, such as `package.publish`.
+    pub(crate) fn get(&self, key: &str) -> Option<&toml::Value> {
+        key.split('.').try_fold(&self.manifest, |table, part| table.get(part))
     }
 
     /// Whether a path is in the crate.
@@ -68,53 +73,55 @@ impl Repo {
             }
             files.push((path.to_owned(), text));
         }
-        Ok(Repo::from_files(files))
+        Repo::from_files(files)
     }
 
-    /// Creates a repository from paths and texts.
-    pub(crate) fn from_files(files: impl IntoIterator<Item = (String, String)>) -> Repo {
+    /// Creates a repository from paths and texts. Fails if a manifest or a Rust file has a syntax error.
+    pub(crate) fn from_files(files: impl IntoIterator<Item = (String, String)>) -> Result<Repo, String> {
         let texts: BTreeMap<String, String> = files
             .into_iter()
             .filter(|(path, _)| !OUTSIDE.iter().any(|folder| path.starts_with(folder)))
             .collect();
-        let crates = texts
-            .iter()
-            .filter_map(|(path, text)| {
-                let folder = path.strip_suffix("/Cargo.toml")?;
-                let manifest = Manifest::parse(text);
-                // The manifest of a separate workspace may contain no crate.
-                let is_crate = manifest.has("package") || !manifest.has("workspace");
-                is_crate.then(|| Crate { path: folder.to_owned(), manifest })
-            })
-            .collect();
-        Repo { sources: sources(&texts), texts, crates }
+        let mut crates = Vec::new();
+        for (path, text) in &texts {
+            let Some(folder) = path.strip_suffix("/Cargo.toml") else { continue };
+            let manifest: toml::Table =
+                text.parse().map_err(|error| format!("cannot parse {path}: {error}"))?;
+            // The manifest of a separate workspace may contain no crate.
+            if manifest.contains_key("package") || !manifest.contains_key("workspace") {
+                crates.push(Crate { path: folder.to_owned(), manifest: manifest.into() });
+            }
+        }
+        Ok(Repo { sources: sources(&texts)?, texts, crates })
     }
 }
 
 /// Parses the Rust files. If a module is declared only for tests, its files count as tests too.
-fn sources(texts: &BTreeMap<String, String>) -> BTreeMap<String, Source> {
+fn sources(texts: &BTreeMap<String, String>) -> Result<BTreeMap<String, Source>, String> {
     let mut sources = BTreeMap::new();
-    let mut test_roots: BTreeSet<String> = BTreeSet::new();
+    let mut test_modules = Vec::new();
     for (path, text) in texts.iter().filter(|(path, _)| path.ends_with(".rs")) {
-        let source = Source::parse(text, is_test_place(path));
-        let (folder, file) = path.rsplit_once('/').unwrap_or(("", path));
-        let home = match file {
-            "lib.rs" | "main.rs" | "mod.rs" => folder.to_owned(),
-            _ => path.trim_end_matches(".rs").to_owned(),
+        let source = Source::parse(text)
+            .map_err(|error| format!("cannot parse {path}:{}: {error}", error.span().start().line))?;
+        let folder = match path.rsplit_once('/') {
+            Some((folder, "lib.rs" | "main.rs" | "mod.rs")) => folder,
+            _ => path.trim_end_matches(".rs"),
         };
-        test_roots.extend(source.test_modules.iter().map(|name| format!("{home}/{name}")));
+        for item in &source.syntax.items {
+            if let syn::Item::Mod(module) = item
+                && source.is_test(line(&module.ident))
+            {
+                test_modules.extend([".rs", "/"].map(|end| format!("{folder}/{}{end}", module.ident)));
+            }
+        }
         sources.insert(path.clone(), source);
     }
     for (path, source) in &mut sources {
-        let module = path.trim_end_matches(".rs");
-        let is_test = test_roots.iter().any(|root| {
-            module.strip_prefix(root.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        });
-        if is_test {
-            source.test.fill(true);
+        if is_test_place(path) || test_modules.iter().any(|start| path.starts_with(start)) {
+            source.mark_as_test();
         }
     }
-    sources
+    Ok(sources)
 }
 
 /// Whether the path is that of an integration test or a benchmark.
@@ -142,49 +149,6 @@ pub(crate) fn git(arguments: &[&str]) -> Result<String, String> {
     String::from_utf8(output.stdout).map_err(|_| "git listed a path that is not UTF-8".to_owned())
 }
 
-/// The `key = value` lines of a `Cargo.toml`, with their table and line.
-pub(crate) struct Manifest {
-    pub(crate) entries: Vec<Entry>,
-}
-
-/// A `key = value` line.
-pub(crate) struct Entry {
-    /// The table, such as `dev-dependencies`.
-    pub(crate) table: String,
-    pub(crate) key: String,
-    pub(crate) value: String,
-    /// From 0.
-    pub(crate) line: usize,
-}
-
-impl Manifest {
-    /// Parses line by line. Of values that span several lines, only the first line is kept.
-    pub(crate) fn parse(text: &str) -> Manifest {
-        let mut entries = Vec::new();
-        let mut table = String::new();
-        for (line, text) in text.lines().enumerate() {
-            let text = text.trim();
-            if text.starts_with('[') && text.ends_with(']') && !text.contains('=') {
-                table = text.trim_matches(['[', ']']).trim().to_owned();
-            } else if let Some((key, value)) = text.split_once('=').filter(|_| !text.starts_with('#')) {
-                let (key, value) = (key.trim().to_owned(), value.trim().to_owned());
-                entries.push(Entry { table: table.clone(), key, value, line });
-            }
-        }
-        Manifest { entries }
-    }
-
-    /// Whether `[table]` contains anything.
-    fn has(&self, table: &str) -> bool {
-        self.entries.iter().any(|entry| entry.table == table)
-    }
-
-    /// Whether `[table]` contains `key = value`.
-    pub(crate) fn says(&self, table: &str, key: &str, value: &str) -> bool {
-        self.entries.iter().any(|entry| entry.table == table && entry.key == key && entry.value == value)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,7 +161,7 @@ mod tests {
             ("a/b/Cargo.toml", "[package]\nname = \"b\"\n"),
             ("c/Cargo.toml", "[workspace]\nresolver = \"3\"\n[package]\nname = \"c\"\n"),
         ];
-        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned())));
+        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned()))).unwrap();
         assert_eq!(repo.crates.iter().map(|each| each.path.as_str()).collect::<Vec<_>>(), ["a/b", "c"]);
     }
 
@@ -213,39 +177,17 @@ mod tests {
             ("crates/a/tests/all.rs", "fn f() {}\n"),
             ("crates/a/src/testing/store.rs", "fn f() {}\n"),
         ];
-        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned())));
-        let tests: Vec<&str> = repo
-            .sources
-            .iter()
-            .filter(|(_, source)| source.is_test(0))
-            .map(|(path, _)| path.as_str())
-            .collect();
-        let mut expected = [
-            "crates/a/src/b.rs",
-            "crates/a/src/b/cases.rs",
-            "crates/a/src/lib.rs",
-            "crates/a/src/script.rs",
-            "crates/a/src/script/parse.rs",
-            "crates/a/tests/all.rs",
-        ];
-        expected.sort_unstable();
-        assert_eq!(tests, expected);
+        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned()))).unwrap();
+        let product =
+            repo.sources.iter().filter(|(_, source)| !source.is_test(3)).map(|(path, _)| path.as_str());
+        let product: Vec<_> = product.filter_map(|path| path.strip_prefix("crates/a/")).collect();
+        assert_eq!(product, ["src/b.rs", "src/lib.rs", "src/scripted.rs", "src/testing/store.rs"]);
     }
 
     #[test]
     fn what_lies_outside_is_not_read() {
-        let files = [("bench/src/main.rs", "x"), ("crates/a/benches/b.rs", "x")];
-        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned())));
+        let files = [("bench/src/main.rs", ""), ("crates/a/benches/b.rs", "")];
+        let repo = Repo::from_files(files.map(|(path, text)| (path.to_owned(), text.to_owned()))).unwrap();
         assert_eq!(repo.texts.keys().collect::<Vec<_>>(), ["crates/a/benches/b.rs"]);
-    }
-
-    #[test]
-    fn a_manifest_is_read_by_table() {
-        let manifest =
-            Manifest::parse("[package]\nversion.workspace = true\n# a = 1\n[lints]\nworkspace = true\n");
-        assert!(manifest.says("package", "version.workspace", "true"));
-        assert!(manifest.says("lints", "workspace", "true"));
-        assert!(!manifest.says("package", "workspace", "true"));
-        assert_eq!(manifest.entries.len(), 2);
     }
 }

@@ -1,371 +1,224 @@
-//! A Rust source file, with code, comments and tests separated, so that rules can search each of them.
-//!
-//! The scanner only knows comments, strings and character literals. That is enough for rules that look for words,
-//! attributes and matching braces.
+//! What the rules need to know about a Rust file: its syntax tree, the lines of its tests, and the paths that it names.
 
-use std::ops::Range;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
-use crate::paths::{self, NamedPath};
+use proc_macro2::{TokenStream, TokenTree};
+use syn::parse::{ParseStream, Parser};
+use syn::spanned::Spanned;
+use syn::visit::{self, Visit};
+use syn::{Ident, Item, UseTree};
 
-/// A Rust file with code and comments separated, line by line.
+/// A parsed Rust file. Lines count from 1.
 pub(crate) struct Source {
-    /// The code of each line. Comments and the contents of strings are replaced by blanks.
-    pub(crate) code: Vec<String>,
-    /// The comments of each line, including documentation. Everything else is replaced by blanks.
-    pub(crate) comments: Vec<String>,
-    /// Whether each line belongs to a test.
-    pub(crate) test: Vec<bool>,
-    /// Names of modules that are declared here only for tests and have their own files.
-    pub(crate) test_modules: Vec<String>,
-    /// All functions with a body.
-    pub(crate) functions: Vec<Function>,
-    /// All paths in product code, including imports.
+    pub(crate) syntax: syn::File,
+    /// Line ranges of `#[test]` functions and of code under `#[cfg(test)]`.
+    pub(crate) tests: Vec<RangeInclusive<usize>>,
+    /// Paths outside tests, including imports and the arguments of macros.
     pub(crate) paths: Vec<NamedPath>,
+    /// Lines of `select!` calls that do not begin with `biased`.
+    pub(crate) unbiased_selects: Vec<usize>,
 }
 
-/// The position of a function, from the line of its `fn` to that of its closing brace. Lines count from 0.
-pub(crate) struct Function {
-    pub(crate) name: String,
-    pub(crate) lines: Range<usize>,
+/// A path with its import resolved: after `use std::fs::File`, `File::open` is `std::fs::File::open`.
+pub(crate) struct NamedPath {
+    pub(crate) line: usize,
+    /// A glob import ends in `*`.
+    pub(crate) segments: Vec<String>,
+}
+
+impl NamedPath {
+    /// Whether this is `pattern`, an item below it, or a glob that includes it. `*::Name` matches `Name` in any module.
+    pub(crate) fn matches(&self, pattern: &str) -> bool {
+        if let Some(name) = pattern.strip_prefix("*::") {
+            return self.segments.iter().any(|segment| segment == name);
+        }
+        let mut segments = self.segments.iter();
+        pattern.split("::").all(|part| segments.next().is_some_and(|own| own == part || own == "*"))
+    }
 }
 
 impl Source {
-    /// Parses a file. With `all_test`, the whole file counts as a test.
-    pub(crate) fn parse(text: &str, all_test: bool) -> Source {
-        let (code, comments) = split(text);
-        let tokens = tokens(&code);
-        let code: Vec<String> = code.lines().map(str::to_owned).collect();
-        let mut source = Source {
-            comments: comments.lines().map(str::to_owned).collect(),
-            test: vec![all_test; code.len()],
-            test_modules: Vec::new(),
-            functions: functions(&tokens),
-            paths: Vec::new(),
-            code,
-        };
-        source.mark_tests(&tokens);
-        // Imports of tests must not affect the names in product code.
-        let product: Vec<Token> = tokens.into_iter().filter(|token| !source.is_test(token.line)).collect();
-        source.paths = paths::named(&product);
-        source
+    pub(crate) fn parse(text: &str) -> syn::Result<Source> {
+        let syntax = syn::parse_file(text)?;
+        let mut collector = Collector::default();
+        collector.node(&syntax, visit::visit_file);
+        let Collector { tests, imports, mut paths, unbiased_selects, .. } = collector;
+        let is_product = |path: &NamedPath| !tests.iter().any(|lines| lines.contains(&path.line));
+        paths.retain(is_product);
+        // The file counts as one scope: an import in one function applies to all.
+        let imports: BTreeMap<_, _> = imports.into_iter().filter(|(_, path)| is_product(path)).collect();
+        for path in &mut paths {
+            let import = path.segments.first().and_then(|first| imports.get(first));
+            if let Some(import) = import.filter(|import| import.segments.first() != path.segments.first()) {
+                path.segments.splice(..1, import.segments.iter().cloned());
+            }
+        }
+        Ok(Source { syntax, tests, paths, unbiased_selects })
     }
 
-    /// Lines with code, with their numbers from 0.
-    pub(crate) fn code_lines(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.code.iter().map(String::as_str).enumerate().filter(|(_, line)| !line.trim().is_empty())
-    }
-
-    /// Lines with code outside tests.
-    pub(crate) fn product_lines(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.code_lines().filter(|(line, _)| !self.is_test(*line))
-    }
-
-    /// Lines with code in tests.
-    pub(crate) fn test_lines(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.code_lines().filter(|(line, _)| self.is_test(*line))
+    /// Makes the whole file count as a test.
+    pub(crate) fn mark_as_test(&mut self) {
+        self.tests = vec![1..=usize::MAX];
+        self.paths.clear();
     }
 
     pub(crate) fn is_test(&self, line: usize) -> bool {
-        self.test.get(line).copied().unwrap_or(false)
-    }
-
-    /// Marks items with `#[test]`, `#[cfg(test)]` and similar attributes.
-    fn mark_tests(&mut self, tokens: &[Token]) {
-        let mut index = 0;
-        while index < tokens.len() {
-            let Some(attribute) = attribute(tokens, index) else {
-                index += 1;
-                continue;
-            };
-            if !attribute.is_test {
-                index = attribute.end;
-                continue;
-            }
-            let end = if attribute.is_inner { tokens.len() } else { item_end(tokens, attribute.end) };
-            let item = tokens.get(attribute.end..end).unwrap_or_default();
-            if item.last().is_some_and(|token| token.text == ";")
-                && let Some(name) = item.iter().skip_while(|token| token.text != "mod").nth(1)
-            {
-                self.test_modules.push(name.text.clone());
-            }
-            let first = tokens.get(index).map_or(0, |token| token.line);
-            let last = tokens.get(end.saturating_sub(1)).map_or(first, |token| token.line);
-            self.test.iter_mut().take(last + 1).skip(first).for_each(|test| *test = true);
-            index = end.max(index + 1);
-        }
+        self.tests.iter().any(|lines| lines.contains(&line))
     }
 }
 
-/// Whether `line` contains `word` as a whole word.
-pub(crate) fn has_word(line: &str, word: &str) -> bool {
-    let in_word = |char: char| char.is_alphanumeric() || char == '_';
-    line.match_indices(word).any(|(start, _)| {
-        let before = line.get(..start).and_then(|text| text.chars().next_back());
-        let after = line.get(start + word.len()..).and_then(|text| text.chars().next());
-        !before.is_some_and(in_word) && !after.is_some_and(in_word)
-    })
+/// The line on which a piece of syntax begins.
+pub(crate) fn line(node: &impl Spanned) -> usize {
+    node.span().start().line
 }
 
-/// A word, or any other single character of code.
-pub(crate) struct Token {
-    pub(crate) text: String,
-    pub(crate) line: usize,
-}
-
-pub(crate) fn tokens(code: &str) -> Vec<Token> {
-    let mut tokens: Vec<Token> = Vec::new();
-    for (line, text) in code.lines().enumerate() {
-        let mut word = String::new();
-        for char in text.chars().chain([' ']) {
-            if char.is_alphanumeric() || char == '_' {
-                word.push(char);
-                continue;
-            }
-            if !word.is_empty() {
-                tokens.push(Token { text: std::mem::take(&mut word), line });
-            }
-            if !char.is_whitespace() {
-                tokens.push(Token { text: char.to_string(), line });
-            }
-        }
-    }
-    tokens
-}
-
-/// An attribute that begins at a given token.
-struct Attribute {
-    /// The token after its closing bracket.
-    end: usize,
-    is_inner: bool,
-    is_test: bool,
-}
-
-fn attribute(tokens: &[Token], start: usize) -> Option<Attribute> {
-    let at = |index: usize| tokens.get(index).map_or("", |token| token.text.as_str());
-    if at(start) != "#" {
-        return None;
-    }
-    let is_inner = at(start + 1) == "!";
-    let open = start + 1 + usize::from(is_inner);
-    if at(open) != "[" {
-        return None;
-    }
-    let end = group_end(tokens, open);
-    let words: Vec<&str> = (open + 1..end).map(at).collect();
-    let is_test = match words.split_first() {
-        // `any(test, feature = "…")` can also be enabled without tests.
-        Some((&"cfg", rest)) => rest.contains(&"test") && !rest.contains(&"not") && !rest.contains(&"any"),
-        Some((&"cfg_attr", _)) | None => false,
-        // The last word of the path, as in `#[test]` and `#[tokio::test(…)]`.
-        Some(_) => words.iter().take_while(|word| !matches!(**word, "(" | "=" | "]")).last() == Some(&"test"),
+/// All identifiers and keywords among these tokens, at any depth.
+pub(crate) fn identifiers(tokens: TokenStream) -> Vec<Ident> {
+    let of_token = |token| match token {
+        TokenTree::Ident(identifier) => vec![identifier],
+        TokenTree::Group(group) => identifiers(group.stream()),
+        TokenTree::Punct(_) | TokenTree::Literal(_) => Vec::new(),
     };
-    Some(Attribute { end, is_inner, is_test })
+    tokens.into_iter().flat_map(of_token).collect()
 }
 
-/// The token after the group that opens at `open`, or the end of the file.
-fn group_end(tokens: &[Token], open: usize) -> usize {
-    let mut depth = 0_usize;
-    for (index, token) in tokens.iter().enumerate().skip(open) {
-        match token.text.as_str() {
-            "(" | "[" | "{" => depth += 1,
-            ")" | "]" | "}" => depth = depth.saturating_sub(1),
-            _ => {}
+/// Recognizes `#[test]`, `#[tokio::test]`, `#[cfg(test)]` and `#[cfg(all(test, …))]`.
+fn is_test_attribute(attribute: &syn::Attribute) -> bool {
+    match &attribute.meta {
+        syn::Meta::List(list) if list.path.is_ident("cfg") => {
+            let words = identifiers(list.tokens.clone());
+            let has = |word: &str| words.iter().any(|other| other == word);
+            has("test") && !has("not") && !has("any")
         }
-        if depth == 0 {
-            return index + 1;
+        meta => meta.path().segments.last().is_some_and(|last| last.ident == "test"),
+    }
+}
+
+#[derive(Default)]
+struct Collector {
+    /// Whether the innermost open [`node`](Self::node) has a test attribute.
+    has_test_attribute: bool,
+    tests: Vec<RangeInclusive<usize>>,
+    /// Imported names, with their full paths.
+    imports: Vec<(String, NamedPath)>,
+    paths: Vec<NamedPath>,
+    unbiased_selects: Vec<usize>,
+}
+
+impl Collector {
+    /// Visits a node that can have attributes, and records its lines if one of them makes it a test.
+    fn node<'a, T: Spanned>(&mut self, node: &'a T, visit: fn(&mut Self, &'a T)) {
+        let outer = std::mem::take(&mut self.has_test_attribute);
+        visit(self, node);
+        if std::mem::replace(&mut self.has_test_attribute, outer) {
+            let span = node.span();
+            self.tests.push(span.start().line..=span.end().line);
         }
     }
-    tokens.len()
-}
 
-/// The token after the item that begins at `start`: after its body or its semicolon.
-fn item_end(tokens: &[Token], start: usize) -> usize {
-    let mut index = start;
-    while let Some(token) = tokens.get(index) {
-        match token.text.as_str() {
-            "{" => return group_end(tokens, index),
-            "(" | "[" => index = group_end(tokens, index),
-            ";" => return index + 1,
-            _ => index += 1,
-        }
-    }
-    tokens.len()
-}
-
-fn functions(tokens: &[Token]) -> Vec<Function> {
-    let mut functions = Vec::new();
-    for (index, (word, name)) in tokens.iter().zip(tokens.iter().skip(1)).enumerate() {
-        // Ignore function types (`fn(`) and macros (`fn $name`).
-        let is_name = name.text.starts_with(|char: char| char.is_alphabetic() || char == '_');
-        if word.text != "fn" || !is_name {
-            continue;
-        }
-        let end = item_end(tokens, index);
-        if let Some(last) = tokens.get(end.saturating_sub(1)).filter(|token| token.text == "}") {
-            functions.push(Function { name: name.text.clone(), lines: word.line..last.line + 1 });
-        }
-    }
-    functions
-}
-
-/// The state of the scanner.
-enum Within {
-    Code,
-    LineComment,
-    BlockComment { depth: usize },
-    Text,
-    RawText { hashes: usize },
-}
-
-/// Splits a file into code and comments: two texts with the same lines and columns.
-fn split(text: &str) -> (String, String) {
-    let chars: Vec<char> = text.chars().collect();
-    let mut split = Split { chars: &chars, next: 0, code: String::new(), comments: String::new() };
-    let mut within = Within::Code;
-    while split.next < chars.len() {
-        within = match within {
-            Within::Code => split.in_code(),
-            Within::LineComment => split.in_line_comment(),
-            Within::BlockComment { depth } => split.in_block_comment(depth),
-            Within::Text => split.in_text(),
-            Within::RawText { hashes } => split.in_raw_text(hashes),
+    fn import(&mut self, prefix: &[String], tree: &UseTree) {
+        let below = |name: &Ident| match name == "self" && !prefix.is_empty() {
+            true => prefix.to_vec(),
+            false => [prefix, &[name.to_string()]].concat(),
         };
-    }
-    (split.code, split.comments)
-}
-
-struct Split<'a> {
-    chars: &'a [char],
-    next: usize,
-    code: String,
-    comments: String,
-}
-
-impl Split<'_> {
-    fn in_code(&mut self) -> Within {
-        if self.at("//") {
-            return Within::LineComment;
-        }
-        if self.at("/*") {
-            self.take_comment(2);
-            return Within::BlockComment { depth: 1 };
-        }
-        if let Some((length, hashes)) = self.raw_text_opening() {
-            self.take_code(length);
-            return Within::RawText { hashes };
-        }
-        match self.peek(0) {
-            Some('"') => {
-                self.take_code(1);
-                return Within::Text;
-            }
-            Some('\'') => self.take_quote(),
-            _ => self.take_code(1),
-        }
-        Within::Code
-    }
-
-    fn in_line_comment(&mut self) -> Within {
-        let ends = self.peek(0) == Some('\n');
-        self.take_comment(1);
-        if ends { Within::Code } else { Within::LineComment }
-    }
-
-    fn in_block_comment(&mut self, depth: usize) -> Within {
-        if self.at("/*") {
-            self.take_comment(2);
-            return Within::BlockComment { depth: depth + 1 };
-        }
-        if self.at("*/") {
-            self.take_comment(2);
-            return if depth == 1 { Within::Code } else { Within::BlockComment { depth: depth - 1 } };
-        }
-        self.take_comment(1);
-        Within::BlockComment { depth }
-    }
-
-    fn in_text(&mut self) -> Within {
-        match self.peek(0) {
-            Some('\\') => self.take_blank(2),
-            Some('"') => {
-                self.take_code(1);
-                return Within::Code;
-            }
-            _ => self.take_blank(1),
-        }
-        Within::Text
-    }
-
-    fn in_raw_text(&mut self, hashes: usize) -> Within {
-        let closes = self.peek(0) == Some('"') && (1..=hashes).all(|ahead| self.peek(ahead) == Some('#'));
-        if closes {
-            self.take_code(1 + hashes);
-            return Within::Code;
-        }
-        self.take_blank(1);
-        Within::RawText { hashes }
-    }
-
-    /// If a raw string begins here (`r"`, `br#"` and similar), returns the length of its opening and the number of
-    /// hashes.
-    fn raw_text_opening(&self) -> Option<(usize, usize)> {
-        let before = self.next.checked_sub(1).and_then(|index| self.chars.get(index));
-        if before.is_some_and(|char| char.is_alphanumeric() || *char == '_') {
-            return None;
-        }
-        let prefix = usize::from(matches!(self.peek(0), Some('b' | 'c')));
-        if self.peek(prefix) != Some('r') {
-            return None;
-        }
-        let hashes = (prefix + 1..).take_while(|ahead| self.peek(*ahead) == Some('#')).count();
-        let length = prefix + 1 + hashes;
-        (self.peek(length) == Some('"')).then_some((length + 1, hashes))
-    }
-
-    /// Consumes a character literal, whose content is replaced by a blank, or the quote of a lifetime.
-    fn take_quote(&mut self) {
-        let length = match (self.peek(1), self.peek(2)) {
-            (Some('\\'), _) => {
-                // The escaped character may be a quote itself.
-                (3..).find(|ahead| matches!(self.peek(*ahead), Some('\'') | None)).unwrap_or(3)
-            }
-            (Some(_), Some('\'')) => 2,
-            _ => 0,
+        let (segments, alias) = match tree {
+            UseTree::Path(path) => return self.import(&below(&path.ident), &path.tree),
+            UseTree::Group(group) => return group.items.iter().for_each(|tree| self.import(prefix, tree)),
+            UseTree::Glob(_) => ([prefix, &["*".to_owned()]].concat(), None),
+            UseTree::Name(name) => (below(&name.ident), None),
+            UseTree::Rename(rename) => (below(&rename.ident), Some(rename.rename.to_string())),
         };
-        self.take_code(1);
-        if length > 0 {
-            self.take_blank(length - 1);
-            self.take_code(1);
+        let name = alias.or_else(|| segments.last().cloned()).unwrap_or_default();
+        self.imports.push((name, NamedPath { line: line(tree), segments: segments.clone() }));
+        self.paths.push(NamedPath { line: line(tree), segments });
+    }
+
+    /// Visits the arguments of a macro or attribute. Their grammar is unknown, so each position is tried as the start
+    /// of an import, a macro call or a path.
+    fn arguments(&mut self, input: ParseStream) -> syn::Result<()> {
+        while !input.is_empty() {
+            if input.peek(syn::Token![use]) && input.fork().parse::<syn::ItemUse>().is_ok() {
+                self.visit_item_use(&input.parse()?);
+            } else if input.fork().parse::<syn::Macro>().is_ok() {
+                self.visit_macro(&input.parse()?);
+            } else if input.fork().parse::<syn::ExprPath>().is_ok() {
+                self.visit_expr_path(&input.parse()?);
+            } else if let TokenTree::Group(group) = input.parse()? {
+                self.visit_token_stream(&group.stream());
+            }
         }
+        Ok(())
+    }
+}
+
+impl<'a> Visit<'a> for Collector {
+    fn visit_attribute(&mut self, attribute: &'a syn::Attribute) {
+        self.has_test_attribute |= is_test_attribute(attribute);
+        visit::visit_attribute(self, attribute);
     }
 
-    fn take_code(&mut self, count: usize) {
-        self.take(count, |char| (char, ' '));
+    fn visit_item(&mut self, item: &'a Item) {
+        self.node(item, visit::visit_item);
     }
 
-    fn take_comment(&mut self, count: usize) {
-        self.take(count, |char| (' ', char));
+    fn visit_impl_item(&mut self, item: &'a syn::ImplItem) {
+        self.node(item, visit::visit_impl_item);
     }
 
-    fn take_blank(&mut self, count: usize) {
-        self.take(count, |_| (' ', ' '));
+    fn visit_trait_item(&mut self, item: &'a syn::TraitItem) {
+        self.node(item, visit::visit_trait_item);
     }
 
-    fn take(&mut self, count: usize, place: fn(char) -> (char, char)) {
-        for char in self.chars.iter().skip(self.next).take(count).copied() {
-            let (code, comment) = if char == '\n' { ('\n', '\n') } else { place(char) };
-            self.code.push(code);
-            self.comments.push(comment);
+    fn visit_stmt(&mut self, statement: &'a syn::Stmt) {
+        self.node(statement, visit::visit_stmt);
+    }
+
+    fn visit_arm(&mut self, arm: &'a syn::Arm) {
+        self.node(arm, visit::visit_arm);
+    }
+
+    fn visit_variant(&mut self, variant: &'a syn::Variant) {
+        self.node(variant, visit::visit_variant);
+    }
+
+    fn visit_field(&mut self, field: &'a syn::Field) {
+        self.node(field, visit::visit_field);
+    }
+
+    fn visit_field_value(&mut self, field: &'a syn::FieldValue) {
+        self.node(field, visit::visit_field_value);
+    }
+
+    fn visit_item_use(&mut self, item: &'a syn::ItemUse) {
+        item.attrs.iter().for_each(|attribute| self.visit_attribute(attribute));
+        self.import(&[], &item.tree);
+    }
+
+    fn visit_item_extern_crate(&mut self, item: &'a syn::ItemExternCrate) {
+        self.visit_path(&item.ident.clone().into());
+        visit::visit_item_extern_crate(self, item);
+    }
+
+    fn visit_path(&mut self, path: &'a syn::Path) {
+        let segments = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
+        let line = path.segments.first().map_or(1, |first| first.ident.span().start().line);
+        self.paths.push(NamedPath { line, segments });
+        visit::visit_path(self, path);
+    }
+
+    fn visit_macro(&mut self, call: &'a syn::Macro) {
+        let is_biased =
+            || call.tokens.clone().into_iter().next().is_some_and(|first| first.to_string() == "biased");
+        if call.path.segments.last().is_some_and(|last| last.ident == "select") && !is_biased() {
+            self.unbiased_selects.push(line(&call.path));
         }
-        self.next += count;
+        visit::visit_macro(self, call);
     }
 
-    fn peek(&self, ahead: usize) -> Option<char> {
-        self.chars.get(self.next + ahead).copied()
-    }
-
-    fn at(&self, text: &str) -> bool {
-        text.chars().enumerate().all(|(ahead, char)| self.peek(ahead) == Some(char))
+    fn visit_token_stream(&mut self, tokens: &'a TokenStream) {
+        // Cannot fail: `arguments` accepts any token.
+        _ = (|input: ParseStream| self.arguments(input)).parse2(tokens.clone());
     }
 }
 
@@ -373,60 +226,28 @@ impl Split<'_> {
 mod tests {
     use super::*;
 
-    fn code(text: &str) -> String {
-        split(text).0
+    #[test]
+    fn paths_are_resolved_in_imports_code_and_macros() {
+        for (text, expected) in [
+            ("use ::std::{fs::{self, File}, time::*};", "std::fs std::fs::File std::time::*"),
+            ("use std::time as t; type T = Vec<t::Instant>;", "std::time std::time::Instant"),
+            (
+                "m! { x = [a::b::<c::D>()] => { use e::{f, g}; h::i!(j::k) } }",
+                "a::b c::D e::f e::g h::i j::k",
+            ),
+            ("/// a::b\nconst C: &str = \"c::d\"; // e::f", ""),
+            ("fn f(_: Instant) {}\n#[cfg(test)]\nuse std::time::Instant;", ""),
+        ] {
+            let source = Source::parse(text).unwrap();
+            let paths = source.paths.iter().filter(|path| path.segments.len() > 1);
+            assert_eq!(paths.map(|path| path.segments.join("::")).collect::<Vec<_>>().join(" "), expected);
+        }
     }
 
     #[test]
-    fn comments_and_texts_are_not_code() {
-        assert_eq!(code("a // b\nc"), "a     \nc");
-        assert_eq!(code("a /* b /* c */ d */ e"), "a                   e");
-        assert_eq!(code(r#"f("// x \" y", 1)"#), r#"f("         ", 1)"#);
-        assert_eq!(code(r##"f(r#"a "b" c"#, 1)"##), r##"f(r#"       "#, 1)"##);
-        assert_eq!(code("f(br\"\\\", 1)"), "f(br\" \", 1)");
-    }
-
-    #[test]
-    fn a_lifetime_opens_no_literal() {
-        assert_eq!(code("&'a str // '"), "&'a str     ");
-        assert_eq!(code(r"('{', '\'', '\\', b'\n', '\u{7f}') {"), r"(' ', '  ', '  ', b'  ', '      ') {");
-    }
-
-    #[test]
-    fn comments_keep_their_lines() {
-        assert_eq!(split("a\n/* b\nc */ d // e\n").1, " \n/* b\nc */   // e\n");
-    }
-
-    #[test]
-    fn tests_are_found_by_their_attribute() {
-        let text =
-            "fn a() {}\n#[cfg(test)]\nmod tests {\n    fn b() {}\n}\nfn c() {}\n#[tokio::test]\nfn d() {}\n";
-        assert_eq!(Source::parse(text, false).test, [false, true, true, true, true, false, true, true]);
-        let other = "#[cfg(not(test))]\nfn a() {}\n#[cfg_attr(test, derive(Debug))]\nstruct B;\n";
-        assert_eq!(Source::parse(other, false).test, [false; 4]);
-        let shared = "#[cfg(any(test, feature = \"testing\"))]\nmod a;\n";
-        assert_eq!(Source::parse(shared, false).test, [false; 2]);
-        assert_eq!(Source::parse("#![cfg(test)]\nfn a() {}\n", false).test, [true; 2]);
-    }
-
-    #[test]
-    fn a_test_module_in_its_own_file_is_named() {
-        let source = Source::parse("#[cfg(test)]\n#[path = \"x.rs\"]\nmod scenario;\nmod other;\n", false);
-        assert_eq!(source.test_modules, ["scenario"]);
-        assert_eq!(source.test, [true, true, true, false]);
-    }
-
-    #[test]
-    fn functions_end_at_their_own_brace() {
-        let text = "trait T {\n    fn a(&self);\n    fn b(x: [u8; 2]) -> [u8; 2] {\n        if x { '}' }\n    }\n}\ntype F = fn(u8);\n";
-        let found: Vec<(String, Range<usize>)> =
-            Source::parse(text, false).functions.into_iter().map(|f| (f.name, f.lines)).collect();
-        assert_eq!(found, [("b".to_owned(), 2..5)]);
-    }
-
-    #[test]
-    fn words_are_whole() {
-        assert!(has_word("use std::collections::HashMap;", "HashMap"));
-        assert!(!has_word("MyHashMap HashMaps Hash_Map", "HashMap"));
+    fn a_test_attribute_covers_only_its_own_node() {
+        let text = "#[cfg(test)]\nmod a {}\nstruct B {\n#[cfg(test)] c: u8,\n}\n#[tokio::test] fn d() {}\n\
+                    #[cfg(not(test))] fn e() {}\n#[cfg(any(test, unix))] fn f() {}";
+        assert_eq!(Source::parse(text).unwrap().tests, [1..=2, 4..=4, 6..=6]);
     }
 }

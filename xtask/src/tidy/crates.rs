@@ -1,181 +1,114 @@
-//! Rules for manifests: one version, one lint table, one list of dependencies, and what a registry shows.
+//! Rules for manifests: what crates inherit from the workspace, what a registry shows, and what the core depends on.
+
+use toml::Value;
 
 use super::{Findings, Rule};
-use crate::repo::Repo;
+use crate::repo::{Crate, Repo};
 
-/// Keys that every crate inherits from `[workspace.package]`.
-const INHERITED: &[&str] = &["version", "edition", "rust-version", "license"];
-/// Keys that describe a published crate.
-const DESCRIBING: &[&str] = &["description", "keywords", "categories"];
-/// Files that a package contains.
-const PACKAGED: &[&str] = &["README.md", "LICENSE-MIT", "LICENSE-APACHE"];
-/// Tables with dependencies. Those of a target begin with `target.` and have the same endings.
-const DEPENDENCY_TABLES: &[&str] = &["dependencies", "dev-dependencies", "build-dependencies"];
-/// The dependencies of a crate that is a workspace of its own.
-const OWN_WORKSPACE_TABLE: &str = "workspace.dependencies";
+const INHERITED: &[&str] =
+    &["package.version", "package.edition", "package.rust-version", "package.license", "lints"];
+/// Keys and files that a published crate needs.
+const PUBLISHED_KEYS: &[&str] = &["package.description", "package.keywords", "package.categories"];
+const PUBLISHED_FILES: &[&str] = &["README.md", "LICENSE-MIT", "LICENSE-APACHE"];
+/// Allowed dependencies of the core, which must be optional.
+const CORE_DEPENDENCIES: &[&str] = &["serde", "ref-cast"];
 
 pub(super) const RULES: &[Rule] = &[
     Rule {
-        name: "inherited-package",
-        why: "one version, edition and licence for all crates",
-        check: inherited_package,
+        name: "inherited",
+        why: "versions and lints are chosen once, in the root manifest",
+        check: inherited,
     },
     Rule {
         name: "described-package",
         why: "registries and docs.rs show it; other crates have `publish = false`",
         check: described_package,
     },
-    Rule { name: "inherited-lints", why: "one lint table, in the root manifest", check: inherited_lints },
     Rule {
-        name: "inherited-dependency",
-        why: "versions and features are chosen once, in the root manifest",
-        check: inherited_dependency,
+        name: "core-dependencies",
+        why: "other crates could change the behaviour of the core",
+        check: core_dependencies,
     },
-    Rule { name: "forbid-unsafe", why: "the workspace must not contain unsafe code", check: forbid_unsafe },
 ];
 
-fn inherited_package(repo: &Repo, findings: &mut Findings) {
+fn inherited(repo: &Repo, findings: &mut Findings) {
     for each in &repo.crates {
-        for key in INHERITED {
-            let dotted = each.manifest.says("package", &format!("{key}.workspace"), "true");
-            let inline = each.manifest.says("package", key, "{ workspace = true }");
-            if !dotted && !inline {
-                findings.add(&each.file("Cargo.toml"), 0, format!("`{key}.workspace = true` is missing"));
-            }
+        let keys =
+            INHERITED.iter().copied().filter(|key| !each.get(key).is_some_and(|it| is_set(it, "workspace")));
+        // Cargo leaves a dev-dependency without a version out of the package. So a crate can be published before
+        // those that its tests use, and its tests can use the crate itself with other features.
+        let is_local = |value: &Value| value.get("path").is_some() && value.get("version").is_none();
+        let for_tests = dependencies(each, &["dev-dependencies"]).filter(|(_, value)| !is_local(value));
+        let all = dependencies(each, &["dependencies", "build-dependencies"]).chain(for_tests);
+        for name in keys.chain(all.filter(|(_, value)| !is_set(value, "workspace")).map(|(name, _)| name)) {
+            findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` lacks `workspace = true`"));
         }
     }
 }
 
 fn described_package(repo: &Repo, findings: &mut Findings) {
-    for each in repo.crates.iter().filter(|each| !each.manifest.says("package", "publish", "false")) {
-        let has = |key: &str| {
-            each.manifest.entries.iter().any(|entry| entry.table == "package" && entry.key == key)
-        };
-        for key in DESCRIBING.iter().filter(|key| !has(key)) {
-            findings.add(&each.file("Cargo.toml"), 0, format!("`{key}` is missing"));
-        }
-        for file in PACKAGED.iter().filter(|file| !repo.texts.contains_key(&each.file(file))) {
-            findings.add(&each.file("Cargo.toml"), 0, format!("`{file}` is missing beside it"));
+    for each in repo.crates.iter().filter(|each| each.get("package.publish") != Some(&false.into())) {
+        let keys = PUBLISHED_KEYS.iter().filter(|key| each.get(key).is_none());
+        let files = PUBLISHED_FILES.iter().filter(|file| !repo.texts.contains_key(&each.file(file)));
+        for name in keys.chain(files) {
+            findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` is missing"));
         }
     }
 }
 
-fn inherited_lints(repo: &Repo, findings: &mut Findings) {
-    for each in repo.crates.iter().filter(|each| !each.manifest.says("lints", "workspace", "true")) {
-        findings.add(&each.file("Cargo.toml"), 0, "`[lints] workspace = true` is missing".to_owned());
-    }
-}
-
-fn inherited_dependency(repo: &Repo, findings: &mut Findings) {
-    for each in &repo.crates {
-        for entry in each.manifest.entries.iter().filter(|entry| entry.table != OWN_WORKSPACE_TABLE) {
-            let table = entry.table.rsplit('.').next().unwrap_or_default();
-            let inherits = entry.key.ends_with(".workspace") || entry.value.contains("workspace = true");
-            // Cargo leaves such a dependency out of the package. So a crate can be published before those that its tests
-            // use, and its tests can use the crate itself with other features.
-            let only_for_tests = table == "dev-dependencies"
-                && entry.value.contains("path = ")
-                && !entry.value.contains("version = ");
-            if DEPENDENCY_TABLES.contains(&table) && !inherits && !only_for_tests {
-                let message = format!("`{}` is not `{{ workspace = true }}`", entry.key);
-                findings.add(&each.file("Cargo.toml"), entry.line, message);
-            } else if let Some((_, name)) = entry.table.rsplit_once("dependencies.")
-                && entry.key == "version"
-            {
-                findings.add(
-                    &each.file("Cargo.toml"),
-                    entry.line,
-                    format!("`{name}` is not `{{ workspace = true }}`"),
-                );
+fn core_dependencies(repo: &Repo, findings: &mut Findings) {
+    for core in repo.crates.iter().filter(|each| each.name() == "quorate-core") {
+        for (name, value) in dependencies(core, &["dependencies", "build-dependencies"]) {
+            if !(CORE_DEPENDENCIES.contains(&name) && is_set(value, "optional")) {
+                findings.add(&core.file("Cargo.toml"), 1, format!("the core depends on `{name}`"));
             }
         }
     }
 }
 
-fn forbid_unsafe(repo: &Repo, findings: &mut Findings) {
-    let Some(text) = repo.texts.get("Cargo.toml") else {
-        findings.add("Cargo.toml", 0, "the root manifest is missing".to_owned());
-        return;
-    };
-    if !crate::repo::Manifest::parse(text).says("workspace.lints.rust", "unsafe_code", "\"forbid\"") {
-        findings.add(
-            "Cargo.toml",
-            0,
-            "`unsafe_code = \"forbid\"` is missing in `[workspace.lints.rust]`".to_owned(),
-        );
-    }
+/// The entries of these tables, for all targets.
+fn dependencies<'a>(each: &'a Crate, tables: &'a [&str]) -> impl Iterator<Item = (&'a str, &'a Value)> {
+    let targets = each.get("target").and_then(Value::as_table).into_iter().flat_map(toml::Table::values);
+    let parents = targets.chain([&each.manifest]);
+    let tables = parents.flat_map(|parent| tables.iter().filter_map(|table| parent.get(table)?.as_table()));
+    tables.flatten().map(|(name, value)| (name.as_str(), value))
+}
+
+fn is_set(table: &Value, key: &str) -> bool {
+    table.get(key) == Some(&true.into())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::findings;
-
-    const WHOLE: &str = "[package]\nname = \"a\"\nversion.workspace = true\nedition.workspace = true\n\
-                         rust-version.workspace = true\nlicense = { workspace = true }\n\n[lints]\nworkspace = true\n";
-    const PATH: &str = "crates/a/Cargo.toml";
+    use super::super::tests::{assert_rule, findings};
 
     #[test]
-    fn a_crate_inherits_its_package() {
-        assert!(findings("inherited-package", &[(PATH, WHOLE)]).is_empty());
-        let own = WHOLE.replace("version.workspace = true\nedition", "version = \"1.0.0\"\nedition");
-        assert_eq!(
-            findings("inherited-package", &[(PATH, &own)]),
-            ["crates/a/Cargo.toml:1: `version.workspace = true` is missing"]
-        );
-    }
-
-    #[test]
-    fn a_published_crate_is_described() {
-        let whole = "[package]\ndescription = \"A\"\nkeywords = []\ncategories = []\n";
-        let beside =
-            [("crates/a/README.md", ""), ("crates/a/LICENSE-MIT", ""), ("crates/a/LICENSE-APACHE", "")];
-        let with = |manifest| [&[(PATH, manifest)], beside.as_slice()].concat();
-        assert!(findings("described-package", &with(whole)).is_empty());
-        assert_eq!(
-            findings("described-package", &with(&whole.replace("keywords = []\n", ""))),
-            ["crates/a/Cargo.toml:1: `keywords` is missing"]
-        );
-        assert_eq!(findings("described-package", &[(PATH, whole)]).len(), 3, "no readme and no licences");
-        assert!(findings("described-package", &[(PATH, "[package]\npublish = false\n")]).is_empty());
-    }
-
-    #[test]
-    fn a_crate_inherits_the_lints() {
-        assert!(findings("inherited-lints", &[(PATH, WHOLE)]).is_empty());
-        let own = WHOLE.replace("[lints]\nworkspace = true\n", "[lints.rust]\nunused = \"allow\"\n");
-        assert_eq!(
-            findings("inherited-lints", &[(PATH, &own)]),
-            ["crates/a/Cargo.toml:1: `[lints] workspace = true` is missing"]
-        );
-    }
-
-    #[test]
-    fn a_crate_inherits_each_dependency() {
-        let fine = "[dependencies]\nx = { workspace = true, optional = true }\ny.workspace = true\n\
-                    [target.'cfg(unix)'.dependencies]\nz = { workspace = true }\n\
-                    [dev-dependencies]\na = { path = \".\", features = [\"testing\"] }\n\
-                    [workspace.dependencies]\nx = \"1\"\n[features]\nf = [\"x\"]\n";
-        assert!(findings("inherited-dependency", &[(PATH, fine)]).is_empty());
-        for own in [
-            "[dependencies]\nx = \"1\"\n",
-            "[dev-dependencies]\nx = { version = \"1\" }\n",
-            "[dev-dependencies]\nx = { path = \"../x\", version = \"1\" }\n",
-            "[target.'cfg(unix)'.dependencies]\nx = { path = \"../x\" }\n",
-            "[dependencies.x]\nversion = \"1\"\n",
+    fn a_crate_inherits_its_package_lints_and_dependencies() {
+        let mut clean: String =
+            super::INHERITED.iter().map(|key| format!("{key}.workspace = true\n")).collect();
+        clean += "[dev-dependencies]\na = { path = \".\" }\nb.workspace = true\n";
+        for violation in [
+            clean.replace("lints.workspace = true", ""),
+            clean.replace("path =", "version ="),
+            format!("{clean}[target.'cfg(unix)'.dependencies]\nc = {{ path = \"../c\" }}"),
         ] {
-            assert_eq!(
-                findings("inherited-dependency", &[(PATH, own)]),
-                ["crates/a/Cargo.toml:2: `x` is not `{ workspace = true }`"]
-            );
+            assert_rule("inherited", "a/Cargo.toml", &violation, &clean);
         }
     }
 
     #[test]
-    fn the_workspace_forbids_unsafe_code() {
-        let root = "[workspace.lints.rust]\nunsafe_code = \"forbid\"\n";
-        assert!(findings("forbid-unsafe", &[("Cargo.toml", root)]).is_empty());
-        let weaker = root.replace("forbid", "deny");
-        assert_eq!(findings("forbid-unsafe", &[("Cargo.toml", &weaker)]).len(), 1);
-        assert_eq!(findings("forbid-unsafe", &[]).len(), 1);
+    fn a_published_crate_is_described() {
+        let found =
+            |text| findings("described-package", &[("a/Cargo.toml", text), ("a/README.md", "")]).len();
+        assert_eq!(found("package.description = \"A\""), 4, "keywords, categories and two licences");
+        assert_eq!(found("package.publish = false"), 0);
+    }
+
+    #[test]
+    fn the_core_has_only_its_optional_dependencies() {
+        let clean = "dependencies.serde.optional = true\ndev-dependencies.a.workspace = true";
+        for violation in ["dependencies.serde.workspace = true", "build-dependencies.a.optional = true"] {
+            assert_rule("core-dependencies", "crates/quorate-core/Cargo.toml", violation, clean);
+        }
     }
 }

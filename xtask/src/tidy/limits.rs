@@ -2,10 +2,14 @@
 //!
 //! A row has its value in the second column, and names its constant in a comment: `<!-- server/api.rs BATCH_MAX -->`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+
+use syn::visit::Visit;
+use syn::{BinOp, Expr, Lit};
 
 use super::{Findings, Rule};
 use crate::repo::Repo;
+use crate::source::line;
 
 const TABLE: &str = "crates/quorate-server/docs/limits.md";
 
@@ -51,74 +55,73 @@ pub(super) const RULES: &[Rule] = &[Rule {
     check: limit_table,
 }];
 
-/// A constant in the code.
-struct Constant<'a> {
-    /// As the table names it.
-    name: String,
-    path: &'a str,
-    line: usize,
-    /// What follows its name.
-    definition: &'a str,
-}
-
 fn limit_table(repo: &Repo, findings: &mut Findings) {
     let Some(table) = repo.texts.get(TABLE) else { return };
-    let constants = constants(repo);
-    let mut listed = BTreeSet::new();
-    let rows =
-        table.lines().enumerate().filter(|(_, row)| row.starts_with("| ") && !row.starts_with("| what"));
-    for (line, row) in rows {
-        let name =
-            row.split_once("<!-- ").and_then(|(_, rest)| rest.split(" -->").next()).unwrap_or_default();
-        listed.insert(name);
-        match constants.iter().find(|constant| constant.name == name) {
-            None => findings.add(TABLE, line, format!("there is no constant `{name}`")),
-            Some(constant) if constant.value().is_some_and(|value| Some(value) == documented(row)) => {}
-            Some(constant) => findings.add(TABLE, line, format!("`{name}` is `{}`", constant.definition)),
+    let mut rows = Vec::new();
+    for (line, row) in (1..).zip(table.lines()) {
+        if row.starts_with("| ") && !row.starts_with("| what") {
+            let name = row.split_once("<!-- ").and_then(|(_, rest)| rest.split(" -->").next());
+            rows.push((line, name.unwrap_or_default(), documented(row)));
         }
     }
-    for Constant { name, path, line, definition } in &constants {
-        let is_among = |list: &[&str]| list.iter().any(|start| name.starts_with(start));
-        let is_limit = name.ends_with("_MAX") && !definition.starts_with("Duration");
-        if is_limit && is_among(FACING_USERS) && !is_among(INTERNAL) && !listed.contains(name.as_str()) {
-            findings.add(path, *line, format!("`{name}` has no row"));
-        }
-    }
-}
-
-fn constants(repo: &Repo) -> Vec<Constant<'_>> {
-    let mut constants = Vec::new();
+    let mut values = BTreeMap::new();
     for (path, source) in &repo.sources {
-        let Some((name, file)) =
-            path.strip_prefix("crates/quorate-").and_then(|path| path.split_once("/src/"))
-        else {
+        let Some(file) = path.strip_prefix("crates/quorate-").map(|rest| rest.replace("/src/", "/")) else {
             continue;
         };
-        for (line, text) in source.product_lines() {
-            if let Some((constant, definition)) =
-                text.split_once("const ").and_then(|(_, rest)| rest.split_once(": "))
-            {
-                let definition = definition.trim_end().trim_end_matches(';');
-                constants.push(Constant {
-                    name: format!("{name}/{file} {constant}"),
-                    path,
-                    line,
-                    definition,
-                });
+        let mut constants = Constants(Vec::new());
+        constants.visit_file(&source.syntax);
+        for (identifier, kind, value) in
+            constants.0.into_iter().filter(|(name, ..)| !source.is_test(line(name)))
+        {
+            let name = format!("{file} {identifier}");
+            let is_among = |list: &[&str]| list.iter().any(|start| name.starts_with(start));
+            let is_duration = matches!(kind, syn::Type::Path(kind) if kind.path.is_ident("Duration"));
+            let needs_row =
+                name.ends_with("_MAX") && !is_duration && is_among(FACING_USERS) && !is_among(INTERNAL);
+            if needs_row && !rows.iter().any(|(_, listed, _)| *listed == name) {
+                findings.add(path, line(identifier), format!("`{name}` has no row"));
             }
+            values.entry(name).or_insert(evaluate(value));
         }
     }
-    constants
+    for (line, name, documented) in rows {
+        match values.get(name) {
+            Some(Some(value)) if Some(*value) == documented => {}
+            Some(Some(value)) => findings.add(TABLE, line, format!("`{name}` is {value}")),
+            Some(None) => findings.add(TABLE, line, format!("`{name}` is not a product of numbers")),
+            None => findings.add(TABLE, line, format!("there is no constant `{name}`")),
+        }
+    }
 }
 
-impl Constant<'_> {
-    /// The value of a product of numbers, or of a duration in seconds.
-    fn value(&self) -> Option<u64> {
-        let (_, value) = self.definition.split_once(" = ")?;
-        let product = value.trim_start_matches("Duration::from_secs(").trim_end_matches(')');
-        product
-            .split(" * ")
-            .try_fold(1_u64, |all, factor| all.checked_mul(factor.replace('_', "").parse().ok()?))
+/// The name, type and value of each constant of a file.
+struct Constants<'a>(Vec<(&'a syn::Ident, &'a syn::Type, &'a Expr)>);
+
+impl<'a> Visit<'a> for Constants<'a> {
+    fn visit_item_const(&mut self, item: &'a syn::ItemConst) {
+        self.0.push((&item.ident, &item.ty, &item.expr));
+    }
+
+    fn visit_impl_item_const(&mut self, item: &'a syn::ImplItemConst) {
+        self.0.push((&item.ident, &item.ty, &item.expr));
+    }
+}
+
+/// The value of a product of numbers, or of a duration in seconds.
+fn evaluate(expression: &Expr) -> Option<u64> {
+    match expression {
+        Expr::Lit(syn::ExprLit { lit: Lit::Int(number), .. }) => number.base10_parse().ok(),
+        Expr::Binary(syn::ExprBinary { left, op: BinOp::Mul(_), right, .. }) => {
+            evaluate(left)?.checked_mul(evaluate(right)?)
+        }
+        Expr::Call(call) => match &*call.func {
+            Expr::Path(function) if function.path.segments.last()?.ident == "from_secs" => {
+                evaluate(call.args.first()?)
+            }
+            _ => None,
+        },
+        _ => None,
     }
 }
 
@@ -142,7 +145,7 @@ mod tests {
         let row = |value: &str, name: &str| format!("| a | {value} | <!-- server/a.rs {name} --> |\n");
         let found = |table: &str| findings("limit-table", &[(file, code), (TABLE, table)]);
         assert!(found(&(row("2,048 KiB", "KEY_MAX") + &row("30 s", "IDLE_MAX"))).is_empty());
-        let wrong = format!("{TABLE}:1: `server/a.rs KEY_MAX` is `usize = 2_048 * 1024`");
+        let wrong = format!("{TABLE}:1: `server/a.rs KEY_MAX` is 2097152");
         assert_eq!(found(&row("1 MiB", "KEY_MAX")), [wrong]);
         let gone = format!("{TABLE}:1: there is no constant `server/a.rs OLD_MAX`");
         assert_eq!(

@@ -1,0 +1,212 @@
+//! Rules for what a module may use: the purity of the core, and the layers within a crate.
+
+use quote::ToTokens;
+
+use super::{Findings, Rule, determinism};
+use crate::repo::Repo;
+use crate::source::{NamedPath, identifiers, line};
+
+pub(super) const RULES: &[Rule] = &[
+    Rule { name: "core-pure", why: "the same inputs must always give the same outputs", check: core_pure },
+    Rule { name: "layers", why: "a module must not depend on the layers above it", check: layers },
+    Rule {
+        name: "wire-format",
+        why: "only `messages` and `answers` know the encoding of calls",
+        check: |repo, findings| WIRE.check(repo, findings),
+    },
+    Rule {
+        name: "stale-entry",
+        why: "an outdated entry in `xtask/src/tidy` hides mistakes",
+        check: stale_entry,
+    },
+];
+
+/// The modules of a folder, in layers from the bottom up. A layer also lists the types that its parent re-exports.
+const LAYERS: &[(&str, &[&[&str]])] = &[
+    ("crates/quorate/src/", &[&["types"], &["engine"], &["raft", "Raft"]]),
+    (
+        "crates/quorate-node/src/",
+        &[
+            &["tls", "types", "site"],
+            &["state"],
+            &["disk"],
+            &["offline"],
+            &["group"],
+            &["observe"],
+            &["start", "engine", "subscription", "node", "Node"],
+            &["fleet"],
+            &["testing"],
+        ],
+    ),
+    (
+        "crates/quorate-node/src/group/",
+        &[
+            &["replica", "messages", "wire", "roster", "placements"],
+            &["leadership", "strangers", "space", "clocks", "calendars", "history"],
+            &["fitness", "reads", "held", "questions", "time"],
+            &["hand_over", "proposals", "backups"],
+            &["members", "damage", "timers"],
+            &["joining", "repair"],
+            &["serve"],
+            &["answers", "Group"],
+        ],
+    ),
+];
+
+const CORE: Ban = Ban {
+    places: &["crates/quorate-core/"],
+    paths: &[
+        (&["std"], "use `core` and `alloc`; the caller provides time, random numbers and logs"),
+        (&["*::HashMap", "*::HashSet"], "its order differs between runs"),
+    ],
+    exceptions: &[],
+};
+
+const WIRE: Ban = Ban {
+    places: &["crates/quorate-node/src/group.rs", "crates/quorate-node/src/group/"],
+    paths: &[(&["crate::group::wire"], "call a function of `Peers`")],
+    exceptions: &[
+        ("crates/quorate-node/src/group/messages", ALL),
+        ("crates/quorate-node/src/group/answers", ALL),
+    ],
+};
+
+/// Paths that some files must not name outside their tests. See [`NamedPath::matches`] for the patterns.
+pub(super) struct Ban {
+    /// Prefixes of the file paths to check.
+    pub(super) places: &'static [&'static str],
+    /// Banned patterns, with advice.
+    pub(super) paths: &'static [(&'static [&'static str], &'static str)],
+    /// Prefixes of file paths, with the patterns that these files may use.
+    pub(super) exceptions: &'static [(&'static str, &'static [&'static str])],
+}
+
+/// In an exception, allows every banned path.
+pub(super) const ALL: &[&str] = &[""];
+
+impl Ban {
+    pub(super) fn covers(&self, file: &str) -> bool {
+        self.places.iter().any(|place| file.starts_with(place))
+    }
+
+    pub(super) fn check(&self, repo: &Repo, findings: &mut Findings) {
+        for (file, path, advice) in self.uses(repo) {
+            if !self.exceptions().any(|exception| permits(exception, file, path)) {
+                findings.add(file, path.line, format!("`{}`: {advice}", path.segments.join("::")));
+            }
+        }
+    }
+
+    /// Each use of a banned path, with its file and the advice, before exceptions apply.
+    fn uses<'a>(&self, repo: &'a Repo) -> Vec<(&'a str, &'a NamedPath, &'static str)> {
+        let mut uses = Vec::new();
+        for (file, source) in repo.sources.iter().filter(|(file, _)| self.covers(file)) {
+            for path in &source.paths {
+                let is_among = |patterns: &[&str]| patterns.iter().any(|pattern| path.matches(pattern));
+                if let Some((_, advice)) = self.paths.iter().find(|(patterns, _)| is_among(patterns)) {
+                    uses.push((file.as_str(), path, *advice));
+                }
+            }
+        }
+        uses
+    }
+
+    fn exceptions(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.exceptions.iter().flat_map(|(place, patterns)| patterns.iter().map(|pattern| (*place, *pattern)))
+    }
+}
+
+fn permits((place, pattern): (&str, &str), file: &str, path: &NamedPath) -> bool {
+    file.starts_with(place) && (pattern.is_empty() || path.matches(pattern))
+}
+
+fn core_pure(repo: &Repo, findings: &mut Findings) {
+    CORE.check(repo, findings);
+    for (path, source) in repo.sources.iter().filter(|(path, _)| CORE.covers(path)) {
+        let is_no_std = source.syntax.attrs.iter().any(|attribute| attribute.path().is_ident("no_std"));
+        if path.ends_with("/src/lib.rs") && !is_no_std {
+            findings.add(path, 1, "`#![no_std]` is missing");
+        }
+        for word in identifiers(source.syntax.to_token_stream()) {
+            if word == "async" && !source.is_test(line(&word)) {
+                findings.add(path, line(&word), "`async`: the caller decides when and where to wait");
+            }
+        }
+    }
+}
+
+fn layers(repo: &Repo, findings: &mut Findings) {
+    for (folder, layers) in LAYERS {
+        let parent = folder.split_once("/src/").map_or("", |(_, below)| below).replace('/', "::");
+        for (file, source) in &repo.sources {
+            let module = file.strip_prefix(folder).and_then(|rest| rest.split(['/', '.']).next());
+            let Some(module) = module else { continue };
+            let above = layers.iter().skip_while(|layer| !layer.contains(&module)).skip(1);
+            for pattern in above.copied().flatten().map(|name| format!("crate::{parent}{name}")) {
+                for path in source.paths.iter().filter(|path| path.matches(&pattern)) {
+                    findings.add(file, path.line, format!("`{module}` uses `{}`", path.segments.join("::")));
+                }
+            }
+        }
+    }
+}
+
+/// Finds exceptions that nothing needs, and places without files: otherwise moving a file would end its checks unnoticed.
+fn stale_entry(repo: &Repo, findings: &mut Findings) {
+    let bans = || determinism::BANS.iter().chain([&CORE, &WIRE]);
+    for place in bans().flat_map(|ban| ban.places).chain(LAYERS.iter().map(|(folder, _)| folder)) {
+        if !repo.sources.keys().any(|file| file.starts_with(place)) {
+            findings.add(place, 1, "a rule names this path, which does not exist");
+        }
+    }
+    for ban in bans() {
+        let uses = ban.uses(repo);
+        for exception @ (place, pattern) in ban.exceptions() {
+            if !uses.iter().any(|(file, path, _)| permits(exception, file, path)) {
+                findings.add(place, 1, format!("unused exception {pattern}").trim_end());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{assert_rule, findings};
+
+    #[test]
+    fn the_core_is_pure_outside_its_tests() {
+        assert_rule("core-pure", "crates/quorate-core/src/lib.rs", "// #![no_std]", "#![no_std]");
+        for violation in
+            ["extern crate std;", "use std::vec;", "type M = HashMap<u8, u8>;", "async fn f() {}"]
+        {
+            let in_test = format!("#[cfg(test)] {violation}");
+            assert_rule("core-pure", "crates/quorate-core/src/a.rs", violation, &in_test);
+        }
+    }
+
+    #[test]
+    fn a_module_uses_only_lower_layers() {
+        assert_rule(
+            "layers",
+            "crates/quorate/src/engine.rs",
+            "use crate::{Raft, a};",
+            "use crate::types::A;",
+        );
+        let path = "crates/quorate-node/src/group/reads/a.rs";
+        assert_rule("layers", path, "use crate::group::members::A;", "use crate::group::roster::A;");
+        assert_rule("layers", path, "use crate::fleet::A;", "use crate::disk::A;");
+        assert_rule("wire-format", path, "use crate::group::wire::A;", "use crate::group::messages::A;");
+    }
+
+    #[test]
+    fn unused_exceptions_and_missing_places_are_found() {
+        let path = "crates/quorate-log/src/export.rs";
+        let is_stale = |text, place: &str| {
+            findings("stale-entry", &[(path, text)])
+                .iter()
+                .any(|found| found.starts_with(&format!("{place}:")))
+        };
+        assert!(is_stale("", path) && !is_stale("use std::fs;", path));
+        assert!(is_stale("", "crates/quorate/src/") && !is_stale("", "crates/quorate-log/src/"));
+    }
+}

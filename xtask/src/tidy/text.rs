@@ -1,0 +1,127 @@
+//! Rules for every text file: links, machine paths, and marks of unfinished work.
+
+use std::path::{Component, Path, PathBuf};
+
+use super::{Findings, Rule};
+use crate::repo::{OUTSIDE, Repo};
+
+const UNFINISHED: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
+const MACHINE_FOLDERS: &[&str] = &["/home/", "/root/", "/work/", "/Users/", "/mnt/"];
+/// Addresses that the project does not own.
+const FOREIGN: &[&str] =
+    &["docs.rs/quorate", "crates.io/crates/quorate", "lib.rs/crates/quorate", "github.com/quorate"];
+
+pub(super) const RULES: &[Rule] = &[
+    Rule { name: "unfinished-note", why: "record remaining work in an issue", check: unfinished_note },
+    Rule {
+        name: "ignored-example",
+        why: "an example that is not compiled goes out of date; hide its setup, or mark it `no_run`",
+        check: ignored_example,
+    },
+    Rule { name: "machine-path", why: "the path exists on one machine only", check: machine_path },
+    Rule {
+        name: "foreign-link",
+        why: "the project has no public address; link to the file",
+        check: foreign_link,
+    },
+    Rule { name: "dead-link", why: "a relative link must name a tracked file or folder", check: dead_link },
+];
+
+/// Path, number and text of each line in the repository, except in this file, which spells out what is forbidden.
+fn lines(repo: &Repo) -> impl Iterator<Item = (&str, usize, &str)> {
+    let files = repo.texts.iter().filter(|(path, _)| Path::new(path) != Path::new(file!()));
+    files.flat_map(|(path, text)| (1..).zip(text.lines()).map(|(line, text)| (path.as_str(), line, text)))
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|char: char| !char.is_alphanumeric() && char != '_')
+}
+
+fn unfinished_note(repo: &Repo, findings: &mut Findings) {
+    for (path, line, text) in lines(repo) {
+        if let Some(word) =
+            UNFINISHED.iter().find(|mark| text.contains(*mark) && words(text).any(|word| word == **mark))
+        {
+            findings.add(path, line, format!("`{word}`"));
+        }
+    }
+}
+
+fn ignored_example(repo: &Repo, findings: &mut Findings) {
+    for (path, line, text) in lines(repo) {
+        let marks = text.trim_start_matches([' ', '/', '!']).strip_prefix("```");
+        if marks.is_some_and(|marks| words(marks).any(|word| word == "ignore")) {
+            findings.add(path, line, "an example marked `ignore`");
+        }
+    }
+}
+
+fn machine_path(repo: &Repo, findings: &mut Findings) {
+    // After one of these characters, the folder is part of a relative path or of a URL.
+    let continues = |char: char| char.is_alphanumeric() || "._-/}*~".contains(char);
+    for (path, line, text) in lines(repo) {
+        for folder in MACHINE_FOLDERS.iter().filter(|folder| text.contains(*folder)) {
+            if text.match_indices(folder).any(|(start, _)| !text.split_at(start).0.ends_with(continues)) {
+                findings.add(path, line, format!("a path below {folder}"));
+            }
+        }
+    }
+}
+
+fn foreign_link(repo: &Repo, findings: &mut Findings) {
+    for (path, line, text) in lines(repo) {
+        if let Some(address) = FOREIGN.iter().find(|address| text.contains(*address)) {
+            findings.add(path, line, format!("a link to {address}"));
+        }
+    }
+}
+
+fn dead_link(repo: &Repo, findings: &mut Findings) {
+    let exists = |target: &Path| {
+        OUTSIDE.iter().any(|outside| target.starts_with(outside))
+            || repo.texts.keys().any(|path| Path::new(path).starts_with(target))
+    };
+    // Pages in `docs` are chapters of rustdoc, which checks their links.
+    for (path, line, text) in
+        lines(repo).filter(|(path, ..)| path.ends_with(".md") && !path.contains("/docs/"))
+    {
+        let targets = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
+        for target in targets.filter(|target| !target.is_empty() && !target.contains(':')) {
+            if !exists(&resolve(path, target)) {
+                findings.add(path, line, format!("`{target}` does not exist"));
+            }
+        }
+    }
+}
+
+/// The target of a link in `file`, from the top of the repository.
+fn resolve(file: &str, target: &str) -> PathBuf {
+    let mut path = Path::new(file).with_file_name("");
+    for component in Path::new(target).components() {
+        match component {
+            Component::ParentDir => _ = path.pop(),
+            Component::Normal(name) => path.push(name),
+            _ => {}
+        }
+    }
+    path
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::assert_rule;
+
+    #[test]
+    fn each_rule_tells_a_violation_from_a_clean_line() {
+        assert_rule("unfinished-note", "a.rs", "// FIXME: a", "// TODOS, hacks");
+        assert_rule("ignored-example", "a.rs", "//! ```rust,ignore", "//! ```no_run\n//! ignore");
+        assert_rule(
+            "machine-path",
+            "a.md",
+            "cd /home/a",
+            "../home/a https://example.com/home/a {dir}/root/a",
+        );
+        assert_rule("foreign-link", "a.md", "https://docs.rs/quorate-node", "https://docs.rs/postcard");
+        assert_rule("dead-link", "a/b.md", "[a](c.md)", "[a](../a/) [b](b.md#top) [c](https://example.com)");
+    }
+}
