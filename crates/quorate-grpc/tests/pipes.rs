@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use quorate_grpc::{CallError, CallRefusal, HandshakeError, Lane, Pipe, TransportError};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::common::*;
 
@@ -37,7 +37,7 @@ fn frame(number: u8, size: usize) -> Bytes {
 
 /// Lets a second pass on the paused clock.
 async fn settle() {
-    let _ = timeout(Duration::from_secs(1), std::future::pending::<()>()).await;
+    sleep(Duration::from_secs(1)).await;
 }
 
 fn tasks() -> usize {

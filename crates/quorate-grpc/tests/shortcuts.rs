@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use quorate::errors::RPCError;
 use quorate::raft::StreamAppendError;
 use quorate_grpc::{HandshakeError, TransportOptions, VersionRange};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::*;
 
@@ -151,7 +151,7 @@ async fn both_ends_give_up_a_shortcut_that_falls_silent() {
     appends.send(1);
     // The dialer keeps its end, as after a power failure.
     assert!(timeout(SECOND, appends.answers.next()).await.is_err());
-    assert!(timeout(5 * SECOND, std::future::pending::<()>()).await.is_err());
+    sleep(5 * SECOND).await;
     assert!(!far.transport.is_connected(None));
     assert!(matches!(appends.answers.next().await, Some(Err(_))));
 }

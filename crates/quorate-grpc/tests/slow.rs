@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::common::*;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// 1 Mbit/s.
 const BYTES_PER_SECOND: u32 = 125_000;
@@ -42,10 +42,6 @@ impl Line {
         *free = Some(end);
         end + DELAY
     }
-}
-
-async fn wait_until(time: Instant) {
-    let _ = timeout_at(time, std::future::pending::<()>()).await;
 }
 
 /// Bytes on their way, in one direction of one connection.
@@ -80,7 +76,7 @@ impl AsyncRead for End {
             return if pipe.is_closed { Poll::Ready(Ok(())) } else { Poll::Pending };
         };
         if at > Instant::now() {
-            ready!(self.arrival.get_or_insert_with(|| Box::pin(wait_until(at))).poll_unpin(cx));
+            ready!(self.arrival.get_or_insert_with(|| Box::pin(sleep_until(at))).poll_unpin(cx));
         }
         self.arrival = None;
         let (at, mut piece) = pipe.pieces.pop_front().unwrap();
@@ -151,7 +147,7 @@ impl Connector for Lines {
         let connection = Box::pin(std::future::ready(Ok(Connection::unsecured(far))));
         let accepted = self.accepted.clone();
         Box::pin(async move {
-            wait_until(Instant::now() + 2 * DELAY).await;
+            sleep(2 * DELAY).await;
             accepted.send(Incoming { connection, address: "a".into() }).unwrap();
             Ok(Connection::unsecured(near))
         })

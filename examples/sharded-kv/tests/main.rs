@@ -173,7 +173,7 @@ impl Run {
     }
 
     async fn fault(&self, fault: Fault, delay_ms: u64) {
-        _ = tokio::time::timeout(Duration::from_millis(delay_ms), std::future::pending::<()>()).await;
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         match fault {
             Fault::None => {}
             Fault::Kill(id) => {

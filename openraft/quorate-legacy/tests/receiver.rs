@@ -28,7 +28,7 @@ const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Advances the paused clock by this many seconds and runs all resulting work.
 async fn elapse(seconds: u64) {
-    let _ = TypeConfig::timeout(Duration::from_secs(seconds), std::future::pending::<()>()).await;
+    TypeConfig::sleep(Duration::from_secs(seconds)).await;
 }
 
 // --- An in-process network.

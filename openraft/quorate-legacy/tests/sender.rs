@@ -237,7 +237,7 @@ async fn a_cancelled_transfer_ends_at_once() {
     let receiver = Receiver::always(Answer::Hang);
     let mut network = receiver.clone().into_v2();
     let cancel = async move {
-        let _ = TypeConfig::timeout(TTL / 2, future::pending::<()>()).await;
+        TypeConfig::sleep(TTL / 2).await;
         closed()
     };
     let begin = TypeConfig::now();

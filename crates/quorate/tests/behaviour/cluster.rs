@@ -42,7 +42,7 @@ pub fn by_hand() -> Config {
 /// Lets this much time pass on the paused clock.
 pub async fn elapse(time: Duration) {
     if !time.is_zero() {
-        let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
+        tokio::time::sleep(time).await;
     }
 }
 

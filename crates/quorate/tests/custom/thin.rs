@@ -230,6 +230,6 @@ async fn a_node_that_never_waits_fails_its_test() {
 async fn a_test_that_does_not_end_fails() {
     loop {
         Moment::now();
-        let _ = Thin::timeout(Duration::from_millis(50), std::future::pending::<()>()).await;
+        Thin::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -28,7 +28,7 @@ async fn polls_per_write(clients: usize, rounds: u64) -> Vec<Polls> {
     cluster.applied(1).await;
     let counters = Thin::polls();
     let now = || -> Vec<u64> { counters.iter().map(|polls| polls.load(Ordering::Relaxed)).collect() };
-    let _ = tokio::time::timeout(Duration::from_millis(75), std::future::pending::<()>()).await;
+    tokio::time::sleep(Duration::from_millis(75)).await;
     let before = now();
     for _ in 0..rounds {
         let writes = (0..clients).map(|n| leader.client_write(n as u64));
