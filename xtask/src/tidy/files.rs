@@ -12,6 +12,9 @@ use crate::source::{identifiers, line};
 /// Maximum lines of code in a file, without tests and comments.
 const FILE_CODE_LINES_MAX: usize = 800;
 
+/// What may follow the fence of an example that rustdoc tests.
+const DOCTEST_MARKS: [&str; 5] = ["", "rust", "no_run", "should_panic", "compile_fail"];
+
 pub(super) const RULES: &[Rule] = &[
     Rule {
         name: "file-length",
@@ -25,6 +28,11 @@ pub(super) const RULES: &[Rule] = &[
         name: "unlisted-test",
         why: "cargo silently skips the file; add a `mod` to `tests/main.rs`",
         check: unlisted_test,
+    },
+    Rule {
+        name: "disabled-test",
+        why: "cargo silently skips it; remove `test = false` or `doctest = false` from the manifest",
+        check: disabled_test,
     },
 ];
 
@@ -88,6 +96,29 @@ fn unlisted_test(repo: &Repo, findings: &mut Findings) {
                 main.syntax.items.iter().any(|item| matches!(item, Item::Mod(it) if it.ident == name));
             if !is_module && !programs.iter().any(|program| program.get("name") == Some(&name.into())) {
                 findings.add(path, 1, "belongs to no test program");
+            }
+        }
+    }
+}
+
+/// Targets without tests turn their test programs off, to save building them.
+fn disabled_test(repo: &Repo, findings: &mut Findings) {
+    let is_off = |target: Option<&toml::Value>, key| target.and_then(|it| it.get(key)) == Some(&false.into());
+    for each in &repo.crates {
+        let (library, program) = (each.get("lib"), each.get("bin").and_then(|programs| programs.get(0)));
+        let has_library = repo.sources.contains_key(&each.file("src/lib.rs"));
+        for path in repo.sources.keys().filter(|path| path.starts_with(&each.file("src/"))) {
+            let target = if has_library && *path != each.file("src/main.rs") { library } else { program };
+            let mut is_in_example = false;
+            for (number, text) in (1..).zip(repo.texts.get(path).into_iter().flat_map(|text| text.lines())) {
+                let text = text.trim_start();
+                let marks = ["/// ```", "//! ```"].iter().find_map(|fence| text.strip_prefix(fence));
+                is_in_example ^= marks.is_some();
+                let is_doctest = is_in_example && marks.is_some_and(|marks| DOCTEST_MARKS.contains(&marks));
+                let is_test = text.starts_with("#[test]") || text.starts_with("#[tokio::test");
+                if (is_test && is_off(target, "test")) || (is_doctest && is_off(target, "doctest")) {
+                    findings.add(path, number, "its target runs no such tests");
+                }
             }
         }
     }
@@ -160,5 +191,17 @@ mod tests {
             ("a/tests/left.rs", ""),
         ];
         assert_eq!(findings("unlisted-test", &files), ["a/tests/left.rs:1: belongs to no test program"]);
+    }
+
+    #[test]
+    fn a_target_that_runs_no_tests_has_none() {
+        let library = "//! ```text\n//! ```\n/// ```\n/// ```\n#[test]\nfn a() {}";
+        for (settings, lines) in [("", &[][..]), ("test = false", &[5]), ("doctest = false", &[3])] {
+            let manifest = format!("[package]\nname = 'a'\n[lib]\n{settings}");
+            let found = findings("disabled-test", &[("a/Cargo.toml", &manifest), ("a/src/lib.rs", library)]);
+            let expected =
+                lines.iter().map(|line| format!("a/src/lib.rs:{line}: its target runs no such tests"));
+            assert_eq!(found, Vec::from_iter(expected));
+        }
     }
 }

@@ -27,7 +27,6 @@ const FACING_USERS: &[&str] = &[
 
 /// Beginnings of `path NAME` of the maximums among them at which nothing is refused.
 const INTERNAL: &[&str] = &[
-    "server/cli/descendants.rs EXEC_READS_MAX",
     "server/cli/leases.rs REVOCATIONS_MAX",
     "server/cli/lock.rs NOTES_MAX",
     "server/cli/load.rs LATENCY_US_MAX",
