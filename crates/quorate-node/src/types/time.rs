@@ -25,7 +25,8 @@ use serde::{Deserialize, Serialize};
 /// The third rule needs a majority of right clocks that have kept in contact, with round trips of at most a tenth of the election
 /// timeout. Round trips that vary by more than 50 ms slow the time if every voter that runs is needed. While too few respond, the time runs as slowly as the
 /// slowest one that is needed. If a voter is needed at the moment of its return, the time may lose a fifth of its absence, but no more
-/// than the time in which no majority responded.
+/// than the time in which no majority responded. If a new leader would lose more than two election timeouts, it first waits that
+/// long for the absent voters.
 ///
 /// With a [quorum rule](crate::QuorumRule) under which a minority commits, one clock of each quorum must be right.
 ///

@@ -118,14 +118,15 @@ impl<'a> Rounds<'a> {
     }
 
     /// Continues the time of earlier leaders. Returns `None` for a while if an absent voter could decide between clocks that are far
-    /// apart: after a stop of all members, it is often about to start, and the time would lose the whole stop.
+    /// apart: after a stop of all members, it is often about to start, and the time would lose the whole stop. No lease expires or is
+    /// renewed during the wait, so it is worth it only for a greater loss.
     fn resume(&mut self, round: &Round, stamped: Time) -> Option<Stopwatch> {
         let Round { readings, records, .. } = round;
         let stopwatch = Stopwatch::resume(records, readings, since_1970(stamped));
-        let patience = 2 * self.time.replica.timeouts().election_max;
+        let wait_max = 2 * self.time.replica.timeouts().election_max;
         let is_complete = readings.voters.iter().all(|id| readings.members.contains_key(id));
         let waited = self.first_quorum.get_or_insert_with(Instant::now).elapsed();
-        (is_complete || stopwatch.loss(readings) <= patience || waited >= patience).then_some(stopwatch)
+        (is_complete || stopwatch.shortfall(readings) <= wait_max || waited >= wait_max).then_some(stopwatch)
     }
 
     /// Reads the clocks of a quorum. A full round reads those of all members that respond soon after it.

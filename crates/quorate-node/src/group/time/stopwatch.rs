@@ -109,12 +109,15 @@ impl Stopwatch {
 
     /// Whether further readings could not advance the time noticeably.
     pub(super) fn is_settled_by(&self, readings: &Readings) -> bool {
-        self.loss(readings) <= SLIP_STEP
+        self.measure(readings).1 <= SLIP_STEP
     }
 
-    /// By how much the time may fall behind the right clocks if it advances with these readings.
-    pub(super) fn loss(&self, readings: &Readings) -> Duration {
-        self.measure(readings).1
+    /// By how much the time would stay behind the fastest clock if it advanced with these readings.
+    pub(super) fn shortfall(&self, readings: &Readings) -> Duration {
+        let estimates = readings.members.iter().filter(|(id, _)| readings.voters.contains(id));
+        let fastest =
+            estimates.filter_map(|(id, (clocks, _))| Some(self.anchors.get(id)?.time_at(clocks))).max();
+        fastest.unwrap_or_default().saturating_sub(self.measure(readings).0)
     }
 
     /// Advances the time, and moves the anchors. Returns whether entries may be stamped with the new time. If not, the members must
