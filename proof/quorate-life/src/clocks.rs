@@ -36,6 +36,9 @@ const WRONG_CLOCK_LOSS: Duration = Duration::from_millis(600);
 /// A leader whose clock stands still sees that a key is due only when it next reads the other clocks.
 const WRONG_LEADER_DELAY: Duration = Duration::from_millis(500);
 
+/// A new leader that needs a voter which has just returned may wait this long for an absent one: two election timeouts.
+const ABSENT_VOTER_WAIT: Duration = Duration::from_secs(2);
+
 /// What a stop of all members may cost.
 const RESTART_LOSS: Duration = Duration::from_millis(1500);
 
@@ -58,6 +61,8 @@ struct Sequence {
     away: BTreeMap<NodeId, Absence>,
     /// The leader that a quorum confirms, and since when.
     leader: Option<(NodeId, Duration)>,
+    /// Whether a member has returned since a leader was last seen.
+    has_returned: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -137,6 +142,7 @@ fn play(seed: u64) -> Result<u64, Violation> {
         clocks,
         away: BTreeMap::new(),
         leader: None,
+        has_returned: false,
     };
     match sequence.play() {
         Ok(()) => Ok(sequence.holders.taken()),
@@ -367,6 +373,7 @@ impl Sequence {
             }
             _ => self.cluster.restart(id),
         }
+        self.has_returned = true;
         self.holders.excuse(WRONG_CLOCK_LOSS);
     }
 
@@ -411,9 +418,11 @@ impl Sequence {
             let leader = asked.find(|id| self.cluster.run(*id, async |node| node.role()) == Role::Leader);
             let leader = leader.filter(|_| present.len() > self.clocks.len() / 2);
             if leader != self.leader.map(|(id, _)| id) {
-                self.leader = leader.map(|id| (id, self.cluster.elapsed()));
-                self.holders.excuse(self.election_loss() * u32::from(leader.is_some()));
+                let wait = ABSENT_VOTER_WAIT * u32::from(self.has_returned && !self.away.is_empty());
+                self.leader = leader.map(|id| (id, self.cluster.elapsed() + wait));
+                self.holders.excuse((self.election_loss() + wait) * u32::from(leader.is_some()));
             }
+            self.has_returned &= leader.is_none();
             let passed = self.cluster.elapsed() - begun;
             self.drift(passed);
             if leader.is_none()

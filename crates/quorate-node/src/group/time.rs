@@ -324,7 +324,8 @@ fn lacks_slip(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
     })
 }
 
-/// A step of the wall clock is stored at once. After a reboot, it would count as elapsed time.
+/// A step of the wall clock is stored at once: after a reboot, it would count as elapsed time. So are a new term and the slip of an
+/// anchor. After a stop of all members, the slip of a deposed leader, or one that an anchor has since made up for, would be deducted.
 fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
     let has_moved = match (stored.and_then(|stored| stored.anchor), record.anchor) {
         (Some(old), Some(new)) => {
@@ -334,10 +335,11 @@ fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
                 || stepped >= WALL_STEP_MIN
                 || old.clocks.boot != new.clocks.boot
                 || old.downtime != new.downtime
+                || old.slip.abs_diff(new.slip) > SLIP_STEP
         }
         (old, new) => old != new,
     };
-    has_moved || lacks_slip(stored, record)
+    has_moved || lacks_slip(stored, record) || stored.is_some_and(|stored| stored.term != record.term)
 }
 
 fn since_1970(time: Time) -> Duration {

@@ -112,12 +112,13 @@ impl Stopwatch {
         self.measure(readings).1 <= SLIP_STEP
     }
 
-    /// By how much the time would stay behind the fastest clock if it advanced with these readings.
+    /// By how much the time may stay behind the right clocks if it advances with these readings, but at most behind the fastest one.
     pub(super) fn shortfall(&self, readings: &Readings) -> Duration {
         let estimates = readings.members.iter().filter(|(id, _)| readings.voters.contains(id));
         let fastest =
             estimates.filter_map(|(id, (clocks, _))| Some(self.anchors.get(id)?.time_at(clocks))).max();
-        fastest.unwrap_or_default().saturating_sub(self.measure(readings).0)
+        let (reached, slip) = self.measure(readings);
+        slip.min(fastest.unwrap_or_default().saturating_sub(reached))
     }
 
     /// Advances the time, and moves the anchors. Returns whether entries may be stamped with the new time. If not, the members must
