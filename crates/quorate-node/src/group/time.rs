@@ -255,13 +255,14 @@ impl ClusterTime {
 
     /// Replaces the record, unless this one was delayed on its way.
     fn keep(&self, record: TimeRecord) {
-        let boot = Site::default().clocks().boot;
+        let now = Site::default().clocks();
         self.record.send_if_modified(|own| {
             let is_newest =
                 own.is_none_or(|own| (own.term, own.confirmed) <= (record.term, record.confirmed));
             if is_newest {
-                // A leader's anchor from before a reboot knows nothing of the steps of the wall clock since then.
-                let current = record.anchor.filter(|anchor| anchor.clocks.boot == boot);
+                // A leader's anchor knows nothing of later steps of the wall clock, and one without a quorum repeats it for a while.
+                let mut current = record.anchor.filter(|anchor| anchor.clocks.boot == now.boot);
+                current.iter_mut().for_each(|anchor| anchor.follow_wall_clock(now));
                 let anchor = current.or(own.and_then(|own| own.anchor)).or(record.anchor);
                 *own = Some(TimeRecord { anchor, ..record });
             }
