@@ -81,7 +81,7 @@ impl Client {
             Ok((_, true)) => Ok(true),
             // Any program may respond with `{"ok":true}`, as release acaaaa0 does. Only a node can describe the lease.
             Ok((server, false)) => {
-                let described = Self::over(self.service.pinned(&server)).lease(id).await;
+                let described = Self::over(self.service.for_one_attempt(&server)).lease(id).await;
                 described
                     .map(|lease| lease.is_some())
                     .inspect_err(|_| _ = self.service.route().leave(&server))
