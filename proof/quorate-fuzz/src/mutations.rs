@@ -7,7 +7,7 @@ pub fn below(rng: &mut SeededRng, sides: usize) -> usize {
     rng.below(sides as u64) as usize
 }
 
-/// Returns `bytes` with a few changes, some of which insert parts of `other`.
+/// Returns `bytes` with a few changes. Some changes insert parts of `other`.
 pub fn mutant(rng: &mut SeededRng, bytes: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for _ in 0..=rng.below(3) {

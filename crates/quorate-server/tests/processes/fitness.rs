@@ -143,6 +143,9 @@ fn expire(cluster: &Cluster) {
 
 #[tokio::test]
 async fn a_leader_whose_certificate_has_expired_hands_over() {
+    if !has_program("cc") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let cluster = with_certificates(dir.path()).await;
     expire(&cluster);
@@ -156,6 +159,9 @@ async fn a_leader_whose_certificate_has_expired_hands_over() {
 
 #[tokio::test]
 async fn an_expired_leader_stays_until_a_voter_is_back_that_only_its_successor_reaches() {
+    if !has_program("cc") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = with_certificates(dir.path()).await;
     cluster.server(2).kill().await;

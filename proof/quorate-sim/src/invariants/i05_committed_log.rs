@@ -17,7 +17,7 @@ pub struct Committed<L: Ids> {
     chain: u64,
 }
 
-/// Everything that was ever committed, in order: the committed_log.
+/// Everything that was ever committed, in order.
 #[derive(Debug)]
 pub struct CommittedLog<L: Ids> {
     entries: Vec<Committed<L>>,
