@@ -116,11 +116,10 @@ fn protobuf(arguments: &[String]) -> Result<bool, String> {
 }
 
 fn sim(arguments: &[String]) -> Result<bool, String> {
-    let mutants =
-        arguments.iter().any(|argument| matches!(argument.as_str(), "--mutants" | "--mutant" | "--canary"));
+    let has = |words: &[&str]| arguments.iter().any(|argument| words.contains(&argument.as_str()));
+    let mutants = has(&["--mutants", "--mutant", "--canary"]);
     // The core alone builds in seconds, the whole library in minutes.
-    let whole = arguments.iter().any(|argument| matches!(argument.as_str(), "b" | "s"))
-        || mutants && !arguments.iter().any(|argument| matches!(argument.as_str(), "a" | "--canary"));
+    let whole = has(&["library", "storage"]) || mutants && !has(&["core", "--canary"]);
     let mut which = vec!["--profile", SEARCH, "--package", "quorate-sim"];
     which.extend((!whole).then_some("--no-default-features"));
     run_program(&source(mutants)?, &which, arguments)
