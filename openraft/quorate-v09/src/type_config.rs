@@ -175,6 +175,6 @@ pub(crate) mod bounds {
     }
 
     /// Id of a node.
-    pub trait NodeId: Node + Ord + Display + Hash {}
-    impl<T: Node + Ord + Display + Hash> NodeId for T {}
+    pub trait NodeId: Node + Ord + Display + Hash + quorate::NodeId {}
+    impl<T: Node + Ord + Display + Hash + quorate::NodeId> NodeId for T {}
 }

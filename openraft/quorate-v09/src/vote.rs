@@ -85,8 +85,11 @@ mod leader_id_adv {
     use super::*;
 
     /// A candidate or leader, ordered by term and then by node id.
-    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-    #[serde(bound = "")]
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+    // Regardless of features: `quorate-core/serde` requires it of the leader in a log id, even without `quorate/serde`.
+    #[derive(serde::Serialize, serde::Deserialize)]
+    #[cfg_attr(feature = "serde", serde(bound = ""))]
+    #[cfg_attr(not(feature = "serde"), serde(bound = "NID: serde::Serialize + serde::de::DeserializeOwned"))]
     pub struct LeaderId<NID: NodeId> {
         /// The term.
         pub term: u64,
@@ -161,7 +164,9 @@ mod leader_id_std {
     }
 
     /// The leader in a log id: only its term.
-    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+    // Regardless of features: `quorate-core/serde` requires it of the leader in a log id, even without `quorate/serde`.
+    #[derive(serde::Serialize, serde::Deserialize)]
     #[serde(bound = "", transparent)]
     pub struct CommittedLeaderId<NID> {
         /// The term.

@@ -2,10 +2,29 @@
 
 use std::fmt::{Debug, Display};
 
-pub use quorate_core::bounds::{OptionalFeatures, OptionalSend, OptionalSerde, OptionalSync};
+#[cfg(feature = "serde")]
+pub use quorate_core::bounds::{OptionalFeatures, OptionalSerde};
+pub use quorate_core::bounds::{OptionalSend, OptionalSync};
 pub use quorate_rt::{
     BoxAny, BoxAsyncOnceMut, BoxFuture, BoxIterator, BoxMaybeAsyncOnceMut, BoxOnce, BoxStream,
 };
+#[cfg(not(feature = "serde"))]
+pub use without_serde::{OptionalFeatures, OptionalSerde};
+
+// Another crate of the build can turn on `quorate-core/serde` alone. The core's traits of these names then require serde, which the
+// types of this crate do not implement.
+#[cfg(not(feature = "serde"))]
+mod without_serde {
+    use super::{OptionalSend, OptionalSync};
+
+    /// `Serialize + DeserializeOwned`, if the feature `serde` is on.
+    pub trait OptionalSerde {}
+    impl<T> OptionalSerde for T {}
+
+    /// All three optional bounds.
+    pub trait OptionalFeatures: OptionalSend + OptionalSync + OptionalSerde {}
+    impl<T> OptionalFeatures for T where T: OptionalSend + OptionalSync + OptionalSerde {}
+}
 
 /// A boxed closure that is called once.
 #[cfg(not(feature = "single-threaded"))]

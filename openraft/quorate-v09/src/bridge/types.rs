@@ -101,8 +101,9 @@ impl<C: RaftTypeConfig> Display for Entry<C> {
 }
 
 /// A leader id that always names a node, as the engine needs it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(bound = "")]
+// Derives serde regardless of features: `quorate-core/serde` requires it of leader ids, even without `quorate/serde`.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(bound = "NID: serde::Serialize + serde::de::DeserializeOwned")]
 pub(crate) struct Leader<NID: NodeId> {
     term: u64,
     node_id: NID,
