@@ -9,10 +9,11 @@ use std::path::Path;
 use crate::{cargo, print, repo};
 
 const HELP: &str = "\
-Usage: cargo xtask features [CRATE...]
+Usage: cargo xtask features [--quick | CRATE...]
 
 Runs `cargo check` on each published crate without features, with each one alone, and
 without features beside each other crate with all of its own. Names restrict the crates.
+`--quick` runs only the combinations that have failed before.
 ";
 
 /// Features that are left out, as `crate/feature`, or as `feature` for all crates.
@@ -31,6 +32,13 @@ const EXCLUDED: &[&str] = &[
     "quorate/storage-v2",
 ];
 
+/// The checks of `--quick`. `quorate-v09` depends on `quorate` and `quorate-legacy`, so these are checked with it.
+const QUICK: [&str; 3] = [
+    "-p quorate-v09 -p quorate-memstore",
+    "-p quorate-v09 -p quorate-multi -p quorate-core --features=quorate-core/serde",
+    "-p quorate-v09 -p quorate-core --features=quorate-core/serde,quorate-v09/single-term-leader",
+];
+
 /// A published crate.
 struct Package {
     name: String,
@@ -43,12 +51,15 @@ pub(crate) fn run(names: &[String]) -> Result<bool, String> {
         return print(HELP).map(|()| true);
     }
     let top = repo::top()?;
+    let is_quick = names == ["--quick"];
     let mut packages = published(Path::new(&top))?;
-    if let Some(unknown) = names.iter().find(|name| packages.iter().all(|package| package.name != **name)) {
+    let is_unknown = |name: &&String| !is_quick && packages.iter().all(|package| package.name != **name);
+    if let Some(unknown) = names.iter().find(is_unknown) {
         return Err(format!("no published crate `{unknown}`\n\n{HELP}"));
     }
     packages.retain(|package| names.is_empty() || names.contains(&package.name));
-    let (builds, mut failed) = (builds(&packages), 0);
+    let builds = if is_quick { QUICK.map(str::to_owned).into() } else { builds(&packages) };
+    let mut failed = 0;
     for build in &builds {
         let mut check = cargo("check", Path::new(&top))?;
         let output =
