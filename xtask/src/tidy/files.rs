@@ -1,9 +1,14 @@
 //! Rules for every Rust file.
 
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use proc_macro2::{TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::Item;
 use syn::visit::{self, Visit};
 
+use super::text::resolve;
 use super::{Findings, Rule};
 use crate::lines::Count;
 use crate::repo::Repo;
@@ -12,8 +17,8 @@ use crate::source::{identifiers, line};
 /// Maximum lines of code in a file, without tests and comments.
 const FILE_CODE_LINES_MAX: usize = 800;
 
-/// What may follow the fence of an example that rustdoc tests.
-const DOCTEST_MARKS: [&str; 5] = ["", "rust", "no_run", "should_panic", "compile_fail"];
+/// Prefixes of the marks with which rustdoc tests an example. It also tests one without marks.
+const DOCTEST_MARKS: [&str; 5] = ["rust", "edition", "no_run", "should_panic", "compile_fail"];
 
 pub(super) const RULES: &[Rule] = &[
     Rule {
@@ -26,7 +31,7 @@ pub(super) const RULES: &[Rule] = &[
     Rule { name: "ignored-test", why: "a test that never runs protects nothing", check: ignored_test },
     Rule {
         name: "unlisted-test",
-        why: "cargo silently skips the file; add a `mod` to `tests/main.rs`",
+        why: "cargo silently skips the file; add a `mod` line to its test program",
         check: unlisted_test,
     },
     Rule {
@@ -55,7 +60,9 @@ fn file_doc(repo: &Repo, findings: &mut Findings) {
 
 fn names(repo: &Repo, findings: &mut Findings) {
     for (path, source) in &repo.sources {
-        for identifier in Outline::of(&source.syntax).names {
+        let mut names = Names(Vec::new());
+        names.visit_file(&source.syntax);
+        for identifier in names.0 {
             let name = identifier.to_string();
             let has =
                 |word: &str| name.contains(word) || name.split('_').any(|part| part == word.to_lowercase());
@@ -75,28 +82,66 @@ fn names(repo: &Repo, findings: &mut Findings) {
 
 fn ignored_test(repo: &Repo, findings: &mut Findings) {
     for (path, source) in &repo.sources {
-        for attribute in Outline::of(&source.syntax).attributes {
-            if identifiers(attribute.to_token_stream()).iter().any(|word| word == "ignore") {
-                findings.add(path, line(attribute), "`#[ignore]`");
-            }
+        for line in ignore_attributes(source.syntax.to_token_stream()) {
+            findings.add(path, line, "`#[ignore]`");
         }
     }
 }
 
-/// Checks the crates whose integration tests are one program.
+/// Lines of attributes that contain `ignore`. Searches tokens, because the syntax tree leaves the bodies of macros unparsed.
+fn ignore_attributes(tokens: TokenStream) -> Vec<usize> {
+    let (mut lines, mut is_attribute) = (Vec::new(), false);
+    for token in tokens {
+        if let TokenTree::Group(group) = &token {
+            match is_attribute && identifiers(group.stream()).iter().any(|word| word == "ignore") {
+                true => lines.push(line(group)),
+                false => lines.extend(ignore_attributes(group.stream())),
+            }
+        }
+        is_attribute = matches!(token, TokenTree::Punct(mark) if mark.as_char() == '#');
+    }
+    lines
+}
+
 fn unlisted_test(repo: &Repo, findings: &mut Findings) {
     for each in &repo.crates {
-        let Some(main) = repo.sources.get(&each.file("tests/main.rs")) else { continue };
         let programs = each.get("test").and_then(toml::Value::as_array).map_or(&[][..], Vec::as_slice);
+        let is_automatic = each.get("package.autotests") != Some(&false.into());
         let folder = each.file("tests/");
-        for path in repo.sources.keys() {
-            let name = path.strip_prefix(&folder).and_then(|file| file.strip_suffix(".rs"));
-            let Some(name) = name.filter(|name| *name != "main" && !name.contains('/')) else { continue };
-            let is_module =
-                main.syntax.items.iter().any(|item| matches!(item, Item::Mod(it) if it.ident == name));
-            if !is_module && !programs.iter().any(|program| program.get("name") == Some(&name.into())) {
-                findings.add(path, 1, "belongs to no test program");
+        let files = || repo.sources.keys().filter_map(|path| Some((path, path.strip_prefix(&folder)?)));
+        let mut included = BTreeSet::new();
+        for (path, file) in files() {
+            let name = file.strip_suffix("/main.rs").unwrap_or(file).trim_end_matches(".rs");
+            let is_listed = |program: &toml::Value| match program.get("path").and_then(toml::Value::as_str) {
+                Some(listed) => each.file(listed) == *path,
+                None => program.get("name") == Some(&name.into()),
+            };
+            if (is_automatic && !name.contains('/')) || programs.iter().any(is_listed) {
+                include(repo, Path::new(path), &Path::new(path).with_file_name(""), &mut included);
             }
+        }
+        for (path, _) in files().filter(|(path, _)| !included.contains(Path::new(path))) {
+            findings.add(path, 1, "belongs to no test program");
+        }
+    }
+}
+
+/// Adds a file and, recursively, the files of its `mod` lines. These are in `folder`, unless they have a `#[path]`.
+fn include(repo: &Repo, file: &Path, folder: &Path, included: &mut BTreeSet<PathBuf>) {
+    let Some((path, source)) = repo.sources.iter().find(|(path, _)| Path::new(path) == file) else { return };
+    if !included.insert(file.to_owned()) {
+        return;
+    }
+    for item in &source.syntax.items {
+        let Item::Mod(module @ syn::ItemMod { content: None, .. }) = item else { continue };
+        let attribute = module.attrs.iter().find(|attribute| attribute.path().is_ident("path"));
+        if let Some(target) = attribute.to_token_stream().to_string().split('"').nth(1) {
+            let file = resolve(path, target);
+            include(repo, &file, &file.with_file_name(""), included);
+        } else {
+            let folder = folder.join(module.ident.to_string());
+            include(repo, &folder.with_extension("rs"), &folder, included);
+            include(repo, &folder.join("mod.rs"), &folder, included);
         }
     }
 }
@@ -109,12 +154,13 @@ fn disabled_test(repo: &Repo, findings: &mut Findings) {
         let has_library = repo.sources.contains_key(&each.file("src/lib.rs"));
         for path in repo.sources.keys().filter(|path| path.starts_with(&each.file("src/"))) {
             let target = if has_library && *path != each.file("src/main.rs") { library } else { program };
-            let mut is_in_example = false;
-            for (number, text) in (1..).zip(repo.texts.get(path).into_iter().flat_map(|text| text.lines())) {
-                let text = text.trim_start();
-                let marks = ["/// ```", "//! ```"].iter().find_map(|fence| text.strip_prefix(fence));
-                is_in_example ^= marks.is_some();
-                let is_doctest = is_in_example && marks.is_some_and(|marks| DOCTEST_MARKS.contains(&marks));
+            let Some(code) = repo.texts.get(path) else { continue };
+            let examples = doctests(code, &["/// ```", "//! ```"]);
+            for (number, text) in (1..).zip(code.lines().map(str::trim_start)) {
+                let name = text.split("doc = include_str!(\"").nth(1).and_then(|rest| rest.split('"').next());
+                let page = name.and_then(|name| repo.texts.get(resolve(path, name).to_str()?));
+                let includes_doctest = page.is_some_and(|page| !doctests(page, &["```"]).is_empty());
+                let is_doctest = includes_doctest || examples.contains(&number);
                 let is_test = text.starts_with("#[test]") || text.starts_with("#[tokio::test");
                 if (is_test && is_off(target, "test")) || (is_doctest && is_off(target, "doctest")) {
                     findings.add(path, number, "its target runs no such tests");
@@ -124,38 +170,33 @@ fn disabled_test(repo: &Repo, findings: &mut Findings) {
     }
 }
 
-/// The names that a file defines, and the attributes of its free functions except docs.
-#[derive(Default)]
-struct Outline<'a> {
-    names: Vec<&'a syn::Ident>,
-    attributes: Vec<&'a syn::Attribute>,
+/// Lines on which an example begins that rustdoc tests. Every second fence closes an example.
+fn doctests(text: &str, fences: &[&str]) -> Vec<usize> {
+    let marks = |text| fences.iter().find_map(|fence| str::trim_start(text).strip_prefix(fence));
+    let opening = (1..).zip(text.lines()).filter_map(|(line, text)| Some((line, marks(text)?))).step_by(2);
+    let is_rust = |marks: &str| marks.is_empty() || DOCTEST_MARKS.iter().any(|mark| marks.starts_with(mark));
+    opening.filter_map(|(line, marks)| is_rust(marks).then_some(line)).collect()
 }
 
-impl<'a> Outline<'a> {
-    fn of(file: &'a syn::File) -> Self {
-        let mut outline = Outline::default();
-        outline.visit_file(file);
-        outline
-    }
-}
+/// The names that a file defines.
+struct Names<'a>(Vec<&'a syn::Ident>);
 
-impl<'a> Visit<'a> for Outline<'a> {
+impl<'a> Visit<'a> for Names<'a> {
     fn visit_item(&mut self, item: &'a Item) {
         match item {
-            Item::Fn(it) => self.attributes.extend(it.attrs.iter().filter(|it| !it.path().is_ident("doc"))),
-            Item::Struct(it) => self.names.push(&it.ident),
-            Item::Enum(it) => self.names.push(&it.ident),
-            Item::Trait(it) => self.names.push(&it.ident),
-            Item::Type(it) => self.names.push(&it.ident),
-            Item::Mod(it) => self.names.push(&it.ident),
-            Item::Macro(it) => self.names.extend(&it.ident),
+            Item::Struct(it) => self.0.push(&it.ident),
+            Item::Enum(it) => self.0.push(&it.ident),
+            Item::Trait(it) => self.0.push(&it.ident),
+            Item::Type(it) => self.0.push(&it.ident),
+            Item::Mod(it) => self.0.push(&it.ident),
+            Item::Macro(it) => self.0.extend(&it.ident),
             _ => {}
         }
         visit::visit_item(self, item);
     }
 
     fn visit_signature(&mut self, signature: &'a syn::Signature) {
-        self.names.push(&signature.ident);
+        self.0.push(&signature.ident);
     }
 }
 
@@ -179,29 +220,33 @@ mod tests {
             assert_rule("names", "a.rs", violation, "fn undo_all() { other::do_it() }");
         }
         assert_rule("ignored-test", "a.rs", "#[ignore = \"slow\"] fn t() {}", "fn ignore() {}");
+        assert_rule("ignored-test", "a.rs", "m! { { #[cfg_attr(a, ignore)] fn $t() {} } }", "m![ignore];");
     }
 
     #[test]
     fn each_file_of_tests_belongs_to_a_program() {
-        let files = [
-            ("a/Cargo.toml", "[[test]]\nname = \"alone\""),
-            ("a/tests/main.rs", "mod listed;"),
-            ("a/tests/listed.rs", ""),
-            ("a/tests/alone.rs", ""),
-            ("a/tests/left.rs", ""),
-        ];
-        assert_eq!(findings("unlisted-test", &files), ["a/tests/left.rs:1: belongs to no test program"]);
+        let listed = "package.autotests = false\ntest = [{ name = 'b' }, { path = 'tests/d.rs' }]";
+        let main = ("a/tests/b/main.rs", "mod e; mod left {} #[path = \"../f/g.rs\"] mod h;");
+        let empty = ["b/e/left/mod", "b/left", "d", "e", "f/g"].map(|name| format!("a/tests/{name}.rs"));
+        for (manifest, left) in [(listed, &["b/left", "e"][..]), ("", &["b/left"])] {
+            let mut files = vec![("a/Cargo.toml", manifest), main, ("a/tests/b/e.rs", "mod left;")];
+            files.extend(empty.iter().map(|path| (path.as_str(), "")));
+            let expected = left.iter().map(|name| format!("a/tests/{name}.rs:1: belongs to no test program"));
+            assert_eq!(findings("unlisted-test", &files), Vec::from_iter(expected));
+        }
     }
 
     #[test]
     fn a_target_that_runs_no_tests_has_none() {
-        let library = "//! ```text\n//! ```\n/// ```\n/// ```\n#[test]\nfn a() {}";
-        for (settings, lines) in [("", &[][..]), ("test = false", &[5]), ("doctest = false", &[3])] {
+        let library = "//! ```text\n//! ```\n/// ```\n/// ```\n#[test]\n/// ```rust,no_run\n/// ```\n\
+                       #[doc = include_str!(\"../b.md\")]\n#[doc = include_str!(\"c.md\")]\nfn a() {}";
+        let pages = [("a/b.md", "```rust\n```"), ("a/src/c.md", "```sh\n```")];
+        for (settings, lines) in [("", &[][..]), ("test = false", &[5]), ("doctest = false", &[3, 6, 8])] {
             let manifest = format!("[package]\nname = 'a'\n[lib]\n{settings}");
-            let found = findings("disabled-test", &[("a/Cargo.toml", &manifest), ("a/src/lib.rs", library)]);
+            let files = [[("a/Cargo.toml", manifest.as_str()), ("a/src/lib.rs", library)], pages].concat();
             let expected =
                 lines.iter().map(|line| format!("a/src/lib.rs:{line}: its target runs no such tests"));
-            assert_eq!(found, Vec::from_iter(expected));
+            assert_eq!(findings("disabled-test", &files), Vec::from_iter(expected));
         }
     }
 }

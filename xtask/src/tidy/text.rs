@@ -95,7 +95,7 @@ fn dead_link(repo: &Repo, findings: &mut Findings) {
 }
 
 /// The target of a link in `file`, from the top of the repository.
-fn resolve(file: &str, target: &str) -> PathBuf {
+pub(super) fn resolve(file: &str, target: &str) -> PathBuf {
     let mut path = Path::new(file).with_file_name("");
     for component in Path::new(target).components() {
         match component {
