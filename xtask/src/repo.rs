@@ -101,7 +101,7 @@ fn sources(texts: &BTreeMap<String, String>) -> Result<BTreeMap<String, Source>,
     let mut sources = BTreeMap::new();
     let mut test_modules = Vec::new();
     for (path, text) in texts.iter().filter(|(path, _)| path.ends_with(".rs")) {
-        let source = Source::parse(text)
+        let source = Source::parse(path, text)
             .map_err(|error| format!("cannot parse {path}:{}: {error}", error.span().start().line))?;
         let folder = match path.rsplit_once('/') {
             Some((folder, "lib.rs" | "main.rs" | "mod.rs")) => folder,

@@ -7,7 +7,7 @@ use proc_macro2::{TokenStream, TokenTree};
 use syn::parse::{ParseStream, Parser};
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
-use syn::{Ident, Item, UseTree};
+use syn::{Ident, UseTree};
 
 /// A parsed Rust file. Lines count from 1.
 pub(crate) struct Source {
@@ -39,9 +39,12 @@ impl NamedPath {
 }
 
 impl Source {
-    pub(crate) fn parse(text: &str) -> syn::Result<Source> {
+    pub(crate) fn parse(path: &str, text: &str) -> syn::Result<Source> {
         let syntax = syn::parse_file(text)?;
-        let mut collector = Collector::default();
+        let below_root = path.rsplit("src/").next().unwrap_or(path).trim_end_matches(".rs").split('/');
+        let module =
+            ["crate"].into_iter().chain(below_root).filter(|name| !["lib", "main", "mod"].contains(name));
+        let mut collector = Collector { module: module.map(str::to_owned).collect(), ..Collector::default() };
         collector.node(&syntax, visit::visit_file);
         let Collector { tests, imports, mut paths, unbiased_selects, .. } = collector;
         let is_product = |path: &NamedPath| !tests.iter().any(|lines| lines.contains(&path.line));
@@ -97,6 +100,8 @@ fn is_test_attribute(attribute: &syn::Attribute) -> bool {
 
 #[derive(Default)]
 struct Collector {
+    /// Path of the current module, from `crate` on.
+    module: Vec<String>,
     /// Whether the innermost open [`node`](Self::node) has a test attribute.
     has_test_attribute: bool,
     tests: Vec<RangeInclusive<usize>>,
@@ -117,6 +122,14 @@ impl Collector {
         }
     }
 
+    /// Replaces leading `super` segments by the path of the module that they name.
+    fn absolute(&self, mut segments: Vec<String>) -> Vec<String> {
+        let levels = segments.iter().take_while(|segment| *segment == "super").count();
+        let kept = if levels == 0 { 0 } else { self.module.len().saturating_sub(levels) };
+        segments.splice(..levels, self.module.iter().take(kept).cloned());
+        segments
+    }
+
     fn import(&mut self, prefix: &[String], tree: &UseTree) {
         let below = |name: &Ident| match name == "self" && !prefix.is_empty() {
             true => prefix.to_vec(),
@@ -129,6 +142,7 @@ impl Collector {
             UseTree::Name(name) => (below(&name.ident), None),
             UseTree::Rename(rename) => (below(&rename.ident), Some(rename.rename.to_string())),
         };
+        let segments = self.absolute(segments);
         let name = alias.or_else(|| segments.last().cloned()).unwrap_or_default();
         self.imports.push((name, NamedPath { line: line(tree), segments: segments.clone() }));
         self.paths.push(NamedPath { line: line(tree), segments });
@@ -152,42 +166,30 @@ impl Collector {
     }
 }
 
+/// Defines methods of [`Visit`] that call [`Collector::node`].
+macro_rules! visit_nodes {
+    ($($method:ident: $node:ident),*) => {$(
+        fn $method(&mut self, node: &'a syn::$node) {
+            self.node(node, visit::$method);
+        }
+    )*};
+}
+
 impl<'a> Visit<'a> for Collector {
     fn visit_attribute(&mut self, attribute: &'a syn::Attribute) {
         self.has_test_attribute |= is_test_attribute(attribute);
         visit::visit_attribute(self, attribute);
     }
 
-    fn visit_item(&mut self, item: &'a Item) {
-        self.node(item, visit::visit_item);
+    visit_nodes! {
+        visit_item: Item, visit_impl_item: ImplItem, visit_trait_item: TraitItem, visit_stmt: Stmt, visit_expr: Expr,
+        visit_arm: Arm, visit_variant: Variant, visit_field: Field, visit_field_value: FieldValue, visit_fn_arg: FnArg
     }
 
-    fn visit_impl_item(&mut self, item: &'a syn::ImplItem) {
-        self.node(item, visit::visit_impl_item);
-    }
-
-    fn visit_trait_item(&mut self, item: &'a syn::TraitItem) {
-        self.node(item, visit::visit_trait_item);
-    }
-
-    fn visit_stmt(&mut self, statement: &'a syn::Stmt) {
-        self.node(statement, visit::visit_stmt);
-    }
-
-    fn visit_arm(&mut self, arm: &'a syn::Arm) {
-        self.node(arm, visit::visit_arm);
-    }
-
-    fn visit_variant(&mut self, variant: &'a syn::Variant) {
-        self.node(variant, visit::visit_variant);
-    }
-
-    fn visit_field(&mut self, field: &'a syn::Field) {
-        self.node(field, visit::visit_field);
-    }
-
-    fn visit_field_value(&mut self, field: &'a syn::FieldValue) {
-        self.node(field, visit::visit_field_value);
+    fn visit_item_mod(&mut self, item: &'a syn::ItemMod) {
+        self.module.push(item.ident.to_string());
+        visit::visit_item_mod(self, item);
+        self.module.pop();
     }
 
     fn visit_item_use(&mut self, item: &'a syn::ItemUse) {
@@ -201,7 +203,7 @@ impl<'a> Visit<'a> for Collector {
     }
 
     fn visit_path(&mut self, path: &'a syn::Path) {
-        let segments = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
+        let segments = self.absolute(path.segments.iter().map(|segment| segment.ident.to_string()).collect());
         let line = path.segments.first().map_or(1, |first| first.ident.span().start().line);
         self.paths.push(NamedPath { line, segments });
         visit::visit_path(self, path);
@@ -238,7 +240,7 @@ mod tests {
             ("/// a::b\nconst C: &str = \"c::d\"; // e::f", ""),
             ("fn f(_: Instant) {}\n#[cfg(test)]\nuse std::time::Instant;", ""),
         ] {
-            let source = Source::parse(text).unwrap();
+            let source = Source::parse("a.rs", text).unwrap();
             let paths = source.paths.iter().filter(|path| path.segments.len() > 1);
             assert_eq!(paths.map(|path| path.segments.join("::")).collect::<Vec<_>>().join(" "), expected);
         }
@@ -248,6 +250,6 @@ mod tests {
     fn a_test_attribute_covers_only_its_own_node() {
         let text = "#[cfg(test)]\nmod a {}\nstruct B {\n#[cfg(test)] c: u8,\n}\n#[tokio::test] fn d() {}\n\
                     #[cfg(not(test))] fn e() {}\n#[cfg(any(test, unix))] fn f() {}";
-        assert_eq!(Source::parse(text).unwrap().tests, [1..=2, 4..=4, 6..=6]);
+        assert_eq!(Source::parse("a.rs", text).unwrap().tests, [1..=2, 4..=4, 6..=6]);
     }
 }

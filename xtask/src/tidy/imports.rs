@@ -182,6 +182,11 @@ mod tests {
             let in_test = format!("#[cfg(test)] {violation}");
             assert_rule("core-pure", "crates/quorate-core/src/a.rs", violation, &in_test);
         }
+        // The attribute covers only the parameter or argument.
+        for text in ["fn f(\n#[cfg(test)] a: A,\nb: B) {}", "fn f() { g(\n#[cfg(test)] A,\nB); }"] {
+            let [violation, clean] = ["B", "A"].map(|name| text.replace(name, "std::C"));
+            assert_rule("core-pure", "crates/quorate-core/src/a.rs", &violation, &clean);
+        }
     }
 
     #[test]
@@ -195,6 +200,8 @@ mod tests {
         let path = "crates/quorate-node/src/group/reads/a.rs";
         assert_rule("layers", path, "use crate::group::members::A;", "use crate::group::roster::A;");
         assert_rule("layers", path, "use crate::fleet::A;", "use crate::disk::A;");
+        assert_rule("layers", path, "use super::super::serve;", "mod b { use super::super::serve; }");
+        assert_rule("layers", path, "type A = super::super::super::Node;", "type A = super::Node;");
         assert_rule("wire-format", path, "use crate::group::wire::A;", "use crate::group::messages::A;");
     }
 
