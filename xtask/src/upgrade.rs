@@ -5,16 +5,20 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use crate::repo::{git, top};
 
 const HELP: &str = "Usage: cargo xtask upgrade [--from REVISION] [--allow-missing]\n\n\
     Builds the server and sharded-kv of REVISION, and upgrades a cluster of each to the current code, node by node, and back.\n\n\
     \x20 --from REVISION   a commit or tag (default: the newest release)\n\
-    \x20 --allow-missing   succeed without a test if the clone does not have the revision\n";
+    \x20 --allow-missing   skip the tests if the clone lacks the revision; with QUORATE_NO_SKIPS set, only a shallow clone may\n";
 
 /// The newest commit that counts as a release, until there is a tag.
 const RELEASED: &str = "acaaaa0";
+
+/// Part of the name of each upgrade test.
+const FILTER: &str = "a_cluster_is_upgraded";
 
 /// A program whose clusters are upgraded.
 struct Program {
@@ -58,10 +62,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
     let Ok(commit) = git(&["rev-parse", "--quiet", "--verify", &format!("{from}^{{commit}}")]) else {
         let missing =
             format!("this clone does not have revision {from}; fetch the whole history and its tags");
-        return if allow_missing {
-            crate::print(&format!("upgrade: not tested: {missing}\n")).map(|()| true)
-        } else {
-            Err(format!("{missing}, or pass --allow-missing"))
+        let is_shallow = git(&["rev-parse", "--is-shallow-repository"])?.trim_end() == "true";
+        return match (allow_missing, is_shallow || std::env::var_os("QUORATE_NO_SKIPS").is_none()) {
+            (true, true) => crate::print(&format!("SKIPPED upgrade: {missing}\n")).map(|()| true),
+            (true, false) => Err(format!("{missing}; QUORATE_NO_SKIPS lets only a shallow clone skip")),
+            (false, _) => Err(format!("{missing}, or pass --allow-missing")),
         };
     };
     let commit = commit.trim_end();
@@ -72,13 +77,25 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
         return Err(format!("revision {from} has no server; give a later one"));
     }
     let mut test = crate::cargo("test", Path::new(&top()?))?;
-    test.args(["--workspace", "a_cluster_is_upgraded"]);
+    test.args(["--workspace", FILTER]);
     for (program, older) in programs.iter().zip(build(commit, &programs)?) {
         crate::print(&format!("upgrade: from {from}, {}\n", older.display()))?;
         test.args(["--test", program.test]).env(program.variable, older);
     }
-    let status = test.status();
-    status.map(|status| status.success()).map_err(|error| format!("cannot run cargo: {error}"))
+    let output =
+        test.stderr(Stdio::inherit()).output().map_err(|error| format!("cannot run cargo: {error}"))?;
+    let report = String::from_utf8_lossy(&output.stdout);
+    crate::print(&report)?;
+    // Cargo also succeeds if the filter matches no test.
+    if output.status.success() && programs_tested(&report) < programs.len() {
+        return Err(format!("a test program ran no test; each needs one whose name contains `{FILTER}`"));
+    }
+    Ok(output.status.success())
+}
+
+/// The number of test programs in the output of `cargo test` that passed at least one test.
+fn programs_tested(report: &str) -> usize {
+    report.split("test result: ok. ").skip(1).filter(|counts| !counts.starts_with("0 passed")).count()
 }
 
 /// The newest release before the current commit, if there is one.
@@ -140,6 +157,12 @@ fn with_version(manifest: &str, commit: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_program_that_runs_no_test_does_not_count() {
+        let report = |passed| format!("test result: ok. {passed} passed; 0 failed; 7 filtered out\n");
+        assert_eq!(programs_tested(&[0, 1, 10].map(report).concat()), 2);
+    }
 
     #[test]
     fn only_the_version_of_the_workspace_changes() {
