@@ -216,18 +216,18 @@ fn the_bytes_that_an_entry_keeps_are_sent_as_they_are_and_count_for_the_size() {
 
 #[test]
 fn bytes_at_random_are_values_or_errors_and_never_panics() {
-    let mut dice = rand::rngs::StdRng::seed_from_u64(41);
+    let mut rng = rand::rngs::StdRng::seed_from_u64(41);
     let request = append(1, 3, 20);
     let part = Cutter::new(request, 1024, |_| None).next_part().unwrap().unwrap();
     let honest = part.message.encode_to_vec();
     let mut read = 0;
     for _ in 0..20_000 {
         let mut bytes = honest.clone();
-        for _ in 0..dice.random_range(0..4) {
-            let at = dice.random_range(0..bytes.len());
-            bytes[at] = dice.random();
+        for _ in 0..rng.random_range(0..4) {
+            let at = rng.random_range(0..bytes.len());
+            bytes[at] = rng.random();
         }
-        bytes.truncate(dice.random_range(honest.len() / 2..=honest.len()));
+        bytes.truncate(rng.random_range(honest.len() / 2..=honest.len()));
         if let Ok(message) = wire::AppendRequest::decode(bytes.as_slice()) {
             read += usize::from(read_request::<Types>(&message, |_| None).is_ok());
         }

@@ -16,7 +16,7 @@ fn tokio_conforms() {
 }
 
 #[test]
-fn repeating_dice_conform() {
+fn a_repeating_rng_conforms() {
     let mut runtime = Repeating::new(2);
     runtime.set_seed(7);
     Suite::test_all_on(&mut runtime);
@@ -25,7 +25,7 @@ fn repeating_dice_conform() {
 
 #[test]
 #[should_panic(expected = "each run draws the same numbers")]
-fn dice_that_do_not_repeat_are_found() {
+fn an_rng_that_does_not_repeat_is_found() {
     DetsimSuite::<TokioRuntime>::test_all();
 }
 
@@ -63,7 +63,7 @@ fn a_scope_brings_a_seed() {
 
 #[test]
 #[should_panic(expected = "this task has no seed")]
-fn no_dice_without_a_seed() {
+fn no_rng_without_a_seed() {
     TokioRuntime::run(async {
         assert_eq!(Repeating::spawn(async { 1 }).await.unwrap(), 1, "a task without a seed runs as ever");
         assert_eq!(Repeating::spawn_blocking(|| 2).await.unwrap(), 2);

@@ -12,7 +12,7 @@ use crate::prerequisites::has_program;
 
 /// A library that changes two things for a server. Syncs wait while the file `$DATA.hangs` exists, if their path contains its
 /// text. The date is twenty days later while the file `$DATA.later` exists.
-const MISHAPS: &str = r#"
+const FAULTS: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -46,10 +46,10 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 "#;
 
-/// A program that runs the server with [`MISHAPS`] and these further arguments. `$3` is the id of the node.
-async fn with_mishaps(dir: &Path, arguments: &str) -> PathBuf {
-    let [source, library, program] = ["mishaps.c", "mishaps.so", "server"].map(|name| dir.join(name));
-    fs::write(&source, MISHAPS).unwrap();
+/// A program that runs the server with [`FAULTS`] and these further arguments. `$3` is the id of the node.
+async fn with_faults(dir: &Path, arguments: &str) -> PathBuf {
+    let [source, library, program] = ["faults.c", "faults.so", "server"].map(|name| dir.join(name));
+    fs::write(&source, FAULTS).unwrap();
     let mut compile = Command::new("cc");
     let compiled = compile.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").output();
     let compiled = compiled.await.unwrap();
@@ -76,7 +76,7 @@ async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &STEADY).await;
+    let cluster = Cluster::with(3, with_faults(dir.path(), "").await, &STEADY).await;
     let [first, second, third] = &cluster.servers[..] else { panic!() };
     first.ok(&["transfer-leader", "1"]).await;
 
@@ -108,7 +108,7 @@ async fn an_idle_leader_hands_over_whichever_of_its_disks_hangs() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::with(3, with_mishaps(dir.path(), "").await, &["--state", "disk"]).await;
+    let cluster = Cluster::with(3, with_faults(dir.path(), "").await, &["--state", "disk"]).await;
     for folder in ["snapshots", "state", "log"] {
         let id = cluster.leader().await;
         let (leaders, others): (Vec<_>, Vec<_>) = cluster.servers.iter().partition(|server| server.id == id);
@@ -130,7 +130,7 @@ async fn with_certificates(dir: &Path) -> Cluster {
         assert!(done.status.success(), "{}", stderr(&done));
     }
     let files = format!("--peer-cert {tls}/node-$3.pem --peer-key {tls}/node-$3.key --peer-ca {tls}/ca.pem");
-    let mut cluster = Cluster::with(3, with_mishaps(dir, &files).await, &STEADY).await;
+    let mut cluster = Cluster::with(3, with_faults(dir, &files).await, &STEADY).await;
     cluster.server(1).ok(&["transfer-leader", "1"]).await;
     cluster
 }

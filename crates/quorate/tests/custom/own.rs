@@ -356,7 +356,7 @@ async fn an_error_source_of_ones_own_tells_the_cause() {
 
 /// Two runs of the same test are identical.
 #[tokio::test(start_paused = true)]
-async fn a_runtime_of_ones_own_rolls_the_dice() {
+async fn a_runtime_of_ones_own_provides_the_rng() {
     let mut cluster = Cluster::<ByHand>::new(config());
     let members: BTreeMap<_, _> = [1, 2, 3].map(|number| (Seat::of(number), Place::of(number))).into();
     for number in [1, 2, 3] {

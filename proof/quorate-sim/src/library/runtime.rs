@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn its_dice_repeat() {
+    fn its_rng_repeats() {
         DetsimSuite::<SimRuntime>::test_all();
     }
 

@@ -253,14 +253,14 @@ impl Platter {
     }
 
     fn settle(mut self, loss: Loss) -> Tree {
-        let mut dice = Dice(match loss {
+        let mut rng = Rng(match loss {
             Loss::Some { seed, .. } => seed,
             Loss::All | Loss::Nothing => 0,
         });
         let kept = match loss {
             Loss::All => 0,
             Loss::Nothing => self.names.len(),
-            Loss::Some { .. } => dice.roll(self.names.len().saturating_add(1)),
+            Loss::Some { .. } => rng.below(self.names.len().saturating_add(1)),
         };
         self.names.truncate(kept);
         self.tree.rename_all(self.names);
@@ -269,7 +269,7 @@ impl Platter {
             match loss {
                 Loss::All => {}
                 Loss::Nothing => changes.iter().for_each(|change| change.apply(content)),
-                Loss::Some { sector, .. } => tear(content, &changes, sector, &mut dice),
+                Loss::Some { sector, .. } => tear(content, &changes, sector, &mut rng),
             }
         }
         self.tree.forget_nameless();
@@ -279,12 +279,12 @@ impl Platter {
 
 /// Applies random sectors of the writes. Of all writes to one sector, the first few are applied, so the sector has the
 /// content of some moment. Of the changes of the length, the first few are applied too.
-fn tear(content: &mut Vec<u8>, changes: &[DataChange], sector: usize, dice: &mut Dice) {
+fn tear(content: &mut Vec<u8>, changes: &[DataChange], sector: usize, rng: &mut Rng) {
     let sector = sector.max(1) as u64;
     let lengths = changes.iter().filter(|change| matches!(change, DataChange::SetLen(_))).count();
-    let mut lengths = dice.roll(lengths.saturating_add(1));
+    let mut lengths = rng.below(lengths.saturating_add(1));
     // In a sixth of the cases no write is applied, and in another sixth all are.
-    let mood = dice.roll(6);
+    let mood = rng.below(6);
     let mut stopped = BTreeMap::new();
     for change in changes {
         match change {
@@ -302,7 +302,7 @@ fn tear(content: &mut Vec<u8>, changes: &[DataChange], sector: usize, dice: &mut
                     let (piece, after) =
                         rest.split_at(rest.len().min(usize::try_from(room).unwrap_or(rest.len())));
                     let stop = stopped.entry(number).or_insert(false);
-                    *stop = *stop || mood == 0 || (mood > 1 && dice.roll(2) == 0);
+                    *stop = *stop || mood == 0 || (mood > 1 && rng.below(2) == 0);
                     if !*stop {
                         put(content, at, piece);
                     }
@@ -514,15 +514,15 @@ fn put(content: &mut Vec<u8>, at: u64, bytes: &[u8]) {
 }
 
 /// Random number generator with a seed (splitmix64).
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
+impl Rng {
+    fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         z ^= z >> 31;
-        usize::try_from(z.checked_rem(sides.max(1) as u64).unwrap_or(0)).unwrap_or(0)
+        usize::try_from(z.checked_rem(bound.max(1) as u64).unwrap_or(0)).unwrap_or(0)
     }
 }
