@@ -253,13 +253,22 @@ async fn only_a_node_can_confirm_a_renewal() {
     let other = Fake::new(|_, _| r#"{"ok":true}"#.into_response()).await;
     let failed = client(&[&other.address]).renew_lease(7).await.unwrap_err();
     assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
+}
+
+#[tokio::test]
+async fn a_renewal_at_an_older_node_goes_on_elsewhere_if_that_node_stops_after_its_response() {
     // Release acaaaa0 sends no header with it.
-    let lease = r#"{"id":7,"ttl_ms":5000,"remaining_ms":4999,"prefix":"","keys":[]}"#;
-    let older = Fake::new(move |_, request| {
-        if request.method() == "GET" { lease } else { r#"{"ok":true}"# }.into_response()
-    })
-    .await;
-    assert_eq!(client(&[&older.address]).renew_lease(7).await, Ok(true));
+    let older = |stops: bool| {
+        Fake::new(move |_, request| match (request.method().as_str(), request.uri().path()) {
+            ("POST", _) => r#"{"ok":true}"#.into_response(),
+            _ if stops => reqwest::StatusCode::BAD_GATEWAY.into_response(),
+            (_, "/v1/leases/7") => panic!("the keys of the lease may be megabytes"),
+            _ => error(400, "invalid", "not_accepted"),
+        })
+    };
+    let (stopping, other) = (older(true).await, older(false).await);
+    assert_eq!(client(&[&stopping.address, &other.address]).renew_lease(7).await, Ok(true));
+    assert_eq!((stopping.requests(), other.requests()), (2, 2));
 }
 
 #[tokio::test]

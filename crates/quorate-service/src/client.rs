@@ -236,16 +236,6 @@ impl<S> Client<S> {
         Self { route: Arc::new(Mutex::new(Route::pinned(server))), ..self.clone() }
     }
 
-    /// As [`pinned`](Self::pinned), but gives up as soon as this client would try another server.
-    #[doc(hidden)]
-    pub fn for_one_attempt(&self, server: &str) -> Self {
-        Self {
-            timeout: self.timeout.min(self.attempt_max),
-            unreachable_max: Duration::ZERO,
-            ..self.pinned(server)
-        }
-    }
-
     /// Returns a client with another timeout for each request.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }

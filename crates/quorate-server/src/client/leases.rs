@@ -6,9 +6,9 @@ use bytes::Bytes;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 
-use super::{Call, Client, ClientError, Kind, Response, decode};
+use super::{Attempt, Call, Client, ClientError, Kind, NoResponse, Response, decode};
 use crate::access::TokenId;
-use crate::api::{Done, LEASE_HEADER, Written};
+use crate::api::{Done, ErrorBody, LEASE_HEADER, Written};
 use crate::machine::Expiry;
 use crate::requests::{
     LeaseGranted, LeaseInfo, LeasePage, LeaseRequest, LeaseUsage, PrefixDeleted, PrefixRequest, Transacted,
@@ -74,21 +74,52 @@ impl Client {
         let path = format!("/v1/leases/{id}/renew");
         let call =
             Call { method: Method::POST, path: &path, query: Vec::new(), body: None, kind: Kind::Write };
-        let read = |server: &str, response: Response| {
-            decode::<Done>(&response).map(|_| (server.to_owned(), response.header(LEASE_HEADER).is_some()))
+        let read = |_: &str, response: Response| match response.header(LEASE_HEADER) {
+            Some(_) => decode::<Done>(&response).map(drop),
+            None => Err("it accepts any request, and so cannot have renewed the lease".to_owned()),
         };
-        match self.send(&call, None, read).await {
-            Ok((_, true)) => Ok(true),
-            // Any program may respond with `{"ok":true}`, as release acaaaa0 does. Only a node can describe the lease.
-            Ok((server, false)) => {
-                let described = Self::over(self.service.for_one_attempt(&server)).lease(id).await;
-                described
-                    .map(|lease| lease.is_some())
-                    .inspect_err(|_| _ = self.service.route().leave(&server))
-            }
+        match self.service.send_with(&call, |attempt| self.deliver_renewal(&call, id, attempt), read).await {
+            Ok(()) => Ok(true),
             Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Sends a renewal once. A successful response has [`LEASE_HEADER`] if it comes from a node.
+    ///
+    /// Release acaaaa0 responds with `{"ok":true}` alone, as any other program at that address may. A node also rejects a lease that is
+    /// not a number, without a read. That check belongs to the attempt: if the server stops in between, the renewal goes on at another
+    /// one with the same request id.
+    async fn deliver_renewal(
+        &self,
+        call: &Call<'_>,
+        id: u64,
+        attempt: Attempt,
+    ) -> Result<Response, NoResponse> {
+        let check = Attempt { id: None, server: attempt.server.clone(), deadline: attempt.deadline };
+        let response = self.service.deliver(call, attempt).await?;
+        if !response.status.is_success() || response.header(LEASE_HEADER).is_some() {
+            return Ok(response);
+        }
+        let in_doubt = |cause| NoResponse { is_unseen: false, cause };
+        let mut response = response.complete().await.map_err(in_doubt)?;
+        let invalid = Call {
+            method: Method::GET,
+            path: "/v1/leases/none",
+            query: Vec::new(),
+            body: None,
+            kind: Kind::Read,
+        };
+        let rejection =
+            self.service.deliver(&invalid, check).await.map_err(|failure| in_doubt(failure.cause))?;
+        let rejection = rejection.complete().await.map_err(in_doubt)?;
+        match decode::<ErrorBody>(&rejection) {
+            Ok(_) if !rejection.status.is_success() => _ = response.headers.insert(LEASE_HEADER, id.into()),
+            // A proxy that no longer reaches the server.
+            _ if rejection.status.is_server_error() => return Err(in_doubt(rejection.status.to_string())),
+            _ => {}
+        }
+        Ok(response)
     }
 
     /// Ends a lease, and deletes its keys. Returns `false` if the lease had ended before.
