@@ -9,6 +9,7 @@ use quorate::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftS
 use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
 use quorate_log::{Directory, LogStoreReader};
+use rustix::io::Errno;
 
 use crate::site::{SiteDirectory, let_others_run};
 use crate::state::command::invalid;
@@ -321,7 +322,11 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for Builder<C, D> {
                 let damage = on_disk.damage();
                 let synced =
                     C::spawn_blocking(move || on_disk.sync(&position)).await.and_then(|synced| synced);
-                let lack = synced.as_ref().err().filter(|error| NoSpaceYet::is_in(error));
+                // No `fsync` fails for a lack of file descriptors, so nothing is lost then either.
+                let lack = synced.as_ref().err().filter(|error| {
+                    NoSpaceYet::is_in(error)
+                        || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+                });
                 snapshots.end_build(lack.map(ToString::to_string));
                 if lack.is_some() {
                     return Ok(no_snapshot());

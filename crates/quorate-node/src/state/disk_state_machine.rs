@@ -140,7 +140,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`NoSpaceYet`] if a later call can succeed. For others, see [above](Self#errors-and-panics).
+    /// [`NoSpaceYet`] if a later call can succeed; the system's error for too many open files is treated alike. For others, see [above](Self#errors-and-panics).
     fn sync(&self) -> Result<(), Failed>;
 
     /// Takes a view of the data as it is now. Commands wait for this, so it must be fast.
