@@ -180,6 +180,9 @@ impl Engine {
     }
 
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.hand_over().prepare_stop())
+        Box::pin(async {
+            self.0.hand_over().prepare_stop().await;
+            self.0.time().prepare_stop().await;
+        })
     }
 }

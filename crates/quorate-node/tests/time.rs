@@ -119,6 +119,18 @@ fn the_time_follows_a_majority_slowly_and_never_goes_back() {
 }
 
 #[test]
+fn a_step_of_the_date_just_before_a_shutdown_and_a_reboot_is_no_elapsed_time() {
+    let mut cluster = TestCluster::start(1, 1, Timers::program());
+    cluster.propose(3600).unwrap();
+    cluster.pass(2 * SECOND);
+    cluster.set_clock(1, 3_600_000);
+    cluster.run(1, async |node| node.shutdown().await);
+    cluster.fail_power(1);
+    cluster.restart(1);
+    assert!(AFTER_STOP_MS.contains(&error_ms(&mut cluster)));
+}
+
+#[test]
 fn a_new_member_knows_the_time_when_it_is_ready() {
     let mut cluster = start::<Timers>();
     error_ms(&mut cluster);
@@ -261,6 +273,21 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery_on_disk() {
         assert!(node.annex().bytes == "annex" && node.time() >= Some(before));
         node.shutdown().await;
     }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_state_on_disk_takes_its_snapshot_later_if_there_are_no_file_descriptors() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start_on_disk(FiledTimers::open).await.unwrap();
+    let (index, _) = node.propose(u64::MAX).await.unwrap();
+    let disk = world::machine().disk(place.dir(1));
+    disk.set_out_of_descriptors(true);
+    let error = node.snapshot().await.unwrap_err();
+    assert!(error.to_string().contains("open files"), "{error}");
+    disk.set_out_of_descriptors(false);
+    assert!(node.snapshot().await.unwrap() >= index);
+    node.propose(u64::MAX).await.unwrap();
+    node.shutdown().await;
 }
 
 /// A command with a time, which may be large.

@@ -169,6 +169,17 @@ impl ClusterTime {
         }
     }
 
+    /// Stores a step of the wall clock that [`keep_stored`](Self::keep_stored) has not seen yet. After a reboot, that step would count as
+    /// elapsed time, and operators often correct the date just before they reboot.
+    pub(crate) async fn prepare_stop(&self) {
+        self.note_wall_step();
+        let Some(record) = *self.record.borrow() else { return };
+        let mut stored = self.stored.subscribe();
+        let is_stored = stored.wait_for(|stored| !is_outdated(stored.as_ref(), &record));
+        // The disk may hang.
+        drop(timeout(self.replica.timeouts().election_min, is_stored).await);
+    }
+
     /// Waits until this member has stored an anchor of this boot, if the cluster uses time. Call it after catching up with a leader.
     ///
     /// A new member has none, and one that ran release acaaaa0 until now has none or an old one. If a rolling restart went on without it,

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 ///    without a slew. This holds for any jump of the other clocks, and for any pause or restart.
 /// 2. **Corrections do not count.** A step of any or all wall clocks neither ends durations nor extends them. The exception is a
 ///    reboot, across which a machine has only its wall clock. So do not step those of a majority between the last stop of their
-///    nodes before a reboot and the first start after it. A step back between that start and the first election may undo the
-///    time that was counted for the reboot.
+///    nodes before a reboot and the first start after it, nor in the second before they crash. A step back between that start and
+///    the first election may undo the time that was counted for the reboot.
 /// 3. **It goes on.** An election extends a duration by at most its own length and 0.1 s, or 0.6 s if it depends on a wrong clock. A stop
 ///    of all voters extends it by at most 0.6 s, which are six heartbeats in a test cluster.
 ///
