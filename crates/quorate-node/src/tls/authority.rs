@@ -41,7 +41,7 @@ impl Authority {
     ///
     /// If the system provides no random numbers.
     pub fn create() -> Result<Self, String> {
-        let key = KeyPair::generate().map_err(|error| error.to_string())?;
+        let key = new_key()?;
         Ok(Self { key })
     }
 
@@ -113,7 +113,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate().map_err(|error| error.to_string())?;
+        let key = new_key()?;
         let issuer = Issuer::new(self.params(), &self.key);
         let certificate = params.signed_by(&key, &issuer).map_err(|error| error.to_string())?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
@@ -189,4 +189,9 @@ fn serial(content: &[u8]) -> Result<SerialNumber, String> {
 fn period(days: u32) -> [Duration; 2] {
     let now = Duration::from_secs(super::now().as_secs());
     [now.saturating_sub(DAY), now.saturating_add(DAY.saturating_mul(days))]
+}
+
+/// A key on the curve P-256. The default of `rcgen` is P-384, with which each handshake takes several times as long.
+fn new_key() -> Result<KeyPair, String> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| error.to_string())
 }
