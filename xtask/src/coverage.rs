@@ -63,14 +63,8 @@ const ALWAYS: &[&str] =
 
 /// Paths that count, and exceptions among them: programs that are tests themselves.
 const COUNTED: &[&str] = &["crates/", "openraft/", "proof/", "xtask/src/"];
-const LEFT_OUT: &[&str] = &[
-    "openraft/contract/",
-    "proof/quorate-chaos/",
-    "proof/quorate-fuzz/",
-    "proof/quorate-groups/",
-    "proof/quorate-kit/",
-    "proof/quorate-life/",
-];
+const LEFT_OUT: &[&str] =
+    &["openraft/contract/", "proof/quorate-cluster/", "proof/quorate-fuzz/", "proof/quorate-kit/"];
 
 /// The minimum coverage of all counted files below a path, in tenths of a percent.
 struct Floor {

@@ -48,19 +48,9 @@ const COMMANDS: &[Command] = &[
         run: coverage::run,
     },
     Command {
-        name: "chaos",
-        about: "kill, halt and partition real servers while clients write; see `chaos --help`",
-        run: chaos,
-    },
-    Command {
-        name: "life",
-        about: "play what operators and machines do to whole nodes; see `life --help`",
-        run: life,
-    },
-    Command {
-        name: "groups",
-        about: "play faults and changes on simulated nodes with many groups; see `groups --help`",
-        run: groups,
+        name: "cluster",
+        about: "play faults and operations on whole clusters; see `cluster --help`",
+        run: cluster,
     },
     Command {
         name: "fuzz",
@@ -116,47 +106,36 @@ fn protobuf(arguments: &[String]) -> Result<bool, String> {
 }
 
 fn sim(arguments: &[String]) -> Result<bool, String> {
-    let has = |words: &[&str]| arguments.iter().any(|argument| words.contains(&argument.as_str()));
-    let mutants = has(&["--mutants", "--mutant", "--canary"]);
+    let has = |words: &[&str]| has_any(arguments, words);
+    let mutants = has(&["--mutants", "--mutant"]);
     // The core alone builds in seconds, the whole library in minutes.
-    let whole = has(&["library", "storage"]) || mutants && !has(&["core", "--canary"]);
+    let whole = has(&["library", "storage"]) || mutants && !has(&["core"]);
     let mut which = vec!["--profile", SEARCH, "--package", "quorate-sim"];
     which.extend((!whole).then_some("--no-default-features"));
     run_program(&source(mutants)?, &which, arguments)
 }
 
-fn chaos(arguments: &[String]) -> Result<bool, String> {
-    run_checker("quorate-chaos", true, arguments)
-}
-
-fn life(arguments: &[String]) -> Result<bool, String> {
-    run_checker("quorate-life", true, arguments)
-}
-
-fn groups(arguments: &[String]) -> Result<bool, String> {
-    run_checker("quorate-groups", false, arguments)
-}
-
-/// Runs a program that may start servers. Without `--release`, both are debug builds, which check more invariants.
-fn run_checker(program: &str, needs_server: bool, arguments: &[String]) -> Result<bool, String> {
-    let has = |options: &[&str]| arguments.iter().any(|argument| options.contains(&argument.as_str()));
+/// Without `--release`, the checker and the server are debug builds, which check more invariants.
+fn cluster(arguments: &[String]) -> Result<bool, String> {
+    let has = |words: &[&str]| has_any(arguments, words);
     let (profile, mut options) = match has(&["--release"]) {
-        true => (SEARCH, vec!["--profile", SEARCH, "--package", program]),
+        true => (SEARCH, vec!["--profile", SEARCH, "--package=quorate-cluster", "--package=quorate-server"]),
         // With the features of the whole workspace, as for the tests, which have built most of this.
         false => ("debug", vec!["--workspace"]),
     };
-    options.extend(["--bin", program]);
-    if needs_server && !has(&["--simulated", "--twice", "--clocks"]) {
-        // Both together, so that the server is next to the program that starts it.
-        options.extend(["--bin", "quorate"]);
-        options.extend(has(&["--release"]).then_some("--package=quorate-server"));
-    }
+    options.push("--bin=quorate-cluster");
+    // Both together, so that the server is next to the program that starts it.
+    options.extend(has(&["--processes"]).then_some("--bin=quorate"));
     let source = source(has(&["--mutant", "--mutants"]))?;
     if !cargo("build", &source)?.args(options).status().is_ok_and(|status| status.success()) {
-        return Err(format!("cannot build {program}"));
+        return Err("cannot build quorate-cluster".to_owned());
     }
-    let arguments = arguments.iter().filter(|argument| *argument != "--release");
-    run(process::Command::new(target()?.join(profile).join(program)).args(arguments))
+    run(process::Command::new(target()?.join(profile).join("quorate-cluster")).args(arguments))
+}
+
+/// Whether one of these words is an argument, or a part of one such as `--layer=library`.
+fn has_any(arguments: &[String], words: &[&str]) -> bool {
+    arguments.iter().flat_map(|argument| argument.split('=')).any(|word| words.contains(&word))
 }
 
 /// Runs a separate program, so that the other commands do not need its dependencies.

@@ -1,4 +1,4 @@
-//! Creates a copy of the repository with the seeded bugs. `proof/quorate-sim/mutants.txt` contains the edits.
+//! Creates a copy of the repository with the seeded bugs. `proof/mutants.txt` contains the edits.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use crate::repo::{git, top};
 
 /// Path of the edits in the repository.
-const EDITS: &str = "proof/quorate-sim/mutants.txt";
+const EDITS: &str = "proof/mutants.txt";
 
 /// Creates the copy below `target` and returns its folder. Files keep their modification times, so that cargo rebuilds
 /// only what changed.

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_check::rng::SeededRng;
 use quorate_core::quorum::Quorum;
 use quorate_core::rule::{GROUPS_MAX, Group, InvalidRule, Thresholds};
 use quorate_core::{Membership, Rule};
 use quorate_sim::core::rules;
 use quorate_sim::invariants::quorum::intersect;
-use quorate_sim::rng::SeededRng;
 
 const ROUNDS: u64 = 2000;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_sim::linearizability::{Operation, What};
+use quorate_check::linearizability::{Operation, What};
 use tokio::time::timeout;
 
 use crate::member::Put;

@@ -6,8 +6,8 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Once};
 
 use futures_util::FutureExt;
-use quorate_sim::linearizability::{self, Verdict};
-use quorate_sim::rng::SeededRng;
+use quorate_check::linearizability::{self, Verdict};
+use quorate_check::rng::SeededRng;
 use tokio::runtime::{Builder, RngSeed};
 
 use crate::cluster::Cluster;

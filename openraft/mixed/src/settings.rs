@@ -1,6 +1,6 @@
 //! What is fixed during a run: the libraries, the application's configuration, and the speed of disks.
 
-use quorate_sim::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_sim::linearizability::Operation;
-use quorate_sim::rng::SeededRng;
+use quorate_check::linearizability::Operation;
+use quorate_check::rng::SeededRng;
 use tokio::time::Instant;
 
 use crate::disk::Disk;

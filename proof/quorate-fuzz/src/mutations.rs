@@ -1,6 +1,6 @@
 //! Mutations of inputs for the tests: the same in every run.
 
-use quorate_sim::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// A number below `sides`.
 pub fn below(rng: &mut SeededRng, sides: usize) -> usize {

@@ -7,6 +7,7 @@ use quorate::raft::{
 };
 use quorate::storage::SnapshotMeta;
 use quorate::{EntryPayload, LogId, Membership, StoredMembership};
+use quorate_check::rng::SeededRng;
 use quorate_grpc::testing::{self, Hello, HelloReply, SnapshotAnswer};
 use quorate_grpc::{CallRefusal, HandshakeError, NodeTag, PROTOCOL, PeerIdentity, TransportError};
 use quorate_legacy::network_v1::InstallSnapshotRequest;
@@ -15,7 +16,6 @@ use quorate_node::testing::Command as Envelope;
 use quorate_node::{Member, Uid, decoders};
 use quorate_server::access::{Digest, Token, TokenRole};
 use quorate_server::machine::Command;
-use quorate_sim::rng::SeededRng;
 
 use crate::log::{put, snapshot_bytes};
 use crate::types::{LeaderId, Types, encoded, entries, log_id, members, vote};

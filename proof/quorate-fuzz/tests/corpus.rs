@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use quorate_check::rng::SeededRng;
 use quorate_fuzz::mutations::{below, mutant};
 use quorate_fuzz::{TARGETS, Target};
-use quorate_sim::rng::SeededRng;
 
 fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")

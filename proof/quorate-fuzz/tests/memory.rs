@@ -8,9 +8,9 @@ use std::alloc::System;
 use std::path::Path;
 
 use cap::Cap;
+use quorate_check::rng::SeededRng;
 use quorate_fuzz::mutations::{below, mutant};
 use quorate_fuzz::{TARGETS, Target};
-use quorate_sim::rng::SeededRng;
 
 #[global_allocator]
 static MEMORY: Cap<System> = Cap::new(System, usize::MAX);

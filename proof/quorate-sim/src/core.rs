@@ -26,9 +26,9 @@ pub use cluster::Cluster;
 
 use crate::core::swarm::Chaos;
 use crate::plan::Plan;
-use crate::rng::SeededRng;
 use crate::run::Outcome;
 use crate::trace::Trace;
+use quorate_check::rng::SeededRng;
 
 /// Steps of a seed: the minimum, and the range of the random part.
 const STEPS_MIN: u64 = 300;

@@ -25,7 +25,7 @@
 //! | I17 | after the same entries, all snapshots and states are equal; a snapshot never moves a state back | `i17_snapshot.rs` | core, library |
 //! | I18 | after faults end, the cluster recovers without help and stays stable | `i18_liveness.rs` | core, library |
 //! | I19 | queues and windows stay within their configured limits | `i19_resources.rs` | core |
-//! | I20 | the same seed repeats exactly; nothing panics | [`run`](crate::run) | core, library |
+//! | I20 | the same seed repeats exactly; nothing panics | [`runner`](quorate_check::runner), [`run`](crate::run) | core, library |
 //! | I21 | a request of a client is applied once, however often it is proposed | `storage/sessions.rs`, `library/once.rs` | library, storage |
 //!
 //! Where a layer has client histories, these are checked as well.

@@ -1,19 +1,19 @@
 //! What is simulated: the core alone, the whole library, or the storage of one node.
 
-use std::fmt;
-use std::str::FromStr;
+use quorate_check::{Checker, Run, Violation};
 
 use crate::core;
 #[cfg(feature = "library")]
 use crate::library;
 use crate::plan::Plan;
-use crate::run::Outcome;
+use crate::run::{self, Outcome};
 #[cfg(feature = "library")]
 use crate::storage;
 use crate::trace::Trace;
+use crate::{shrink, timeline};
 
 /// The part of the product that is simulated.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Layer {
     /// The core alone, with its effects as values.
     #[default]
@@ -38,41 +38,64 @@ impl Layer {
         }
     }
 
-    /// Default number of seeds to search for a seeded bug.
-    pub fn mutant_seeds(self) -> u64 {
+    /// The name, the maximum seeds to find a seeded bug, and the maximum runs to shrink a failure.
+    fn parameters(self) -> (&'static str, u64, u64) {
         match self {
-            Self::Core => 20_000,
+            Self::Core => ("core", 20_000, 4000),
             #[cfg(feature = "library")]
-            Self::Library => 3_000,
+            Self::Library => ("library", 3_000, 300),
             #[cfg(feature = "library")]
-            Self::Storage => 10_000,
+            Self::Storage => ("storage", 10_000, 2000),
         }
     }
+}
 
-    /// Maximum runs for shrinking a failing run.
-    pub fn shrink_runs(self) -> u64 {
-        match self {
-            Self::Core => 4000,
-            #[cfg(feature = "library")]
-            Self::Library => 300,
-            #[cfg(feature = "library")]
-            Self::Storage => 2000,
-        }
+impl Checker for Layer {
+    fn name(&self) -> &'static str {
+        self.parameters().0
     }
 
-    /// Default number of seeds of a search.
-    pub fn search_seeds(self) -> u64 {
-        match self {
-            Self::Core => 2000,
-            #[cfg(feature = "library")]
-            Self::Library => 200,
-            #[cfg(feature = "library")]
-            Self::Storage => 5000,
-        }
+    fn command(&self) -> String {
+        format!("cargo xtask sim --layer {}", self.name())
     }
 
-    /// Minimum counts of a CI run; a run that does less proves little.
-    pub fn floor(self) -> &'static [(&'static str, u64)] {
+    fn play(&self, Run { seed, acts, mutant, .. }: &Run) -> Result<quorate_check::Outcome, String> {
+        if !acts.is_empty() {
+            return Err("the simulator draws its acts while it runs, and takes none".to_owned());
+        }
+        quorate_check::mutants::switch_on(*mutant)?;
+        let mut outcome = quorate_check::Outcome::default();
+        match run::check_seed(*self, *seed, &Plan::default(), None) {
+            Ok(Outcome { tally, hash, .. }) => {
+                outcome.tally.extend(tally.rows());
+                outcome.digest = hash;
+            }
+            Err(violation) => outcome.violation = Some(violation),
+        }
+        Ok(outcome)
+    }
+
+    /// Draws the rest of the run as a timeline with one column for each node.
+    fn shrink(&self, run: &Run, _: &Violation) -> String {
+        let play = |plan: &Plan| run::check_seed(*self, run.seed, plan, None).err();
+        let Some(shrink::Shrunk { plan, violation, whole, left }) =
+            shrink::shrink(self.parameters().2, &play)
+        else {
+            return "it passes when it is played again\n".to_owned();
+        };
+        let timeline = timeline::draw(&run::explain(*self, run.seed, &plan).0);
+        let (acts, all_acts) = (left.acts.len(), whole.acts.len());
+        format!(
+            "{timeline}\n{}\n{} of {} steps and {acts} of {all_acts} acts are left\n",
+            violation.what, left.steps, whole.steps
+        )
+    }
+
+    fn runs_per_mutant(&self) -> u64 {
+        self.parameters().1
+    }
+
+    fn floor(&self) -> &'static [(&'static str, u64)] {
         match self {
             Self::Core => &[
                 ("elections won", 20_000),
@@ -110,33 +133,6 @@ impl Layer {
                 ("fault: disk errors", 500),
                 ("fault: damage to disks", 500),
             ],
-        }
-    }
-}
-
-impl fmt::Display for Layer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Core => "core",
-            #[cfg(feature = "library")]
-            Self::Library => "library",
-            #[cfg(feature = "library")]
-            Self::Storage => "storage",
-        })
-    }
-}
-
-impl FromStr for Layer {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "core" => Ok(Self::Core),
-            #[cfg(feature = "library")]
-            "library" => Ok(Self::Library),
-            #[cfg(feature = "library")]
-            "storage" => Ok(Self::Storage),
-            _ => Err(format!("no layer `{text}`; choose `core`, `library` or `storage`")),
         }
     }
 }

@@ -15,13 +15,7 @@ pub mod layer;
 #[cfg(feature = "library")]
 #[allow(missing_docs, reason = "its parts are read rather than called")]
 pub mod library;
-#[allow(missing_docs, reason = "the fields say what they are")]
-pub mod linearizability;
-pub mod mutants;
 pub mod plan;
-#[allow(missing_docs, reason = "the fields say what they are")]
-pub mod revisions;
-pub mod rng;
 pub mod run;
 pub mod shrink;
 #[cfg(feature = "library")]

@@ -28,9 +28,9 @@ use crate::library::swarm::Swarm;
 use crate::library::types::{Adv, Std, Types};
 use crate::library::world::World;
 use crate::plan::Plan;
-use crate::rng::SeededRng;
 use crate::run::Outcome;
 use crate::trace::Trace;
+use quorate_check::rng::SeededRng;
 
 /// Ends the simulated world of a run, even after a panic.
 struct WorldGuard;

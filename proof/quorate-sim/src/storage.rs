@@ -12,10 +12,10 @@ use std::cell::Cell;
 use crate::library::world;
 use crate::library::world::World;
 use crate::plan::Plan;
-use crate::rng::SeededRng;
 use crate::run::Outcome;
 use crate::storage::chaos::Chaos;
 use crate::trace::Trace;
+use quorate_check::rng::SeededRng;
 
 pub mod chaos;
 pub mod faults;

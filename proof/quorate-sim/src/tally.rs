@@ -3,14 +3,14 @@
 /// The counters, each with its name in a summary.
 macro_rules! tally {
     ($($(#[$doc:meta])* $field:ident: $name:literal,)*) => {
-        /// Counts over one run or many.
+        /// The counts of one run.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct Tally {
             $(#[doc = $name] $(#[$doc])* pub $field: u64,)*
         }
 
         impl Tally {
-            /// Adds the counts of another run.
+            /// Adds the counts of another part of the run.
             pub fn add(&mut self, other: &Tally) {
                 $(self.$field = self.$field.saturating_add(other.$field);)*
             }
@@ -70,20 +70,4 @@ tally! {
     undecided: "histories of keys left undecided",
     transfers: "operator: leadership transfers",
     orders: "operator: forced elections",
-}
-
-impl Tally {
-    /// Number of faults of all kinds.
-    pub fn faults(&self) -> u64 {
-        let process = self.crashes + self.pauses + self.starved + self.leaps;
-        let failing = self.disk_errors + self.damages + self.full_disks + self.power_cuts;
-        let disk = self.stalls + self.hangs + self.wiped + failing;
-        let net = self.dropped + self.duplicated + self.late + self.cuts + self.held + self.slow_links;
-        process + disk + net + self.corrupted + self.unanswered
-    }
-
-    /// Client operations whose outcome was checked.
-    pub fn operations(&self) -> u64 {
-        self.writes + self.reads + self.leased
-    }
 }

@@ -10,6 +10,9 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use quorate::{ChangeMembers, Config, SnapshotPolicy};
+use quorate_check::linearizability;
+use quorate_check::linearizability::Verdict;
+use quorate_check::rng::SeededRng;
 use quorate_log::sim_disk::{PowerCut, SimDisk};
 use quorate_log::{Directory, Options};
 use quorate_sim::library::client::{Client, ClientTally, Habits};
@@ -18,9 +21,6 @@ use quorate_sim::library::net::{Net, NetFaults};
 use quorate_sim::library::types::Std;
 use quorate_sim::library::world::World;
 use quorate_sim::library::{cluster, world};
-use quorate_sim::linearizability;
-use quorate_sim::linearizability::Verdict;
-use quorate_sim::rng::SeededRng;
 
 const MS: u64 = 1_000_000;
 const BLOCK: u64 = 4096;

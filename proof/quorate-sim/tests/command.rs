@@ -13,7 +13,7 @@ fn sim(arguments: &[&str]) -> (Option<i32>, String) {
 fn a_search_tells_what_it_did() {
     let (code, text) = sim(&["--layer", "core", "--seeds", "20", "--jobs", "2"]);
     assert_eq!(code, Some(0), "{text}");
-    for row in ["20 seeds in", "on 2 threads", "simulated hours", "operations checked", "0  violations"] {
+    for row in ["20 runs in", "elections won", "writes acknowledged", ": 0 violations"] {
         assert!(text.contains(row), "{row}: {text}");
     }
 }
@@ -29,12 +29,12 @@ fn a_search_that_does_too_little_fails_where_a_floor_is_asked_for() {
 fn a_search_ends_when_its_time_is_over() {
     let (code, text) = sim(&["--minutes", "0.0001"]);
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("seeds in"), "{text}");
+    assert!(text.contains("runs in"), "{text}");
 }
 
 #[test]
 fn a_replay_is_the_same_each_time() {
-    let replay = ["--seed", "7", "--lines", "30"];
+    let replay = ["--seed", "7", "--trace", "30"];
     let (code, text) = sim(&replay);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("seed 7 keeps every invariant"), "{text}");
@@ -43,18 +43,18 @@ fn a_replay_is_the_same_each_time() {
 }
 
 #[test]
-fn what_it_cannot_make_sense_of_is_refused_with_the_usage() {
+fn what_it_cannot_make_sense_of_is_refused_with_the_cause() {
     for (arguments, cause) in [
         (&["--nonsense"][..], "--nonsense"),
         (&["--seeds", "many"], "many"),
-        (&["--seeds"], "wants a number"),
+        (&["--seeds"], "a value is required"),
         (&["--layer", "z"], "z"),
-        (&["--minutes", "-1"], "negative"),
+        (&["--minutes=-1"], "negative"),
         (&["--mutants", "--mutant", "9999"], "no such seeded bug"),
     ] {
         let (code, text) = sim(arguments);
         assert_eq!(code, Some(2), "{arguments:?}: {text}");
-        assert!(text.contains(cause) && text.contains("Usage:"), "{arguments:?}: {text}");
+        assert!(text.contains(cause), "{arguments:?}: {text}");
     }
     let (code, text) = sim(&["--help"]);
     assert!(code == Some(0) && text.contains("Usage:"), "{text}");
@@ -64,13 +64,13 @@ fn what_it_cannot_make_sense_of_is_refused_with_the_usage() {
 fn a_build_without_seeded_bugs_switches_none_on() {
     let (code, text) = sim(&["--mutant", "5", "--seeds", "1"]);
     assert_eq!(code, Some(2), "{text}");
-    assert!(text.contains("cargo xtask sim --mutants"), "{text}");
+    assert!(text.contains("no seeded bugs"), "{text}");
 }
 
 #[test]
 fn a_reader_that_leaves_early_is_no_failure() {
     let mut child = Command::new(env!("CARGO_BIN_EXE_quorate-sim"))
-        .args(["--seed", "7", "--lines", "100000"])
+        .args(["--seed", "7", "--trace", "100000"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()

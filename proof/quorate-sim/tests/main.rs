@@ -3,9 +3,7 @@
 
 mod blocks;
 mod command;
-mod linearizability;
 #[cfg(feature = "library")]
 mod on_disk;
-mod revisions;
 mod scenarios;
 mod seeds;

@@ -1,39 +1,33 @@
 //! Runs a few seeds with all assertions of the core enabled; `cargo xtask sim` runs many more.
 
+use quorate_check::Tally;
+use quorate_check::runner::{self, Options};
 use quorate_sim::layer::Layer;
 use quorate_sim::plan::Plan;
 use quorate_sim::run;
-use quorate_sim::run::Search;
 
-/// Seeds in an ordinary test run. The last one is run twice.
-const SEEDS: u64 = 40;
+const REPEATED: &str = "runs that were played twice";
+
+/// Returns the counts of a search that finds no violation.
+fn search(layer: Layer, seed: u64, seeds: u64) -> Tally {
+    let options = Options { seed, seeds: Some(seeds), jobs: Some(2), ..Options::default() };
+    let found = runner::search(&layer, options.runs(&layer), &options);
+    assert_eq!((found.failures, found.runs), (Vec::new(), seeds));
+    found.tally
+}
 
 #[test]
 fn every_seed_keeps_the_invariants_and_recovers() {
-    let search = Search { layer: Layer::Core, first: 61, seeds: SEEDS, time: None, jobs: 2, violations: 1 };
-    let found = search.run(|_| {});
-    if let Some(violation) = found.violations.first() {
-        let (lines, _) = run::explain(Layer::Core, violation.seed, &Plan::default());
-        for line in lines.iter().rev().take(100).rev() {
-            println!("{line}");
-        }
-        panic!("seed {}: {}", violation.seed, violation.what);
-    }
-    assert!(found.repeated > 0, "no seed was run twice");
-    assert!(
-        found.tally.elections > SEEDS && found.tally.commits > SEEDS,
-        "the schedules make no progress: {:?}",
-        found.tally
-    );
+    let tally = search(Layer::Core, 61, 40);
+    assert!(tally.count(REPEATED) > 0, "no seed was run twice");
+    assert!(tally.count("elections won") > 40 && tally.count("entries committed") > 40, "{tally}");
 }
 
 /// A snapshot replaces entries of a log-only voter that were never committed. Others were acknowledged at their indexes.
 #[test]
 fn a_log_only_voter_may_drop_entries_that_were_never_committed() {
-    for first in [3_012_451, 3_013_053] {
-        let search = Search { layer: Layer::Core, first, seeds: 1, time: None, jobs: 1, violations: 1 };
-        let broken = search.run(|_| {}).violations.first().map(|violation| format!("{violation:?}"));
-        assert_eq!(broken, None);
+    for seed in [3_012_451, 3_013_053] {
+        search(Layer::Core, seed, 1);
     }
 }
 
@@ -46,19 +40,13 @@ fn a_seed_repeats_itself() {
     assert_eq!(outcome, again);
 }
 
-/// Seeds of the whole library in an ordinary test run.
-#[cfg(feature = "library")]
-const LIBRARY_SEEDS: u64 = 3;
-
 #[cfg(feature = "library")]
 #[test]
 fn the_whole_library_keeps_the_invariants_and_recovers() {
-    let search =
-        Search { layer: Layer::Library, first: 6, seeds: LIBRARY_SEEDS, time: None, jobs: 2, violations: 1 };
-    let found = search.run(|_| {});
-    let broken = found.violations.first().map(|violation| format!("{violation:?}"));
-    assert_eq!(broken, None);
-    assert!(found.tally.elections > LIBRARY_SEEDS && found.tally.operations() > 500, "{:?}", found.tally);
+    let tally = search(Layer::Library, 6, 3);
+    let operations =
+        ["writes acknowledged", "reads by a quorum", "reads by the lease"].map(|it| tally.count(it));
+    assert!(tally.count("elections won") > 3 && operations.iter().sum::<u64>() > 500, "{tally}");
 }
 
 #[cfg(feature = "library")]
@@ -70,18 +58,10 @@ fn a_seed_of_the_whole_library_repeats_itself() {
     assert_eq!(outcome, again);
 }
 
-/// Seeds of the storage of one node in an ordinary test run.
-#[cfg(feature = "library")]
-const STORAGE_SEEDS: u64 = 100;
-
 #[cfg(feature = "library")]
 #[test]
 fn the_storage_of_one_node_keeps_what_was_acknowledged() {
-    let search =
-        Search { layer: Layer::Storage, first: 1, seeds: STORAGE_SEEDS, time: None, jobs: 2, violations: 1 };
-    let found = search.run(|_| {});
-    let broken = found.violations.first().map(|violation| format!("{violation:?}"));
-    assert_eq!(broken, None);
-    assert!(found.repeated > 0, "no seed was run twice");
-    assert!(found.tally.crashes > STORAGE_SEEDS && found.tally.writes > STORAGE_SEEDS, "{:?}", found.tally);
+    let tally = search(Layer::Storage, 1, 100);
+    assert!(tally.count(REPEATED) > 0, "no seed was run twice");
+    assert!(tally.count("fault: crashes") > 100 && tally.count("writes acknowledged") > 100, "{tally}");
 }

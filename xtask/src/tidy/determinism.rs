@@ -151,10 +151,8 @@ const WALL_CLOCK: Ban = Ban {
         ("crates/quorate-service/src/backups.rs", ALL),
         ("crates/quorate-service/src/cli/traces.rs", ALL),
         ("openraft/quorate-legacy/src/network_v1/sender.rs", ALL),
-        ("proof/quorate-chaos/src/main.rs", ALL),
-        ("proof/quorate-groups/src/record.rs", ALL),
-        ("proof/quorate-life/src/main.rs", ALL),
-        ("proof/quorate-life/src/simulated/events.rs", ALL),
+        ("proof/quorate-cluster/src/server/processes.rs", ALL),
+        ("proof/quorate-cluster/src/simulation/events.rs", ALL),
     ],
 };
 

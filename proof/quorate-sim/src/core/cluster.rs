@@ -9,9 +9,9 @@ use quorate_core::{Options, Replica, Standing};
 use crate::core::node::{Clock, Node};
 use crate::core::wire::{Body, Entry, Envelope, Ids, Members, Payload};
 use crate::invariants::Oracle;
-use crate::rng::SeededRng;
 use crate::tally::Tally;
 use crate::trace::{Trace, TraceLine};
+use quorate_check::rng::SeededRng;
 
 /// Maximum messages that wait for a paused node.
 const WAITING_MAX: usize = 64;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_core::Rule;
 use quorate_core::rule::Thresholds;
 
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// Maximum weight of a voter or a group.
 const WEIGHT_MAX: u64 = 3;

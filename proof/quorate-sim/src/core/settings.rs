@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::{Options, Standing};
 
 use crate::core::node::Clock;
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// Clock drift bounds configured for clusters, in parts per million.
 const DRIFT_BOUNDS_PPM: [u32; 4] = [500, 10_000, 50_000, 200_000];

@@ -14,8 +14,8 @@ use crate::core::wire::{Body, Envelope};
 use crate::core::{Cluster, Ids, rules, settings};
 use crate::invariants::quorum::{commits, serves};
 use crate::plan::Plan;
-use crate::rng::SeededRng;
 use crate::trace::Trace;
+use quorate_check::rng::SeededRng;
 
 /// Random effects that a node tries until it finds one to do.
 const TRIES: u64 = 8;

@@ -25,7 +25,7 @@ use crate::library::runtime::SimRuntime;
 use crate::library::server::Server;
 use crate::library::types::{LogId, Types};
 use crate::library::{frames, world};
-use crate::linearizability::{Operation, What};
+use quorate_check::linearizability::{Operation, What};
 
 /// How often a client follows a redirect before it gives up.
 const HOPS_MAX: u64 = 6;
@@ -452,7 +452,7 @@ fn name_of(key: u64) -> String {
 
 /// A value that contains its number, and padding derived from the number.
 fn bytes_of(value: u64, bytes_max: u64) -> Bytes {
-    let mut rng = crate::rng::SeededRng(value);
+    let mut rng = quorate_check::rng::SeededRng(value);
     let length = rng.below(bytes_max.max(1)) as usize;
     let mut bytes = value.to_le_bytes().to_vec();
     bytes.extend((0..length).map(|_| rng.next_u64() as u8));

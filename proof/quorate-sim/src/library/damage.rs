@@ -15,7 +15,7 @@ use crate::library::cluster::{Damage, member};
 use crate::library::swarm::Swarm;
 use crate::library::types::Types;
 use crate::library::world;
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// Maximum replacements of damaged machines in one run.
 const REPLACEMENTS_MAX: u64 = 4;

@@ -1,7 +1,7 @@
 //! The simulated network: links, latency and faults.
 //!
 //! It has no TLS, which would turn each damaged, lost or repeated frame into a broken connection, and so hide how nodes
-//! handle them. The real servers of `quorate-chaos` use certificates.
+//! handle them. `quorate-cluster` uses certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::library::world;
 use crate::library::world::World;
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// Maximum duration of a closure that may block.
 const BLOCKING_NS_MAX: u64 = 3_000_000;

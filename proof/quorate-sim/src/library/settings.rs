@@ -9,7 +9,7 @@ use quorate_log::Options;
 
 use crate::library::client::Habits;
 use crate::library::net::NetFaults;
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// Maximum clock drift, slightly below what the core allows, in parts per million.
 const DRIFT_PPM_MAX: u64 = 40_000;

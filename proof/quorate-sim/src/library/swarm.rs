@@ -18,9 +18,9 @@ use crate::library::settings::{Faults, Settings};
 use crate::library::types::Types;
 use crate::library::{client, settings, world};
 use crate::plan::Plan;
-use crate::rng::SeededRng;
 use crate::tally::Tally;
 use crate::trace::Trace;
+use quorate_check::rng::SeededRng;
 
 pub(super) const MS: u64 = 1_000_000;
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Wake, Waker};
 
 use crate::library::clock::Clock;
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// The owner of tasks that belong to no node: clients, operators, the network.
 pub const OUTSIDE: u64 = 0;

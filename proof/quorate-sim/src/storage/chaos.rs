@@ -15,7 +15,6 @@ use quorate_rt::Oneshot;
 use quorate_rt_tokio::TokioOneshot;
 
 use crate::library::world;
-use crate::rng::SeededRng;
 use crate::storage::faults::{Class, draw_cut};
 use crate::storage::machine::{
     Chain, Entry, LogId, Machine, Payload, Shared, Snapshots, State, Types, Vote, linked, log_id,
@@ -24,6 +23,7 @@ use crate::storage::model::{Contents, Model, Op};
 use crate::storage::node::{Node, Refused, drive, finish, unless_dropped};
 use crate::tally::Tally;
 use crate::trace::{Trace, TraceLine};
+use quorate_check::rng::SeededRng;
 
 /// Maximum attempts to start after temporary failures.
 const STARTS_MAX: usize = 20;

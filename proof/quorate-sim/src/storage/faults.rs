@@ -5,8 +5,8 @@ use std::io;
 use quorate_log::Directory;
 use quorate_log::sim_disk::{Fault, Left, PowerCut};
 
-use crate::rng::SeededRng;
 use crate::storage::chaos::Chaos;
+use quorate_check::rng::SeededRng;
 
 /// The class of disk faults of a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

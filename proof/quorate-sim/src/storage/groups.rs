@@ -13,11 +13,11 @@ use quorate_log::sim_disk::{Fault, Left, PowerCut, SimDisk};
 use quorate_log::{Directory, LogError, Writer};
 
 use crate::plan::Plan;
-use crate::rng::SeededRng;
 use crate::run::Outcome;
 use crate::storage::ledger::{Ledger, Write};
 use crate::tally::Tally;
 use crate::trace::{Trace, TraceLine};
+use quorate_check::rng::SeededRng;
 
 const SEGMENT_BYTES: u64 = 16 * 1024;
 /// Maximum steps in which the writer has work, without a new write.

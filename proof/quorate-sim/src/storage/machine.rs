@@ -10,7 +10,7 @@ use quorate_node::testing::{Command, Reply};
 use quorate_node::{Member, Snapshot, StateMachine, testing};
 
 use crate::library::runtime::SimRuntime;
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 quorate::declare_raft_types!(
     /// The types of the server on the simulated runtime.

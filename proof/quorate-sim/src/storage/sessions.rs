@@ -4,7 +4,7 @@
 use quorate::sessions::{Client, Lookup, Request, RequestId, Sessions};
 use quorate_node::testing::{decode, encode};
 
-use crate::rng::SeededRng;
+use quorate_check::rng::SeededRng;
 
 /// The replicated table. The response to a request is the index of the entry that applied it.
 type Table = Sessions<u64>;

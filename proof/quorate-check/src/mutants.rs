@@ -1,0 +1,115 @@
+//! Seeded bugs show that a checker can find violations. `proof/mutants.txt` lists them, with the edits that put them into a copy of
+//! the product.
+
+use std::time::Instant;
+
+use crate::runner::{Options, print, search, within};
+use crate::{Checker, Run, Violation, cases};
+
+/// The list, and the edits.
+const LIST: &str = include_str!("../../mutants.txt");
+
+/// Maximum seeds with which a fixed case is played. Many cases depend on the moment of a crash.
+const CASE_SEEDS_MAX: usize = 20;
+
+/// Maximum seeds that are drawn to find those which resemble a case.
+const DRAWN_MAX: u64 = 300_000;
+
+/// A seeded bug.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mutant {
+    /// The number of its `mutant!(…)` in the edits.
+    pub number: u32,
+    /// The names of the checkers that must find it.
+    pub checkers: Vec<&'static str>,
+    /// What it does wrong.
+    pub what: &'static str,
+}
+
+/// All seeded bugs.
+pub fn all() -> impl Iterator<Item = Mutant> {
+    LIST.lines().take_while(|line| !line.starts_with("=== ")).filter_map(|line| {
+        let (head, what) = line.split_once(": ")?;
+        let mut words = head.split(' ');
+        Some(Mutant { number: words.next()?.parse().ok()?, checkers: words.collect(), what })
+    })
+}
+
+/// Switches on the bug with this number in this process; 0 is none.
+///
+/// # Errors
+/// The build has no seeded bugs.
+pub fn switch_on(number: u32) -> Result<(), String> {
+    if number == 0 { Ok(()) } else { Err("this build has no seeded bugs; see `cargo xtask`".to_owned()) }
+}
+
+/// Searches for the chosen bugs of each checker, and prints a table. Returns whether all were found.
+pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<bool, String> {
+    let is_chosen = |mutant: &Mutant| options.mutant.is_none_or(|only| only == mutant.number);
+    let of =
+        |checker: &dyn Checker| all().filter(|it| it.checkers.contains(&checker.name())).collect::<Vec<_>>();
+    let pairs = checkers.iter().flat_map(|checker| of(*checker).into_iter().map(move |it| (*checker, it)));
+    let chosen = Vec::from_iter(pairs.filter(|(_, mutant)| is_chosen(mutant)));
+    if chosen.is_empty() {
+        return Err("there is no such seeded bug for this checker".to_owned());
+    }
+    let some = options.some.unwrap_or(usize::MAX).clamp(1, chosen.len());
+    let first = options.turn % chosen.len() * some % chosen.len();
+    print(
+        "| bug | what it does | checker | breaks | found by | runs | seconds |\n|--:|---|---|---|---|--:|--:|\n",
+    );
+    let (mut drawn, mut fixed) = (0, 0);
+    for (checker, Mutant { number, what, .. }) in chosen.iter().cycle().skip(first).take(some) {
+        let (begun, mut runs) = (Instant::now(), 0);
+        let (rule, by) = match find(*checker, *number, options, &mut runs)? {
+            None => (String::new(), "**NOT FOUND**".to_owned()),
+            // The product itself is broken then, and the violation says nothing about the seeded bug.
+            Some((run, _, _)) if checker.play(&Run { mutant: 0, ..run.clone() })?.violation.is_some() => {
+                (String::new(), format!("**FAILS WITHOUT IT:** {}", run.command(*checker)))
+            }
+            Some((run, violation, is_drawn)) => {
+                *(if is_drawn { &mut drawn } else { &mut fixed }) += 1;
+                let by = if is_drawn { "seed" } else { "its case, with seed" };
+                (violation.rule, format!("{by} {}", run.seed))
+            }
+        };
+        let (name, seconds) = (checker.name(), begun.elapsed().as_secs_f64());
+        print(&format!("| {number} | {what} | {name} | {rule} | {by} | {runs} | {seconds:.1} |\n"));
+    }
+    print(&format!("\n{} of {some} found: {drawn} by drawing, {fixed} by a fixed case\n", drawn + fixed));
+    Ok(drawn + fixed == some)
+}
+
+/// Plays drawn runs with a bug, and then its cases. Returns the first run that fails, and whether it was drawn.
+fn find(
+    checker: &dyn Checker,
+    mutant: u32,
+    options: &Options,
+    played: &mut u64,
+) -> Result<Option<(Run, Violation, bool)>, String> {
+    let own = cases(checker.cases()).filter(|(mutants, _)| mutants.contains(&mutant));
+    let own = Vec::from_iter(own.map(|(_, acts)| acts));
+    let run = |seed, acts| Run { seed, acts, mutant, is_reported: false };
+    let seeds = || (0..DRAWN_MAX).map(|offset| options.seed.wrapping_add(offset));
+    let draws =
+        if options.cases && !own.is_empty() { 0 } else { options.seeds.unwrap_or(checker.runs_per_mutant()) };
+    let drawn = || seeds().map(|seed| run(seed, checker.draw(seed)));
+    let resembles = |run: &Run| own.first().is_none_or(|case| checker.resembles(&run.acts, case));
+    // Other acts than those of the case may find the bug too, so they get what is left of the budget.
+    let drawn = drawn().filter(resembles).chain(drawn().filter(|run| !resembles(run))).take(draws as usize);
+    let fixed = seeds()
+        .take(CASE_SEEDS_MAX)
+        .flat_map(|seed| own.iter().map(move |acts| run(seed, (*acts).to_owned())));
+    let options = Options { go_on: false, ..options.clone() };
+    let mut found = search(checker, within(options.minutes, drawn), &options);
+    let is_drawn = !found.failures.is_empty();
+    *played += found.runs;
+    if !is_drawn && !own.is_empty() {
+        found = search(checker, fixed, &options);
+        *played += found.runs;
+    }
+    match found.failures.first().cloned() {
+        Some((run, violation)) => Ok(Some((run, violation, is_drawn))),
+        None => found.ensure_played().map(|()| None),
+    }
+}

@@ -1,0 +1,197 @@
+//! The faults of disks, clocks, processors and links under nodes that go on running.
+//!
+//! Each workload draws them with [`draw`], performs them with [`Faults::apply`], and asks [`Faults`] what it may still expect. The
+//! simulation and the real processes each make their machines match it. So a fault that is added here meets every feature.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_check::rng::SeededRng;
+
+use crate::acts::{Act, Verb, digits};
+
+/// The error of a wrong wall clock: ten years. With certificates, which must stay valid, it is half an hour.
+const CLOCK_ERROR_MS: [i64; 2] = [3650 * 24 * 3_600_000, 1_800_000];
+
+/// The faults that last at present.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Faults {
+    machines: BTreeMap<u64, Condition>,
+    /// The directions in which no packet passes, each with the machine that counts as faulty for that reason.
+    cuts: BTreeMap<(u64, u64), u64>,
+    /// Maximum delay of a packet, beyond the usual one.
+    pub(crate) lag: Duration,
+    /// How far the wall clocks of all machines are ahead.
+    pub(crate) days_ahead: u16,
+    pub(crate) has_certificates: bool,
+}
+
+/// The faults of one machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Condition {
+    /// Whether each sync waits until the fault ends.
+    pub(crate) hangs: bool,
+    /// Time of a sync, beyond the usual one.
+    pub(crate) sync_time: Duration,
+    /// Whether its node can open no file.
+    pub(crate) lacks_descriptors: bool,
+    /// CPU time for each step of a fleet's replica.
+    pub(crate) step_time: Duration,
+    /// How far its wall clock is ahead of the others.
+    pub(crate) clock_error_ms: i64,
+}
+
+/// Draws a fault that hits `victim`, and maybe its link to `other`. Returns it, and the act that ends it.
+pub(crate) fn draw(rng: &mut SeededRng, victim: u64, other: u64) -> [Act; 2] {
+    let short = rng.chance(1, 2);
+    let (verb, numbers, end) = match rng.below(17) {
+        0 | 1 => (Verb::Hang, [victim, 0], Verb::Fix),
+        2 => (Verb::Slow, [victim, if short { 10 } else { 50 }], Verb::Fix),
+        3 | 4 => (Verb::NoFiles, [victim, 0], Verb::Fix),
+        5 => (Verb::Throttle, [victim, if short { 100 } else { 500 }], Verb::Fix),
+        6 => (if short { Verb::ClockAhead } else { Verb::ClockBack }, [victim, 0], Verb::ClockRight),
+        7 => (Verb::Cut, [victim, other], Verb::Mend),
+        8 => (Verb::Block, [victim, other], Verb::Mend),
+        9 => (Verb::Bridge, [victim, other], Verb::Mend),
+        10 | 11 => (Verb::Isolate, [victim, 0], Verb::Mend),
+        12 => (Verb::Isolate, [other * 10 + victim, 0], Verb::Mend),
+        13 => (Verb::Deafen, [victim, 0], Verb::Mend),
+        14 => (Verb::Mute, [victim, 0], Verb::Mend),
+        15 => (Verb::Chain, [0, 0], Verb::Mend),
+        _ => (Verb::Lag, [if short { 10 } else { 30 }, 0], Verb::Mend),
+    };
+    [Act::new(verb, &numbers), Act::new(end, &[])]
+}
+
+impl Faults {
+    /// Performs an act whose verb [is a fault](Verb::is_fault), on a network of these machines. Returns whether it has changed anything.
+    pub(crate) fn apply(&mut self, Act { verb, numbers: [first, second, ..] }: Act, all: &[u64]) -> bool {
+        let before = self.clone();
+        let error_ms = if self.has_certificates { CLOCK_ERROR_MS[1] } else { CLOCK_ERROR_MS[0] };
+        let is_inside = |machine| digits(first).any(|it| it == machine);
+        let is_chosen =
+            |machine| first == machine || first == 0 && matches!(verb, Verb::Fix | Verb::ClockRight);
+        for machine in all.iter().copied().filter(|machine| is_chosen(*machine)) {
+            let condition = self.machines.entry(machine).or_default();
+            match verb {
+                Verb::Hang => condition.hangs = true,
+                Verb::Slow => condition.sync_time = Duration::from_millis(second),
+                Verb::NoFiles => condition.lacks_descriptors = true,
+                Verb::Throttle => condition.step_time = Duration::from_micros(second),
+                Verb::Fix => {
+                    *condition =
+                        Condition { clock_error_ms: condition.clock_error_ms, ..Condition::default() }
+                }
+                Verb::ClockAhead => condition.clock_error_ms = error_ms,
+                Verb::ClockBack => condition.clock_error_ms = -error_ms,
+                Verb::ClockRight => condition.clock_error_ms = 0,
+                _ => {}
+            }
+        }
+        self.machines.retain(|_, condition| *condition != Condition::default());
+        match verb {
+            Verb::Cut => self.cut(all, true, |one, other| (one, other) == (first, second)),
+            Verb::Block => self.cut(all, false, |one, other| (one, other) == (first, second)),
+            Verb::Bridge => self.cut(all, true, |one, other| one == first && other != second),
+            Verb::Isolate => self.cut(all, true, |one, other| is_inside(one) && !is_inside(other)),
+            Verb::Mute => self.cut(all, false, |one, _| one == first),
+            Verb::Deafen => all.iter().for_each(|other| self.block(*other, first, first)),
+            Verb::Chain => self.cut(all, true, |one, other| one > other + 1),
+            Verb::Lag => self.lag = Duration::from_millis(first),
+            Verb::Mend => (self.cuts, self.lag) = Default::default(),
+            _ => {}
+        }
+        *self != before
+    }
+
+    /// Ends all faults.
+    pub(crate) fn heal(&mut self) {
+        (self.machines, self.cuts, self.lag) = Default::default();
+    }
+
+    pub(crate) fn of(&self, machine: impl Into<u64>) -> Condition {
+        self.machines.get(&machine.into()).copied().unwrap_or_default()
+    }
+
+    /// Whether packets in this direction are held up.
+    pub(crate) fn is_blocked(&self, from: impl Into<u64>, to: impl Into<u64>) -> bool {
+        self.cuts.contains_key(&(from.into(), to.into()))
+    }
+
+    /// Whether that is so in either direction.
+    pub(crate) fn is_cut<T: Into<u64> + Copy>(&self, one: T, other: T) -> bool {
+        self.is_blocked(one, other) || self.is_blocked(other, one)
+    }
+
+    /// Whether a cut link counts as a fault of this machine. The other machines all reach each other.
+    pub(crate) fn is_cut_off(&self, machine: u64) -> bool {
+        self.cuts.values().any(|victim| *victim == machine)
+    }
+
+    /// Whether a disk or the network is slower than usual, so that no short time limit applies.
+    pub(crate) fn is_slow(&self) -> bool {
+        !self.lag.is_zero() || self.machines.values().any(|condition| !condition.sync_time.is_zero())
+    }
+
+    /// Cuts the link from each faulty machine to each other one that is chosen, and maybe back.
+    fn cut(&mut self, all: &[u64], both_ways: bool, is_chosen: impl Fn(u64, u64) -> bool) {
+        let pairs = all.iter().flat_map(|one| all.iter().map(move |other| (*one, *other)));
+        for (victim, other) in pairs.filter(|(one, other)| is_chosen(*one, *other)) {
+            self.block(victim, other, victim);
+            if both_ways {
+                self.block(other, victim, victim);
+            }
+        }
+    }
+
+    fn block(&mut self, from: u64, to: u64, victim: u64) {
+        if from != to {
+            // One faulty machine explains both directions of a link.
+            let victim = self.cuts.get(&(to, from)).copied().unwrap_or(victim);
+            self.cuts.entry((from, to)).or_insert(victim);
+        }
+    }
+}
+
+impl Condition {
+    /// Whether its node can store what it receives.
+    pub(crate) fn has_working_disk(self) -> bool {
+        !self.hangs && !self.lacks_descriptors
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_partition_has_its_shape() {
+        for (act, blocked, cut_off) in [
+            ("cut 1 2", "12 21", "1"),
+            ("block 1 2", "12", "1"),
+            ("bridge 1 2", "13 14 31 41", "1"),
+            ("isolate 12", "13 14 23 24 31 32 41 42", "1 2"),
+            ("deafen 2", "12 32 42", "2"),
+            ("mute 2", "21 23 24", "2"),
+            ("chain", "13 14 24 31 41 42", "3 4"),
+        ] {
+            let mut faults = Faults::default();
+            assert!(faults.apply(act.parse().unwrap(), &[1, 2, 3, 4]));
+            assert_eq!(
+                Vec::from_iter(faults.cuts.keys().map(|(from, to)| format!("{from}{to}"))).join(" "),
+                blocked
+            );
+            let victims = (1..=4).filter(|machine| faults.is_cut_off(*machine));
+            assert_eq!(Vec::from_iter(victims.map(|it| it.to_string())).join(" "), cut_off);
+        }
+    }
+
+    #[test]
+    fn each_drawn_fault_has_an_effect_that_its_end_undoes() {
+        for seed in 0..200 {
+            let ([fault, end], mut faults) = (draw(&mut SeededRng(seed), 2, 1), Faults::default());
+            assert!(faults.apply(fault, &[1, 2, 3]) && faults.apply(end, &[1, 2, 3]), "{fault}");
+            assert_eq!(faults, Faults::default(), "{fault}");
+        }
+    }
+}

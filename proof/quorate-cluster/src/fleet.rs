@@ -1,0 +1,51 @@
+//! The workload `fleet`: simulated nodes with many groups, whose replicas report each command to a model.
+
+mod backups;
+mod checks;
+mod clients;
+mod cluster;
+mod disks;
+mod draw;
+mod ledger;
+mod members;
+mod model;
+mod overload;
+mod play;
+mod program;
+mod record;
+mod recovery;
+
+pub(crate) use self::draw::{draw, is_incidental};
+pub(crate) use self::play::simulate;
+
+/// The basic situations, which a search with `--floor` must reach.
+pub(crate) const FLOOR: &[(&str, u64)] = &[
+    ("backups during a split", 1),
+    ("clusters recovered", 1),
+    ("clusters with TLS", 1),
+    ("commands acknowledged without a replica", 1),
+    ("commands refused", 1),
+    ("commands with an unknown outcome", 1),
+    ("entries of idle groups damaged", 1),
+    ("files damaged before a start", 1),
+    ("files damaged under a node", 1),
+    ("groups created from a snapshot", 1),
+    ("groups recovered", 1),
+    ("groups removed", 1),
+    ("groups that served during a fault", 1),
+    ("late disks that returned under a new id", 1),
+    ("leaders lost under overload", 1),
+    ("moves acknowledged", 1),
+    ("nodes removed with their replicas", 1),
+    ("nodes replaced", 1),
+    ("nodes that became ready", 1),
+    ("panics of state machines", 1),
+    ("reads by a lease", 1),
+    ("reads by a quorum", 1),
+    ("removals refused", 1),
+    ("replicas that rest before a fault", 1),
+    ("snapshots installed", 1),
+    ("snapshots that did not fit", 1),
+    ("survivors that rejoined", 1),
+    ("ways out of full disks", 1),
+];

@@ -1,0 +1,331 @@
+//! The machines of a run, their nodes, and their faults.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::time::Duration;
+
+use quorate_node::fleet::Limits;
+use quorate_node::site::fs;
+use quorate_node::testing::{Process, Random, SimulatedMachine, World};
+use quorate_node::tls::Authority;
+use tokio::time::Instant;
+
+use crate::acts::Act;
+use crate::faults::Faults;
+use crate::fleet::clients::Clients;
+use crate::fleet::program::{DATA, Machine, Program, install_certificate};
+use crate::fleet::record::{self, count};
+use crate::promise::{Promise, Verdict, Violation};
+use crate::simulation::events::note;
+use crate::simulation::{self, Timing, address};
+
+/// The quota of a group in most runs, in bytes.
+pub(crate) const QUOTA_BYTES: u64 = 256 << 10;
+const DISK_BYTES: u64 = 64 << 20;
+/// Acts have one digit for each machine.
+const MACHINES_MAX: Machine = 9;
+/// Time after the start of a node in which the others may not have stored that start yet.
+const FIRST_HANDSHAKE_MAX: Duration = Duration::from_millis(500);
+
+pub(crate) struct Cluster<'a> {
+    world: &'a World,
+    program: Program,
+    timing: Timing,
+    /// `None` without TLS.
+    authority: Option<Authority>,
+    pub(crate) clients: Clients,
+    /// Without those that were removed.
+    nodes: BTreeMap<Machine, Node>,
+    last_node: Machine,
+}
+
+struct Node {
+    machine: SimulatedMachine,
+    process: Process,
+    is_halted: bool,
+    is_stopping: bool,
+    /// Whether its power will fail at one of the next changes of its disk.
+    loses_power: bool,
+    is_full: bool,
+    /// When its process started.
+    started: Instant,
+    /// Since when it has no file descriptors.
+    without_files_since: Option<Instant>,
+    /// When its power last failed. For a failure between two writes, this is the time of the next start.
+    power_failed: Option<Instant>,
+}
+
+impl<'a> Cluster<'a> {
+    pub(crate) fn new(world: &'a World, random: &mut Random) -> Self {
+        let mut limits = Limits::default();
+        limits.log_bytes = random.pick([128 << 10, 128 << 10, 1 << 20]);
+        limits.group_bytes = random.pick([QUOTA_BYTES, QUOTA_BYTES, 16 * QUOTA_BYTES]);
+        limits.snapshots = random.pick([1, 4]);
+        limits.workers = random.pick([1, 2, 64]);
+        let program = Program {
+            snapshot_every: random.pick([5, 20, 1000]),
+            snapshot_keep: random.pick([0, 3, 50]),
+            limits,
+            has_machine_ids: false,
+            has_tls: false,
+        };
+        let [sync, delay] = [[0, 0, 2, 8], [0, 1, 1, 5]].map(|ms| Duration::from_millis(random.pick(ms)));
+        let timing = Timing { sync, delay };
+        note(format_args!("{program:?}, {timing:?}"));
+        let (clients, nodes) = Default::default();
+        Self { world, program, timing, authority: None, clients, nodes, last_node: 0 }
+    }
+
+    /// Call this before the first node starts.
+    pub(crate) fn configure(&mut self, has_machine_ids: bool, has_tls: bool) -> Verdict {
+        self.program = Program { has_machine_ids, has_tls, ..self.program };
+        self.authority =
+            has_tls.then(Authority::create).transpose().map_err(|why| Violation(Promise::Runs, why))?;
+        record::faults(|faults| faults.has_certificates = has_tls);
+        count("clusters with TLS", has_tls.into());
+        Ok(())
+    }
+
+    pub(crate) fn has_machine_ids(&self) -> bool {
+        self.program.has_machine_ids
+    }
+
+    pub(crate) fn is_alive(&self, id: Machine) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.process.is_alive())
+    }
+
+    pub(crate) fn ids(&self) -> Vec<Machine> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// Starts a node on a new machine, unless all numbers are used.
+    pub(crate) fn add(&mut self) -> Result<Option<Machine>, Violation> {
+        if self.last_node == MACHINES_MAX {
+            return Ok(None);
+        }
+        self.last_node += 1;
+        let (id, machine) = (self.last_node, self.machine(self.last_node));
+        if let Some(authority) = &self.authority {
+            self.offline(id, || install_certificate(authority, id))?;
+        }
+        let process = self.run(id, &machine);
+        self.nodes.insert(id, Node::new(machine, process));
+        self.mend(id);
+        self.impose();
+        Ok(Some(id))
+    }
+
+    /// Works on the files of a machine at once, and syncs them.
+    pub(crate) fn offline<T, E: Display>(
+        &self,
+        id: Machine,
+        work: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, Violation> {
+        let machine = self.machine(id);
+        let result = machine.with(work);
+        machine.sync_all();
+        result.map_err(|error| Violation(Promise::Runs, format!("on machine {id}: {error}")))
+    }
+
+    /// Deletes the data directory of a machine, if it has one.
+    pub(crate) fn erase(&self, id: Machine) -> Verdict {
+        self.offline(id, || if fs::exists(DATA) { fs::remove_dir_all(DATA) } else { Ok(()) })
+    }
+
+    /// Ends a node permanently.
+    pub(crate) fn discard(&mut self, id: Machine) {
+        self.fail_power(id);
+        self.nodes.remove(&id);
+    }
+
+    /// Lets a node run: continues it, or starts it again.
+    pub(crate) fn start(&mut self, id: Machine) {
+        let is_poisoned = record::with(|record| record.poisoned.iter().any(|(node, _)| *node == id));
+        let Some(node) = self.nodes.get(&id) else { return };
+        let (mut process, mut started) = (node.process.clone(), node.started);
+        let has_lost_power = node.loses_power && !node.machine.is_on();
+        count("power failures between two writes", has_lost_power.into());
+        if node.is_stopping || is_poisoned || !process.is_alive() {
+            process.kill();
+            record::with(|record| record.poisoned.retain(|(node, _)| *node != id));
+            (process, started) = (self.run(id, &node.machine), Instant::now());
+        }
+        process.resume();
+        self.change(id, |node| {
+            (node.process, node.started, node.is_halted, node.is_stopping) = (process, started, false, false);
+            node.power_failed = has_lost_power.then(Instant::now).or(node.power_failed);
+        });
+    }
+
+    pub(crate) fn heal(&mut self) {
+        record::faults(Faults::heal);
+        self.impose();
+        for id in self.ids() {
+            self.start(id);
+            self.mend(id);
+        }
+    }
+
+    pub(crate) fn kill(&mut self, id: Machine) {
+        self.change(id, |node| node.process.kill());
+    }
+
+    pub(crate) fn stop(&mut self, id: Machine) {
+        self.change(id, |node| node.is_stopping = true);
+        drop(self.clients.call(id, |fleet| async move { fleet.shutdown().await }));
+    }
+
+    pub(crate) fn halt(&mut self, id: Machine) {
+        self.change(id, |node| {
+            node.process.halt();
+            node.is_halted = true;
+        });
+    }
+
+    pub(crate) fn fail_power(&mut self, id: Machine) {
+        self.change(id, |node| {
+            node.machine.fail_power();
+            node.power_failed = Some(Instant::now());
+        });
+    }
+
+    /// The last power failure of a machine that is still part of the cluster.
+    pub(crate) fn last_power_failure(&self) -> Option<Instant> {
+        self.nodes.values().filter_map(|node| node.power_failed).max()
+    }
+
+    pub(crate) fn fail_power_after(&mut self, id: Machine, changes: u64) {
+        self.change(id, |node| {
+            node.machine.fail_power_after(Some(changes));
+            node.loses_power = true;
+        });
+    }
+
+    /// Performs one of the faults that all workloads have.
+    pub(crate) fn inflict(&mut self, act: Act) {
+        let all = self.ids();
+        record::faults(|faults| faults.apply(act, &all));
+        self.impose();
+    }
+
+    pub(crate) fn fill(&mut self, id: Machine) {
+        self.change(id, |node| {
+            node.machine.disk(DATA).set_capacity(Some(0));
+            node.is_full = true;
+        });
+    }
+
+    /// Shrinks a sound disk so that this many bytes are free.
+    pub(crate) fn limit_space(&self, id: Machine, free_bytes: u64) -> Verdict {
+        let used = DISK_BYTES - self.offline(id, || fs::File::open(DATA)?.free())?;
+        self.machine(id).disk(DATA).set_capacity(Some(used + free_bytes));
+        Ok(())
+    }
+
+    /// Nodes that run on a good disk, and all reach each other.
+    pub(crate) fn fit(&self) -> BTreeSet<Machine> {
+        let fit = self.nodes.iter().filter(|(id, node)| self.works(**id) && !node.is_full);
+        fit.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether full disks are the only faults.
+    pub(crate) fn is_only_full(&self) -> bool {
+        self.nodes.keys().all(|id| self.works(*id))
+    }
+
+    /// The fit nodes that reach each node which the fit ones may follow.
+    pub(crate) fn callers(&self) -> Vec<Machine> {
+        let fit = self.fit();
+        let is_blocked =
+            |from, to| record::faults(|faults| faults.is_blocked(from, to)) || self.refuses(from, to);
+        let is_cut = |one, other| is_blocked(one, other) || is_blocked(other, one);
+        let heard: Vec<_> =
+            self.ids().into_iter().filter(|id| fit.iter().any(|to| !is_cut(*id, *to))).collect();
+        fit.into_iter().filter(|id| !heard.iter().any(|other| is_cut(*id, *other))).collect()
+    }
+
+    /// Whether a running node without file descriptors may refuse all connections with another one, which has started since.
+    ///
+    /// A node stores each start of a member before it completes a handshake with it, so that it can reject an older copy of that
+    /// member's data directory. Without descriptors it cannot, and on a real machine it could not open a socket either. Its older
+    /// connections last, so it goes on leading with the other members. This is a partial partition, like a cut between the two nodes.
+    fn refuses(&self, id: Machine, other: Machine) -> bool {
+        let node = self.nodes.get(&id).filter(|node| id != other && node.process.is_alive());
+        let times = node.and_then(|node| node.without_files_since).zip(self.nodes.get(&other));
+        times.is_some_and(|(since, other)| since < other.started + FIRST_HANDSHAKE_MAX)
+    }
+
+    /// The limit of each shared log, in bytes.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.program.limits.log_bytes
+    }
+
+    pub(crate) fn machine(&self, id: Machine) -> SimulatedMachine {
+        self.world.machine(address(id))
+    }
+
+    /// Whether a node runs, and no fault but a full disk hinders it.
+    fn works(&self, id: Machine) -> bool {
+        let runs = |node: &Node| {
+            node.process.is_alive() && !node.is_halted && !node.is_stopping && !node.loses_power
+        };
+        self.nodes.get(&id).is_some_and(runs)
+            && record::faults(|faults| faults.of(id).has_working_disk() && !faults.is_cut_off(id))
+    }
+
+    fn impose(&mut self) {
+        let faults = record::faults(|faults| faults.clone());
+        simulation::impose(
+            self.world,
+            &faults,
+            self.timing,
+            &Vec::from_iter((1..=self.last_node).map(|id| (id, DATA))),
+        );
+        for (id, node) in &mut self.nodes {
+            let since = node.without_files_since.unwrap_or_else(Instant::now);
+            node.without_files_since = faults.of(*id).lacks_descriptors.then_some(since);
+        }
+    }
+
+    fn mend(&mut self, id: Machine) {
+        self.change(id, |node| {
+            node.machine.fail_power_after(None);
+            node.machine.disk(DATA).set_capacity(Some(DISK_BYTES));
+            (node.loses_power, node.is_full) = (false, false);
+        });
+    }
+
+    fn change(&mut self, id: Machine, change: impl FnOnce(&mut Node)) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            change(node);
+        }
+    }
+
+    fn run(&self, id: Machine, machine: &SimulatedMachine) -> Process {
+        let (process, jobs) = (machine.start(), self.clients.connect(id));
+        let (own, node) = (process.clone(), self.program.run(id, self.ids(), jobs));
+        drop(process.run(async move {
+            if let Err(cause) = node.await {
+                record::check(|_| Err(Violation(Promise::Runs, cause)));
+            }
+            own.kill();
+        }));
+        process
+    }
+}
+
+impl Node {
+    fn new(machine: SimulatedMachine, process: Process) -> Self {
+        Self {
+            machine,
+            process,
+            is_halted: false,
+            is_stopping: false,
+            loses_power: false,
+            is_full: false,
+            started: Instant::now(),
+            without_files_since: None,
+            power_failed: None,
+        }
+    }
+}

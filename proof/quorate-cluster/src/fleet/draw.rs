@@ -1,0 +1,430 @@
+//! Draws a sequence from a seed.
+//!
+//! A sequence is a few episodes. Each has one victim, so that most groups keep a majority and must go on. Changes of groups come
+//! before, between and after its faults. Other episodes are operations: what an operator does to nodes, disks and backups.
+
+use quorate_check::rng::SeededRng;
+use quorate_node::testing::Random;
+
+use crate::acts::{Act, Acts, Verb};
+use crate::faults;
+
+/// The ids of ordinary groups begin at 1, and end here at most. They are few, so that acts meet.
+const GROUPS_MAX: u64 = 6;
+
+struct Draw {
+    random: Random,
+    acts: Vec<Act>,
+    nodes: Vec<u64>,
+    last_node: u64,
+    groups: u64,
+    has_machine_ids: bool,
+}
+
+pub(crate) fn draw(seed: u64) -> Acts {
+    let mut random = Random::new(seed);
+    let (size, groups) = (random.pick([3, 3, 4, 4, 5]), 2 + random.below(GROUPS_MAX - 1));
+    let (has_machine_ids, has_tls) = (random.below(2) == 0, random.below(5) == 0);
+    let nodes = (1..=size).collect();
+    let mut draw = Draw { random, acts: Vec::new(), nodes, last_node: size, groups, has_machine_ids };
+    draw.add(Verb::Form, &[size, has_machine_ids.into(), has_tls.into()]);
+    (1..=groups).for_each(|group| draw.place(Verb::Create, group));
+    draw.add(Verb::Wait, &[]);
+    for _ in 0..3 + draw.random.below(3) {
+        match draw.random.below(33) {
+            0 => draw.change_nodes(),
+            1 | 2 => draw.illness(),
+            3 => draw.crowd(),
+            4 => draw.move_onto_dead_node(),
+            5..17 => draw.operation(),
+            17..20 => draw.resting_leader(),
+            _ => draw.faults(),
+        }
+    }
+    // Last, because each later check would have to visit the crowd.
+    if draw.chance(16) {
+        draw.failover();
+    }
+    Acts(draw.acts)
+}
+
+/// Whether a case may have this act only to arrange what drawn sequences reach in other ways.
+pub(crate) fn is_incidental(verb: Verb) -> bool {
+    use Verb::{Check, Heal, Pass, Read, Start, Wait, Write};
+    matches!(verb, Check | Heal | Pass | Read | Start | Wait | Write)
+}
+
+impl Draw {
+    /// Faults of a leader whose group lives on coalesced heartbeats alone. Their rules matter only around the end of its lease.
+    fn resting_leader(&mut self) {
+        let (leader, group) = (self.node(), self.group());
+        let [first, second] = self.lead(leader, group);
+        self.add(Verb::Rest, &[]);
+        match self.random.below(3) {
+            0 => {
+                let ms = 750 + self.random.below(150);
+                self.add(Verb::Isolate, &[leader]);
+                self.add(Verb::Pass, &[ms]);
+                self.add(Verb::Lease, &[leader, group]);
+                self.add(Verb::Serve, &[]);
+            }
+            1 => {
+                let end = self.random.pick([Verb::Halt, Verb::PowerFail]);
+                self.add(end, &[leader]);
+                self.add(Verb::Serve, &[3000]);
+            }
+            // A halted follower keeps its link to the leader, and votes for another one when it continues.
+            _ => {
+                let ms = 10 + self.random.below(50);
+                self.add(Verb::Cut, &[first, leader]);
+                self.add(Verb::Pass, &[2000]);
+                for (verb, node, ms) in
+                    [(Verb::Halt, leader, 20), (Verb::Halt, second, 1200), (Verb::Start, second, ms)]
+                {
+                    self.add(verb, &[node]);
+                    self.add(Verb::Pass, &[ms]);
+                }
+                self.add(Verb::Start, &[leader]);
+                self.add(Verb::Write, &[first, group]);
+                self.add(Verb::Wait, &[]);
+            }
+        }
+        self.add(Verb::Heal, &[]);
+    }
+
+    fn faults(&mut self) {
+        let (victim, is_busy) = (self.node(), self.chance(2));
+        self.add(if is_busy { Verb::Clients } else { Verb::Rest }, &[]);
+        if is_busy || self.chance(3) {
+            self.changes();
+        }
+        if self.chance(6) {
+            let pieces = self.random.below(16);
+            self.add(Verb::Backup, &[pieces]);
+        }
+        self.fault(victim);
+        if self.chance(2) {
+            self.pass();
+            self.changes();
+        }
+        if self.chance(4) {
+            let second = self.node();
+            self.fault(second);
+        }
+        if !self.chance(4) {
+            self.add(Verb::Serve, &[]);
+        }
+        if self.chance(4) {
+            // A hung disk, or a lost quorum, is noticed only after two election timeouts.
+            self.add(Verb::Pass, &[2200]);
+            self.add(Verb::Serve, &[]);
+        }
+        if self.chance(2) {
+            self.changes();
+        }
+        let end = self.random.pick([Verb::Heal, Verb::Heal, Verb::Heal, Verb::Check]);
+        self.add(end, &[]);
+        self.pass();
+    }
+
+    fn fault(&mut self, victim: u64) {
+        let other = self.other(victim);
+        let group = self.group();
+        match self.random.below(25) {
+            0 | 1 => {
+                let changes = self.random.pick([4, 12, 40]);
+                let changes = self.random.below(changes);
+                self.add(Verb::PowerFailAt, &[victim, changes]);
+                self.changes();
+            }
+            2 => {
+                self.add(Verb::PowerFailAll, &[]);
+                for node in self.nodes.clone().into_iter().filter(|node| *node != victim) {
+                    self.add(Verb::Start, &[node]);
+                }
+            }
+            3 => self.add(Verb::Poison, &[victim, group]),
+            4 | 5 => {
+                let (ms, end) = (self.random.pick([10, 50]), self.random.pick([Verb::Kill, Verb::PowerFail]));
+                self.add(Verb::Slow, &[victim, ms]);
+                self.changes();
+                self.add(end, &[victim]);
+                self.add(Verb::Start, &[victim]);
+            }
+            6..12 => {
+                let verb =
+                    self.random.pick([Verb::Kill, Verb::Stop, Verb::Halt, Verb::PowerFail, Verb::Fill]);
+                self.add(verb, &[victim]);
+            }
+            _ => {
+                let [fault, _] = faults::draw(&mut SeededRng(self.random.below(u64::MAX)), victim, other);
+                self.acts.push(fault);
+            }
+        }
+    }
+
+    /// Up to three changes, often of one group.
+    fn changes(&mut self) {
+        let mut group = self.group();
+        for _ in 0..=self.random.below(3) {
+            if self.chance(3) {
+                group = self.group();
+            }
+            match self.random.below(16) {
+                0..6 => self.place(Verb::Place, group),
+                6..10 => {
+                    let count = self.random.pick([10, 40, 120]);
+                    self.add(Verb::Burst, &[group, count]);
+                }
+                10 => self.place(Verb::Create, group),
+                11 => self.add(Verb::RemoveGroup, &[group]),
+                _ => self.replace(group),
+            }
+            self.pass();
+        }
+    }
+
+    fn replace(&mut self, group: u64) {
+        let removal = self.random.pick([Verb::RemoveGroup, Verb::RemoveGroup, Verb::Abandon]);
+        self.add(removal, &[group]);
+        self.add(Verb::Wait, &[]);
+        if self.chance(2) {
+            self.place(Verb::Create, group);
+        } else {
+            let (source, [voters, ..]) = (self.group(), self.placement());
+            // The large states take two and three parts of a snapshot.
+            let kib = self.random.pick([0, 0, 600, 1100]);
+            self.add(Verb::CreateFrom, &[group, source, voters, kib]);
+        }
+    }
+
+    fn change_nodes(&mut self) {
+        self.add(Verb::Clients, &[]);
+        if self.nodes.len() <= 3 || self.nodes.len() == 4 && self.chance(2) {
+            self.add_node();
+            self.add(Verb::Join, &[]);
+            self.changes();
+        } else {
+            let (node, dies) = (self.node(), self.random.below(2));
+            self.nodes.retain(|other| *other != node);
+            self.add(Verb::Retire, &[node, dies]);
+        }
+    }
+
+    fn illness(&mut self) {
+        let (node, poisoned, bloated) = (self.node(), self.group(), self.group());
+        self.add(Verb::Check, &[]);
+        self.add(Verb::Poison, &[node, poisoned]);
+        self.add(Verb::Burst, &[poisoned, 10]);
+        self.add(Verb::Bloat, &[bloated]);
+        self.add(Verb::Prompt, &[]);
+        self.add(Verb::Serve, &[]);
+    }
+
+    fn move_onto_dead_node(&mut self) {
+        let (dead, group) = (self.node(), self.group());
+        let others = self.nodes.iter().filter(|node| **node != dead).fold(0, |all, node| all * 10 + node);
+        self.add(Verb::Check, &[]);
+        self.add(Verb::Kill, &[dead]);
+        self.add(Verb::Place, &[group, others % 10 * 10 + dead]);
+        self.add(Verb::Wait, &[]);
+        self.add(Verb::Place, &[group, others]);
+        self.pass();
+        self.add(Verb::Serve, &[]);
+        self.add(Verb::Heal, &[]);
+    }
+
+    fn crowd(&mut self) {
+        let (leader, voters) = (self.node(), self.nodes.iter().fold(0, |all, node| all * 10 + node));
+        self.add(Verb::Crowd, &[30, voters, leader]);
+        self.add(Verb::Rest, &[]);
+        self.fault(leader);
+        self.add(Verb::Serve, &[]);
+        self.add(Verb::Heal, &[]);
+    }
+
+    fn place(&mut self, verb: Verb, group: u64) {
+        let [voters, learners, preferred] = self.placement();
+        self.add(verb, &[group, voters, learners, preferred]);
+    }
+
+    fn placement(&mut self) -> [u64; 3] {
+        let mut nodes = self.nodes.clone();
+        nodes.sort_by_cached_key(|_| self.random.below(u64::MAX));
+        let count = self.random.pick([1, 2, 3, 3, 3, 3, 3, 3, 4, 5]);
+        let learner = nodes.get(count).copied().filter(|_| self.chance(3));
+        let preferred = nodes.first().copied().filter(|_| self.chance(3));
+        nodes.truncate(count);
+        nodes.sort_unstable();
+        [nodes.iter().fold(0, |all, node| all * 10 + node), learner.unwrap_or(0), preferred.unwrap_or(0)]
+    }
+
+    /// Mostly so short that the next act meets the last one in flight.
+    fn pass(&mut self) {
+        let ms = self.random.pick([10, 40, 150, 800]);
+        let ms = 1 + self.random.below(ms);
+        self.add(Verb::Pass, &[ms]);
+    }
+
+    fn node(&mut self) -> u64 {
+        self.nodes.get(self.random.below(self.nodes.len() as u64) as usize).copied().unwrap_or(1)
+    }
+
+    fn other(&mut self, node: u64) -> u64 {
+        std::iter::repeat_with(|| self.node()).find(|other| *other != node).unwrap_or(0)
+    }
+
+    /// Notes the node that the next act adds.
+    fn add_node(&mut self) {
+        if self.last_node < 9 {
+            self.last_node += 1;
+            self.nodes.push(self.last_node);
+        }
+    }
+
+    fn group(&mut self) -> u64 {
+        1 + self.random.below(self.groups)
+    }
+
+    fn chance(&mut self, one_in: u64) -> bool {
+        self.random.below(one_in) == 0
+    }
+
+    fn add(&mut self, verb: Verb, numbers: &[u64]) {
+        self.acts.push(Act::new(verb, numbers));
+    }
+}
+
+/// The operations. Most begin with a check, so that the model knows where each group is.
+impl Draw {
+    fn operation(&mut self) {
+        let (node, group, flag) = (self.node(), self.group(), self.random.below(2));
+        let load = self.random.pick([Verb::Clients, Verb::Clients, Verb::Rest]);
+        self.add(Verb::Check, &[]);
+        self.add(load, &[]);
+        match self.random.below(if self.has_machine_ids { 24 } else { 19 }) {
+            0 | 1 => self.decommission(node, group),
+            2 | 3 if self.last_node < 9 => {
+                self.add(Verb::Replace, &[node, flag]);
+                self.swap(node);
+            }
+            4 | 5 if self.last_node < 8 => self.lose(node, flag),
+            6 => {
+                // Only a group of the survivor alone remembers the commands of former nodes.
+                self.add(Verb::Place, &[group, node]);
+                let second = self.nodes.iter().copied().find(|other| *other != node).unwrap_or(0);
+                let (second, is_late) = self.random.pick([(0, 0), (second, 0), (second, 1)]);
+                self.add(Verb::Survive, &[node, second, is_late]);
+            }
+            7 | 8 => self.full_followers(node, group),
+            9 => self.add(Verb::Overflow, &[node]),
+            10 => self.no_files(node, group),
+            11..14 => {
+                let behind = self.other(node) * self.random.below(2);
+                self.add(Verb::Damage, &[node, flag, behind]);
+            }
+            14 | 15 => {
+                let ([voters, ..], pieces) = (self.placement(), 1 + self.random.below(12));
+                self.add(Verb::Split, &[voters, pieces, flag]);
+            }
+            16 if flag > 0 => self.add(Verb::Rot, &[node]),
+            16 => self.add(Verb::SlowDrop, &[group]),
+            19 => self.add(Verb::Wipe, &[node]),
+            20 => self.add(Verb::Roll, &[1]),
+            21..24 => {
+                let ms = self.random.pick([300, 3000, 6000]);
+                let ms = ms / 2 + self.random.below(ms / 2);
+                if flag > 0 {
+                    // Other voters would replace a replica that the late disk loses, and hide the loss.
+                    self.add(Verb::Place, &[group, node]);
+                }
+                self.add(Verb::MountLate, &[node, ms]);
+            }
+            _ => self.add(Verb::Roll, &[]),
+        }
+    }
+
+    fn decommission(&mut self, node: u64, group: u64) {
+        if self.nodes.len() <= 3 && !self.chance(4) {
+            self.add_node();
+            self.add(Verb::Join, &[]);
+        }
+        if self.chance(2) {
+            let victim = self.node();
+            self.fault(victim);
+        }
+        let raced = if self.chance(4) { group } else { 0 };
+        self.add(Verb::Decommission, &[node, raced]);
+        // If the removal is refused, the node stays without further acts.
+        if self.nodes.len() > 3 {
+            self.nodes.retain(|other| *other != node);
+        }
+    }
+
+    fn lose(&mut self, node: u64, replaces_first: u64) {
+        let second = (self.nodes.len() > 4 && self.chance(2)).then(|| self.other(node));
+        self.add(Verb::Lose, &[second.unwrap_or(0) * 10 + node, replaces_first]);
+        second.into_iter().chain([node]).for_each(|lost| self.swap(lost));
+    }
+
+    fn full_followers(&mut self, leader: u64, group: u64) {
+        let followers = self.lead(leader, group);
+        followers.into_iter().for_each(|follower| self.add(Verb::Fill, &[follower]));
+        let way = self.random.below(3);
+        self.add(Verb::Escape, &[group, way]);
+        self.add(Verb::Heal, &[]);
+    }
+
+    /// A follower returns, and needs old entries or a snapshot of a leader that can open no file.
+    fn no_files(&mut self, leader: u64, group: u64) {
+        let [follower, _] = self.lead(leader, group);
+        // After a restart, the leader could not even note the follower's start, and would not get as far as its groups.
+        self.add(Verb::Halt, &[follower]);
+        self.add(Verb::Pass, &[1500]);
+        self.add(Verb::Burst, &[group, 60]);
+        self.add(Verb::Wait, &[]);
+        self.add(Verb::NoFiles, &[leader]);
+        self.add(Verb::Start, &[follower]);
+        self.add(Verb::Pass, &[1000]);
+        self.add(Verb::Check, &[]);
+    }
+
+    fn failover(&mut self) {
+        let (victim, (groups, micros)) =
+            (self.node(), self.random.pick([(600, 100), (600, 600), (1200, 600)]));
+        self.add(Verb::Failover, &[groups, victim, micros]);
+    }
+
+    /// Moves a group to this leader and two followers, which it returns.
+    fn lead(&mut self, leader: u64, group: u64) -> [u64; 2] {
+        let first = self.other(leader);
+        let second = self.nodes.iter().copied().find(|node| ![leader, first].contains(node)).unwrap_or(first);
+        self.add(Verb::Place, &[group, leader * 100 + first * 10 + second, 0, leader]);
+        self.add(Verb::Check, &[]);
+        [first, second]
+    }
+
+    /// Notes that a new node takes the place of this one.
+    fn swap(&mut self, node: u64) {
+        self.nodes.retain(|other| *other != node);
+        self.add_node();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acts::Workload;
+
+    #[test]
+    fn seeds_draw_all_acts_but_those_that_others_include() {
+        let drawn: Vec<Acts> = (0..300).map(draw).collect();
+        assert!(drawn.iter().all(|acts| Workload::Fleet.parse(&acts.to_string()).as_ref() == Ok(acts)));
+        let missing =
+            Workload::Fleet.verbs().filter(|(verb, _)| !drawn.iter().any(|acts| acts.has(&[*verb])));
+        assert_eq!(
+            Vec::from_iter(missing.map(|(verb, _)| verb.name())),
+            ["fix", "clock-right", "mend", "read"]
+        );
+    }
+}

@@ -1,0 +1,147 @@
+//! The state machine of each group. It reports each command to the model, and its state names everything that it has applied.
+
+use std::cell::Cell;
+use std::io::{self, BufRead as _};
+use std::time::Duration;
+
+use quorate_node::fleet::GroupId;
+use quorate_node::testing::World;
+use quorate_node::{Snapshot, StateMachine};
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::model::View;
+use crate::fleet::record;
+
+/// Size of a block of ballast in a snapshot, in bytes.
+const BLOCK_BYTES: usize = 1 << 10;
+/// CPU time to drop a state of [`SLOW_TO_DROP`]. It exceeds each election timeout.
+const DROP_TIME: Duration = Duration::from_millis(2500);
+
+thread_local! {
+    /// The group whose states take long to drop. It is not in the record, which may be borrowed during a drop.
+    pub(crate) static SLOW_TO_DROP: Cell<Option<GroupId>> = const { Cell::new(None) };
+}
+
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    pub(crate) view: View,
+    /// The data that a split hands to another group.
+    pub(crate) has_token: bool,
+    /// Blocks that make snapshots large.
+    ballast: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Command {
+    pub(crate) group: GroupId,
+    /// Unique in a run.
+    pub(crate) id: u64,
+    pub(crate) load: Load,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Load {
+    None,
+    /// Takes space in the log.
+    Passing(String),
+    /// Takes space in the state too.
+    Kept(String),
+    /// Frees the space in the state.
+    Trim,
+    /// Adds or removes the token.
+    Token(bool),
+}
+
+impl Ledger {
+    pub(crate) fn new(group: GroupId) -> Self {
+        Self::at(View { group, life: 0, length: 0 }, 0)
+    }
+
+    pub(crate) fn at(view: View, ballast_kib: usize) -> Self {
+        Self { view, has_token: false, ballast: ballast_kib }
+    }
+}
+
+impl StateMachine for Ledger {
+    type Command = Command;
+    type Response = View;
+
+    fn apply(&mut self, index: u64, command: Command) -> View {
+        let before = self.view;
+        if record::is_poisoned(before.group) {
+            // Unlike `panic!`, this does not call the hook, which reports all other panics.
+            std::panic::resume_unwind(Box::new("the state machine is poisoned"));
+        }
+        self.view = before.after(command.id);
+        record::check(|model| model.applied(before, index, command.group, command.id));
+        match command.load {
+            Load::None | Load::Passing(_) => {}
+            Load::Kept(text) => self.ballast += text.len() / BLOCK_BYTES,
+            Load::Trim => self.ballast = 0,
+            Load::Token(has_token) => self.has_token = has_token,
+        }
+        self.view
+    }
+
+    fn restored(&mut self, _index: u64) {
+        self.view = record::model(|model| model.restored(self.view));
+    }
+
+    fn frees_space(command: &Command) -> bool {
+        command.load == Load::Trim
+    }
+}
+
+/// A line of JSON, and then the blocks. Each block differs from its neighbours, so a part of a snapshot that is misplaced shows.
+impl Snapshot for Ledger {
+    type Frozen = (View, bool, usize);
+
+    fn freeze(&self) -> Self::Frozen {
+        (self.view, self.has_token, self.ballast)
+    }
+
+    fn write_snapshot(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
+        writeln!(out, "{}", serde_json::to_string(&frozen)?)?;
+        (0..frozen.2).try_for_each(|number| out.write_all(&block(number)))
+    }
+
+    fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self> {
+        let (mut input, mut line, mut read) = (io::BufReader::new(input), String::new(), [0; BLOCK_BYTES]);
+        input.read_line(&mut line)?;
+        let (view, has_token, ballast) = serde_json::from_str(&line)?;
+        for number in 0..ballast {
+            io::Read::read_exact(&mut input, &mut read)?;
+            if read != block(number) {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, format!("block {number} differs")));
+            }
+        }
+        Ok(Self { view, has_token, ballast })
+    }
+}
+
+impl Drop for Ledger {
+    fn drop(&mut self) {
+        if self.view.life != 0 && SLOW_TO_DROP.get() == Some(self.view.group) {
+            World::compute(DROP_TIME);
+        }
+    }
+}
+
+fn block(number: usize) -> [u8; BLOCK_BYTES] {
+    [1 + (number % 251) as u8; BLOCK_BYTES]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_with_misplaced_blocks_is_rejected() {
+        let (ledger, mut bytes) = (Ledger::at(View { group: 1, life: 2, length: 3 }, 2), Vec::new());
+        Ledger::write_snapshot(ledger.freeze(), &mut bytes).unwrap();
+        assert_eq!(ledger.read_snapshot(&mut &*bytes).unwrap().freeze(), ledger.freeze());
+        let blocks = bytes.len() - 2 * BLOCK_BYTES;
+        bytes[blocks..].rotate_left(BLOCK_BYTES);
+        assert!(ledger.read_snapshot(&mut &*bytes).is_err());
+    }
+}

@@ -1,0 +1,227 @@
+//! The command behind `cargo xtask cluster`: plays faults and operations on whole clusters, and checks what they promise.
+
+mod acts;
+mod clocks;
+mod faults;
+mod fleet;
+mod preload;
+mod promise;
+mod server;
+mod simulation;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+use quorate_check::runner::{self, EXIT_CODES, Options, print};
+use quorate_check::shrink::shrink;
+use quorate_check::{Checker, Outcome, Run, Tally, Violation, mutants};
+
+use crate::acts::Workload;
+use crate::preload::Library;
+use crate::server::{Programs, notebook};
+
+/// The allocator of the server, which a simulation runs in this program.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Maximum runs to shrink a sequence.
+const SHRINK_RUNS_MAX: u64 = 80;
+
+/// Plays random sequences of faults and operations on whole clusters. On simulated machines, a seed repeats its run.
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask cluster", after_help = EXIT_CODES)]
+struct Arguments {
+    /// What the nodes run
+    workload: Workload,
+    /// Run the nodes as real processes, instead of on simulated machines
+    #[arg(long)]
+    processes: bool,
+    /// The server program [default: `quorate` next to this program]
+    #[arg(long, value_name = "PATH", requires = "processes")]
+    binary: Option<PathBuf>,
+    /// Another build of it, which the act `upgrade` switches to and from
+    #[arg(long, value_name = "PATH", requires = "processes")]
+    older: Option<PathBuf>,
+    /// Print each act and request of a simulation, and the log lines that QUORATE_LOG chooses
+    #[arg(long, conflicts_with = "processes")]
+    verbose: bool,
+    /// Use optimized builds, which check fewer invariants
+    #[arg(long)]
+    release: bool,
+    /// The run that this process plays for another one
+    #[arg(long, hide = true)]
+    job: Option<String>,
+    #[command(flatten)]
+    options: Options,
+}
+
+struct Cluster {
+    workload: Workload,
+    backend: Backend,
+}
+
+enum Backend {
+    /// With the library that makes a seed repeat its run, if that can be built.
+    Simulated(Option<Library>),
+    Processes(Programs),
+}
+
+fn main() -> ExitCode {
+    if std::env::var_os(notebook::VARIABLE).is_some() {
+        let mutant = std::env::var("QUORATE_MUTANT").ok().and_then(|number| number.parse().ok());
+        return mutants::switch_on(mutant.unwrap_or(0))
+            .map_or(ExitCode::from(2), |()| notebook::service().main());
+    }
+    let Arguments { workload, processes, binary, older, verbose, job, options, release: _ } =
+        Arguments::parse();
+    if let Some(job) = job {
+        simulation::play_job(&job, verbose, |run, tally| match workload {
+            Workload::Server | Workload::Service => server::simulate(workload, run, tally),
+            Workload::Fleet => fleet::simulate(run, tally),
+            Workload::Clocks => clocks::simulate(run, tally),
+        });
+    }
+    let backend = match (processes, workload) {
+        (true, Workload::Server | Workload::Service) => {
+            Programs::prepare(workload, binary, older).map(Backend::Processes)
+        }
+        (true, _) => Err("only `server` and `service` run as real processes".to_owned()),
+        (false, _) => match Library::build(include_str!("simulation/seeded.c")) {
+            Err(why) => skip("seeds that repeat", &why).map(|()| Backend::Simulated(None)),
+            library => Ok(Backend::Simulated(library.ok())),
+        },
+    };
+    match backend {
+        Ok(backend) => runner::main(&[&Cluster { workload, backend }], &options),
+        Err(why) => {
+            eprintln!("error: {why}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Says that this system lacks something. In CI, that is an error.
+fn skip(what: &str, why: &str) -> Result<(), String> {
+    let text = format!("no {what} here: {why}");
+    if std::env::var_os("QUORATE_NO_SKIPS").is_some() {
+        return Err(text);
+    }
+    print(&format!("{text}\n"));
+    Ok(())
+}
+
+impl Checker for Cluster {
+    fn name(&self) -> &'static str {
+        match (&self.backend, self.workload) {
+            (Backend::Processes(_), Workload::Server) => "processes",
+            (_, Workload::Server) => "server",
+            (_, Workload::Service) => "service",
+            (_, Workload::Fleet) => "fleet",
+            (_, Workload::Clocks) => "clocks",
+        }
+    }
+
+    fn command(&self) -> String {
+        let option = if matches!(self.backend, Backend::Processes(_)) { " --processes" } else { "" };
+        format!("cargo xtask cluster {:?}{option}", self.workload).to_lowercase()
+    }
+
+    fn draw(&self, seed: u64) -> String {
+        match self.workload {
+            Workload::Server | Workload::Service => server::draw(self.workload, seed).to_string(),
+            Workload::Fleet => fleet::draw(seed).to_string(),
+            Workload::Clocks => String::new(),
+        }
+    }
+
+    fn play(&self, run: &Run) -> Result<Outcome, String> {
+        match &self.backend {
+            Backend::Simulated(seeded) => simulation::spawn_job(run, seeded.as_ref()),
+            Backend::Processes(programs) => programs.play(run),
+        }
+    }
+
+    fn shrink(&self, run: &Run, violation: &Violation) -> String {
+        let with = |acts: &[&str]| Run { acts: acts.join(", "), ..run.clone() };
+        let acts = shrink(run.acts.split_terminator(", ").collect(), SHRINK_RUNS_MAX, |kept, _| {
+            // Without `form`, the acts cannot be played.
+            let again = self.play(&with(&kept)).ok()?.violation?;
+            (again.rule == violation.rule).then_some(kept)
+        });
+        format!("in short:\n  {}\n\n", with(&acts).command(self))
+    }
+
+    fn cases(&self) -> &'static str {
+        match self.workload {
+            Workload::Server => include_str!("../cases/server.txt"),
+            Workload::Service => include_str!("../cases/service.txt"),
+            Workload::Fleet => include_str!("../cases/fleet.txt"),
+            Workload::Clocks => "",
+        }
+    }
+
+    fn resembles(&self, drawn: &str, case: &str) -> bool {
+        let (Ok(drawn), Ok(case)) = (self.workload.parse(drawn), self.workload.parse(case)) else {
+            return false;
+        };
+        match self.workload {
+            Workload::Server | Workload::Service => server::resembles(&drawn, &case),
+            _ => case.0.iter().all(|act| drawn.has(&[act.verb]) || fleet::is_incidental(act.verb)),
+        }
+    }
+
+    fn floor(&self) -> &'static [(&'static str, u64)] {
+        match self.workload {
+            Workload::Server => server::FLOOR,
+            Workload::Service => server::SERVICE_FLOOR,
+            Workload::Fleet => fleet::FLOOR,
+            Workload::Clocks => &[("locks taken", 100)],
+        }
+    }
+
+    fn runs_per_mutant(&self) -> u64 {
+        if matches!(self.backend, Backend::Processes(_)) { 20 } else { 400 }
+    }
+
+    fn is_deterministic(&self) -> bool {
+        matches!(self.backend, Backend::Simulated(Some(_)))
+    }
+
+    fn summary(&self, tally: &Tally) -> String {
+        let count = |(verb, _): (acts::Verb, _)| format!("{} {}", verb.name(), tally.count(verb.name()));
+        let acts = Vec::from_iter(self.workload.verbs().map(count));
+        let mut events = Tally::default();
+        events.extend(
+            tally.iter().filter(|(name, _)| name.parse::<acts::Act>().is_err() && !name.contains(" + ")),
+        );
+        let lines = String::from_iter(acts.chunks(8).map(|line| format!("  {}\n", line.join(", "))));
+        match self.workload {
+            Workload::Server => format!("acts with an effect:\n{lines}{events}{}", server::pairs_met(tally)),
+            Workload::Service | Workload::Fleet => format!("acts:\n{lines}{events}"),
+            Workload::Clocks => events.to_string(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_check::cases;
+
+    use super::*;
+
+    #[test]
+    fn each_case_can_be_played_and_names_seeded_bugs_of_its_workload() {
+        for (workload, names) in [
+            (Workload::Server, &["server", "processes"][..]),
+            (Workload::Service, &["service"]),
+            (Workload::Fleet, &["fleet"]),
+        ] {
+            for (numbers, acts) in cases(Cluster { workload, backend: Backend::Simulated(None) }.cases()) {
+                assert_eq!(workload.parse(acts).map(|acts| acts.to_string()).as_deref(), Ok(acts));
+                let own = mutants::all().filter(|it| it.checkers.iter().any(|name| names.contains(name)));
+                assert_eq!(own.filter(|it| numbers.contains(&it.number)).count(), numbers.len(), "{acts}");
+            }
+        }
+    }
+}

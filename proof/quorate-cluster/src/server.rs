@@ -1,0 +1,76 @@
+//! The workloads `server` and `service`: nodes of a program on `quorate-service`, an operator with its commands, and clients.
+
+mod backend;
+mod changes;
+mod check;
+mod clients;
+mod concurrent;
+mod damage;
+mod draw;
+mod faults;
+mod features;
+mod http;
+mod leases;
+mod machine;
+mod members;
+mod model;
+mod network;
+pub(crate) mod notebook;
+mod observe;
+mod operate;
+mod play;
+mod processes;
+mod quorum;
+mod setup;
+mod simulated;
+mod store;
+mod tokens;
+mod world;
+
+pub(crate) use self::draw::draw;
+pub(crate) use self::features::{pairs_met, resembles};
+pub(crate) use self::processes::Programs;
+pub(crate) use self::simulated::simulate;
+use crate::acts::{Acts, Verb, Workload};
+
+/// Number of machines. Some are spare at first.
+const MACHINES: u8 = 6;
+
+/// The basic situations, which a search with `--floor` must reach.
+pub(crate) const FLOOR: &[(&str, u64)] = &[
+    ("acknowledged writes", 200),
+    ("changes that watches reported", 20),
+    ("concurrent operations checked", 500),
+    ("handovers while a client wrote", 1),
+    ("repairs", 2),
+    ("snapshots sent by a leader with its state on disk", 2),
+    ("transactions with an effect", 10),
+];
+
+/// The same for `service`.
+pub(crate) const SERVICE_FLOOR: &[(&str, u64)] = &[
+    ("acknowledged writes", 50),
+    ("concurrent operations checked", 100),
+    ("writes refused without a token", 2),
+];
+
+/// Parses a sequence, and checks the range of each number.
+fn parse(workload: Workload, text: &str) -> Result<Acts, String> {
+    let (acts, machines) = (workload.parse(text)?, 1..=u64::from(MACHINES));
+    for act in &acts.0 {
+        let ranges = match act.verb {
+            Verb::RecoverCut | Verb::Load | Verb::PowerFailAt | Verb::Lock => [machines.clone(), 1..=255],
+            Verb::Interrupt | Verb::Sleep => [1..=255, 0..=0],
+            Verb::Pass | Verb::Lag | Verb::Isolate => [0..=1_000_000, 0..=0],
+            verb if verb.is_fault() || play::HITS_LEADER.contains(&verb) => [0..=*machines.end(), 0..=10_000],
+            _ => [machines.clone(), machines.clone()],
+        };
+        let count = workload.verbs().find(|(verb, _)| *verb == act.verb).map_or(0, |(_, count)| count);
+        if let Some((_, range)) =
+            act.numbers.iter().zip(&ranges).take(count).find(|(it, range)| !range.contains(it))
+        {
+            return Err(format!("`{act}`: it takes {count} numbers, and one of them is not in {range:?}"));
+        }
+    }
+    Ok(acts)
+}

@@ -1,0 +1,334 @@
+//! Checks what must hold after a while: who serves, who repairs itself, and what nodes say about themselves.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::promise::{Promise, Trouble, broken};
+use crate::server::machine::Room;
+use crate::server::model::Uid;
+use crate::server::observe::Report;
+use crate::server::world::{ANSWER_MAX, World};
+
+/// How long strangers may look for each other before a cluster counts as undisturbed: longer than the longest pause between
+/// two attempts to connect.
+const SETTLE: Duration = Duration::from_millis(1500);
+
+/// Length of the pause between two looks at all nodes, in pauses between two looks at one.
+const PAUSES: u32 = 5;
+
+/// Election timeouts for which a preferred node that is not fit must not become the leader. A leader waits for eight of them.
+const PREFERRED_TIMEOUTS: u32 = 20;
+
+/// Pause between two looks at it. It gives the leadership away again soon.
+const PREFERRED_PAUSE: Duration = Duration::from_millis(50);
+
+/// Free space below which a node must report a full disk, in bytes.
+const FULL_BYTES: u64 = 1024 * 1024;
+
+/// Alarms that a node must not have while all members are fit.
+const FALSE_ALARMS: [&str; 7] =
+    ["no_leader", "lost_majority", "silent_member", "no_space", "disk_hangs", "repairing", "certificate"];
+
+/// A promise that does not hold yet, the machine, and what it does.
+type Late = Option<(Promise, u8, String)>;
+
+impl World {
+    /// Waits long enough for nodes to find each other.
+    pub(crate) fn settle(&mut self) -> Result<(), Trouble> {
+        let end = self.backend.now() + SETTLE * self.terms.slowness;
+        while self.backend.now() < end {
+            self.observe()?;
+            self.backend.pause(PAUSES);
+        }
+        // Only by now does a leader know who is missing.
+        let reports = self.observe()?;
+        self.note_leader(&reports);
+        Ok(())
+    }
+
+    /// Checks that everyone who must serve does, that new nodes are members, that all reads are complete, and that nodes tell the truth.
+    pub(crate) fn check(&mut self) -> Result<(), Trouble> {
+        // A repair must not need the writes of the check.
+        self.eventually(&[Self::late_repair, Self::late_service, Self::late_truth])?;
+        self.check_preferred()
+    }
+
+    /// Checks that damaged values were fetched again. Last of all, because a read tells the node about the damage.
+    pub(crate) fn check_damaged_values(&mut self) -> Result<(), Trouble> {
+        self.eventually(&[Self::late_value])
+    }
+
+    /// Checks that a write succeeds through some machine.
+    pub(crate) fn check_any_serves(&mut self) -> Result<(), Trouble> {
+        self.eventually(&[|world| {
+            let awake = world.awake();
+            let any =
+                awake.iter().try_fold(false, |any, number| Ok::<_, Trouble>(any || world.write(*number)?))?;
+            let late = awake.last().filter(|_| !any);
+            Ok(late.map(|number| (Promise::Serves, *number, "served until a member was removed".to_owned())))
+        }])
+    }
+
+    /// Repeats these steps until none of them finds anything late.
+    fn eventually(&mut self, steps: &[fn(&mut Self) -> Result<Late, Trouble>]) -> Result<(), Trouble> {
+        let deadline = self.deadline();
+        loop {
+            self.observe()?;
+            let mut late = None;
+            for step in steps {
+                if late.is_none() {
+                    late = step(self)?;
+                }
+            }
+            let Some((promise, number, what)) = late else { return Ok(()) };
+            if self.backend.now() > deadline {
+                let words = self.machine(number).last_words();
+                return broken(promise, format!("machine {number} {what}:\n{words}"));
+            }
+            self.backend.pause(PAUSES);
+        }
+    }
+
+    pub(crate) fn is_among(&mut self, number: u8, uids: &BTreeSet<Uid>) -> bool {
+        self.disk(number).uid.as_ref().is_some_and(|uid| uids.contains(uid))
+    }
+
+    /// The nodes that must serve clients now.
+    pub(crate) fn serving(&self) -> BTreeSet<Uid> {
+        self.model.must_serve(&self.fit_uids(Room::Plenty))
+    }
+
+    /// A machine whose node repairs a loss, and can.
+    fn late_repair(&mut self) -> Result<Late, Trouble> {
+        let healing = self.model.must_heal(&self.fit_uids(Room::Plenty));
+        for number in self.awake() {
+            if self.disk(number).has_only_state
+                && self.report(number)?.is_some_and(|report| report.is_repairing())
+            {
+                return Ok(Some((
+                    Promise::Heals,
+                    number,
+                    "has given up a state that no other voter has".to_owned(),
+                )));
+            }
+            if self.is_among(number, &healing)
+                && self.report(number)?.is_none_or(|report| report.is_repairing())
+            {
+                return Ok(Some((Promise::Heals, number, "does not repair itself".to_owned())));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads and writes through each machine.
+    fn late_service(&mut self) -> Result<Late, Trouble> {
+        let (mut late, mut any) = (None, false);
+        for number in self.awake() {
+            if self.disk(number).is_log_only {
+                continue;
+            }
+            let served = self.read(number)? && self.write(number)?;
+            any |= served;
+            if !served && late.is_none() {
+                late = self.must_answer(number).map(|promise| (promise, number, "does not serve".to_owned()));
+            }
+        }
+        let what = "and a quorum reach each other, but no node serves";
+        Ok(late.or_else(|| Some((Promise::Serves, self.connected().filter(|_| !any)?, what.to_owned()))))
+    }
+
+    /// While links are cut: a machine of a quorum of fit nodes that all reach each other.
+    fn connected(&mut self) -> Option<u8> {
+        let fit: Vec<u8> =
+            self.awake().into_iter().filter(|number| self.machine(*number).is_fit(Room::Plenty)).collect();
+        let is_partitioned = self.is_partitioned(&self.awake());
+        (1..1_u32 << fit.len()).find_map(|choice| {
+            let chosen = (0..).zip(&fit).filter(|(at, _)| choice >> at & 1 == 1);
+            let chosen: Vec<u8> = chosen.map(|(_, number)| *number).collect();
+            let is_cut = self.is_partitioned(&chosen);
+            let uids = chosen.iter().filter_map(|number| self.disk(*number).uid.clone()).collect();
+            let serving = self.model.must_serve(&uids);
+            let serves = |number: &u8| self.is_among(*number, &serving) && !self.disk(*number).is_log_only;
+            chosen.into_iter().filter(|_| !is_cut).find(serves).filter(|_| is_partitioned)
+        })
+    }
+
+    /// The promise that is broken if this machine never serves.
+    fn must_answer(&mut self, number: u8) -> Option<Promise> {
+        let serving = self.serving();
+        if self.is_among(number, &serving) {
+            return Some(Promise::Serves);
+        }
+        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        // Its other values must stay usable.
+        if self.model.is_alone_with_rot(&uid) && self.machine(number).is_fit(Room::Plenty) {
+            return Some(Promise::Serves);
+        }
+        let is_new = self.disk(number).joins || self.disk(number).is_added;
+        let is_fit = self.machine(number).is_fit(Room::Plenty) && self.excuse(number).is_none();
+        (is_new && is_fit && !serving.is_empty()).then_some(Promise::Joins)
+    }
+
+    /// A machine whose readiness, alarms or status are not true.
+    fn late_truth(&mut self) -> Result<Late, Trouble> {
+        for number in self.awake() {
+            let must_answer = self.must_answer(number).is_some();
+            let is_ready = self.answers(number, "/readyz");
+            let report = self.report(number)?;
+            if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
+                self.note_caught_up(report);
+            }
+            let lie = if self.is_mixed {
+                None
+            } else if must_answer && !(is_ready && self.answers(number, "/metrics")) {
+                Some("is fit, but /readyz or /metrics fails".to_owned())
+            } else if must_answer && self.disk(number).is_log_only && !self.names_leader(number) {
+                Some("is log-only, and does not send clients to the leader".to_owned())
+            } else {
+                report.and_then(|report| self.lie(number, &report, is_ready, must_answer))
+            };
+            if let Some(lie) = lie {
+                return Ok(Some((Promise::Truth, number, lie)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn answers(&mut self, number: u8, path: &str) -> bool {
+        self.ask(number, "GET", path, "", ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
+    }
+
+    fn names_leader(&mut self, number: u8) -> bool {
+        self.read_page(number, "", "").is_ok_and(|answer| answer.names_leader)
+    }
+
+    /// What is not true in the report of a node.
+    fn lie(&mut self, number: u8, report: &Report, is_ready: bool, must_answer: bool) -> Option<String> {
+        let awake = self.awake_uids();
+        let gets_writes = !self.serving().is_empty() && self.model.must_serve(&awake).contains(&report.uid);
+        let is_calm = self.is_calm(&report.uid);
+        let has_moved = self.disk(number).is_on_disk && !self.disk(number).is_log_only;
+        let wants_to_vote =
+            self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
+        let machine = self.machine(number);
+        // A node may have freed space since its disk was filled, by purging its log.
+        let is_full = machine.room == Room::None && machine.free().is_some_and(|free| free < FULL_BYTES);
+        let (kinds, texts): (Vec<&str>, Vec<&str>) =
+            report.alarms.iter().map(|(kind, text)| (kind.as_str(), text.as_str())).unzip();
+        let lie = if machine.condition().hangs
+            && report.cluster.is_some()
+            && (is_ready || !kinds.contains(&"disk_hangs"))
+        {
+            "has a disk that hangs, and is ready or has no alarm"
+        } else if is_full && gets_writes && !machine.condition().hangs && !kinds.contains(&"no_space") {
+            "has a full disk, and no alarm says so"
+        } else if machine.has_expired && !texts.iter().any(|text| text.contains("has expired")) {
+            "has a certificate that has expired, and no alarm says so"
+        } else if gets_writes && !is_ready && kinds.is_empty() {
+            "is not ready, and no alarm says why"
+        } else if must_answer && has_moved && machine.state_files().is_empty() {
+            "had its state on disk, and has it in memory now"
+        } else if must_answer && wants_to_vote && kinds.is_empty() {
+            "has joined to vote and stays a learner, and no alarm says why"
+        } else if is_calm && kinds.iter().any(|kind| FALSE_ALARMS.contains(kind)) {
+            "has an alarm, although all members are fit"
+        } else if let Some(lie) = self.calendar_lie(report).filter(|_| is_calm) {
+            lie
+        } else {
+            return self.false_hope(number, report);
+        };
+        Some(format!("{lie}; its alarms are {kinds:?}"))
+    }
+
+    /// What a leader promises, although too few voters run with a disk that works.
+    fn false_hope(&mut self, number: u8, report: &Report) -> Option<String> {
+        let cluster = report.cluster.as_ref().filter(|_| report.leads())?;
+        let answer = self.ask(number, "GET", "/v1/quorum", "", ANSWER_MAX).ok()?;
+        let claims = |name| answer.body.get(name).and_then(Value::as_bool) == Some(true);
+        let is_late = report.alarms.iter().any(|(kind, _)| kind == "membership_change");
+        if self.is_calm(&report.uid) && !is_late && lacks_rule(&answer.body) {
+            return Some("has a quorum rule that is not in force, and no alarm says so".to_owned());
+        }
+        let mut working = BTreeSet::new();
+        for other in self.awake() {
+            // A follower gets nothing to write from a leader that cannot write.
+            if !self.machine(other).condition().hangs || !self.machine(number).is_fit(Room::Plenty) {
+                working.insert(self.disk(other).uid.clone()?);
+            }
+        }
+        let quorums = self.model.quorums(cluster);
+        if claims("can_commit")
+            && !quorums.iter().any(|quorum| quorum.can_commit(&|uid| working.contains(uid)))
+        {
+            return Some("says that the cluster can commit, which it cannot".to_owned());
+        }
+        working.remove(&report.uid);
+        let could_elect = quorums.iter().any(|quorum| quorum.can_elect(&|uid| working.contains(uid)));
+        (claims("could_elect") && !could_elect)
+            .then(|| "says that another voter can take over, which none can".to_owned())
+    }
+
+    /// Whether there is only one cluster, and all nodes that it has ever had run, are fit and vote. `uid` is one of them.
+    pub(crate) fn is_calm(&self, uid: &Uid) -> bool {
+        let serving = self.serving();
+        self.model.clusters() == 1 && serving.contains(uid) && serving == self.model.nodes() && !self.is_mixed
+    }
+
+    /// A machine that cannot read a value that was damaged, although the others could give it.
+    fn late_value(&mut self) -> Result<Late, Trouble> {
+        let supported = self.model.supported(&self.fit_uids(Room::Plenty));
+        for number in self.awake() {
+            let Some(uid) = self.disk(number).uid.clone().filter(|uid| supported.contains(uid)) else {
+                continue;
+            };
+            let directory = self.model.directory(&uid);
+            let Some(key) = directory.rotten.filter(|_| self.model.may_stop(&uid).is_none()) else {
+                continue;
+            };
+            if !self.read_rotten(number, &key)? {
+                return Ok(Some((
+                    Promise::Heals,
+                    number,
+                    format!("does not fetch its damaged value of {key}"),
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks that the preferred node does not get the leadership while it is not fit, and others are. Each time, writes would fail.
+    fn check_preferred(&mut self) -> Result<(), Trouble> {
+        let preferred = self.machines.iter().max_by_key(|machine| machine.priority);
+        let unfit = preferred.filter(|machine| machine.priority > 0 && !machine.is_fit(Room::Little));
+        let Some(number) = unfit.map(|machine| machine.number).filter(|number| self.awake().contains(number))
+        else {
+            return Ok(());
+        };
+        let end =
+            self.backend.now() + Duration::from_millis((PREFERRED_TIMEOUTS * self.election_ms()).into());
+        let mut has_followed = false;
+        while self.backend.now() < end && !self.serving().is_empty() {
+            self.ensure_not_interrupted()?;
+            let Some(report) = self.report(number)? else { break };
+            if report.leads() && has_followed {
+                return broken(
+                    Promise::HandsOver,
+                    format!("machine {number} is not fit, and got the leadership back"),
+                );
+            }
+            has_followed |= !report.leads();
+            self.backend.sleep(PREFERRED_PAUSE);
+        }
+        self.tally.add("preferred nodes that were not fit", 1);
+        Ok(())
+    }
+}
+
+/// Whether two copies are the rule, and a commit needs a majority of more than three voters.
+fn lacks_rule(quorum: &Value) -> bool {
+    let needs = quorum.get("needs").and_then(|needs| needs.get(0)?.as_str()).unwrap_or_default();
+    let is_majority = needs.starts_with("a majority of") && needs.split(',').count() > 3;
+    is_majority && quorum.get("rule").and_then(Value::as_str) == Some("copies=2")
+}

@@ -1,0 +1,297 @@
+//! The act `clients`: many clients of the client library, whose requests overlap each other and the following acts.
+//!
+//! Unlike the other clients of a sequence, they retry, change between nodes and follow redirects. Their histories are checked at the
+//! end, when each node has read their keys once more.
+
+mod registers;
+mod transactions;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_check::rng::SeededRng;
+use quorate_check::{linearizability, revisions};
+use quorate_server::client::Client;
+use quorate_server::machine::Value;
+use quorate_server::secret::Secret;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::model::ClusterId;
+use super::notebook::Notebook;
+use super::world::{ANSWER_MAX, World};
+use crate::promise::{Promise, Trouble, Violation, broken};
+use crate::simulation::events;
+
+/// Clients that use any node. Beside them, one stays with each node and mostly reads, so that outdated nodes are asked too.
+const ROAMING: usize = 4;
+
+/// Clients with transactions and leases. Another one watches their keys.
+const TRANSACTORS: usize = 2;
+
+/// Requests of each client for each act, and the longest pause between two: in a simulation, and with processes. Without such a budget,
+/// acts that wait for minutes would make the histories too long to check.
+const PACES: [(u64, Duration); 2] = [(8, Duration::from_millis(200)), (60, Duration::from_millis(25))];
+
+/// Time before an act in which requests begin.
+const HEAD_START: Duration = Duration::from_millis(30);
+
+/// The clients of one act.
+pub(crate) struct Concurrent {
+    cluster: ClusterId,
+    history: Arc<SharedHistory>,
+    /// The number of requests that each client may have sent. They end when it is dropped.
+    budget: Option<watch::Sender<u64>>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+struct SharedHistory {
+    /// The beginning of all keys.
+    prefix: String,
+    is_service: bool,
+    begun: Instant,
+    history: Mutex<History>,
+}
+
+#[derive(Default)]
+struct History {
+    /// The last time that was noted, in microseconds.
+    time: u64,
+    last_value: u64,
+    registers: Vec<linearizability::Operation<String, u64>>,
+    transactions: Vec<revisions::Operation>,
+    /// The revision of each value.
+    revisions: BTreeMap<u64, u64>,
+    /// The first violation that needs no search.
+    violation: Option<Violation>,
+}
+
+/// A client for each of the two programs. Only that of the sequence's workload is used.
+#[derive(Clone)]
+struct Clients {
+    server: Client,
+    service: quorate_service::Client<Notebook>,
+}
+
+/// One client.
+struct Worker {
+    number: u64,
+    client: Clients,
+    shared: Arc<SharedHistory>,
+    rng: SeededRng,
+    budget: watch::Receiver<u64>,
+    sent: u64,
+    pause_max: Duration,
+}
+
+impl World {
+    /// Starts the clients. In a sequence with several clusters, they could not tell which one has responded.
+    pub(crate) fn start_clients(&mut self) -> Result<bool, Trouble> {
+        self.check_clients()?;
+        let Some((number, _, cluster)) = self.some_server().filter(|_| self.model.clusters() == 1) else {
+            return Ok(false);
+        };
+        let (network, prefix) = (self.backend.network(), format!("c{}/", self.next()));
+        let begun = network.block_on(async { Instant::now() });
+        let history = Arc::new(SharedHistory {
+            prefix,
+            is_service: self.terms.is_service,
+            begun,
+            history: Mutex::default(),
+        });
+        let (budget, mut rng, mut tasks) = (watch::Sender::new(0), self.rng(&cluster), Vec::new());
+        let servers = Vec::from_iter(self.awake().into_iter().map(|number| self.machine(number).client()));
+        for place in 0..ROAMING + TRANSACTORS + 1 + servers.len() {
+            // Timeouts differ, so that some clients continue soon while a node is halted.
+            let timeout = Duration::from_millis(200 + rng.below(3000));
+            let own =
+                place.checked_sub(ROAMING + TRANSACTORS + 1).and_then(|place| servers.get(place..=place));
+            let worker = Worker {
+                number: place as u64 + 1,
+                client: self.clients(number, own.unwrap_or(&servers), timeout)?,
+                shared: history.clone(),
+                rng: SeededRng(rng.next_u64()),
+                budget: budget.subscribe(),
+                sent: 0,
+                pause_max: self.pace().1,
+            };
+            tasks.push(match place {
+                _ if self.terms.is_service => network.spawn(worker.use_registers(own.is_some())),
+                0 => network.spawn(worker.watch()),
+                1..=TRANSACTORS => network.spawn(worker.transact()),
+                _ => network.spawn(worker.use_registers(own.is_some())),
+            });
+        }
+        self.concurrent = Some(Concurrent { cluster, history, budget: Some(budget), tasks });
+        Ok(true)
+    }
+
+    pub(crate) fn has_clients(&self) -> bool {
+        self.concurrent.as_ref().is_some_and(|clients| clients.budget.is_some())
+    }
+
+    /// Lets the clients send requests during the next act.
+    pub(crate) fn release_clients(&self) {
+        if let Some(budget) = self.concurrent.as_ref().and_then(|clients| clients.budget.as_ref()) {
+            budget.send_modify(|budget| *budget += self.pace().0);
+            self.backend.sleep(HEAD_START);
+        }
+    }
+
+    /// Waits until each client has ended its request. Returns whether there were any.
+    pub(crate) fn stop_clients(&mut self) -> Result<bool, Trouble> {
+        let Some(clients) = &mut self.concurrent else { return Ok(false) };
+        let did_run = clients.budget.take().is_some();
+        for task in clients.tasks.drain(..) {
+            let ended = self.backend.network().block_on(task);
+            ended.map_err(|error| Violation(Promise::Runs, format!("a client has failed: {error}")))?;
+        }
+        Ok(did_run)
+    }
+
+    /// Stops the clients, reads their keys on each node that must serve, and checks the histories.
+    pub(crate) fn check_clients(&mut self) -> Result<(), Trouble> {
+        self.stop_clients()?;
+        let Some(Concurrent { cluster, history: shared, .. }) = self.concurrent.take() else { return Ok(()) };
+        let serving = self.serving();
+        for number in self.awake() {
+            if self.is_among(number, &serving) && !self.disk(number).is_log_only {
+                let server = self.machine(number).client();
+                let client = self.clients(number, &[server], ANSWER_MAX)?;
+                self.backend.network().block_on(async {
+                    registers::read_all(&client, &shared).await;
+                    if !shared.is_service {
+                        transactions::read_all(&client.server, &shared).await;
+                    }
+                });
+            }
+        }
+        let History { registers, transactions, violation, .. } = std::mem::take(&mut *shared.lock());
+        events::hash(format!("{registers:?}{transactions:?}"));
+        if self.model.is_given_up(&cluster) {
+            return Ok(());
+        }
+        violation.map_or(Ok(()), Err)?;
+        let open = registers.iter().filter(|operation| operation.ended.is_none()).count();
+        self.tally.add("concurrent operations checked", (registers.len() + transactions.len()) as u64);
+        self.tally.add("concurrent writes with an unknown outcome", open as u64);
+        match linearizability::check(&registers) {
+            linearizability::Verdict::Linearizable => {}
+            linearizability::Verdict::Violation(found) => return broken(Promise::Linearizable, found),
+            linearizability::Verdict::Undecided { .. } => {
+                self.tally.add("histories that were too hard to check", 1)
+            }
+        }
+        self.judge_history(&transactions, self.slack().max(transactions::SLACK)).map(drop)
+    }
+
+    /// Clients with the token for the cluster of a machine. Those of one server stay with it.
+    fn clients(&mut self, number: u8, servers: &[String], timeout: Duration) -> Result<Clients, Trouble> {
+        let mut server = Client::new(servers.to_vec(), timeout);
+        let mut service = quorate_service::Client::new(servers.to_vec(), timeout);
+        if let [only] = servers {
+            (server, service) = (server.pinned(only), service.pinned(only));
+        }
+        if let Some((_, token)) = self.token_of(number) {
+            let secret = Secret::parse(&token).map_err(|error| Trouble::Cannot(error.to_string()))?;
+            (server, service) = (server.with_token(&secret), service.with_token(&secret));
+        }
+        Ok(Clients { server, service })
+    }
+
+    fn pace(&self) -> (u64, Duration) {
+        if self.backend.is_virtual() { PACES[0] } else { PACES[1] }
+    }
+}
+
+impl Worker {
+    /// Waits for the time of the next request. Returns false if there is none.
+    async fn proceed(&mut self) -> bool {
+        sleep(self.pause_max.mul_f64(self.rng.below(1000) as f64 / 1000.0)).await;
+        self.sent += 1;
+        self.budget.wait_for(|budget| self.sent <= *budget).await.is_ok() && self.budget.has_changed().is_ok()
+    }
+}
+
+impl SharedHistory {
+    fn lock(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The present time. Virtual time may stand still between two requests, which would let them overlap.
+    fn now(&self) -> u64 {
+        let mut history = self.lock();
+        history.time = (self.begun.elapsed().as_micros() as u64).max(history.time + 1);
+        history.time
+    }
+
+    /// The number of a value that no other write has.
+    fn fresh_value(&self) -> u64 {
+        let mut history = self.lock();
+        history.last_value += 1;
+        history.last_value
+    }
+
+    /// Notes the revision of a value. A second revision shows a command that was applied twice.
+    fn note_revision(&self, value: u64, revision: u64) {
+        let known = *self.lock().revisions.entry(value).or_insert(revision);
+        if known != revision {
+            self.fail(
+                Promise::Once,
+                format!("value {value} was written at revision {known}, and at {revision}"),
+            );
+        }
+    }
+
+    /// The number of a value that was read. Any other bytes than those of a client are a violation.
+    fn number(&self, key: &str, Value { bytes, revision }: &Value) -> u64 {
+        let text = String::from_utf8_lossy(bytes);
+        let number = text.split(' ').next().and_then(|number| number.parse().ok()).unwrap_or(0);
+        if body(number) != *bytes {
+            self.fail(Promise::Kept, format!("no client has written the value of {key}: {text:.60}"));
+        }
+        self.note_revision(number, *revision);
+        number
+    }
+
+    fn fail(&self, promise: Promise, what: String) {
+        self.lock().violation.get_or_insert(Violation(promise, what));
+    }
+}
+
+/// The bytes of a value. Some are large enough for a file of their own in a state on disk, and a few for several packets.
+fn body(number: u64) -> Bytes {
+    let count = match number % 64 {
+        0 => 20_000,
+        1..8 => 500,
+        _ => 1,
+    };
+    format!("{number} ").repeat(count).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_must_be_whole_and_have_one_revision() {
+        let broken = |values: &[(&[u8], u64)]| {
+            let shared = SharedHistory {
+                prefix: String::new(),
+                is_service: false,
+                begun: Instant::now(),
+                history: Mutex::default(),
+            };
+            for (bytes, revision) in values {
+                shared.number("k", &Value { bytes: Bytes::copy_from_slice(bytes), revision: *revision });
+            }
+            shared.lock().violation.take().map(|Violation(promise, _)| promise)
+        };
+        assert_eq!(broken(&[(&body(3), 10), (&body(3), 10), (&body(9), 11)]), None);
+        assert_eq!(broken(&[(&body(3), 10), (&body(3), 11)]), Some(Promise::Once));
+        assert_eq!(broken(&[(&body(3)[..99], 10)]), Some(Promise::Kept));
+    }
+}

@@ -1,0 +1,674 @@
+//! Draws a sequence from a seed. A sketch of the machines keeps acts away that would do nothing.
+
+use quorate_check::rng::SeededRng;
+
+use crate::acts::{Act, Acts, Verb, Workload};
+use crate::faults;
+use crate::server::MACHINES;
+use crate::server::play::{HANDOVERS, HITS_LEADER, SUDDEN};
+
+/// Acts, and how often each is drawn.
+type Weights = &'static [(Verb, u64)];
+
+/// The common acts of a sequence in which nodes are often down.
+const STORMY: Weights = &[
+    (Verb::Start, 8),
+    (Verb::StartAll, 1),
+    (Verb::Stop, 4),
+    (Verb::StopAll, 2),
+    (Verb::Kill, 2),
+    (Verb::KillAll, 2),
+    (Verb::Only, 6),
+    (Verb::Write, 6),
+];
+
+/// The same if a majority runs most of the time, so that more is promised.
+const CALM: Weights =
+    &[(Verb::Start, 4), (Verb::Stop, 3), (Verb::Write, 3), (Verb::Transfer, 1), (Verb::Without, 1)];
+
+/// Acts of which each sequence has a few kinds. So it does more with them than if all were mixed.
+const SOMETIMES: &[Weights] = &[
+    &[(Verb::LoseLog, 5), (Verb::Return, 1)],
+    &[(Verb::EmptyLog, 4), (Verb::LoseSnapshots, 2), (Verb::Snapshot, 2), (Verb::Return, 1)],
+    &[(Verb::LoseDisk, 4), (Verb::Return, 2), (Verb::Init, 2)],
+    &[(Verb::Copy, 8), (Verb::Older, 10)],
+    &[(Verb::Copy, 8), (Verb::Older, 10)],
+    &[(Verb::Clone, 3)],
+    &[(Verb::Backup, 8), (Verb::Restore, 8)],
+    &[(Verb::Backup, 8), (Verb::Restore, 8), (Verb::Return, 4)],
+    &[(Verb::Recover, 5)],
+    &[(Verb::RecoverCut, 8)],
+    &[(Verb::Join, 4), (Verb::JoinCut, 5)],
+    &[(Verb::Add, 4), (Verb::Remove, 2), (Verb::Transfer, 2)],
+    &[(Verb::Replace, 4), (Verb::ReplaceUnknown, 2), (Verb::Return, 2)],
+    &[(Verb::SkipWrong, 4)],
+    &[(Verb::TokenWrong, 2), (Verb::Token, 3), (Verb::TokenLost, 4)],
+    &[(Verb::Interrupt, 8), (Verb::AtOnce, 8), (Verb::Add, 6), (Verb::Remove, 4), (Verb::Replace, 4)],
+    &[(Verb::Move, 6)],
+    &[(Verb::Halt, 4), (Verb::Resume, 4)],
+    &[(Verb::Upgrade, 6)],
+    &[(Verb::Check, 2), (Verb::Read, 4)],
+];
+
+/// More kinds, for sequences with a setup.
+const FAULTS: &[Weights] = &[
+    &[(Verb::Hang, 8), (Verb::Fix, 3)],
+    &[(Verb::Fill, 8), (Verb::Free, 3)],
+    &[(Verb::Load, 6), (Verb::Cramp, 2), (Verb::Free, 1)],
+    &[(Verb::PowerFail, 4), (Verb::PowerFailAll, 4), (Verb::Snapshot, 2)],
+    &[(Verb::Cut, 3), (Verb::Bridge, 8), (Verb::Mend, 2)],
+    &[(Verb::Learn, 8), (Verb::Promote, 2)],
+    &[(Verb::Rule, 8), (Verb::Halt, 2), (Verb::Hang, 2)],
+    &[(Verb::Remove, 4), (Verb::StopTwo, 4), (Verb::Transfer, 2)],
+    &[(Verb::Rot, 6), (Verb::EmptyState, 2), (Verb::LoseState, 2), (Verb::OnDisk, 2)],
+    &[(Verb::Join, 4), (Verb::Replace, 4)],
+];
+
+/// The setup: each part with its chance in twelve, and the kinds of acts that it makes more likely.
+const SETUP: &[(Verb, u64, &[Weights])] = &[
+    (
+        Verb::OnDisk,
+        7,
+        &[
+            &[(Verb::Rot, 8)],
+            &[(Verb::EmptyState, 4), (Verb::LoseState, 4), (Verb::Return, 1)],
+            &[(Verb::Load, 8)],
+            &[(Verb::Fill, 6), (Verb::StateApart, 3)],
+            &[(Verb::PowerFail, 8)],
+        ],
+    ),
+    (Verb::LogOnly, 4, &[&[(Verb::Replace, 10)]]),
+    (Verb::ByMachine, 3, &[&[(Verb::LoseDisk, 10)]]),
+    (Verb::Zones, 3, &[&[(Verb::Rule, 8), (Verb::Join, 4)]]),
+    (Verb::Prefer, 4, &[&[(Verb::Fill, 8), (Verb::Prefer, 2)], &[(Verb::Hang, 4), (Verb::Add, 4)]]),
+    (Verb::Tls, 2, &[&[(Verb::Expire, 8), (Verb::Renew, 2)]]),
+    (Verb::SnapshotOften, 6, &[]),
+];
+
+/// The machine of an act that follows another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum On {
+    Same,
+    Any,
+    Leader,
+    /// One that runs, and does not lead.
+    Follower,
+    /// The machine of the act before this one.
+    Last,
+}
+
+/// What often follows an act, because a fault shows only when something needs the part that it hit. Each has a chance in ten.
+const SEQUELS: &[(Verb, u64, &[(Verb, On)])] = &[
+    (Verb::Rot, 6, &[(Verb::Join, On::Any), (Verb::Check, On::Any)]),
+    (Verb::Rot, 3, &[(Verb::Stop, On::Same), (Verb::Start, On::Same), (Verb::Touch, On::Same)]),
+    (Verb::EmptyState, 8, &[(Verb::Start, On::Same)]),
+    (Verb::LoseState, 8, &[(Verb::Start, On::Same)]),
+    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Unload, On::Same), (Verb::Check, On::Any)]),
+    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Join, On::Any), (Verb::Check, On::Any)]),
+    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Backup, On::Same)]),
+    (
+        Verb::Cramp,
+        8,
+        &[(Verb::Stop, On::Same), (Verb::Load, On::Any), (Verb::Start, On::Same), (Verb::Check, On::Any)],
+    ),
+    (Verb::StateApart, 9, &[(Verb::Fill, On::Same), (Verb::Check, On::Any)]),
+    (Verb::Fill, 3, &[(Verb::Load, On::Any)]),
+    (Verb::Fill, 2, &[(Verb::Snapshot, On::Same)]),
+    (Verb::Fill, 4, &[(Verb::Check, On::Any)]),
+    (Verb::Hang, 3, &[(Verb::Hang, On::Any), (Verb::Check, On::Any)]),
+    (Verb::Hang, 5, &[(Verb::Check, On::Any), (Verb::Fix, On::Same)]),
+    (Verb::PowerFail, 7, &[(Verb::Start, On::Same)]),
+    (Verb::PowerFailAll, 8, &[(Verb::StartAll, On::Any)]),
+    (Verb::Bridge, 8, &[(Verb::Check, On::Any)]),
+    (Verb::Cut, 5, &[(Verb::Write, On::Same)]),
+    (Verb::Expire, 7, &[(Verb::Stop, On::Any), (Verb::Start, On::Last), (Verb::Check, On::Any)]),
+    (Verb::Learn, 6, &[(Verb::Stop, On::Same), (Verb::Start, On::Same)]),
+    (
+        Verb::Rule,
+        2,
+        &[
+            (Verb::Kill, On::Follower),
+            (Verb::Kill, On::Follower),
+            (Verb::Check, On::Any),
+            (Verb::Transfer, On::Follower),
+        ],
+    ),
+    (
+        Verb::Rule,
+        2,
+        &[
+            (Verb::Kill, On::Follower),
+            (Verb::Kill, On::Follower),
+            (Verb::Check, On::Any),
+            (Verb::Hang, On::Leader),
+            (Verb::Check, On::Any),
+            (Verb::Fix, On::Leader),
+        ],
+    ),
+    (
+        Verb::Rule,
+        2,
+        &[
+            (Verb::Kill, On::Follower),
+            (Verb::Kill, On::Follower),
+            (Verb::Check, On::Any),
+            (Verb::Remove, On::Leader),
+        ],
+    ),
+    (Verb::Rule, 2, &[(Verb::Join, On::Any)]),
+    (Verb::Replace, 5, &[(Verb::Without, On::Leader)]),
+    (Verb::Stop, 2, &[(Verb::Write, On::Leader), (Verb::Write, On::Leader)]),
+    (
+        Verb::LoseDisk,
+        4,
+        &[(Verb::Start, On::Same), (Verb::Check, On::Any), (Verb::Return, On::Same), (Verb::Start, On::Same)],
+    ),
+];
+
+/// Acts of clients with transactions and leases. Half of the sequences with a setup have some of them between their other acts.
+const CLIENTS: Weights = &[
+    (Verb::Transact, 6),
+    (Verb::DeletePrefix, 3),
+    (Verb::Lock, 5),
+    (Verb::Prolong, 2),
+    (Verb::Unlock, 1),
+    (Verb::AwaitExpiry, 2),
+    (Verb::Sleep, 1),
+    (Verb::Watch, 4),
+];
+
+/// A third of those also has these.
+const CLOCKS: Weights = &[(Verb::ClockAhead, 8), (Verb::ClockBack, 4), (Verb::ClockRight, 2)];
+
+/// Times to live of leases, in seconds. The longest one outlasts its sequence, unless all nodes are down for a while.
+const LEASE_SECONDS: [u8; 6] = [1, 2, 3, 5, 12, 200];
+
+/// Megabytes that a sequence loads at most. A state of this size is larger than the free space that the guide asks for.
+const MEGABYTES_MAX: u8 = 64;
+
+/// Most kinds of a sequence.
+const KINDS_MAX: u64 = 3;
+
+/// Fewest and most acts of a sequence.
+const ACTS: std::ops::Range<u64> = 6..16;
+
+/// Last change of a directory at which `recover` is killed: it makes a few more.
+const CHANGES_MAX: u64 = 22;
+
+/// Last changes of a disk at which the power fails: during a write, a snapshot, and the first start of a node.
+const POWER_CHANGES: [u64; 3] = [6, 30, 150];
+
+/// Longest time of a command before it is interrupted, in hundredths of a second.
+const HUNDREDTHS_MAX: u64 = 60;
+
+/// What is known of a machine while its acts are drawn.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sketch {
+    has_node: bool,
+    runs: bool,
+    is_halted: bool,
+    has_lost: bool,
+    has_copy: bool,
+    is_on_disk: bool,
+    is_log_only: bool,
+    /// A guess: the founder leads until it ends, or another node is chosen.
+    leads: bool,
+    is_preferred: bool,
+    has_fault: bool,
+}
+
+/// A sequence while it is drawn.
+struct Draft {
+    rng: SeededRng,
+    acts: Vec<Act>,
+    machines: [Sketch; MACHINES as usize],
+    weights: Vec<(Verb, u64)>,
+    /// Whether it has a setup, and the acts that need one. Only others can have nodes of an older build.
+    is_rich: bool,
+    is_busy: bool,
+    megabytes: u8,
+}
+
+/// The sequence of a seed.
+pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
+    let mut rng = SeededRng(seed);
+    let is_rich = rng.chance(3, 4);
+    let nodes = rng.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 1, 2]).copied().unwrap_or(3);
+    let (is_busy, is_calm) = (is_rich && rng.chance(1, 2), is_rich && rng.chance(2, 3));
+    let weights = if is_calm { CALM } else { STORMY }.to_vec();
+    let mut draft = Draft {
+        rng,
+        acts: Vec::new(),
+        machines: Default::default(),
+        weights,
+        is_rich,
+        is_busy,
+        megabytes: 0,
+    };
+    for _ in 0..=draft.rng.below(KINDS_MAX) {
+        let kinds = if is_rich && draft.rng.chance(3, 5) { FAULTS } else { SOMETIMES };
+        draft.weights.extend(draft.rng.pick(kinds).copied().unwrap_or_default());
+    }
+    if workload == Workload::Service {
+        // A service keeps its tokens in another way than the key-value server does.
+        draft.weights.extend([(Verb::Token, 3), (Verb::Backup, 1), (Verb::Restore, 1)]);
+    }
+    draft.form(nodes);
+    let length = draft.acts.len() as u64 + ACTS.start + draft.rng.below(ACTS.end - ACTS.start);
+    while (draft.acts.len() as u64) < length {
+        draft.extend();
+    }
+    if is_rich {
+        draft.cut_power();
+        draft.add_clients();
+        draft.add_faults(nodes);
+    }
+    draft.acts.retain(|act| workload.verbs().any(|(verb, _)| verb == act.verb));
+    Acts(draft.acts)
+}
+
+impl Draft {
+    /// Draws the setup, and forms the cluster.
+    fn form(&mut self, nodes: u8) {
+        let mut later = Vec::new();
+        for (verb, chance, kinds) in SETUP {
+            if !self.is_rich || !self.rng.chance(*chance, 12) {
+                continue;
+            }
+            if self.rng.chance(2, 3) {
+                self.weights.extend(self.rng.pick(kinds).copied().unwrap_or_default());
+            }
+            let on: Vec<u8> = match verb {
+                Verb::OnDisk => {
+                    (1..=MACHINES).filter(|number| *number == 1 || self.rng.chance(1, 2)).collect()
+                }
+                Verb::LogOnly => (nodes > 1).then_some(nodes).into_iter().collect(),
+                Verb::Prefer => vec![if nodes > 1 && self.rng.chance(1, 2) { 2 } else { 1 }],
+                _ => vec![0],
+            };
+            for number in on {
+                let act = Act::on(*verb, &[number]);
+                // A node that moves its state to disk has a purged log, and so it sends snapshots.
+                if *verb == Verb::OnDisk && number == 1 && self.rng.chance(1, 2) {
+                    later.extend([act, Act::on(Verb::Transfer, &[1])]);
+                } else {
+                    self.push(act);
+                }
+            }
+        }
+        self.push(Act::on(Verb::Form, &[nodes]));
+        for verb in [Verb::Watch, Verb::WriteIf] {
+            if self.is_rich && self.rng.chance(1, 3) {
+                self.weights.push((verb, 3));
+                later.push(Act::on(if verb == Verb::Watch { verb } else { Verb::Write }, &[1]));
+            }
+        }
+        later.into_iter().for_each(|act| self.push(act));
+    }
+
+    /// Draws the next act, with those that follow it.
+    fn extend(&mut self) {
+        if let Some(next) = self.acts.last().and_then(|last| follow(*last, &self.machines, &mut self.rng)) {
+            return self.push(next);
+        }
+        let Some(verb) = weighted(&mut self.rng, self.weights.iter().copied(), 0) else { return };
+        let Some(on) = choose(verb, &self.machines, &mut self.rng) else { return };
+        let has_backup = self.acts.iter().any(|act| act.verb == Verb::Backup);
+        if verb == Verb::Restore && !has_backup {
+            return;
+        }
+        self.push(Act::on(verb, &on));
+        let sequels = SEQUELS.iter().filter(|(after, ..)| *after == verb && self.is_rich);
+        let sequel = weighted(&mut self.rng, sequels.map(|(_, chance, sequel)| (*sequel, *chance)), 10);
+        let mut last = on;
+        for (verb, whom) in sequel.unwrap_or_default() {
+            let Some(any) =
+                choose(*verb, &self.machines, &mut self.rng).or((*whom != On::Any).then_some([0, 0]))
+            else {
+                return;
+            };
+            last = match whom {
+                On::Same => [on[0], any[1]],
+                On::Any => any,
+                On::Last => last,
+                On::Leader | On::Follower => {
+                    let fits = |machine: &Sketch| machine.runs && machine.leads == (*whom == On::Leader);
+                    let Some(number) = one_of(&self.machines, &mut self.rng, fits) else { return };
+                    [number, any[1]]
+                }
+            };
+            self.push(Act::on(*verb, &last));
+        }
+    }
+
+    /// Lets the power fail in the middle of some acts: mostly on a machine of the act, and mostly at one of its first changes.
+    fn cut_power(&mut self) {
+        let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) as u64 + 1;
+        for _ in 0..self.rng.pick(&[0, 0, 1, 2, 3]).copied().unwrap_or(0) {
+            let at = (formed + self.rng.below(self.acts.len() as u64 - formed)) as usize;
+            let Some([before, act]) = self.acts.get(at - 1..=at) else { continue };
+            let own = if matches!(act.verb, Verb::Replace | Verb::Clone) {
+                act.machines()[1]
+            } else {
+                act.machines()[0]
+            };
+            let is_own = (1..=MACHINES).contains(&own) && self.rng.chance(3, 4);
+            let number = if is_own { own } else { 1 + self.rng.below(3) as u8 };
+            let changes = self.rng.pick(&POWER_CHANGES).copied().unwrap_or(1);
+            if before.verb != Verb::Busy {
+                self.acts
+                    .insert(at, Act::on(Verb::PowerFailAt, &[number, 1 + self.rng.below(changes) as u8]));
+            }
+        }
+    }
+
+    /// Adds the acts of [`CLIENTS`] and [`CLOCKS`]. They change no machine, so the other acts still fit.
+    fn add_clients(&mut self) {
+        if self.rng.chance(1, 2) {
+            return;
+        }
+        let clocks = if self.rng.chance(1, 3) { CLOCKS } else { &[] };
+        let (mut machines, mut has_lease) = (<[Sketch; MACHINES as usize]>::default(), false);
+        for act in std::mem::take(&mut self.acts) {
+            change(act.verb, act.machines(), &mut machines);
+            self.acts.push(act);
+            let is_down = machines.iter().all(|machine| !machine.runs);
+            let count = match act.verb {
+                Verb::Form => 3,
+                Verb::Busy => 0,
+                _ => self.rng.pick(&[0, 0, 0, 1, 2]).copied().unwrap_or(0),
+            };
+            for place in (0..count).filter(|_| machines.iter().any(|machine| machine.has_node)) {
+                let drawn = weighted(&mut self.rng, CLIENTS.iter().chain(clocks).copied(), 0);
+                let verb = match drawn.unwrap_or(Verb::Transact) {
+                    _ if act.verb == Verb::Form && place == 2 && !has_lease => Verb::Lock,
+                    Verb::Prolong | Verb::Unlock | Verb::AwaitExpiry if !has_lease => Verb::Lock,
+                    Verb::Transact if is_down => Verb::Sleep,
+                    verb => verb,
+                };
+                has_lease |= verb == Verb::Lock;
+                self.acts.extend(choose(verb, &machines, &mut self.rng).map(|on| Act::on(verb, &on)));
+            }
+        }
+    }
+
+    /// Adds faults that all workloads have, each at any place and mostly with its end. A sequence with concurrent clients gets more of
+    /// them, and loses its leader.
+    fn add_faults(&mut self, nodes: u8) {
+        let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) + 1;
+        let has_clients = self.rng.chance(1, 6);
+        for _ in 0..if has_clients { 2 + self.rng.below(4) } else { self.rng.below(4) / 2 } {
+            let [victim, other] = [(); 2].map(|()| 1 + self.rng.below(nodes.into()));
+            // The machine 0 is that of the leader.
+            let victim = if self.rng.chance(1, 2) { 0 } else { victim };
+            let [fault, end] =
+                match self.rng.pick(&HITS_LEADER).filter(|_| has_clients && self.rng.chance(1, 3)) {
+                    Some(verb) => [Act::new(*verb, &[victim]), Act::new(Verb::Heal, &[])],
+                    None => faults::draw(&mut self.rng, victim, other),
+                };
+            let mut acts =
+                vec![fault, Act::new(Verb::Pass, &[self.rng.pick(&[50, 400, 1500]).copied().unwrap_or(0)])];
+            acts.extend(self.rng.chance(1, 2).then(|| Act::new(Verb::Check, &[])));
+            acts.extend(self.rng.chance(2, 3).then_some(end));
+            let at = formed + self.rng.below((self.acts.len() - formed) as u64) as usize;
+            if self.acts.get(at - 1).is_some_and(|before| before.verb != Verb::Busy) {
+                self.acts.splice(at..at, acts);
+            }
+        }
+        if has_clients {
+            self.acts.insert(formed, Act::new(Verb::Clients, &[]));
+        }
+    }
+
+    fn push(&mut self, mut act: Act) {
+        let (verb, [number, other]) = (act.verb, act.machines());
+        if verb == Verb::Load {
+            act.numbers[1] = other.min(MEGABYTES_MAX - self.megabytes).max(1).into();
+            self.megabytes = (self.megabytes + other).min(MEGABYTES_MAX);
+        }
+        let is_log_only =
+            self.machines.get(usize::from(number).wrapping_sub(1)).is_some_and(|old| old.is_log_only);
+        if verb == Verb::Replace && is_log_only && self.rng.chance(3, 4) {
+            self.push(Act::on(Verb::LogOnly, &[other]));
+        }
+        if self.is_busy && (HANDOVERS.contains(&verb) || SUDDEN.contains(&verb)) && self.rng.chance(2, 3) {
+            self.acts.push(Act::on(Verb::Busy, &[]));
+        }
+        change(verb, act.machines(), &mut self.machines);
+        self.acts.push(act);
+    }
+}
+
+/// One of these choices, by their weights. If they add up to less than `whole`, the rest is the chance of none.
+fn weighted<T>(
+    rng: &mut SeededRng,
+    choices: impl Iterator<Item = (T, u64)> + Clone,
+    whole: u64,
+) -> Option<T> {
+    let mut place = rng.below(whole.max(choices.clone().map(|(_, weight)| weight).sum()));
+    for (choice, weight) in choices {
+        if place < weight {
+            return Some(choice);
+        }
+        place -= weight;
+    }
+    None
+}
+
+/// What comes next, most of the time: what was repaired is started, clients go on with what is left, and after an outage of
+/// all, some machines come back before the others.
+fn follow(last: Act, machines: &[Sketch], rng: &mut SeededRng) -> Option<Act> {
+    let running = machines.iter().filter(|machine| machine.runs).count();
+    let nodes = machines.iter().filter(|machine| machine.has_node).count();
+    let has_copy = machines.iter().any(|machine| machine.has_copy && !machine.runs);
+    let (verb, chance) = match last.verb {
+        Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk => (Verb::Start, 7),
+        Verb::Copy | Verb::Older | Verb::Return if rng.chance(1, 2) => (Verb::Only, 10),
+        Verb::Copy | Verb::Older | Verb::Return => (Verb::Start, 8),
+        Verb::Only => (Verb::Write, 7),
+        Verb::Backup => (Verb::KillAll, 5),
+        Verb::Stop | Verb::Kill | Verb::Restore | Verb::Recover | Verb::RecoverCut => (Verb::Write, 6),
+        Verb::KillAll | Verb::StopAll if has_copy => (Verb::Older, 6),
+        Verb::Start if running <= nodes / 2 => (Verb::Start, 5),
+        Verb::Start if running < nodes => (Verb::Write, 4),
+        Verb::Start if has_copy || rng.chance(1, 4) => (Verb::Stop, 4),
+        _ => return None,
+    };
+    if !rng.chance(chance, 10) {
+        return None;
+    }
+    let is_same = match last.verb {
+        // The node that just began a cluster is the one that has clients.
+        Verb::Restore | Verb::Recover | Verb::RecoverCut => true,
+        Verb::Stop | Verb::Kill | Verb::Start => false,
+        _ => verb == Verb::Start,
+    };
+    let mut on = choose(verb, machines, rng)?;
+    if is_same || verb == Verb::Only {
+        // What was repaired is among those that run.
+        on[0] = last.machines()[0];
+    }
+    if on[0] == on[1] {
+        return None;
+    }
+    Some(Act::on(verb, &on))
+}
+
+fn one_of(machines: &[Sketch], rng: &mut SeededRng, fits: impl Fn(&Sketch) -> bool) -> Option<u8> {
+    let fitting = (1..).zip(machines).filter(|(_, machine)| fits(machine)).map(|(number, _)| number);
+    rng.pick(&fitting.collect::<Vec<u8>>()).copied()
+}
+
+/// Machines for an act, or `None` if it would do nothing.
+fn choose(verb: Verb, machines: &[Sketch], rng: &mut SeededRng) -> Option<[u8; 2]> {
+    let one = |rng: &mut SeededRng, fits: fn(&Sketch) -> bool| one_of(machines, rng, fits);
+    let is_down = |machine: &Sketch| machine.has_node && !machine.runs;
+    let hits_leader = matches!(
+        verb,
+        Verb::Remove
+            | Verb::StopTwo
+            | Verb::Bridge
+            | Verb::Expire
+            | Verb::Without
+            | Verb::Load
+            | Verb::Fill
+            | Verb::Halt
+    );
+    let leader = one(rng, |machine| machine.is_preferred && machine.runs)
+        .or_else(|| one(rng, |machine| machine.leads));
+    let leader = leader.filter(|_| hits_leader && rng.chance(2, 3));
+    let first = match verb {
+        _ if leader.is_some() => leader?,
+        Verb::Rule => return Some([rng.pick(&[1, 2, 3, 3, 4, 4]).copied()?, 0]),
+        Verb::Rot => one(rng, |machine| machine.is_on_disk && machine.leads)
+            .or_else(|| one(rng, |machine| machine.is_on_disk && machine.runs))?,
+        Verb::EmptyState | Verb::LoseState | Verb::StateApart => {
+            one(rng, |machine| machine.is_on_disk && machine.has_node)?
+        }
+        Verb::Fix | Verb::Free | Verb::Renew => one(rng, |machine| machine.has_fault)?,
+        Verb::Replace if rng.chance(1, 2) => one(rng, |machine| machine.is_log_only && machine.has_node)?,
+        // Time costs nothing while no node runs.
+        Verb::Sleep if machines.iter().all(|machine| !machine.runs) => rng.pick(&[3, 30, 250]).copied()?,
+        Verb::Sleep => rng.pick(&[1, 1, 2, 8]).copied()?,
+        Verb::ClockAhead | Verb::ClockBack | Verb::ClockRight => one(rng, |machine| machine.has_node)?,
+        Verb::Write
+        | Verb::Read
+        | Verb::WriteIf
+        | Verb::Watch
+        | Verb::Load
+        | Verb::Backup
+        | Verb::Transact
+        | Verb::DeletePrefix
+        | Verb::Lock
+        | Verb::Prolong
+        | Verb::Unlock => one(rng, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?,
+        Verb::StartAll => return one(rng, is_down).map(|_| [0, 0]),
+        Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => {
+            return one(rng, |machine| machine.runs).map(|_| [0, 0]);
+        }
+        Verb::Check | Verb::AtOnce | Verb::Mend | Verb::AwaitExpiry => return Some([0, 0]),
+        Verb::Interrupt => return Some([u8::try_from(1 + rng.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
+        Verb::Start | Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk | Verb::Copy => {
+            one(rng, is_down)?
+        }
+        Verb::Only => one(rng, |machine| machine.has_node)?,
+        Verb::Return => one(rng, |machine| machine.has_lost)?,
+        Verb::Older => one(rng, |machine| machine.has_copy && !machine.runs)?,
+        Verb::Resume => one(rng, |machine| machine.is_halted)?,
+        Verb::Restore | Verb::Clone | Verb::Recover | Verb::RecoverCut | Verb::Replace => {
+            one(rng, |machine| machine.has_node)?
+        }
+        Verb::Join | Verb::JoinCut | Verb::Add | Verb::Learn | Verb::ReplaceUnknown => {
+            one(rng, |machine| !machine.runs)?
+        }
+        _ => one(rng, is_awake)?,
+    };
+    Some([first, choose_second(verb, first, machines, rng)?])
+}
+
+fn is_awake(machine: &Sketch) -> bool {
+    machine.runs && !machine.is_halted
+}
+
+/// The second number of an act.
+fn choose_second(verb: Verb, first: u8, machines: &[Sketch], rng: &mut SeededRng) -> Option<u8> {
+    let one = |rng: &mut SeededRng, fits: fn(&Sketch) -> bool| one_of(machines, rng, fits);
+    Some(match verb {
+        Verb::RecoverCut => u8::try_from(1 + rng.below(CHANGES_MAX)).unwrap_or(1),
+        Verb::Clone | Verb::Replace => one(rng, |machine| !machine.runs).filter(|other| *other != first)?,
+        Verb::Lock => rng.pick(&LEASE_SECONDS).copied()?,
+        Verb::Load => rng.pick(&[4, 16, MEGABYTES_MAX, MEGABYTES_MAX]).copied()?,
+        Verb::StopTwo | Verb::Cut | Verb::Bridge => one(rng, is_awake).filter(|other| *other != first)?,
+        Verb::Only => one(rng, |machine| machine.has_node).filter(|other| *other != first)?,
+        _ => 0,
+    })
+}
+
+/// What an act probably does.
+fn change(verb: Verb, [first, second]: [u8; 2], machines: &mut [Sketch]) {
+    for (number, machine) in (1..).zip(machines) {
+        let is_first = number == first;
+        match verb {
+            Verb::Form => {
+                (machine.has_node, machine.runs, machine.leads) =
+                    (number <= first, number <= first, number == 1)
+            }
+            Verb::StartAll => machine.runs = machine.has_node,
+            Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => machine.runs = false,
+            // All survivors are stopped first.
+            Verb::Recover | Verb::RecoverCut => (machine.runs, machine.leads) = (is_first, is_first),
+            Verb::Only => machine.runs = machine.has_node && (is_first || number == second),
+            Verb::Without => machine.runs = machine.has_node && !is_first,
+            Verb::StopTwo if is_first || number == second => machine.runs = false,
+            Verb::Transfer => machine.leads = is_first,
+            Verb::Prefer => machine.is_preferred = is_first,
+            Verb::Clone | Verb::Replace if number == second => begin(machine),
+            _ if !is_first => {}
+            Verb::Start => machine.runs = true,
+            Verb::Stop | Verb::Kill | Verb::PowerFail => (machine.runs, machine.is_halted) = (false, false),
+            Verb::Halt => machine.is_halted = true,
+            Verb::Resume => machine.is_halted = false,
+            Verb::LoseLog
+            | Verb::EmptyLog
+            | Verb::LoseSnapshots
+            | Verb::LoseDisk
+            | Verb::EmptyState
+            | Verb::LoseState => {
+                (machine.runs, machine.has_lost) = (false, true);
+            }
+            Verb::Return => (machine.runs, machine.has_lost) = (false, false),
+            Verb::Copy => machine.has_copy = true,
+            Verb::Restore | Verb::Join | Verb::JoinCut | Verb::Add | Verb::Learn | Verb::ReplaceUnknown => {
+                begin(machine)
+            }
+            Verb::OnDisk => machine.is_on_disk = true,
+            Verb::LogOnly => machine.is_log_only = true,
+            Verb::Hang | Verb::Fill | Verb::Cramp | Verb::Expire => machine.has_fault = true,
+            Verb::Remove => machine.leads = false,
+            _ => {}
+        }
+        machine.leads &= machine.runs;
+    }
+}
+
+/// A new node starts on a machine.
+fn begin(machine: &mut Sketch) {
+    (machine.has_lost, machine.has_node, machine.runs) = (machine.has_lost || machine.has_node, true, true);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::features::pairs;
+    use crate::server::parse;
+    use std::collections::BTreeSet;
+
+    fn draw(seed: u64) -> Acts {
+        super::draw(Workload::Server, seed)
+    }
+
+    #[test]
+    fn a_seed_always_draws_the_same_sequence() {
+        assert_eq!(draw(7), draw(7));
+        assert_ne!(draw(7), draw(8));
+    }
+
+    #[test]
+    fn every_act_is_drawn_and_can_be_replayed() {
+        let mut drawn = BTreeSet::new();
+        for seed in 0..3000 {
+            let acts = draw(seed);
+            assert_eq!(parse(Workload::Server, &acts.to_string()), Ok(acts.clone()));
+            drawn.extend(acts.0.iter().map(|act| act.verb));
+        }
+        let missing = Workload::Server.verbs().filter(|(verb, _)| !drawn.contains(verb));
+        assert_eq!(Vec::from_iter(missing.map(|(verb, _)| verb.name())), ["rest"]);
+    }
+
+    #[test]
+    fn each_feature_is_drawn_with_each_other_one() {
+        let sequences = (0..3000).map(draw);
+        let met: BTreeSet<_> = sequences.flat_map(|acts| pairs(|verb| acts.has(&[verb]))).collect();
+        assert_eq!(pairs(|_| true).into_iter().find(|pair| !met.contains(pair)), None);
+    }
+}

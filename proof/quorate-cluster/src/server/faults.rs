@@ -1,0 +1,187 @@
+//! Faults of machines whose nodes go on running: disks that hang or are full, links that are cut, certificates that expire. And power
+//! failures.
+
+use std::time::Duration;
+
+use crate::acts::{Act, Verb};
+use crate::promise::Trouble;
+use crate::server::MACHINES;
+use crate::server::backend::{ROOMY_BYTES, Signal};
+use crate::server::machine::Room;
+use crate::server::world::{ANSWER_MAX, Disk, World};
+
+/// Free space that the guide asks for beside an eighth of a state on disk, and some for the log.
+const CRAMPED_BYTES: u64 = (32 + 4) << 20;
+
+/// Time for a node to read a new certificate.
+const RELOAD_MAX: Duration = Duration::from_secs(6);
+
+impl World {
+    /// Tells the machines their present faults.
+    pub(crate) fn switch(&self) -> Result<(), Trouble> {
+        Ok(self.backend.impose(&self.machines, &self.faults.borrow())?)
+    }
+
+    /// Performs one of the faults that all workloads have.
+    pub(crate) fn inflict(&mut self, act: Act) -> Result<bool, Trouble> {
+        let [number, _] = act.machines();
+        // A node that is still starting or joining may rightly end without file descriptors.
+        let Disk { uid, unproven, .. } = self.disk(number).clone();
+        let is_member = uid.is_some_and(|uid| self.model.directory(&uid).cluster.is_some());
+        let runs = self.machine(number).runs();
+        let all = Vec::from_iter(1..=u64::from(MACHINES));
+        if !self.backend.supports(act.verb)
+            || act.verb == Verb::Hang && !runs
+            || act.verb == Verb::NoFiles && !(runs && unproven.is_none() && is_member)
+            || !self.faults.borrow_mut().apply(act, &all)
+        {
+            return Ok(false);
+        }
+        self.note_running();
+        self.switch().map(|()| true)
+    }
+
+    /// Ends the faults of a disk that does not work. A slow one stays slow.
+    pub(crate) fn fix_disk(&mut self, number: u8) -> Result<(), Trouble> {
+        if !self.machine(number).condition().has_working_disk() {
+            self.inflict(Act::on(Verb::Fix, &[number]))?;
+        }
+        self.switch()
+    }
+
+    /// Another program takes the free space of a disk, or gives it back.
+    pub(crate) fn leave_room(&mut self, number: u8, room: Room) -> Result<bool, Trouble> {
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
+        if machine.free().is_none() || room == Room::Plenty && machine.room == room {
+            return Ok(false);
+        }
+        let state: u64 = machine.state_files().iter().map(|(_, size)| size).sum();
+        let free = match room {
+            Room::Plenty => ROOMY_BYTES,
+            Room::Little => state / 8 + CRAMPED_BYTES,
+            Room::None => 0,
+        };
+        backend.leave(machine, free)?;
+        machine.room = room;
+        Ok(true)
+    }
+
+    /// Restarts a node with the folder of its state on another small disk.
+    pub(crate) fn move_state_apart(&mut self, number: u8) -> Result<bool, Trouble> {
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
+        if !backend.can_move_state(machine)
+            || !backend.exists(&machine.data().join("state"))
+            || !self.stop(number)?
+        {
+            return Ok(false);
+        }
+        self.open_up(number)?;
+        backend.move_state(self.machine(number))?;
+        self.start_as_usual(number).map(|()| true)
+    }
+
+    /// The machines end at once, and lose what they have not synced. That is no damage.
+    pub(crate) fn fail_power(&mut self, numbers: &[u8]) -> Result<bool, Trouble> {
+        for number in numbers {
+            self.has_power_failed(*number);
+            self.fail_power_at(*number, None);
+            self.machine(*number).signal(Signal::PowerOff);
+        }
+        numbers.iter().try_fold(false, |any, number| {
+            self.kill(*number);
+            Ok(self.backend.clone().lose_unsynced(self.machine(*number))? || any)
+        })
+    }
+
+    /// The power of a machine fails at this change of its files from now on, or at none.
+    pub(crate) fn fail_power_at(&mut self, number: u8, change: Option<u8>) -> bool {
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
+        let can = backend.fail_power_at(machine, change);
+        machine.loses_power = can && change.is_some();
+        can
+    }
+
+    /// Whether that has happened since the last call.
+    pub(crate) fn has_power_failed(&mut self, number: u8) -> bool {
+        let (backend, machine) = (self.backend.clone(), self.machine(number));
+        let has_failed = machine.loses_power && backend.has_power_failed(machine);
+        machine.loses_power &= !has_failed;
+        self.tally.add("power failures between two writes", has_failed.into());
+        has_failed
+    }
+
+    /// The power is back after that. A node that ran starts as before.
+    pub(crate) fn power_on(&mut self, number: u8) -> Result<(), Trouble> {
+        let machine = self.machine(number);
+        let Some(flags) = machine.started_with.clone().filter(|_| machine.runs()) else { return Ok(()) };
+        self.kill(number);
+        self.start(number, &flags)
+    }
+
+    /// An operator is about to change the directory of a machine that is down: the disk works and has room, and everything on it is
+    /// durable.
+    pub(crate) fn open_up(&mut self, number: u8) -> Result<(), Trouble> {
+        self.fix_disk(number)?;
+        self.backend.clone().sync_all(self.machine(number))?;
+        self.leave_room(number, Room::Plenty).map(drop)
+    }
+
+    /// The certificate of a running node expires: it gets one for a day, and then two days pass for all machines.
+    pub(crate) fn expire(&mut self, number: u8) -> Result<bool, Trouble> {
+        let can_expire = self.setup.has_tls && self.backend.supports(Verb::Expire);
+        if !can_expire || !self.awake().contains(&number) || self.machine(number).has_expired {
+            return Ok(false);
+        }
+        let days_ahead = self.faults.borrow().days_ahead;
+        self.certify(number, days_ahead + 1)?;
+        let deadline = self.backend.now() + RELOAD_MAX;
+        while self.days_left(number).is_none_or(|days| days > 1.5) && self.backend.now() < deadline {
+            // An earlier signal could end a node that is still starting.
+            if self.disk(number).unproven.is_none() {
+                self.machine(number).signal(Signal::Reload);
+            }
+            self.backend.pause(10);
+        }
+        if self.backend.now() >= deadline {
+            return self.certify(number, YEAR).map(|()| false);
+        }
+        self.machine(number).has_expired = true;
+        self.faults.borrow_mut().days_ahead += 2;
+        self.switch().map(|()| true)
+    }
+
+    fn days_left(&mut self, number: u8) -> Option<f64> {
+        let metrics = self.ask(number, "GET", "/metrics", "", ANSWER_MAX).ok()?;
+        let days =
+            |line: &str| line.strip_prefix("quorate_certificate_days_left{usage=\"members\"} ")?.parse().ok();
+        metrics.text.lines().find_map(days)
+    }
+
+    /// Replaces an expired certificate. A node reads it within seconds.
+    pub(crate) fn renew_certificate(&mut self, number: u8) -> Result<bool, Trouble> {
+        if !self.machine(number).has_expired {
+            return Ok(false);
+        }
+        self.certify(number, YEAR).map(|()| true)
+    }
+
+    /// Ends all these faults.
+    pub(crate) fn end_faults(&mut self) -> Result<(), Trouble> {
+        self.faults.borrow_mut().heal();
+        self.switch()?;
+        for number in self.numbers() {
+            let has_failed = self.has_power_failed(number);
+            self.fail_power_at(number, None);
+            if has_failed {
+                self.power_on(number)?;
+            }
+            self.machine(number).resume();
+            self.leave_room(number, Room::Plenty)?;
+            self.renew_certificate(number)?;
+        }
+        Ok(())
+    }
+}
+
+/// Days for which a certificate is valid, unless it should expire.
+pub(crate) const YEAR: u16 = 365;

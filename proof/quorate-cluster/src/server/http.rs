@@ -1,0 +1,89 @@
+//! Requests to a node and its responses, in HTTP/1.1.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::server::network::Answer;
+
+/// Time for a node to find out that it cannot answer, before the client gives up.
+pub(crate) const GRACE: Duration = Duration::from_millis(700);
+
+/// Longest response that is read: more than all keys of a sequence.
+pub(crate) const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// The beginning of a stream.
+pub(crate) const STREAM_BEGINS: &[u8; 12] = b"HTTP/1.0 200";
+
+/// A request.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) address: SocketAddr,
+    pub(crate) text: String,
+    /// The time for the node to answer.
+    pub(crate) within: Duration,
+}
+
+/// A response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    /// The body as JSON, or null.
+    pub(crate) body: Value,
+    pub(crate) text: String,
+    /// Whether a header has the address of the leader.
+    pub(crate) names_leader: bool,
+}
+
+/// Why there is no response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Silence {
+    /// The node never got the request.
+    Refused,
+    /// The node may have got it.
+    Unanswered,
+}
+
+impl Request {
+    /// `headers` are complete lines.
+    pub(crate) fn new(
+        address: SocketAddr,
+        (method, path, body): (&str, &str, &str),
+        headers: &str,
+        within: Duration,
+    ) -> Self {
+        let text = format!(
+            "{method} {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\nquorate-timeout-ms: {}\r\n\
+             content-length: {}\r\n{headers}\r\n{body}",
+            within.as_millis(),
+            body.len()
+        );
+        Self { address, text, within }
+    }
+
+    /// Requests a stream. Version 1.0 of HTTP has no chunks.
+    pub(crate) fn stream(address: SocketAddr, path: &str, headers: &str, within: Duration) -> Self {
+        let text =
+            format!("GET {path} HTTP/1.0\r\nhost: {address}\r\nuser-agent: quorate-cluster\r\n{headers}\r\n");
+        Self { address, text, within }
+    }
+}
+
+impl Response {
+    pub(crate) fn of(answer: Answer) -> Result<Self, Silence> {
+        Self::parse(&answer?).ok_or(Silence::Unanswered)
+    }
+
+    fn parse(answer: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(answer).ok()?;
+        let (head, body) = text.split_once("\r\n\r\n")?;
+        let status = head.split(' ').nth(1)?.parse().ok()?;
+        Some(Self {
+            status,
+            body: serde_json::from_str(body).unwrap_or(Value::Null),
+            text: body.to_owned(),
+            names_leader: head.contains("quorate-leader:"),
+        })
+    }
+}

@@ -1,0 +1,158 @@
+//! The acts of the operator that change the members.
+
+use std::time::Duration;
+
+use crate::promise::{Promise, Trouble, broken};
+use crate::server::backend::Signal;
+use crate::server::model::Uid;
+use crate::server::observe::{Member, members_of};
+use crate::server::operate::CUT_MAX;
+use crate::server::world::{ANSWER_MAX, Disk, World};
+
+/// How long a leader lives after its followers were killed.
+const LEADER_OUTLIVES: Duration = Duration::from_millis(400);
+
+impl World {
+    /// A new node on a machine, with an empty directory and a new id.
+    fn renew(&mut self, number: u8) -> Result<(), Trouble> {
+        self.give_place(number)?;
+        self.machine(number).id = self.fresh_id();
+        *self.disk(number) = Disk::default();
+        Ok(())
+    }
+
+    /// A new node joins by itself.
+    pub(crate) fn join(&mut self, number: u8) -> Result<bool, Trouble> {
+        self.renew(number)?;
+        self.disk(number).joins = true;
+        self.start_as_usual(number)?;
+        Ok(true)
+    }
+
+    /// A new node joins, while its leader loses the others and dies. Then all but the leader come back.
+    pub(crate) fn join_cut(&mut self, number: u8) -> Result<bool, Trouble> {
+        let Some(leader) = self.leader(number)? else { return Ok(false) };
+        self.renew(number)?;
+        self.start(number, &[])?;
+        let others: Vec<u8> =
+            self.awake().into_iter().filter(|other| ![leader, number].contains(other)).collect();
+        let (before, address) = (self.machine(leader).log_bytes(), self.machine(leader).peer());
+        let joining = self.spawn(&["join", &address], &[number])?;
+        let deadline = self.backend.now() + CUT_MAX;
+        // The leader logs a change before it writes it.
+        while self.machine(leader).log_bytes() == before && self.backend.now() < deadline {
+            self.backend.sleep(Duration::ZERO);
+        }
+        others.iter().for_each(|other| self.machine(*other).signal(Signal::Kill));
+        self.backend.sleep(LEADER_OUTLIVES);
+        self.kill(leader);
+        drop(joining);
+        self.kill(number);
+        for other in &others {
+            self.kill(*other);
+            self.start_as_usual(*other)?;
+        }
+        // The command joins as a learner.
+        let disk = self.disk(number);
+        (disk.joins, disk.is_added) = (true, true);
+        self.start_as_usual(number)?;
+        Ok(true)
+    }
+
+    /// The machine with the leader of a cluster, if it is not `except`.
+    pub(crate) fn leader(&mut self, except: u8) -> Result<Option<u8>, Trouble> {
+        for number in self.awake() {
+            if self.report(number)?.is_some_and(|report| report.leads()) && number != except {
+                return Ok(Some(number));
+            }
+        }
+        Ok(None)
+    }
+
+    /// An operator adds a new node, as a voter or as a learner.
+    pub(crate) fn add(&mut self, number: u8, votes: bool) -> Result<bool, Trouble> {
+        let servers = self.awake();
+        self.renew(number)?;
+        self.start(number, &[])?;
+        let servers: Vec<u8> = servers.into_iter().filter(|other| *other != number).collect();
+        if servers.is_empty() {
+            return Ok(false);
+        }
+        let address = self.machine(number).client();
+        let arguments = ["member", "add", &address].into_iter().chain(votes.then_some("--voter"));
+        let done = self.command(&arguments.collect::<Vec<_>>(), &servers)?;
+        self.observe()?;
+        if done.is_ok() && !votes {
+            self.disk(number).is_added = self.model.clusters() == 1;
+            if let Some(uid) = self.disk(number).uid.clone() {
+                self.model.learns(&uid);
+            }
+        }
+        Ok(done.is_ok())
+    }
+
+    pub(crate) fn promote(&mut self, number: u8) -> Result<bool, Trouble> {
+        let (id, servers) = (self.machine(number).id.to_string(), self.awake());
+        let Some(uid) = self.disk(number).uid.clone().filter(|_| !servers.is_empty()) else {
+            return Ok(false);
+        };
+        self.model.may_vote(&uid);
+        self.model.may_elect();
+        Ok(self.command(&["member", "promote", &id], &servers)?.is_ok())
+    }
+
+    /// An operator replaces the member with this id by a new node on machine `number`.
+    pub(crate) fn replace(&mut self, old: u64, uid: Option<Uid>, number: u8) -> Result<bool, Trouble> {
+        self.renew(number)?;
+        self.start(number, &[])?;
+        let address = self.machine(number).client();
+        self.change(&["member", "replace", &old.to_string(), &address], uid, number)
+    }
+
+    /// An operator removes the node of a machine from its cluster.
+    pub(crate) fn remove(&mut self, number: u8) -> Result<bool, Trouble> {
+        let (id, uid) = (self.machine(number).id.to_string(), self.disk(number).uid.clone());
+        let serving = self.serving();
+        let is_calm = uid.as_ref().is_some_and(|uid| serving.contains(uid)) && !self.is_at_once();
+        let is_done = self.change(&["member", "remove", &id], uid, number)?;
+        // With fewer copies than a majority, the others may be unable to elect a successor.
+        if is_done && is_calm && self.setup.has_rules && serving == self.awake_uids() {
+            self.check_any_serves()?;
+        }
+        Ok(is_done)
+    }
+
+    /// Runs a command that changes the members. If it is rejected, it must not have changed any. `leaves` is who must go.
+    fn change(&mut self, arguments: &[&str], leaves: Option<Uid>, except: u8) -> Result<bool, Trouble> {
+        let servers: Vec<u8> = self.awake().into_iter().filter(|other| *other != except).collect();
+        let Some(first) = servers.first().copied() else { return Ok(false) };
+        let was_alone = !self.is_at_once();
+        let before = self.members(first);
+        self.model.may_elect();
+        let done = self.command(arguments, &servers)?;
+        if let Some(uid) = leaves.filter(|_| !matches!(done.code, Some(1 | 5))) {
+            self.model.leaves(&uid, "an operator removed it");
+        }
+        let after = self.members(first);
+        let is_alone = was_alone && !self.is_at_once() && self.disks.iter().all(|disk| !disk.joins);
+        let has_changed = before.is_some() && after.is_some() && before != after;
+        // A command of several steps may say that the new node is a learner now.
+        let is_told = done.error.contains("learner");
+        // Older builds add the new node before they look for the old one.
+        let is_alone = is_alone && !self.is_mixed;
+        if matches!(done.code, Some(1 | 5)) && is_alone && has_changed && !is_told {
+            return broken(
+                Promise::Rejected,
+                format!("`{}` was rejected, and changed the members: {}", arguments.join(" "), done.error),
+            );
+        }
+        self.observe()?;
+        Ok(done.is_ok())
+    }
+
+    /// The members, as the leader knows them.
+    fn members(&mut self, number: u8) -> Option<Vec<Member>> {
+        let answer = self.ask(number, "GET", "/v1/status?leader=true", "", ANSWER_MAX).ok()?;
+        (answer.status == 200).then(|| members_of(&answer.body))
+    }
+}

@@ -1,0 +1,91 @@
+//! Access tokens that are created, lost and replaced.
+
+use std::path::PathBuf;
+
+use crate::promise::{Promise, Trouble, broken};
+use crate::server::http::{Request, Response};
+use crate::server::store::JSON;
+use crate::server::world::{ANSWER_MAX, World};
+
+impl World {
+    /// Creates an access token with the role admin, in a file with this name. Everybody uses it from now on. If the file cannot
+    /// be written, nothing may change.
+    pub(crate) fn create_token(&mut self, number: u8, name: &str) -> Result<bool, Trouble> {
+        let Some((_, cluster)) = self.identity(number)? else { return Ok(false) };
+        let folder = self.token_folder(self.dir.clone())?;
+        let file = folder.join(name);
+        let path = file.display().to_string();
+        // A command that is interrupted may leave everyone without a token. Its file would tell, but only once it is there.
+        self.haste = None;
+        let done = self.command(&["token", "create", "--role", "admin", "--to", &path], &[number])?;
+        if done.is_ok() && self.read_token(&file).is_none() {
+            return broken(Promise::WayOut, format!("`token create` succeeded without {path}"));
+        }
+        self.guarded.extend(done.is_ok().then(|| cluster.clone()));
+        let files = self.tokens.entry(cluster).or_default();
+        // After a failure, the token may exist or not. Use it only if there is no other one.
+        let place = if done.is_ok() { files.len() } else { 0 };
+        files.insert(place, file);
+        Ok(done.is_ok())
+    }
+
+    /// Once a cluster has a token, no member accepts a write without one, also if it has not heard of that token yet.
+    pub(crate) fn write_without_token(&mut self, number: u8) -> Result<(), Trouble> {
+        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let cluster = self.model.directory(&uid).cluster.unwrap_or_default();
+        if !self.guarded.contains(&cluster) || self.model.is_given_up(&cluster) {
+            return Ok(());
+        }
+        let ((method, path, body), address) =
+            (self.put_request("unauthorized"), self.machine(number).addresses[0]);
+        let answer =
+            self.backend.network().exchange(&Request::new(address, (method, &path, &body), JSON, ANSWER_MAX));
+        match Response::of(answer).map(|answer| answer.status) {
+            Ok(200) if self.identity(number)? == Some((uid, cluster)) => {
+                return broken(Promise::Guards, format!("machine {number} accepts a write without a token"));
+            }
+            status => self.tally.add("writes refused without a token", (status == Ok(401)).into()),
+        }
+        Ok(())
+    }
+
+    /// The token is lost, and a node creates another one when it starts.
+    pub(crate) fn replace_token(&mut self, number: u8) -> Result<bool, Trouble> {
+        let has_state = !self.disk(number).is_log_only;
+        let Some((uid, cluster)) = self.identity(number)?.filter(|_| has_state) else { return Ok(false) };
+        let dir = self.machine(number).dir.clone();
+        let file = self.token_folder(dir)?.join("token");
+        self.machine(number).stop();
+        self.disk(number).unproven = None;
+        let mut flags = self.join_flag(number);
+        flags.push(format!("--admin-token={}", file.display()));
+        self.start(number, &flags)?;
+        self.tokens.entry(cluster).or_default().push(file.clone());
+        let deadline = self.deadline();
+        loop {
+            self.observe()?;
+            if self.read_token(&file).is_some() {
+                return Ok(true);
+            }
+            // Before the first token of a service, each member must say that its version can read tokens.
+            if !self.serving().contains(&uid) || self.terms.is_service && !self.is_calm(&uid) {
+                return Ok(false);
+            }
+            if self.backend.now() > deadline {
+                return broken(
+                    Promise::WayOut,
+                    format!("machine {number} creates no token with --admin-token"),
+                );
+            }
+            self.backend.pause(1);
+        }
+    }
+
+    /// A new folder for a token.
+    fn token_folder(&mut self, dir: PathBuf) -> Result<PathBuf, Trouble> {
+        let name = format!("token-{}", self.next());
+        let folder = dir.join(name);
+        self.backend.create_folder(&folder)?;
+        Ok(folder)
+    }
+}

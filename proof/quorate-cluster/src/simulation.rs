@@ -1,0 +1,118 @@
+//! Simulated machines for all workloads: their addresses and faults, and the process in which a sequence runs.
+//!
+//! Each sequence has a process of its own. Tokio and the hash maps of the standard library seed their random numbers once for each
+//! process, so only there can `seeded.c` answer them from the seed of the sequence.
+
+pub(crate) mod events;
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use quorate_check::runner::{is_interrupted, print};
+use quorate_check::{Outcome, Run, Tally, mutants};
+use quorate_node::testing::World;
+
+use crate::faults::Faults;
+use crate::preload::Library;
+use crate::promise::{Promise, Trouble, Violation, broken};
+
+/// The machine of the operator and of the clients.
+pub(crate) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// Real time after which a sequence counts as endless.
+const JOB_MAX: Duration = Duration::from_secs(900);
+
+const DAY_MS: i64 = 24 * 60 * 60 * 1000;
+
+/// The times of a simulation without faults.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    pub(crate) sync: Duration,
+    /// Maximum delay of a packet.
+    pub(crate) delay: Duration,
+}
+
+/// The address of a machine. Without TLS, clients send access tokens only to loopback addresses.
+pub(crate) fn address(machine: impl Into<u64>) -> IpAddr {
+    Ipv4Addr::new(127, 0, 1, machine.into() as u8).into()
+}
+
+/// The machine whose code runs; 0 for the operator. `None` in a process that is dead.
+pub(crate) fn here() -> Option<u64> {
+    World::here().map(|address| match address {
+        IpAddr::V4(address) if address != OPERATOR => address.octets()[3].into(),
+        _ => 0,
+    })
+}
+
+/// Gives these machines their faults. Each comes with a folder on the disk of its node.
+pub(crate) fn impose(world: &World, faults: &Faults, usual: Timing, machines: &[(u64, impl AsRef<Path>)]) {
+    world.set_delay(usual.delay + faults.lag);
+    for (number, folder) in machines {
+        let (machine, condition) = (world.machine(address(*number)), faults.of(*number));
+        machine.set_sync_time(
+            "/",
+            if condition.hangs { Duration::MAX } else { usual.sync.max(condition.sync_time) },
+        );
+        machine.disk(folder).set_out_of_descriptors(condition.lacks_descriptors);
+        machine.set_step_time(condition.step_time);
+        machine.set_calendar_offset(i64::from(faults.days_ahead) * DAY_MS + condition.clock_error_ms);
+        for (other, _) in machines {
+            match faults.is_blocked(*number, *other) {
+                true => world.cut(machine.address(), address(*other)),
+                false => world.mend(machine.address(), address(*other)),
+            }
+        }
+    }
+}
+
+/// Plays a run in another process of this program, which gets the same arguments and calls [`play_job`].
+pub(crate) fn spawn_job(run: &Run, seeded: Option<&Library>) -> Result<Outcome, String> {
+    let output = std::env::current_exe().and_then(|own| {
+        Command::new(own)
+            .args(std::env::args_os().skip(1))
+            .args(["--job", &serde_json::to_string(run)?])
+            .envs(seeded.map(|library| ("LD_PRELOAD", library.path())))
+            .env("QUORATE_SEED", run.seed.to_string())
+            .env_remove("QUORATE_TOKEN")
+            .stdin(Stdio::null())
+            .stderr(Stdio::inherit())
+            .output()
+    });
+    let output = output.map_err(|error| format!("cannot start a simulation: {error}"))?;
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
+        let violation = Violation(Promise::Repeats, format!("the simulation ended with {}", output.status));
+        let outcome = Outcome { violation: Some(violation.into()), ..Outcome::default() };
+        if is_interrupted() { Err("interrupted".to_owned()) } else { Ok(outcome) }
+    })
+}
+
+/// Plays a run in this process, prints the result, and ends the process. That is faster than ending each node.
+pub(crate) fn play_job(
+    job: &str,
+    is_verbose: bool,
+    play: impl FnOnce(&Run, &mut Tally) -> Result<(), Trouble>,
+) -> ! {
+    std::thread::spawn(|| {
+        std::thread::sleep(JOB_MAX);
+        eprintln!("a simulation is stuck, or takes more than {} s", JOB_MAX.as_secs());
+        std::process::exit(2);
+    });
+    let outcome = serde_json::from_str(job).map_err(|error| error.to_string()).and_then(|run: Run| {
+        mutants::switch_on(run.mutant)?;
+        events::listen(is_verbose);
+        let mut tally = Tally::default();
+        let result = play(&run, &mut tally);
+        // A panic comes first, because it may have caused any other violation.
+        let violation = match events::first_panic().map_or(result, |panic| broken(Promise::Runs, panic)) {
+            Ok(()) => None,
+            Err(Trouble::Broken(violation)) => Some(violation.into()),
+            Err(Trouble::Cannot(why)) => return Err(why),
+        };
+        Ok(Outcome { violation, tally, digest: events::digest() })
+    });
+    print(&serde_json::to_string(&outcome).unwrap_or_default());
+    std::process::exit(0)
+}
