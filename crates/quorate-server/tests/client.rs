@@ -253,6 +253,14 @@ async fn only_a_node_can_confirm_a_renewal() {
     let other = Fake::new(|_, _| r#"{"ok":true}"#.into_response()).await;
     let failed = client(&[&other.address]).renew_lease(7).await.unwrap_err();
     assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
+    // A balancer sends the renewal to that program, and the next request to a node.
+    let balancer = Fake::new(|_, request| match request.method().as_str() {
+        "POST" => r#"{"ok":true}"#.into_response(),
+        _ => ([("quorate-lease", "0")], error(400, "invalid", "not_accepted")).into_response(),
+    })
+    .await;
+    let failed = client(&[&balancer.address]).renew_lease(7).await.unwrap_err();
+    assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
 }
 
 #[tokio::test]

@@ -381,8 +381,7 @@ impl<S> Client<S> {
         deliver: impl Fn(Attempt) -> F,
         read: impl Fn(&str, Response) -> Result<T, String>,
     ) -> Result<T, ClientError> {
-        let started = Instant::now();
-        let deadline = started + self.timeout.min(TIMEOUT_MAX);
+        let (started, deadline) = (Instant::now(), self.deadline());
         let mut attempts = Attempts::default();
         let mut write =
             (call.kind == Kind::Write).then(|| self.sessions.begin(self.applied.load(Ordering::Relaxed)));
@@ -560,6 +559,12 @@ impl<S> Client<S> {
             Ok(response) => Err(failed(&response)),
             Err(cause) => Err(Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") }),
         }
+    }
+
+    /// The end of a request that begins now.
+    #[doc(hidden)]
+    pub fn deadline(&self) -> Instant {
+        Instant::now() + self.timeout.min(TIMEOUT_MAX)
     }
 
     #[doc(hidden)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use super::{Attempt, Call, Client, ClientError, Kind, NoResponse, Response, decode};
 use crate::access::TokenId;
@@ -78,7 +79,9 @@ impl Client {
             Some(_) => decode::<Done>(&response).map(drop),
             None => Err("it accepts any request, and so cannot have renewed the lease".to_owned()),
         };
-        match self.service.send_with(&call, |attempt| self.deliver_renewal(&call, id, attempt), read).await {
+        let deadline = self.service.deadline();
+        let deliver = |attempt| self.deliver_renewal(&call, id, attempt, deadline);
+        match self.service.send_with(&call, deliver, read).await {
             Ok(()) => Ok(true),
             Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(false),
             Err(error) => Err(error),
@@ -89,14 +92,15 @@ impl Client {
     ///
     /// Release acaaaa0 responds with `{"ok":true}` alone, as any other program at that address may. A node also rejects a lease that is
     /// not a number, without a read. That check belongs to the attempt: if the server stops in between, the renewal goes on at another
-    /// one with the same request id.
+    /// one with the same request id. Later releases put the header on that rejection too, so it cannot vouch for a response without one.
     async fn deliver_renewal(
         &self,
         call: &Call<'_>,
         id: u64,
         attempt: Attempt,
+        deadline: Instant,
     ) -> Result<Response, NoResponse> {
-        let check = Attempt { id: None, server: attempt.server.clone(), deadline: attempt.deadline };
+        let (server, within) = (attempt.server.clone(), attempt.deadline - Instant::now());
         let response = self.service.deliver(call, attempt).await?;
         if !response.status.is_success() || response.header(LEASE_HEADER).is_some() {
             return Ok(response);
@@ -110,11 +114,15 @@ impl Client {
             body: None,
             kind: Kind::Read,
         };
+        // On a slow link, one attempt has no time for two round trips.
+        let check = Attempt { id: None, server, deadline: deadline.min(Instant::now() + within) };
         let rejection =
             self.service.deliver(&invalid, check).await.map_err(|failure| in_doubt(failure.cause))?;
         let rejection = rejection.complete().await.map_err(in_doubt)?;
         match decode::<ErrorBody>(&rejection) {
-            Ok(_) if !rejection.status.is_success() => _ = response.headers.insert(LEASE_HEADER, id.into()),
+            Ok(error) if error.code == "invalid" && rejection.header(LEASE_HEADER).is_none() => {
+                response.headers.insert(LEASE_HEADER, id.into());
+            }
             // A proxy that no longer reaches the server.
             _ if rejection.status.is_server_error() => return Err(in_doubt(rejection.status.to_string())),
             _ => {}

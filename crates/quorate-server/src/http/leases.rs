@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use axum::Json;
 use axum::http::Uri;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use quorate_node::{Node, Time};
 
 use super::app::{Caller, Requested};
@@ -65,12 +65,12 @@ pub(super) async fn revoke(
     done(node.propose_for_client(id, grant.command(Command::RevokeLease(lease_of(&uri)?))?).await?)
 }
 
-pub(super) async fn inspect(
-    Caller(node): Caller,
-    grant: Grant,
-    uri: Uri,
-) -> Result<Json<LeaseInfo>, ApiError> {
-    let id = lease_of(&uri)?;
+pub(super) async fn inspect(Caller(node): Caller, grant: Grant, uri: Uri) -> Result<Response, ApiError> {
+    let id = match lease_of(&uri) {
+        Ok(id) => id,
+        // Clients tell this release from acaaaa0 by the header; see `Client::deliver_renewal`.
+        Err(error) => return Ok(([(LEASE_HEADER, "0")], error).into_response()),
+    };
     let found = node.query(false, move |state| grant.view(state)?.lease(id)).await??;
     let (lease, keys) = found.ok_or_else(|| refusal(Rejection::NoLease))?;
     Ok(Json(LeaseInfo {
@@ -79,7 +79,8 @@ pub(super) async fn inspect(
         remaining_ms: remaining_ms(node.time(), lease.end).min(lease.ttl_ms),
         prefix: lease.prefix.to_string(),
         keys: keys.iter().map(|key| key.to_string()).collect(),
-    }))
+    })
+    .into_response())
 }
 
 pub(super) async fn list(
