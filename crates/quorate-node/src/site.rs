@@ -36,6 +36,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use self::clock::ClockReading;
 pub use self::directory::SiteDirectory;
 use self::host::Host;
+pub(crate) use self::real::lacks_descriptors;
 
 /// A machine. The default is the one on which the calling code runs. Cheap to clone.
 #[derive(Clone)]

@@ -131,6 +131,21 @@ fn a_step_of_the_date_just_before_a_shutdown_and_a_reboot_is_no_elapsed_time() {
 }
 
 #[test]
+fn a_step_of_the_date_that_could_not_be_stored_is_stored_later() {
+    let mut cluster = TestCluster::start(1, 1, Timers::program());
+    cluster.propose(3600).unwrap();
+    cluster.pass(2 * SECOND);
+    cluster.fill_disk(1);
+    cluster.set_clock(1, 3_600_000);
+    cluster.pass(SECOND);
+    cluster.free_disk(1);
+    cluster.run(1, async |node| node.shutdown().await);
+    cluster.fail_power(1);
+    cluster.restart(1);
+    assert!(AFTER_STOP_MS.contains(&error_ms(&mut cluster)));
+}
+
+#[test]
 fn a_new_member_knows_the_time_when_it_is_ready() {
     let mut cluster = start::<Timers>();
     error_ms(&mut cluster);
@@ -284,6 +299,9 @@ async fn a_state_on_disk_takes_its_snapshot_later_if_there_are_no_file_descripto
     disk.set_out_of_descriptors(true);
     let error = node.snapshot().await.unwrap_err();
     assert!(error.to_string().contains("open files"), "{error}");
+    // Time in which the disk would come to count as full, and refuse commands.
+    tokio::time::sleep(3 * SECOND).await;
+    node.propose(u64::MAX).await.unwrap();
     disk.set_out_of_descriptors(false);
     assert!(node.snapshot().await.unwrap() >= index);
     node.propose(u64::MAX).await.unwrap();

@@ -191,7 +191,7 @@ impl Space {
 
     /// Whether the state is on disk, and found no space for its newest changes.
     pub(crate) fn is_unstored(&self) -> bool {
-        self.snapshots.is_of_engine() && self.snapshots.failure().is_some()
+        self.snapshots.is_of_engine() && self.snapshots.lacks_space()
     }
 
     /// Bytes of entries that the log can take at all, also in the space that is reserved.

@@ -109,7 +109,8 @@ impl SpaceKeeper {
             attempts.failed_checks = attempts.failed_checks.saturating_add(1);
         }
         let is_due = usage.is_snapshot_due() || (!has_room && usage.grown > 0);
-        if !is_building && ((is_due && now >= attempts.next) || space.is_unstored()) {
+        let must_retry = usage.is_of_engine && self.snapshots.failure().is_some();
+        if !is_building && ((is_due && now >= attempts.next) || must_retry) {
             (attempts.next, attempts.grown) = (now + attempts.pause, usage.grown);
             // A state on disk writes only what has changed. Deletions make room only after that.
             let pause_max = if usage.is_of_engine { PAUSE_MIN } else { PAUSE_MAX };

@@ -58,6 +58,8 @@ pub(crate) struct ClusterTime {
     /// The newest record that this member has received, and the one on its disk.
     record: watch::Sender<Option<TimeRecord>>,
     stored: watch::Sender<Option<TimeRecord>>,
+    /// Whether the last write has failed, so that the disk has an older record than `stored`. Locked during a write.
+    has_failed: tokio::sync::Mutex<bool>,
     anchor_deadline: OnceLock<Instant>,
     requests: Mutex<Vec<StampRequest>>,
     requested: Notify,
@@ -75,7 +77,7 @@ impl ClusterTime {
         stored: Option<TimeRecord>,
     ) -> Self {
         let (record, stored) = (watch::Sender::new(stored), watch::Sender::new(stored));
-        let (anchor_deadline, requests, requested, wrong_dates) = Default::default();
+        let (has_failed, anchor_deadline, requests, requested, wrong_dates) = Default::default();
         let time = Self {
             replica,
             leadership,
@@ -84,6 +86,7 @@ impl ClusterTime {
             data_dir,
             record,
             stored,
+            has_failed,
             anchor_deadline,
             requests,
             requested,
@@ -146,26 +149,17 @@ impl ClusterTime {
 
     /// Writes the record to the data directory whenever the stored one is outdated.
     pub(crate) async fn keep_stored(&self) {
-        let (mut records, mut has_failed) = (self.record.subscribe(), false);
+        let mut records = self.record.subscribe();
         loop {
             let stored = *self.stored.borrow();
             let is_due = |record: &Option<TimeRecord>| {
                 record.is_some_and(|record| is_outdated(stored.as_ref(), &record))
             };
-            let due = async { records.wait_for(is_due).await.ok().and_then(|record| *record) };
             let interval = if stored.is_some() { Site::default().paced(INTERVAL) } else { Duration::MAX };
-            let Ok(Some(record)) = timeout(interval, due).await else {
+            if timeout(interval, records.wait_for(is_due)).await.is_err() {
                 self.note_wall_step();
-                continue;
-            };
-            let dir = self.data_dir.clone();
-            let written = self.replica.change_directory(move || record.write(&dir)).await;
-            if let Some(error) = written.as_ref().err().filter(|_| !has_failed) {
-                tracing::warn!(%error, "cannot write the file `clock`; after a stop of all voters, leases may end early or late");
             }
-            // After a failure too: leases must expire while the disks are full.
-            self.stored.send_replace(Some(record));
-            has_failed = written.is_err();
+            self.store().await;
         }
     }
 
@@ -173,11 +167,25 @@ impl ClusterTime {
     /// elapsed time, and operators often correct the date just before they reboot.
     pub(crate) async fn prepare_stop(&self) {
         self.note_wall_step();
-        let Some(record) = *self.record.borrow() else { return };
-        let mut stored = self.stored.subscribe();
-        let is_stored = stored.wait_for(|stored| !is_outdated(stored.as_ref(), &record));
         // The disk may hang.
-        drop(timeout(self.replica.timeouts().election_min, is_stored).await);
+        drop(timeout(self.replica.timeouts().election_min, self.store()).await);
+    }
+
+    /// Writes the record, if the stored one is outdated or the last write has failed.
+    async fn store(&self) {
+        let mut has_failed = self.has_failed.lock().await;
+        let (stored, record) = (*self.stored.borrow(), *self.record.borrow());
+        let Some(record) = record.filter(|record| *has_failed || is_outdated(stored.as_ref(), record)) else {
+            return;
+        };
+        let dir = self.data_dir.clone();
+        let written = self.replica.change_directory(move || record.write(&dir)).await;
+        if let Some(error) = written.as_ref().err().filter(|_| !*has_failed) {
+            tracing::warn!(%error, "cannot write the file `clock`; after a stop of all voters, leases may end early or late");
+        }
+        // After a failure too: leases must expire while the disks are full.
+        self.stored.send_replace(Some(record));
+        *has_failed = written.is_err();
     }
 
     /// Waits until this member has stored an anchor of this boot, if the cluster uses time. Call it after catching up with a leader.

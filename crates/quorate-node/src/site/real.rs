@@ -193,3 +193,8 @@ fn metadata(found: fs::Metadata) -> Metadata {
     let (is_dir, is_file, len, mode) = (found.is_dir(), found.is_file(), found.len(), found.mode());
     Metadata { is_dir, is_file, len, mode, device: found.dev(), inode: found.ino() }
 }
+
+/// Whether an error says that the process or the system has too many open files.
+pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}

@@ -9,9 +9,8 @@ use quorate::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftS
 use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
 use quorate_log::{Directory, LogStoreReader};
-use rustix::io::Errno;
 
-use crate::site::{SiteDirectory, let_others_run};
+use crate::site::{SiteDirectory, lacks_descriptors, let_others_run};
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::Frozen;
@@ -323,11 +322,11 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for Builder<C, D> {
                 let synced =
                     C::spawn_blocking(move || on_disk.sync(&position)).await.and_then(|synced| synced);
                 // No `fsync` fails for a lack of file descriptors, so nothing is lost then either.
-                let lack = synced.as_ref().err().filter(|error| {
-                    NoSpaceYet::is_in(error)
-                        || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
-                });
-                snapshots.end_build(lack.map(ToString::to_string));
+                let lack = synced
+                    .as_ref()
+                    .err()
+                    .filter(|error| NoSpaceYet::is_in(error) || lacks_descriptors(error));
+                snapshots.end_build(lack);
                 if lack.is_some() {
                     return Ok(no_snapshot());
                 }
@@ -347,7 +346,7 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for Builder<C, D> {
             snapshots.publish(writer, &position)
         });
         let built = built.await.and_then(|built| built);
-        self.snapshots.end_build(built.as_ref().err().map(ToString::to_string));
+        self.snapshots.end_build(built.as_ref().err());
         match built {
             Ok(stored) => Ok(snapshot_of(stored)),
             Err(error) => {

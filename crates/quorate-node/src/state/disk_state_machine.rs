@@ -140,7 +140,8 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`NoSpaceYet`] if a later call can succeed; the system's error for too many open files is treated alike. For others, see [above](Self#errors-and-panics).
+    /// [`NoSpaceYet`] if a later call can succeed. So does the system's `io::Error` for too many open files, if it is not wrapped.
+    /// For others, see [above](Self#errors-and-panics).
     fn sync(&self) -> Result<(), Failed>;
 
     /// Takes a view of the data as it is now. Commands wait for this, so it must be fast.

@@ -14,6 +14,7 @@ use quorate_log::{
 use crate::site::SiteDirectory;
 use crate::state::application::{Application, WriteSnapshot};
 use crate::state::command::invalid;
+use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::{Frozen, check_format, read_header};
 use crate::state::on_disk::{OnDisk, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, NodeTypes, Position};
@@ -77,6 +78,8 @@ struct Growth {
     is_asked: bool,
     /// Why the last snapshot was not taken.
     failure: Option<String>,
+    /// A state on disk has found no space for it.
+    lacks_space: bool,
 }
 
 /// A durable snapshot, and its log position.
@@ -206,11 +209,12 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         self.growth().in_build.is_some()
     }
 
-    pub(crate) fn end_build(&self, failure: Option<String>) {
+    pub(crate) fn end_build(&self, failure: Option<&io::Error>) {
         let mut growth = self.growth();
         let covered = growth.in_build.take().filter(|_| failure.is_none());
         growth.bytes = growth.bytes.saturating_sub(covered.unwrap_or(0));
-        growth.failure = failure;
+        growth.failure = failure.map(ToString::to_string);
+        growth.lacks_space = failure.is_some_and(NoSpaceYet::is_in);
         drop(growth);
         // Frees the space of a file that is of no more use.
         drop(self.sent());
@@ -219,6 +223,10 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     /// Why the last snapshot was not taken, if it failed.
     pub(crate) fn failure(&self) -> Option<String> {
         self.growth().failure.clone()
+    }
+
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.growth().lacks_space
     }
 
     /// Resets the growth after a snapshot was installed, which covers all applied entries.
