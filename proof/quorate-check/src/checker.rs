@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// A randomized test of one part of the product. Several threads call it at once.
 pub trait Checker: Sync {
     /// Its name in `proof/mutants.txt`.
-    fn name(&self) -> &'static str;
+    fn name(&self) -> String;
 
     /// The command that starts it, for reports.
     fn command(&self) -> String;
@@ -16,6 +16,19 @@ pub trait Checker: Sync {
     /// The acts of a seed, separated by commas. Empty if the checker draws them while it plays.
     fn draw(&self, _seed: u64) -> String {
         String::new()
+    }
+
+    /// Checks the acts of `--acts` before the search.
+    ///
+    /// # Errors
+    /// They cannot be played.
+    fn check_acts(&self, _acts: &str) -> Result<(), String> {
+        Err("this checker draws its acts while it plays, and takes none".to_owned())
+    }
+
+    /// Whether its sequences have acts with this first word.
+    fn has_verb(&self, _verb: &str) -> bool {
+        false
     }
 
     /// Plays one run.
@@ -32,7 +45,7 @@ pub trait Checker: Sync {
         ""
     }
 
-    /// Whether drawn acts may find what a fixed case finds. The search for a seeded bug skips the other seeds, to save time.
+    /// Whether drawn acts may find what a fixed case finds. If the first seeds miss a seeded bug, only such seeds are played.
     fn resembles(&self, _drawn: &str, _case: &str) -> bool {
         true
     }

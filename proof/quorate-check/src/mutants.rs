@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use crate::runner::{Options, print, search, within};
+use crate::runner::{Options, SearchResult, print, search, within};
 use crate::{Checker, Run, Violation, cases};
 
 /// The list, and the edits.
@@ -14,6 +14,9 @@ const CASE_SEEDS_MAX: usize = 20;
 
 /// Maximum seeds that are drawn to find those which resemble a case.
 const DRAWN_MAX: u64 = 300_000;
+
+/// The stages of the search for a seeded bug. Only the first one shows that a search which knows nothing of the bug finds it.
+const STAGES: [&str; 3] = ["seed", "a seed like its case:", "its case, with seed"];
 
 /// A seeded bug.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +49,9 @@ pub fn switch_on(number: u32) -> Result<(), String> {
 /// Searches for the chosen bugs of each checker, and prints a table. Returns whether all were found.
 pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<bool, String> {
     let is_chosen = |mutant: &Mutant| options.mutant.is_none_or(|only| only == mutant.number);
-    let of =
-        |checker: &dyn Checker| all().filter(|it| it.checkers.contains(&checker.name())).collect::<Vec<_>>();
+    let of = |checker: &dyn Checker| {
+        all().filter(|it| it.checkers.contains(&&*checker.name())).collect::<Vec<_>>()
+    };
     let pairs = checkers.iter().flat_map(|checker| of(*checker).into_iter().map(move |it| (*checker, it)));
     let chosen = Vec::from_iter(pairs.filter(|(_, mutant)| is_chosen(mutant)));
     if chosen.is_empty() {
@@ -58,7 +62,7 @@ pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<b
     print(
         "| bug | what it does | checker | breaks | found by | runs | seconds |\n|--:|---|---|---|---|--:|--:|\n",
     );
-    let (mut drawn, mut fixed) = (0, 0);
+    let mut by_stage = [0; STAGES.len()];
     for (checker, Mutant { number, what, .. }) in chosen.iter().cycle().skip(first).take(some) {
         let (begun, mut runs) = (Instant::now(), 0);
         let (rule, by) = match find(*checker, *number, options, &mut runs)? {
@@ -67,26 +71,28 @@ pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<b
             Some((run, _, _)) if checker.play(&Run { mutant: 0, ..run.clone() })?.violation.is_some() => {
                 (String::new(), format!("**FAILS WITHOUT IT:** {}", run.command(*checker)))
             }
-            Some((run, violation, is_drawn)) => {
-                *(if is_drawn { &mut drawn } else { &mut fixed }) += 1;
-                let by = if is_drawn { "seed" } else { "its case, with seed" };
-                (violation.rule, format!("{by} {}", run.seed))
+            Some((run, violation, stage)) => {
+                by_stage[stage] += 1;
+                (violation.rule, format!("{} {}", STAGES[stage], run.seed))
             }
         };
         let (name, seconds) = (checker.name(), begun.elapsed().as_secs_f64());
         print(&format!("| {number} | {what} | {name} | {rule} | {by} | {runs} | {seconds:.1} |\n"));
     }
-    print(&format!("\n{} of {some} found: {drawn} by drawing, {fixed} by a fixed case\n", drawn + fixed));
-    Ok(drawn + fixed == some)
+    let ([drawn, similar, fixed], found) = (by_stage, by_stage.iter().sum::<usize>());
+    print(&format!(
+        "\n{found} of {some} found: {drawn} by drawing, {similar} by seeds like a fixed case, {fixed} by a fixed case\n"
+    ));
+    Ok(found == some)
 }
 
-/// Plays drawn runs with a bug, and then its cases. Returns the first run that fails, and whether it was drawn.
+/// Returns the first run that fails with a bug, and its place in [`STAGES`].
 fn find(
     checker: &dyn Checker,
     mutant: u32,
     options: &Options,
     played: &mut u64,
-) -> Result<Option<(Run, Violation, bool)>, String> {
+) -> Result<Option<(Run, Violation, usize)>, String> {
     let own = cases(checker.cases()).filter(|(mutants, _)| mutants.contains(&mutant));
     let own = Vec::from_iter(own.map(|(_, acts)| acts));
     let run = |seed, acts| Run { seed, acts, mutant, is_reported: false };
@@ -94,22 +100,24 @@ fn find(
     let draws =
         if options.cases && !own.is_empty() { 0 } else { options.seeds.unwrap_or(checker.runs_per_mutant()) };
     let drawn = || seeds().map(|seed| run(seed, checker.draw(seed)));
-    let resembles = |run: &Run| own.first().is_none_or(|case| checker.resembles(&run.acts, case));
-    // Other acts than those of the case may find the bug too, so they get what is left of the budget.
-    let drawn = drawn().filter(resembles).chain(drawn().filter(|run| !resembles(run))).take(draws as usize);
+    let resembles = |run: &Run| own.first().is_some_and(|case| checker.resembles(&run.acts, case));
+    let similar = drawn().skip(draws as usize).filter(resembles).take(draws as usize);
     let fixed = seeds()
         .take(CASE_SEEDS_MAX)
         .flat_map(|seed| own.iter().map(move |acts| run(seed, (*acts).to_owned())));
-    let options = Options { go_on: false, ..options.clone() };
-    let mut found = search(checker, within(options.minutes, drawn), &options);
-    let is_drawn = !found.failures.is_empty();
-    *played += found.runs;
-    if !is_drawn && !own.is_empty() {
-        found = search(checker, fixed, &options);
-        *played += found.runs;
+    let stages: [Box<dyn Iterator<Item = Run> + Send>; STAGES.len()] = [
+        Box::new(within(options.minutes, drawn().take(draws as usize))),
+        Box::new(within(options.minutes, similar)),
+        Box::new(fixed),
+    ];
+    let (options, mut errors) = (Options { go_on: false, ..options.clone() }, Vec::new());
+    for (stage, runs) in stages.into_iter().enumerate().take(if own.is_empty() { 1 } else { STAGES.len() }) {
+        let result = search(checker, runs, &options);
+        *played += result.runs;
+        errors.extend(result.errors);
+        if let Some((run, violation)) = result.failures.into_iter().next() {
+            return Ok(Some((run, violation, stage)));
+        }
     }
-    match found.failures.first().cloned() {
-        Some((run, violation)) => Ok(Some((run, violation, is_drawn))),
-        None => found.ensure_played().map(|()| None),
-    }
+    SearchResult { runs: *played, errors, ..SearchResult::default() }.ensure_played().map(|()| None)
 }

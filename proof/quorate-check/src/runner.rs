@@ -16,6 +16,9 @@ pub const EXIT_CODES: &str = "Exit code: 0 success; 1 a violation, a seeded bug 
 /// One seed in this many is played twice, to check that it repeats exactly.
 const REPEAT_EVERY: u64 = 100;
 
+/// The rule that a seed repeats its run.
+const REPEATS: &str = "Repeats";
+
 /// Maximum number of seeds in a row that lack the acts of `--with`.
 const SKIPPED_MAX: usize = 1_000_000;
 
@@ -33,13 +36,13 @@ pub struct Options {
     /// Stop after N seeds
     #[arg(long, value_name = "N")]
     pub seeds: Option<u64>,
-    /// Stop after M minutes; fractions are allowed [default: 1, unless the runs are named]
+    /// Stop after M minutes; fractions are allowed [default: 1, unless --seeds, --acts or --cases is given]
     #[arg(long, value_name = "M", value_parser = minutes)]
     pub minutes: Option<Duration>,
     /// Runs at a time [default: one for each core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     pub jobs: Option<u8>,
-    /// Play these acts, such as "form 3, stop 2, write 1", with each seed [default: with one]
+    /// Play these acts, such as "form 3, stop 2, write 1", with each seed [default: one seed]
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["with", "mutants"])]
     pub acts: Option<String>,
     /// Play the fixed cases first. With --mutants: draw only for bugs without a case
@@ -51,7 +54,7 @@ pub struct Options {
     /// Fail if the search has done less than the minimum for CI
     #[arg(long, conflicts_with = "mutants")]
     pub floor: bool,
-    /// Search on after a violation
+    /// Continue after a violation
     #[arg(long)]
     pub go_on: bool,
     /// Leave out acts of a run that fails, as long as it breaks the same rule
@@ -63,7 +66,7 @@ pub struct Options {
     /// Switch on seeded bug N. With --mutants: search only for that one
     #[arg(long, value_name = "N")]
     pub mutant: Option<u32>,
-    /// Search for each seeded bug: in drawn runs, and then in its fixed cases. The run that finds it must pass without it
+    /// Search for each seeded bug: in the first seeds, then in seeds that resemble its fixed case, then in that case. The run that finds it must pass without it
     #[arg(long)]
     pub mutants: bool,
     /// With --mutants: search for K bugs only
@@ -76,7 +79,7 @@ pub struct Options {
 
 /// The result of a search.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct SearchResult {
     /// Number of runs that were played.
     pub runs: u64,
     /// The runs that broke a rule, by seed.
@@ -118,10 +121,20 @@ pub fn print(text: &str) {
 }
 
 fn search_and_report(checker: &dyn Checker, options: &Options) -> Result<bool, String> {
+    if let Some(number) = options.mutant.filter(|number| mutants::all().all(|it| it.number != *number)) {
+        return Err(format!("there is no seeded bug {number}; see proof/mutants.txt"));
+    }
     mutants::switch_on(options.mutant.unwrap_or(0))?;
+    if options.twice && !checker.is_deterministic() {
+        return Err("these runs do not repeat, so --twice would compare nothing".to_owned());
+    }
+    options.acts.iter().try_for_each(|acts| checker.check_acts(acts))?;
+    if let Some(unknown) = options.with.iter().find(|verb| !checker.has_verb(verb)) {
+        return Err(format!("this checker draws no act `{unknown}`"));
+    }
     let begun = Instant::now();
     let found = search(checker, options.runs(checker), options);
-    let (Found { runs, failures, tally, digest, errors }, time) = (&found, begun.elapsed());
+    let (SearchResult { runs, failures, tally, digest, errors }, time) = (&found, begun.elapsed());
     print(&checker.summary(tally));
     errors.iter().for_each(|why| print(&format!("not played: {why}\n")));
     let floor = checker.floor().iter().filter(|_| options.floor);
@@ -129,16 +142,21 @@ fn search_and_report(checker: &dyn Checker, options: &Options) -> Result<bool, S
     for (event, least) in &missed {
         print(&format!("too little: {} {event}, at least {least} required\n", tally.count(event)));
     }
+    let noun = if *runs == 1 { "run" } else { "runs" };
     let (per_minute, violations) = (*runs as f64 * 60.0 / time.as_secs_f64(), failures.len());
     print(&format!(
-        "{runs} runs in {time:.1?}, {per_minute:.0} a minute, digest {digest:016x}: {violations} violations\n"
+        "{runs} {noun} in {time:.1?}, {per_minute:.0} a minute, digest {digest:016x}: {violations} violations\n"
     ));
     if violations > 0 { Ok(false) } else { found.ensure_played().map(|()| missed.is_empty()) }
 }
 
 /// Plays runs until they are used up, or one fails.
-pub fn search(checker: &dyn Checker, runs: impl Iterator<Item = Run> + Send, options: &Options) -> Found {
-    let (runs, found) = (Mutex::new(runs), Mutex::new(Found::default()));
+pub fn search(
+    checker: &dyn Checker,
+    runs: impl Iterator<Item = Run> + Send,
+    options: &Options,
+) -> SearchResult {
+    let (runs, found) = (Mutex::new(runs), Mutex::new(SearchResult::default()));
     let last_progress = Mutex::new(Instant::now());
     let next = || {
         let is_over = is_interrupted() || !options.go_on && !found.lock().unwrap().failures.is_empty();
@@ -151,7 +169,8 @@ pub fn search(checker: &dyn Checker, runs: impl Iterator<Item = Run> + Send, opt
             let progress = found.lock().unwrap().add(&run, outcome);
             if let Some(violation) = violation.filter(|_| run.is_reported) {
                 let Violation { rule, what } = &violation;
-                print(&format!("{rule} is broken: {what}\n  {}\n\n", run.command(checker)));
+                let twice = if rule == REPEATS { " --twice" } else { "" };
+                print(&format!("{rule} is broken: {what}\n  {}{twice}\n\n", run.command(checker)));
                 if options.shrink {
                     print(&checker.shrink(&Run { is_reported: false, ..run.clone() }, &violation));
                 }
@@ -177,7 +196,7 @@ fn play(checker: &dyn Checker, run: &Run, twice: bool) -> Result<Outcome, String
     if twice && checker.is_deterministic() && outcome.violation.is_none() {
         if checker.play(run)? != outcome {
             let what = "a second run of the seed differs".to_owned();
-            outcome.violation = Some(Violation { rule: "Repeats".to_owned(), what });
+            outcome.violation = Some(Violation { rule: REPEATS.to_owned(), what });
         }
         outcome.tally.add("runs that were played twice", 1);
     }
@@ -223,7 +242,7 @@ impl Run {
     }
 }
 
-impl Found {
+impl SearchResult {
     /// Returns the number of runs so far.
     fn add(&mut self, run: &Run, outcome: Result<Outcome, String>) -> u64 {
         match outcome {

@@ -1,5 +1,7 @@
 //! Shrinks a failing run by delta debugging.
 
+use crate::runner::is_interrupted;
+
 /// Leaves out ever smaller groups of acts, the last first, and returns the fewest that fail.
 ///
 /// `fails` plays the acts that are kept, given first, without those that are left out. If that still fails, it returns the acts that
@@ -10,9 +12,9 @@ pub fn shrink<T: Clone>(
     mut fails: impl FnMut(Vec<T>, &[T]) -> Option<Vec<T>>,
 ) -> Vec<T> {
     let mut group = acts.len().div_ceil(2);
-    while group > 0 && runs_max > 0 {
+    while group > 0 && runs_max > 0 && !is_interrupted() {
         let (mut end, mut has_shrunk) = (acts.len(), false);
-        while end > 0 && runs_max > 0 {
+        while end > 0 && runs_max > 0 && !is_interrupted() {
             let start = end.saturating_sub(group);
             if let Some(fewer) = fails([&acts[..start], &acts[end..]].concat(), &acts[start..end]) {
                 (acts, has_shrunk) = (fewer, true);

@@ -22,8 +22,8 @@ struct Arguments {
 }
 
 impl Checker for Scripted {
-    fn name(&self) -> &'static str {
-        "clocks"
+    fn name(&self) -> String {
+        "clocks".to_owned()
     }
 
     fn command(&self) -> String {
@@ -32,6 +32,14 @@ impl Checker for Scripted {
 
     fn draw(&self, seed: u64) -> String {
         if seed.is_multiple_of(3) { "form 3, fill 1" } else { "form 3, fill-all" }.to_owned()
+    }
+
+    fn check_acts(&self, _: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn has_verb(&self, verb: &str) -> bool {
+        verb != "jump"
     }
 
     fn play(&self, run: &Run) -> Result<Outcome, String> {
@@ -81,6 +89,7 @@ fn options_choose_the_runs() {
     let passes = |_: &Run, _| outcome(false);
     assert_eq!(seeds(run("--seed 7 --seeds 3", passes)), (0, vec![7, 8, 9]));
     assert_eq!(seeds(run("--with fill --seeds 2", passes)), (0, vec![3, 6]));
+    assert_eq!(seeds(run("--with jump", passes)), (2, vec![]));
     assert_eq!(seeds(run("--acts x --seed 4", passes)), (0, vec![4]));
     let acts = Vec::from_iter(run("--cases --seeds 1", passes).1.into_iter().map(|run| run.acts));
     assert_eq!(acts, ["form 1", "form 2", "form 3, fill-all"]);
@@ -117,7 +126,7 @@ fn a_seeded_bug_is_found_only_by_a_run_that_passes_without_it() {
     assert_eq!(run(one, |run, _| outcome(run.seed == 2)).0, 1);
     assert_eq!(run(one, |_, _| outcome(false)).0, 1);
     let by_case = |run: &Run, _| outcome(run.mutant == 306 && run.acts == "form 2");
-    assert_eq!(seeds(run(one, by_case)), (0, vec![1, 2, 3, 4, 5, 1, 1]));
+    assert_eq!(seeds(run(one, by_case)), (0, vec![1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 1, 1]));
     assert_eq!(seeds(run("--mutants --mutant 306 --cases", by_case)), (0, vec![1, 1]));
     assert_eq!(run("--mutants --mutant 1", by_case).0, 2);
 }

@@ -156,6 +156,42 @@ verbs! {
     Prompt "prompt" NO 0,
 }
 
+/// The acts of [`Workload::ServiceFleet`] beside the faults. Others need a model of where each group is, as the workload `fleet` has.
+const OF_SERVICE_FLEET: &[Verb] = {
+    use Verb::*;
+    &[
+        Tls,
+        Zones,
+        SnapshotOften,
+        Form,
+        Start,
+        StartAll,
+        Stop,
+        StopAll,
+        StopTwo,
+        Kill,
+        KillAll,
+        Halt,
+        Resume,
+        Only,
+        Without,
+        PowerFail,
+        PowerFailAll,
+        PowerFailAt,
+        Fill,
+        Free,
+        Heal,
+        Move,
+        Transfer,
+        Write,
+        Read,
+        Clients,
+        Rest,
+        Pass,
+        Check,
+    ]
+};
+
 /// What the nodes run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Workload {
@@ -163,6 +199,8 @@ pub(crate) enum Workload {
     Server,
     /// A small application on `quorate-service`, and its commands
     Service,
+    /// The same with its keys in four groups, without changes of members
+    ServiceFleet,
     /// Nodes with many groups (multi-Raft)
     Fleet,
     /// Locks that are always held, under wrong clocks
@@ -180,11 +218,16 @@ pub(crate) struct Act {
 pub(crate) struct Acts(pub(crate) Vec<Act>);
 
 impl Workload {
+    pub(crate) fn name(self) -> String {
+        clap::ValueEnum::to_possible_value(&self).map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
     /// Its verbs, each with the number of its arguments.
     pub(crate) fn verbs(self) -> impl Iterator<Item = (Verb, usize)> {
         let count = move |verb, [server, fleet]: [usize; 2]| match self {
             Self::Server => server,
             Self::Service if verb < Verb::OnDisk && !matches!(verb, Verb::Rot | Verb::Upgrade) => server,
+            Self::ServiceFleet if verb.is_fault() || OF_SERVICE_FLEET.contains(&verb) => server,
             Self::Fleet => fleet,
             _ => NO,
         };
@@ -202,7 +245,7 @@ impl Workload {
             let (_, count) =
                 found.ok_or_else(|| format!("this workload has no act `{}`", act.verb.name()))?;
             if act.numbers.iter().skip(count).any(|number| *number > 0) {
-                return Err(format!("`{act}`: it takes {count} numbers"));
+                return Err(format!("`{act}`: it has too many numbers; the limit is {count}"));
             }
         }
         match acts.iter().find(|act| !act.verb.is_setup()) {
@@ -307,7 +350,7 @@ mod tests {
         for (text, part) in [
             ("form 3, jump 1", "no act `jump`"),
             ("form 3, create 1", "no act `create`"),
-            ("form 3, stop 1 2", "takes 1 numbers"),
+            ("form 3, stop 1 2", "the limit is 1"),
             ("form 3, stop x", "whole numbers"),
             ("form 3,, stop 1", "missing"),
             ("stop 1", "begins with `form"),

@@ -76,10 +76,7 @@ enum Absence {
     Cut,
 }
 
-pub(crate) fn simulate(Run { seed, acts, .. }: &Run, tally: &mut Tally) -> Result<(), Trouble> {
-    if !acts.is_empty() {
-        return Err(Trouble::Cannot("this workload draws its acts while it runs, and takes none".to_owned()));
-    }
+pub(crate) fn simulate(Run { seed, .. }: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let mut rng = SeededRng(*seed);
     let size = if rng.chance(1, 5) { 5 } else { 3 };
     let cluster = TestCluster::start(

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use quorate_check::runner::{self, EXIT_CODES, Options, print};
 use quorate_check::shrink::shrink;
-use quorate_check::{Checker, Outcome, Run, Tally, Violation, mutants};
+use quorate_check::{Checker, Outcome, Run, Tally, Violation};
 
 use crate::acts::Workload;
 use crate::preload::Library;
@@ -59,6 +59,8 @@ struct Arguments {
 struct Cluster {
     workload: Workload,
     backend: Backend,
+    /// The options that choose the programs, for the command that repeats a run.
+    flags: String,
 }
 
 enum Backend {
@@ -68,32 +70,39 @@ enum Backend {
 }
 
 fn main() -> ExitCode {
-    if std::env::var_os(notebook::VARIABLE).is_some() {
-        let mutant = std::env::var("QUORATE_MUTANT").ok().and_then(|number| number.parse().ok());
-        return mutants::switch_on(mutant.unwrap_or(0))
-            .map_or(ExitCode::from(2), |()| notebook::service().main());
+    if let Ok(workload) = std::env::var(notebook::VARIABLE) {
+        return if workload == Workload::Service.name() {
+            notebook::service().main()
+        } else {
+            notebook::fleet().main()
+        };
     }
-    let Arguments { workload, processes, binary, older, verbose, job, options, release: _ } =
-        Arguments::parse();
+    let Arguments { workload, processes, binary, older, verbose, job, options, release } = Arguments::parse();
     if let Some(job) = job {
         simulation::play_job(&job, verbose, |run, tally| match workload {
-            Workload::Server | Workload::Service => server::simulate(workload, run, tally),
             Workload::Fleet => fleet::simulate(run, tally),
             Workload::Clocks => clocks::simulate(run, tally),
+            _ => server::simulate(workload, run, tally),
         });
     }
+    let switches =
+        [(processes, " --processes"), (release, " --release")].into_iter().filter(|(is_on, _)| *is_on);
+    let paths = [("binary", &binary), ("older", &older)].into_iter().filter_map(|(name, path)| {
+        Some(format!(" --{name} '{}'", path.as_ref()?.display().to_string().replace('\'', r"'\''")))
+    });
+    let flags = switches.map(|(_, flag)| flag.to_owned()).chain(paths).collect();
     let backend = match (processes, workload) {
-        (true, Workload::Server | Workload::Service) => {
-            Programs::prepare(workload, binary, older).map(Backend::Processes)
+        (true, Workload::Fleet | Workload::Clocks) => {
+            Err("this workload has no real processes; `service-fleet` has".to_owned())
         }
-        (true, _) => Err("only `server` and `service` run as real processes".to_owned()),
+        (true, _) => Programs::prepare(workload, binary, older).map(Backend::Processes),
         (false, _) => match Library::build(include_str!("simulation/seeded.c")) {
             Err(why) => skip("seeds that repeat", &why).map(|()| Backend::Simulated(None)),
             library => Ok(Backend::Simulated(library.ok())),
         },
     };
     match backend {
-        Ok(backend) => runner::main(&[&Cluster { workload, backend }], &options),
+        Ok(backend) => runner::main(&[&Cluster { workload, backend, flags }], &options),
         Err(why) => {
             eprintln!("error: {why}");
             ExitCode::from(2)
@@ -111,28 +120,42 @@ fn skip(what: &str, why: &str) -> Result<(), String> {
     Ok(())
 }
 
+impl Cluster {
+    fn is_simulated(&self) -> bool {
+        matches!(self.backend, Backend::Simulated(_))
+    }
+}
+
 impl Checker for Cluster {
-    fn name(&self) -> &'static str {
+    fn name(&self) -> String {
         match (&self.backend, self.workload) {
-            (Backend::Processes(_), Workload::Server) => "processes",
-            (_, Workload::Server) => "server",
-            (_, Workload::Service) => "service",
-            (_, Workload::Fleet) => "fleet",
-            (_, Workload::Clocks) => "clocks",
+            (Backend::Processes(_), Workload::Server) => "processes".to_owned(),
+            (_, workload) => workload.name(),
         }
     }
 
     fn command(&self) -> String {
-        let option = if matches!(self.backend, Backend::Processes(_)) { " --processes" } else { "" };
-        format!("cargo xtask cluster {:?}{option}", self.workload).to_lowercase()
+        format!("cargo xtask cluster {}{}", self.workload.name(), self.flags)
     }
 
     fn draw(&self, seed: u64) -> String {
         match self.workload {
-            Workload::Server | Workload::Service => server::draw(self.workload, seed).to_string(),
             Workload::Fleet => fleet::draw(seed).to_string(),
             Workload::Clocks => String::new(),
+            _ => server::draw(self.workload, seed).to_string(),
         }
+    }
+
+    fn check_acts(&self, acts: &str) -> Result<(), String> {
+        match self.workload {
+            Workload::Fleet => self.workload.parse(acts).map(drop),
+            Workload::Clocks => Err("this workload draws its acts while it runs, and takes none".to_owned()),
+            _ => server::parse(self.workload, acts).map(drop),
+        }
+    }
+
+    fn has_verb(&self, name: &str) -> bool {
+        self.workload.verbs().any(|(verb, _)| verb.name() == name)
     }
 
     fn play(&self, run: &Run) -> Result<Outcome, String> {
@@ -144,11 +167,12 @@ impl Checker for Cluster {
 
     fn shrink(&self, run: &Run, violation: &Violation) -> String {
         let with = |acts: &[&str]| Run { acts: acts.join(", "), ..run.clone() };
-        let acts = shrink(run.acts.split_terminator(", ").collect(), SHRINK_RUNS_MAX, |kept, _| {
-            // Without `form`, the acts cannot be played.
-            let again = self.play(&with(&kept)).ok()?.violation?;
-            (again.rule == violation.rule).then_some(kept)
-        });
+        let acts =
+            shrink(run.acts.split_terminator(',').map(str::trim).collect(), SHRINK_RUNS_MAX, |kept, _| {
+                // Without `form`, the acts cannot be played.
+                let again = self.play(&with(&kept)).ok()?.violation?;
+                (again.rule == violation.rule).then_some(kept)
+            });
         format!("in short:\n  {}\n\n", with(&acts).command(self))
     }
 
@@ -157,6 +181,7 @@ impl Checker for Cluster {
             Workload::Server => include_str!("../cases/server.txt"),
             Workload::Service => include_str!("../cases/service.txt"),
             Workload::Fleet => include_str!("../cases/fleet.txt"),
+            Workload::ServiceFleet => include_str!("../cases/service-fleet.txt"),
             Workload::Clocks => "",
         }
     }
@@ -173,15 +198,16 @@ impl Checker for Cluster {
 
     fn floor(&self) -> &'static [(&'static str, u64)] {
         match self.workload {
-            Workload::Server => server::FLOOR,
-            Workload::Service => server::SERVICE_FLOOR,
+            Workload::Server if self.is_simulated() => server::FLOOR,
+            Workload::Service if self.is_simulated() => server::SERVICE_FLOOR,
+            Workload::Server | Workload::Service | Workload::ServiceFleet => server::SHORT_FLOOR,
             Workload::Fleet => fleet::FLOOR,
             Workload::Clocks => &[("locks taken", 100)],
         }
     }
 
     fn runs_per_mutant(&self) -> u64 {
-        if matches!(self.backend, Backend::Processes(_)) { 20 } else { 400 }
+        if self.is_simulated() { 400 } else { 20 }
     }
 
     fn is_deterministic(&self) -> bool {
@@ -198,15 +224,15 @@ impl Checker for Cluster {
         let lines = String::from_iter(acts.chunks(8).map(|line| format!("  {}\n", line.join(", "))));
         match self.workload {
             Workload::Server => format!("acts with an effect:\n{lines}{events}{}", server::pairs_met(tally)),
-            Workload::Service | Workload::Fleet => format!("acts:\n{lines}{events}"),
             Workload::Clocks => events.to_string(),
+            _ => format!("acts:\n{lines}{events}"),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_check::cases;
+    use quorate_check::{cases, mutants};
 
     use super::*;
 
@@ -215,9 +241,12 @@ mod tests {
         for (workload, names) in [
             (Workload::Server, &["server", "processes"][..]),
             (Workload::Service, &["service"]),
+            (Workload::ServiceFleet, &[]),
             (Workload::Fleet, &["fleet"]),
         ] {
-            for (numbers, acts) in cases(Cluster { workload, backend: Backend::Simulated(None) }.cases()) {
+            for (numbers, acts) in
+                cases(Cluster { workload, backend: Backend::Simulated(None), flags: String::new() }.cases())
+            {
                 assert_eq!(workload.parse(acts).map(|acts| acts.to_string()).as_deref(), Ok(acts));
                 let own = mutants::all().filter(|it| it.checkers.iter().any(|name| names.contains(name)));
                 assert_eq!(own.filter(|it| numbers.contains(&it.number)).count(), numbers.len(), "{acts}");

@@ -54,13 +54,19 @@ pub(crate) const SERVICE_FLOOR: &[(&str, u64)] = &[
     ("writes refused without a token", 2),
 ];
 
+/// The same for `service-fleet`, and for the few runs with real processes.
+pub(crate) const SHORT_FLOOR: &[(&str, u64)] =
+    &[("acknowledged writes", 3), ("concurrent operations checked", 100)];
+
 /// Parses a sequence, and checks the range of each number.
-fn parse(workload: Workload, text: &str) -> Result<Acts, String> {
+pub(crate) fn parse(workload: Workload, text: &str) -> Result<Acts, String> {
     let (acts, machines) = (workload.parse(text)?, 1..=u64::from(MACHINES));
     for act in &acts.0 {
         let ranges = match act.verb {
             Verb::RecoverCut | Verb::Load | Verb::PowerFailAt | Verb::Lock => [machines.clone(), 1..=255],
             Verb::Interrupt | Verb::Sleep => [1..=255, 0..=0],
+            Verb::Rule => [1..=4, 0..=0],
+            Verb::Cut | Verb::Block | Verb::Bridge => [0..=*machines.end(), machines.clone()],
             Verb::Pass | Verb::Lag | Verb::Isolate => [0..=1_000_000, 0..=0],
             verb if verb.is_fault() || play::HITS_LEADER.contains(&verb) => [0..=*machines.end(), 0..=10_000],
             _ => [machines.clone(), machines.clone()],
@@ -69,7 +75,7 @@ fn parse(workload: Workload, text: &str) -> Result<Acts, String> {
         if let Some((_, range)) =
             act.numbers.iter().zip(&ranges).take(count).find(|(it, range)| !range.contains(it))
         {
-            return Err(format!("`{act}`: it takes {count} numbers, and one of them is not in {range:?}"));
+            return Err(format!("`{act}`: one of its numbers is not in {range:?}"));
         }
     }
     Ok(acts)

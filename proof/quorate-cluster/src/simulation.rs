@@ -6,11 +6,12 @@
 pub(crate) mod events;
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_check::runner::{is_interrupted, print};
+use quorate_check::runner::print;
 use quorate_check::{Outcome, Run, Tally, mutants};
 use quorate_node::testing::World;
 
@@ -85,7 +86,9 @@ pub(crate) fn spawn_job(run: &Run, seeded: Option<&Library>) -> Result<Outcome, 
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
         let violation = Violation(Promise::Repeats, format!("the simulation ended with {}", output.status));
         let outcome = Outcome { violation: Some(violation.into()), ..Outcome::default() };
-        if is_interrupted() { Err("interrupted".to_owned()) } else { Ok(outcome) }
+        // A hangup, Ctrl-C, a lack of memory or `kill` says nothing about the product.
+        let is_killed = matches!(output.status.signal(), Some(1 | 2 | 9 | 15));
+        if is_killed { Err(format!("the simulation was ended by {}", output.status)) } else { Ok(outcome) }
     })
 }
 

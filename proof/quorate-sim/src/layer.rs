@@ -19,10 +19,8 @@ pub enum Layer {
     #[default]
     Core,
     /// The whole library, on a runtime with virtual time, over simulated disks and a simulated network.
-    #[cfg(feature = "library")]
     Library,
     /// The storage of one node, alone.
-    #[cfg(feature = "library")]
     Storage,
 }
 
@@ -35,6 +33,8 @@ impl Layer {
             Self::Library => library::run_seed(seed, plan, trace),
             #[cfg(feature = "library")]
             Self::Storage => storage::run_seed(seed, plan, trace),
+            #[cfg(not(feature = "library"))]
+            Self::Library | Self::Storage => panic!("this layer needs the feature `library`"),
         }
     }
 
@@ -42,27 +42,22 @@ impl Layer {
     fn parameters(self) -> (&'static str, u64, u64) {
         match self {
             Self::Core => ("core", 20_000, 4000),
-            #[cfg(feature = "library")]
             Self::Library => ("library", 3_000, 300),
-            #[cfg(feature = "library")]
             Self::Storage => ("storage", 10_000, 2000),
         }
     }
 }
 
 impl Checker for Layer {
-    fn name(&self) -> &'static str {
-        self.parameters().0
+    fn name(&self) -> String {
+        self.parameters().0.to_owned()
     }
 
     fn command(&self) -> String {
         format!("cargo xtask sim --layer {}", self.name())
     }
 
-    fn play(&self, Run { seed, acts, mutant, .. }: &Run) -> Result<quorate_check::Outcome, String> {
-        if !acts.is_empty() {
-            return Err("the simulator draws its acts while it runs, and takes none".to_owned());
-        }
+    fn play(&self, Run { seed, mutant, .. }: &Run) -> Result<quorate_check::Outcome, String> {
         quorate_check::mutants::switch_on(*mutant)?;
         let mut outcome = quorate_check::Outcome::default();
         match run::check_seed(*self, *seed, &Plan::default(), None) {
@@ -110,7 +105,6 @@ impl Checker for Layer {
                 ("fault: leaders that reach too few voters", 200),
                 ("fault: crashes", 5_000),
             ],
-            #[cfg(feature = "library")]
             Self::Library => &[
                 ("elections won", 400),
                 ("snapshots installed", 300),
@@ -124,7 +118,6 @@ impl Checker for Layer {
                 ("fault: damage to disks", 200),
                 ("histories of keys checked", 1_000),
             ],
-            #[cfg(feature = "library")]
             Self::Storage => &[
                 ("writes acknowledged", 20_000),
                 ("requests applied once", 50_000),

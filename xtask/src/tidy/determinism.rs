@@ -101,10 +101,8 @@ const LIBRARY: Ban = Ban {
         ("crates/quorate-log/src/writer.rs", &["std::thread::Builder", "std::thread::JoinHandle"]),
         // The window of a real stream; the simulator only encodes and decodes requests.
         ("crates/quorate-grpc/src/append.rs", &["tokio::time"]),
-        // The command reads arguments and measures the duration of a search.
-        ("proof/quorate-sim/src/main.rs", ALL),
-        // The search runs seeds in parallel with a time limit; neither affects a seed.
-        ("proof/quorate-sim/src/run.rs", &["std::time::Instant", "std::thread"]),
+        // The command returns an exit code.
+        ("proof/quorate-sim/src/main.rs", &["std::process"]),
         // The test suite for runtimes needs blocking calls on another thread; simulations do not.
         ("proof/quorate-sim/src/library/runtime.rs", &["std::thread::spawn"]),
     ],

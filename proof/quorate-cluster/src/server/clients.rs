@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::http::{Request, Response, Silence};
 use crate::server::model::{ClusterId, Writes};
@@ -73,18 +74,21 @@ impl World {
     }
 
     pub(crate) fn put_request(&self, key: &str) -> Wire {
-        match self.terms.is_service {
-            true => {
-                ("POST", "/v1/command".to_owned(), json!({"key": key, "text": value_of(key)}).to_string())
-            }
+        match self.terms.workload != Workload::Server {
+            true => ("POST", self.route("command"), json!({"key": key, "text": value_of(key)}).to_string()),
             false => ("PUT", format!("/v1/kv/{key}"), value_of(key)),
         }
     }
 
     /// Reads the keys that begin with `k`, from `start` on. `option` may allow a stale read.
     pub(crate) fn read_page(&mut self, number: u8, start: &str, option: &str) -> Result<Response, Silence> {
-        match self.terms.is_service {
-            true => self.send(number, ("POST", &format!("/v1/query?{option}"), r#""k""#), JSON, ANSWER_MAX),
+        match self.terms.workload != Workload::Server {
+            true => self.send(
+                number,
+                ("POST", &self.route(&format!("query?{option}")), r#""k""#),
+                JSON,
+                ANSWER_MAX,
+            ),
             false => self.ask(
                 number,
                 "GET",
@@ -93,6 +97,11 @@ impl World {
                 ANSWER_MAX,
             ),
         }
+    }
+
+    /// The path of a route of the [notebook](super::notebook).
+    fn route(&self, name: &str) -> String {
+        format!("/{}/{name}", if self.terms.workload == Workload::ServiceFleet { "notes" } else { "v1" })
     }
 
     /// Tells the model the outcome of the write of a new key. Returns whether it was acknowledged.

@@ -7,6 +7,7 @@ mod registers;
 mod transactions;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::model::ClusterId;
 use super::notebook::Notebook;
 use super::world::{ANSWER_MAX, World};
+use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, Violation, broken};
 use crate::simulation::events;
 
@@ -51,7 +53,6 @@ pub(crate) struct Concurrent {
 struct SharedHistory {
     /// The beginning of all keys.
     prefix: String,
-    is_service: bool,
     begun: Instant,
     history: Mutex<History>,
 }
@@ -69,17 +70,17 @@ struct History {
     violation: Option<Violation>,
 }
 
-/// A client for each of the two programs. Only that of the sequence's workload is used.
-#[derive(Clone)]
-struct Clients {
-    server: Client,
-    service: quorate_service::Client<Notebook>,
+/// A client of the sequence's workload.
+enum AnyClient {
+    Server(Client),
+    Service(quorate_service::Client<Notebook>),
+    /// The routes of a fleet are the application's own, so this sends each request once, to any of these nodes.
+    Fleet(Vec<SocketAddr>, Duration),
 }
 
 /// One client.
 struct Worker {
     number: u64,
-    client: Clients,
     shared: Arc<SharedHistory>,
     rng: SeededRng,
     budget: watch::Receiver<u64>,
@@ -96,14 +97,10 @@ impl World {
         };
         let (network, prefix) = (self.backend.network(), format!("c{}/", self.next()));
         let begun = network.block_on(async { Instant::now() });
-        let history = Arc::new(SharedHistory {
-            prefix,
-            is_service: self.terms.is_service,
-            begun,
-            history: Mutex::default(),
-        });
+        let history = Arc::new(SharedHistory { prefix, begun, history: Mutex::default() });
         let (budget, mut rng, mut tasks) = (watch::Sender::new(0), self.rng(&cluster), Vec::new());
-        let servers = Vec::from_iter(self.awake().into_iter().map(|number| self.machine(number).client()));
+        let servers =
+            Vec::from_iter(self.awake().into_iter().map(|number| self.machine(number).addresses[0]));
         for place in 0..ROAMING + TRANSACTORS + 1 + servers.len() {
             // Timeouts differ, so that some clients continue soon while a node is halted.
             let timeout = Duration::from_millis(200 + rng.below(3000));
@@ -111,18 +108,16 @@ impl World {
                 place.checked_sub(ROAMING + TRANSACTORS + 1).and_then(|place| servers.get(place..=place));
             let worker = Worker {
                 number: place as u64 + 1,
-                client: self.clients(number, own.unwrap_or(&servers), timeout)?,
                 shared: history.clone(),
                 rng: SeededRng(rng.next_u64()),
                 budget: budget.subscribe(),
                 sent: 0,
                 pause_max: self.pace().1,
             };
-            tasks.push(match place {
-                _ if self.terms.is_service => network.spawn(worker.use_registers(own.is_some())),
-                0 => network.spawn(worker.watch()),
-                1..=TRANSACTORS => network.spawn(worker.transact()),
-                _ => network.spawn(worker.use_registers(own.is_some())),
+            tasks.push(match (place, self.any_client(number, own.unwrap_or(&servers), timeout)?) {
+                (0, AnyClient::Server(client)) => network.spawn(worker.watch(client)),
+                (1..=TRANSACTORS, AnyClient::Server(client)) => network.spawn(worker.transact(client)),
+                (_, client) => network.spawn(worker.use_registers(client, own.is_some())),
             });
         }
         self.concurrent = Some(Concurrent { cluster, history, budget: Some(budget), tasks });
@@ -159,12 +154,12 @@ impl World {
         let serving = self.serving();
         for number in self.awake() {
             if self.is_among(number, &serving) && !self.disk(number).is_log_only {
-                let server = self.machine(number).client();
-                let client = self.clients(number, &[server], ANSWER_MAX)?;
+                let server = self.machine(number).addresses[0];
+                let client = self.any_client(number, &[server], ANSWER_MAX)?;
                 self.backend.network().block_on(async {
                     registers::read_all(&client, &shared).await;
-                    if !shared.is_service {
-                        transactions::read_all(&client.server, &shared).await;
+                    if let AnyClient::Server(client) = &client {
+                        transactions::read_all(client, &shared).await;
                     }
                 });
             }
@@ -176,10 +171,12 @@ impl World {
         }
         violation.map_or(Ok(()), Err)?;
         let open = registers.iter().filter(|operation| operation.ended.is_none()).count();
-        self.tally.add("concurrent operations checked", (registers.len() + transactions.len()) as u64);
         self.tally.add("concurrent writes with an unknown outcome", open as u64);
         match linearizability::check(&registers) {
-            linearizability::Verdict::Linearizable => {}
+            linearizability::Verdict::Linearizable => {
+                self.tally
+                    .add("concurrent operations checked", (registers.len() + transactions.len()) as u64);
+            }
             linearizability::Verdict::Violation(found) => return broken(Promise::Linearizable, found),
             linearizability::Verdict::Undecided { .. } => {
                 self.tally.add("histories that were too hard to check", 1)
@@ -188,18 +185,28 @@ impl World {
         self.judge_history(&transactions, self.slack().max(transactions::SLACK)).map(drop)
     }
 
-    /// Clients with the token for the cluster of a machine. Those of one server stay with it.
-    fn clients(&mut self, number: u8, servers: &[String], timeout: Duration) -> Result<Clients, Trouble> {
-        let mut server = Client::new(servers.to_vec(), timeout);
-        let mut service = quorate_service::Client::new(servers.to_vec(), timeout);
-        if let [only] = servers {
+    /// A client with the token for the cluster of a machine. That of one server stays with it.
+    fn any_client(
+        &mut self,
+        number: u8,
+        servers: &[SocketAddr],
+        timeout: Duration,
+    ) -> Result<AnyClient, Trouble> {
+        let names = Vec::from_iter(servers.iter().map(SocketAddr::to_string));
+        let (mut server, mut service) =
+            (Client::new(names.clone(), timeout), quorate_service::Client::new(names.clone(), timeout));
+        if let [only] = &names[..] {
             (server, service) = (server.pinned(only), service.pinned(only));
         }
         if let Some((_, token)) = self.token_of(number) {
             let secret = Secret::parse(&token).map_err(|error| Trouble::Cannot(error.to_string()))?;
             (server, service) = (server.with_token(&secret), service.with_token(&secret));
         }
-        Ok(Clients { server, service })
+        Ok(match self.terms.workload {
+            Workload::Service => AnyClient::Service(service),
+            Workload::ServiceFleet => AnyClient::Fleet(servers.to_vec(), timeout),
+            _ => AnyClient::Server(server),
+        })
     }
 
     fn pace(&self) -> (u64, Duration) {
@@ -279,12 +286,8 @@ mod tests {
     #[test]
     fn a_value_must_be_whole_and_have_one_revision() {
         let broken = |values: &[(&[u8], u64)]| {
-            let shared = SharedHistory {
-                prefix: String::new(),
-                is_service: false,
-                begun: Instant::now(),
-                history: Mutex::default(),
-            };
+            let shared =
+                SharedHistory { prefix: String::new(), begun: Instant::now(), history: Mutex::default() };
             for (bytes, revision) in values {
                 shared.number("k", &Value { bytes: Bytes::copy_from_slice(bytes), revision: *revision });
             }

@@ -261,7 +261,7 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     if is_rich {
         draft.cut_power();
         draft.add_clients();
-        draft.add_faults(nodes);
+        draft.add_faults(nodes, if workload == Workload::ServiceFleet { 1 } else { 6 });
     }
     draft.acts.retain(|act| workload.verbs().any(|(verb, _)| verb == act.verb));
     Acts(draft.acts)
@@ -394,9 +394,9 @@ impl Draft {
 
     /// Adds faults that all workloads have, each at any place and mostly with its end. A sequence with concurrent clients gets more of
     /// them, and loses its leader.
-    fn add_faults(&mut self, nodes: u8) {
+    fn add_faults(&mut self, nodes: u8, clients_one_in: u64) {
         let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) + 1;
-        let has_clients = self.rng.chance(1, 6);
+        let has_clients = self.rng.chance(1, clients_one_in);
         for _ in 0..if has_clients { 2 + self.rng.below(4) } else { self.rng.below(4) / 2 } {
             let [victim, other] = [(); 2].map(|()| 1 + self.rng.below(nodes.into()));
             // The machine 0 is that of the leader.
@@ -417,6 +417,12 @@ impl Draft {
         }
         if has_clients {
             self.acts.insert(formed, Act::new(Verb::Clients, &[]));
+            // A new token ends the clients that lack it.
+            let again = |act: Act| {
+                let ends = matches!(act.verb, Verb::Token | Verb::TokenLost | Verb::SkipWrong);
+                [Some(act), ends.then(|| Act::new(Verb::Clients, &[]))]
+            };
+            self.acts = self.acts.drain(..).flat_map(again).flatten().collect();
         }
     }
 

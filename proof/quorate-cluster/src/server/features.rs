@@ -35,7 +35,7 @@ const FEATURES: &[(&str, &[Verb])] = &[
     ("transactions", &[Verb::Transact]),
     ("deletions by prefix", &[Verb::DeletePrefix]),
     ("leases", &[Verb::Lock]),
-    ("wrong calendars", &[Verb::ClockAhead, Verb::ClockBack]),
+    ("wrong wall clocks", &[Verb::ClockAhead, Verb::ClockBack]),
     ("lost folders", &[Verb::LoseLog, Verb::EmptyLog, Verb::LoseSnapshots, Verb::LoseDisk, Verb::Older]),
     ("new members", &[Verb::Join, Verb::JoinCut, Verb::Add, Verb::Replace]),
     ("new clusters", &[Verb::Restore, Verb::Recover, Verb::RecoverCut]),
@@ -46,7 +46,13 @@ pub(super) fn pairs(has: impl Fn(Verb) -> bool) -> Vec<String> {
     let names =
         Vec::from_iter(FEATURES.iter().filter(|(_, verbs)| verbs.iter().copied().any(&has)).map(|it| it.0));
     let later = |(at, one)| names.iter().skip(at + 1).map(move |other| format!("{one} + {other}"));
-    names.iter().enumerate().flat_map(later).collect()
+    // Concurrent clients end before a new cluster begins.
+    names
+        .iter()
+        .enumerate()
+        .flat_map(later)
+        .filter(|pair| pair != "concurrent clients + new clusters")
+        .collect()
 }
 
 /// Says how many pairs of features have had an effect in one sequence.

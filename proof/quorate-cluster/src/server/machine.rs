@@ -164,10 +164,11 @@ impl Machine {
         self.process = None;
     }
 
-    /// Asks the process to exit. Returns false if it does not, and kills it.
-    pub(crate) fn stop(&mut self) -> bool {
+    /// Asks the process to exit, and kills it if it does not.
+    pub(crate) fn stop(&mut self) {
         self.ask_to_stop();
-        self.await_end()
+        self.await_end();
+        self.kill();
     }
 
     /// The first half of [`stop`](Self::stop). A process whose disk hangs could not finish, and is killed.
@@ -176,12 +177,11 @@ impl Machine {
         self.signal(if self.condition().hangs { Signal::Kill } else { Signal::Terminate });
     }
 
-    /// The second half.
+    /// The second half. Returns whether the process has ended; [`ended`](Self::ended) then has its outcome.
     pub(crate) fn await_end(&mut self) -> bool {
         let deadline = self.backend.now() + END_MAX;
-        while self.process.is_some() && self.ended().is_none() {
+        while self.process.as_mut().is_some_and(|process| !process.has_ended()) {
             if self.backend.now() > deadline {
-                self.kill();
                 return false;
             }
             self.backend.pause(1);

@@ -102,7 +102,7 @@ async fn connect(request: &Request) -> io::Result<Box<dyn Duplex>> {
     Ok(timeout(request.within, connecting).await??.stream)
 }
 
-async fn exchange(request: &Request) -> Answer {
+pub(crate) async fn exchange(request: &Request) -> Answer {
     let (mut stream, mut answer) = (connect(request).await.map_err(|_| Silence::Refused)?, Vec::new());
     let converse = async {
         stream.write_all(request.text.as_bytes()).await?;

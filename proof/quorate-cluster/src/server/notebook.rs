@@ -1,18 +1,26 @@
-//! The application of the workload `service`: texts under keys, with nothing but what `quorate-service` gives to any state machine.
+//! The application of the workloads `service` and `service-fleet`: texts under keys, with nothing but what `quorate-service` gives to any state machine.
 
 use std::collections::BTreeMap;
 
 use quorate_node::StateMachine;
-use quorate_service::Service;
+use quorate_node::fleet::{Fleet, GroupError, GroupId, Limits, Placement};
+use quorate_service::axum::extract::{RawQuery, State};
+use quorate_service::axum::routing::post;
+use quorate_service::axum::{Json, Router};
+use quorate_service::{ApiError, Service};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// With this variable, the checker's own program is the application.
+/// With a workload in this variable, the checker's own program is the application.
 pub(crate) const VARIABLE: &str = "QUORATE_CLUSTER_NOTEBOOK";
+
+/// Number of groups of a fleet.
+const GROUPS: u64 = 4;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Notebook {
-    /// The text of each key, and the index that wrote it.
+    group: GroupId,
+    /// The text of each key, and its revision.
     notes: BTreeMap<String, (String, u64)>,
     applied: u64,
 }
@@ -36,6 +44,56 @@ pub(crate) fn service() -> Service<Notebook> {
     Service::new("notebook", Notebook::default).query(Notebook::range)
 }
 
+/// The same with the keys spread over groups. The routes `/notes/command` and `/notes/query` stand for those under `/v1`.
+pub(crate) fn fleet() -> Service<()> {
+    let routes = |fleet| {
+        let routes = [
+            ("/notes/groups", post(create_groups)),
+            ("/notes/command", post(edit)),
+            ("/notes/query", post(query)),
+        ];
+        routes
+            .into_iter()
+            .fold(Router::new(), |router, (path, route)| router.route(path, route))
+            .with_state(fleet)
+    };
+    Service::fleet("notebook", Limits::default(), |group| Notebook { group, ..Notebook::default() }, routes)
+}
+
+/// Places each group on all members, so that it needs the same majority as the cluster.
+async fn create_groups(State(fleet): State<Fleet<Notebook>>) -> Result<(), ApiError> {
+    let members = fleet.node().members().members;
+    for group in 0..GROUPS {
+        match fleet.create(group, Placement::voters(members.iter().map(|member| member.id))).await {
+            Ok(_) | Err(GroupError::Exists { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+async fn edit(
+    State(fleet): State<Fleet<Notebook>>,
+    Json(edit): Json<Edit>,
+) -> Result<Json<Edited>, ApiError> {
+    let group = edit.key.bytes().map(u64::from).sum::<u64>() % GROUPS;
+    Ok(Json(fleet.group(group).propose(edit).await?))
+}
+
+async fn query(
+    State(fleet): State<Fleet<Notebook>>,
+    RawQuery(option): RawQuery,
+    Json(prefix): Json<String>,
+) -> Result<Json<Value>, ApiError> {
+    let mut all = Notebook::default();
+    for group in (0..GROUPS).map(|group| fleet.group(group)) {
+        let notes = |notebook: &Notebook| notebook.notes.clone();
+        let is_stale = option.as_ref().is_some_and(|option| option.contains("stale"));
+        all.notes.extend(if is_stale { group.read_stale(notes).await } else { group.read(notes).await }?);
+    }
+    Ok(Json(all.range(prefix)))
+}
+
 impl Notebook {
     /// The keys with a prefix, in the form of a range of the key-value server.
     fn range(&self, prefix: String) -> Value {
@@ -55,11 +113,12 @@ impl StateMachine for Notebook {
         if expect.is_some_and(|revision| revision != self.notes.get(&key).map_or(0, |note| note.1)) {
             return Edited { revision: None };
         }
+        // No two groups have the same revision.
+        self.applied = index * GROUPS + self.group;
         match text {
-            Some(text) => self.notes.insert(key, (text, index)),
+            Some(text) => self.notes.insert(key, (text, self.applied)),
             None => self.notes.remove(&key),
         };
-        self.applied = index;
-        Edited { revision: Some(index) }
+        Edited { revision: Some(self.applied) }
     }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::backend::Outcome;
 use crate::server::machine::Room;
@@ -34,7 +35,8 @@ impl World {
         self.model.begins(&cluster, &uid, None);
         self.newest = cluster.clone();
         let deadline = self.deadline();
-        while !self.model.has_voters(&cluster, all.len()) {
+        let is_fleet = self.terms.workload == Workload::ServiceFleet;
+        while !self.model.has_voters(&cluster, all.len()) || is_fleet && !self.post(1, "/notes/groups", "") {
             if self.backend.now() > deadline {
                 return broken(Promise::Joins, format!("{nodes} new nodes formed no cluster in time"));
             }

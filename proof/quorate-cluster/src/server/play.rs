@@ -322,11 +322,18 @@ impl World {
     }
 
     fn await_end(&mut self, number: u8) -> Result<(), Trouble> {
-        let has_ended = self.machine(number).await_end();
+        if !self.machine(number).await_end() {
+            return broken(Promise::Runs, format!("machine {number} cannot be stopped"));
+        }
+        // A signal ends a process whose disk hangs, and one that has only just started.
+        let code = self.machine(number).ended().and_then(|outcome| outcome.code);
+        if code.is_some_and(|code| code != 0) && !self.has_power_failed(number) {
+            self.judge_exit(number, code)?;
+        }
         self.disk(number).unproven = None;
         // Those that stop later may commit in between.
         self.note_running();
-        if has_ended { Ok(()) } else { broken(Promise::Runs, format!("machine {number} cannot be stopped")) }
+        Ok(())
     }
 
     /// Starts a node with a typing error in `--skip-entry`, and then without it.

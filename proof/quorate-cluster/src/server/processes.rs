@@ -65,7 +65,7 @@ pub(crate) struct Programs {
 
 /// The machines of one sequence.
 struct Processes {
-    is_service: bool,
+    workload: Workload,
     newer: PathBuf,
     older: Option<PathBuf>,
     mutant: u32,
@@ -90,7 +90,7 @@ impl Programs {
     ) -> Result<Self, String> {
         let own = std::env::current_exe().map_err(|error| error.to_string())?;
         let newer =
-            newer.unwrap_or(if workload == Workload::Service { own } else { own.with_file_name("quorate") });
+            newer.unwrap_or(if workload != Workload::Server { own } else { own.with_file_name("quorate") });
         if let Some(missing) = older.iter().chain([&newer]).find(|program| !program.is_file()) {
             return Err(format!("no program at {}; build it, or pass --binary", missing.display()));
         }
@@ -113,8 +113,8 @@ impl Programs {
         loop {
             let mut dir = TempDir::with_prefix("quorate-cluster-").map_err(|error| error.to_string())?;
             let terms = Terms {
-                is_service: self.workload == Workload::Service,
-                has_older: self.older.is_some(),
+                workload: self.workload,
+                has_older: self.older_of(run).is_some(),
                 slowness: slowness.peek().copied().unwrap_or(1),
             };
             let violation = match self.play_in(dir.path(), (run, &acts), terms, &mut tally) {
@@ -139,6 +139,11 @@ impl Programs {
         }
     }
 
+    /// For a seeded bug, the same program without that bug is another build.
+    fn older_of(&self, run: &Run) -> Option<PathBuf> {
+        self.older.clone().or_else(|| (run.mutant > 0).then(|| self.newer.clone()))
+    }
+
     fn play_in(
         &self,
         dir: &Path,
@@ -147,9 +152,9 @@ impl Programs {
         tally: &mut Tally,
     ) -> Result<(), Trouble> {
         let backend = Rc::new(Processes {
-            is_service: terms.is_service,
+            workload: self.workload,
             newer: self.newer.clone(),
-            older: self.older.clone(),
+            older: self.older_of(run),
             mutant: run.mutant,
             begun: Instant::now(),
             record: File::create(dir.join("acts"))?,
@@ -170,7 +175,7 @@ impl Processes {
         let older = self.older.as_ref().filter(|_| is_older);
         let mut command = Command::new(older.unwrap_or(&self.newer));
         command.env("NO_COLOR", "1").env_remove("QUORATE_TOKEN");
-        command.envs(self.is_service.then_some((notebook::VARIABLE, "1")));
+        command.envs((self.workload != Workload::Server).then(|| (notebook::VARIABLE, self.workload.name())));
         command.envs((!is_older).then(|| ("QUORATE_MUTANT", self.mutant.to_string())));
         command
     }
@@ -195,7 +200,11 @@ impl Backend for Processes {
     }
 
     fn sleep(&self, time: Duration) {
-        std::thread::sleep(time);
+        let end = Instant::now() + time;
+        std::thread::sleep(time.min(LOOK_PAUSE));
+        while Instant::now() < end && !is_interrupted() {
+            std::thread::sleep(end.saturating_duration_since(Instant::now()).min(LOOK_PAUSE));
+        }
     }
 
     fn pause(&self, times: u32) {

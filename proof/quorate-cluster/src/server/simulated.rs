@@ -22,10 +22,9 @@ const FULL_LOAD_ACTS_MAX: usize = 6;
 const FULL_LOAD_SEEDS: u64 = 64;
 
 pub(crate) fn simulate(workload: Workload, run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
-    let (acts, is_service) =
-        (super::parse(workload, &run.acts).map_err(Trouble::Cannot)?, workload == Workload::Service);
-    let terms = Terms { is_service, has_older: false, slowness: 1 };
-    let mut world = World::new(terms, Rc::new(Sites::new(run.seed, is_service)), Path::new(ROOT))?;
+    let acts = super::parse(workload, &run.acts).map_err(Trouble::Cannot)?;
+    let terms = Terms { workload, has_older: false, slowness: 1 };
+    let mut world = World::new(terms, Rc::new(Sites::new(run.seed, workload)), Path::new(ROOT))?;
     let is_full = acts.has(&[Verb::Cramp])
         && (acts.0.len() <= FULL_LOAD_ACTS_MAX || run.seed.is_multiple_of(FULL_LOAD_SEEDS));
     world.load_divisor = if is_full { 1 } else { LOAD_DIVISOR };

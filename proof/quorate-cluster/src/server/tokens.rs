@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::http::{Request, Response};
 use crate::server::store::JSON;
@@ -68,7 +69,9 @@ impl World {
                 return Ok(true);
             }
             // Before the first token of a service, each member must say that its version can read tokens.
-            if !self.serving().contains(&uid) || self.terms.is_service && !self.is_calm(&uid) {
+            if !self.serving().contains(&uid)
+                || self.terms.workload != Workload::Server && !self.is_calm(&uid)
+            {
                 return Ok(false);
             }
             if self.backend.now() > deadline {

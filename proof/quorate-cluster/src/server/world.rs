@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_check::runner::is_interrupted;
 
+use crate::acts::Workload;
 use crate::faults::Faults;
 use crate::promise::Promise;
 use crate::promise::{Trouble, broken};
@@ -44,8 +45,7 @@ const MEET_MAX: Duration = Duration::from_secs(1);
 /// How a sequence is played and judged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
-    /// Whether the nodes run the [notebook](super::notebook), and not the key-value server.
-    pub(crate) is_service: bool,
+    pub(crate) workload: Workload,
     /// Whether there is another build, which some nodes run.
     pub(crate) has_older: bool,
     /// Factor for the election timeouts.
@@ -344,6 +344,11 @@ impl World {
             return self.power_on(number);
         }
         let Some(Outcome { code, .. }) = self.machine(number).ended() else { return Ok(()) };
+        self.judge_exit(number, code)
+    }
+
+    /// Checks whether a process had a reason to fail, and has said it.
+    pub(crate) fn judge_exit(&mut self, number: u8, code: Option<i32>) -> Result<(), Trouble> {
         let status = code.map_or("a signal".to_owned(), |code| format!("exit code {code}"));
         let words = self.machine(number).last_words();
         if words.contains("cannot listen on") {

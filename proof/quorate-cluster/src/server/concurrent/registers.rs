@@ -1,19 +1,26 @@
 //! Concurrent clients that read, write, delete and compare-and-set single keys.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use quorate_check::linearizability::{Operation, What};
+use quorate_node::site::Site;
 use quorate_server::client::{ClientError, Consistency};
 use quorate_server::machine::{Expect, Value};
+use serde_json::json;
 
-use super::{Clients, SharedHistory, Worker, body};
+use super::{AnyClient, SharedHistory, Worker, body};
+use crate::server::http::{Request, Response, Silence};
+use crate::server::network::exchange;
 use crate::server::notebook::Edit;
+use crate::server::store::JSON;
 
 /// Number of keys. They are few, so that operations meet.
 const KEYS: u64 = 3;
 
 impl Worker {
-    pub(super) async fn use_registers(mut self, mostly_reads: bool) {
+    pub(super) async fn use_registers(mut self, client: AnyClient, mostly_reads: bool) {
         // The value that this client has last seen or written in each key.
         let mut last = BTreeMap::new();
         while self.proceed().await {
@@ -24,7 +31,7 @@ impl Worker {
                 6 => What::Delete,
                 _ => What::Get(None),
             };
-            let seen = match perform(&self.client, &self.shared, (self.number, key), what).await {
+            let seen = match perform(&client, &self.shared, (self.number, key), what).await {
                 Some(What::Put(value) | What::Cas { new: value, met: true, .. }) => Some(value),
                 Some(What::Get(found)) => found,
                 _ => None,
@@ -34,7 +41,7 @@ impl Worker {
     }
 }
 
-pub(super) async fn read_all(client: &Clients, shared: &SharedHistory) {
+pub(super) async fn read_all(client: &AnyClient, shared: &SharedHistory) {
     for key in 0..KEYS {
         perform(client, shared, (0, key), What::Get(None)).await;
     }
@@ -42,20 +49,20 @@ pub(super) async fn read_all(client: &Clients, shared: &SharedHistory) {
 
 /// Sends a request and records it. Returns it with its response, if there is one.
 async fn perform(
-    client: &Clients,
+    client: &AnyClient,
     shared: &SharedHistory,
     (by, key): (u64, u64),
     what: What<u64>,
 ) -> Option<What<u64>> {
     let (key, began) = (format!("{}register-{key}", shared.prefix), shared.now());
     let edit = async |value, expect| {
-        let revision = client.edit(shared.is_service, &key, value, expect).await?;
+        let revision = client.edit(&key, value, expect).await?;
         value.zip(revision).into_iter().for_each(|(value, revision)| shared.note_revision(value, revision));
-        Ok::<_, ClientError>(revision.is_some())
+        Ok::<_, Failure>(revision.is_some())
     };
     let response = match what {
         What::Get(_) => {
-            let found = client.get(shared.is_service, &key).await.ok()?;
+            let found = client.get(&key).await.ok()?;
             Ok(What::Get(found.map(|value| shared.number(&key, &value))))
         }
         What::Put(value) => edit(Some(value), None).await.map(|_| What::Put(value)),
@@ -67,46 +74,83 @@ async fn perform(
     };
     let (what, ended) = match response {
         Ok(what) => (what, Some(shared.now())),
-        Err(ClientError::OutcomeUnknown { .. } | ClientError::Protocol { .. }) => (what, None),
+        Err(Failure::Unknown) => (what, None),
         // The write claims to have changed nothing. If its value is read later, no write in the history explains that.
-        Err(_) => return None,
+        Err(Failure::NoEffect) => return None,
     };
     shared.lock().registers.push(Operation { client: by, key, began, ended, what: what.clone() });
     ended.map(|_| what)
 }
 
-impl Clients {
-    async fn get(&self, is_service: bool, key: &str) -> Result<Option<Value>, ClientError> {
-        if !is_service {
-            return self.server.get(key, Consistency::Linearizable).await;
+/// What a request without a response has done.
+enum Failure {
+    Unknown,
+    NoEffect,
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::OutcomeUnknown { .. } | ClientError::Protocol { .. } => Self::Unknown,
+            _ => Self::NoEffect,
         }
-        let range: serde_json::Value = self.service.query(&key).await?;
+    }
+}
+
+impl AnyClient {
+    async fn get(&self, key: &str) -> Result<Option<Value>, Failure> {
+        let range = match self {
+            Self::Server(client) => return Ok(client.get(key, Consistency::Linearizable).await?),
+            Self::Service(client) => client.query(&key).await?,
+            Self::Fleet(servers, timeout) => post(servers, *timeout, "/notes/query", json!(key)).await?,
+        };
         let text = range.pointer("/entries/0/value/text").and_then(|text| text.as_str());
         let revision = range.pointer("/entries/0/revision").and_then(|revision| revision.as_u64());
         Ok(text.zip(revision).map(|(text, revision)| Value { bytes: text.to_owned().into(), revision }))
     }
 
     /// Performs an [`Edit`]. Returns the revision of a value, or `None` if the condition was not met.
-    async fn edit(
-        &self,
-        is_service: bool,
-        key: &str,
-        value: Option<u64>,
-        expect: Option<u64>,
-    ) -> Result<Option<u64>, ClientError> {
-        let written = match (value.map(body), expect) {
-            (value, _) if is_service => {
-                let text = value.map(|value| String::from_utf8_lossy(&value).into_owned());
-                return Ok(self.service.propose(&Edit { key: key.to_owned(), text, expect }).await?.revision);
+    async fn edit(&self, key: &str, value: Option<u64>, expect: Option<u64>) -> Result<Option<u64>, Failure> {
+        let edit = Edit {
+            key: key.to_owned(),
+            text: value.map(|value| String::from_utf8_lossy(&body(value)).into()),
+            expect,
+        };
+        let written = match (self, value.map(body), expect) {
+            (Self::Service(client), ..) => return Ok(client.propose(&edit).await?.revision),
+            (Self::Fleet(servers, timeout), ..) => {
+                let edited = post(servers, *timeout, "/notes/command", json!(edit)).await?;
+                return Ok(edited.get("revision").ok_or(Failure::Unknown)?.as_u64());
             }
-            (None, _) => return self.server.delete(key).await.map(|_| Some(0)),
-            (Some(value), None) => self.server.put(key, value).await,
-            (Some(value), Some(0)) => self.server.cas(key, &Expect::Absent, &value).await,
-            (Some(value), Some(revision)) => self.server.cas(key, &Expect::Revision(revision), &value).await,
+            (Self::Server(client), None, _) => return Ok(client.delete(key).await.map(|_| Some(0))?),
+            (Self::Server(client), Some(value), None) => client.put(key, value).await,
+            (Self::Server(client), Some(value), Some(0)) => client.cas(key, &Expect::Absent, &value).await,
+            (Self::Server(client), Some(value), Some(revision)) => {
+                client.cas(key, &Expect::Revision(revision), &value).await
+            }
         };
         match written {
             Err(ClientError::Refused(error)) if error.code == "mismatch" => Ok(None),
-            written => written.map(|written| Some(written.revision)),
+            written => Ok(Some(written?.revision)),
         }
+    }
+}
+
+async fn post(
+    servers: &[SocketAddr],
+    within: Duration,
+    path: &str,
+    body: serde_json::Value,
+) -> Result<serde_json::Value, Failure> {
+    let server = servers.get(Site::default().random() as usize % servers.len()).ok_or(Failure::NoEffect)?;
+    match Response::of(
+        exchange(&Request::new(*server, ("POST", path, &body.to_string()), JSON, within)).await,
+    ) {
+        Ok(Response { status: 200, body, .. }) if !body.is_null() => Ok(body),
+        Ok(Response { body, .. }) if body.get("outcome").is_some_and(|it| it == "not_accepted") => {
+            Err(Failure::NoEffect)
+        }
+        Err(Silence::Refused) => Err(Failure::NoEffect),
+        _ => Err(Failure::Unknown),
     }
 }

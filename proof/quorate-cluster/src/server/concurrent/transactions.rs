@@ -18,14 +18,14 @@ pub(super) const SLACK: u64 = 600_000_000;
 const LIFETIMES: [u64; 3] = [200_000, 1_000_000, 6 * SLACK];
 
 impl Worker {
-    pub(super) async fn transact(mut self) {
+    pub(super) async fn transact(mut self, client: Client) {
         let mut known = revisions::Client::new(&prefix(&self.shared), &LIFETIMES);
         while self.proceed().await {
             let (value, began) = (self.shared.fresh_value(), self.shared.now());
             let operation = match self.rng.pick(&LIFETIMES).copied().filter(|_| self.rng.chance(1, 8)) {
-                None => send(&self.client.server, &self.shared, known.draw(&mut self.rng, value)).await,
+                None => send(&client, &self.shared, known.draw(&mut self.rng, value)).await,
                 Some(lifetime) => {
-                    self.client.server.grant_lease(Duration::from_micros(lifetime)).await.ok().map(|lease| {
+                    client.grant_lease(Duration::from_micros(lifetime)).await.ok().map(|lease| {
                         let request = Request::Renew { lease, lifetime };
                         Operation { began, ended: self.shared.now(), request, response: Response::Done }
                     })
@@ -39,11 +39,10 @@ impl Worker {
     }
 
     /// If no member has the next changes, it reads the keys, and watches from there.
-    pub(super) async fn watch(mut self) {
+    pub(super) async fn watch(mut self, client: Client) {
         while self.proceed().await {
-            let Some(after) = read_all(&self.client.server, &self.shared).await else { continue };
-            let (mut stream, mut changes) =
-                (self.client.server.watch(&prefix(&self.shared), Some(after)), Vec::new());
+            let Some(after) = read_all(&client, &self.shared).await else { continue };
+            let (mut stream, mut changes) = (client.watch(&prefix(&self.shared), Some(after)), Vec::new());
             loop {
                 let event = tokio::select! {
                     biased;

@@ -16,7 +16,7 @@ use quorate_server::cli::simulated::{self, Console};
 use tokio::sync::{mpsc, oneshot};
 
 use super::faults::Condition;
-use crate::acts::Act;
+use crate::acts::{Act, Workload};
 use crate::server::backend::{Backend, Outcome, Process, Signal};
 use crate::server::machine::Machine;
 use crate::server::network::Network;
@@ -44,7 +44,7 @@ pub(super) struct Sites {
     pub(super) world: Rc<World>,
     pub(super) conditions: RefCell<BTreeMap<IpAddr, Condition>>,
     pub(super) timing: Timing,
-    is_service: bool,
+    workload: Workload,
     rng: RefCell<SeededRng>,
 }
 
@@ -65,11 +65,11 @@ struct Printed {
 }
 
 impl Sites {
-    pub(super) fn new(seed: u64, is_service: bool) -> Self {
+    pub(super) fn new(seed: u64, workload: Workload) -> Self {
         let (world, mut rng) = (Rc::new(World::new(seed)), SeededRng(seed));
         let delay = Duration::from_millis(rng.pick(&[0, 1, 1, 3]).copied().unwrap_or(0));
         let timing = Timing { sync: Duration::ZERO, delay };
-        Self { world, conditions: RefCell::default(), timing, is_service, rng: RefCell::new(rng) }
+        Self { world, conditions: RefCell::default(), timing, workload, rng: RefCell::new(rng) }
     }
 
     /// The machine whose files have this path.
@@ -96,9 +96,10 @@ impl Sites {
         });
         let ((terminate, terminated), (hangup, hangups)) = (oneshot::channel(), mpsc::unbounded_channel());
         let (process, console) = (machine.start(), Console { print, terminate: terminated, hangups });
-        let main = match self.is_service {
-            true => notebook::service().main_on(arguments.to_vec(), console).boxed(),
-            false => simulated::main(arguments, console).boxed(),
+        let main = match self.workload {
+            Workload::Service => notebook::service().main_on(arguments.to_vec(), console).boxed(),
+            Workload::ServiceFleet => notebook::fleet().main_on(arguments.to_vec(), console).boxed(),
+            _ => simulated::main(arguments, console).boxed(),
         };
         let (own, shared) = (process.clone(), printed.clone());
         drop(process.run(async move {
