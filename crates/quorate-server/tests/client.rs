@@ -264,6 +264,19 @@ async fn only_a_node_can_confirm_a_renewal() {
 }
 
 #[tokio::test]
+async fn a_renewal_succeeds_behind_a_balancer_that_alternates_between_an_older_node_and_a_newer_one() {
+    let balancer = Fake::new(|number, request| match (number.is_multiple_of(2), request.method().as_str()) {
+        (true, "POST") => r#"{"ok":true}"#.into_response(),
+        (true, _) => error(400, "invalid", "not_accepted"),
+        (false, "POST") => ([("quorate-lease", "7")], r#"{"ok":true}"#).into_response(),
+        (false, _) => ([("quorate-lease", "0")], error(400, "invalid", "not_accepted")).into_response(),
+    })
+    .await;
+    assert_eq!(client(&[&balancer.address]).renew_lease(7).await, Ok(true));
+    assert_eq!(balancer.requests(), 4);
+}
+
+#[tokio::test]
 async fn a_renewal_at_an_older_node_goes_on_elsewhere_if_that_node_stops_after_its_response() {
     // Release acaaaa0 sends no header with it.
     let older = |stops: bool| {

@@ -16,6 +16,9 @@ use crate::requests::{
     TransactionRequest,
 };
 
+/// Number of requests in which a balancer must reach a node that is known to be behind it.
+const BALANCED_MAX: usize = 8;
+
 impl Client {
     /// Applies all writes at one revision, if all comparisons hold.
     ///
@@ -92,7 +95,10 @@ impl Client {
     ///
     /// Release acaaaa0 responds with `{"ok":true}` alone, as any other program at that address may. A node also rejects a lease that is
     /// not a number, without a read. That check belongs to the attempt: if the server stops in between, the renewal goes on at another
-    /// one with the same request id. Later releases put the header on that rejection too, so it cannot vouch for a response without one.
+    /// one with the same request id.
+    ///
+    /// Later releases put the header on that rejection too. The address is then a balancer, and the first response may be from an older
+    /// node or from another program. So the renewal is repeated until it reaches the newer node.
     async fn deliver_renewal(
         &self,
         call: &Call<'_>,
@@ -100,9 +106,15 @@ impl Client {
         attempt: Attempt,
         deadline: Instant,
     ) -> Result<Response, NoResponse> {
-        let (server, within) = (attempt.server.clone(), attempt.deadline - Instant::now());
+        let (request_id, server, within) =
+            (attempt.id, attempt.server.clone(), attempt.deadline - Instant::now());
+        // On a slow link, one attempt has no time for two round trips.
+        let next =
+            |id| Attempt { id, server: server.clone(), deadline: deadline.min(Instant::now() + within) };
         let response = self.service.deliver(call, attempt).await?;
-        if !response.status.is_success() || response.header(LEASE_HEADER).is_some() {
+        let is_conclusive =
+            |response: &Response| !response.status.is_success() || response.header(LEASE_HEADER).is_some();
+        if is_conclusive(&response) {
             return Ok(response);
         }
         let in_doubt = |cause| NoResponse { is_unseen: false, cause };
@@ -114,15 +126,20 @@ impl Client {
             body: None,
             kind: Kind::Read,
         };
-        // On a slow link, one attempt has no time for two round trips.
-        let check = Attempt { id: None, server, deadline: deadline.min(Instant::now() + within) };
         let rejection =
-            self.service.deliver(&invalid, check).await.map_err(|failure| in_doubt(failure.cause))?;
+            self.service.deliver(&invalid, next(None)).await.map_err(|failure| in_doubt(failure.cause))?;
         let rejection = rejection.complete().await.map_err(in_doubt)?;
         match decode::<ErrorBody>(&rejection) {
-            Ok(error) if error.code == "invalid" && rejection.header(LEASE_HEADER).is_none() => {
-                response.headers.insert(LEASE_HEADER, id.into());
+            Ok(_) if rejection.header(LEASE_HEADER).is_some() => {
+                for _ in 0..BALANCED_MAX {
+                    let again = self.service.deliver(call, next(request_id)).await;
+                    let again = again.map_err(|failure| in_doubt(failure.cause))?;
+                    if is_conclusive(&again) {
+                        return Ok(again);
+                    }
+                }
             }
+            Ok(error) if error.code == "invalid" => _ = response.headers.insert(LEASE_HEADER, id.into()),
             // A proxy that no longer reaches the server.
             _ if rejection.status.is_server_error() => return Err(in_doubt(rejection.status.to_string())),
             _ => {}
