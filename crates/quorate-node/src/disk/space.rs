@@ -196,7 +196,8 @@ impl Space {
 
     /// Bytes of entries that the log can take at all, also in the space that is reserved.
     fn room_max(&self) -> u64 {
-        let is_behind = self.is_unstored() && self.snapshots.grown() >= UNSTORED_BYTES_MAX;
+        let has_failed = self.snapshots.is_of_engine() && self.snapshots.failure().is_some();
+        let is_behind = has_failed && self.snapshots.grown() >= UNSTORED_BYTES_MAX;
         if is_behind { 0 } else { self.log.room_max() }
     }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::disk::parts;
 use crate::site::files::{create_private_dir, remove_all, remove_file, replace_file, sync};
-use crate::site::{Site, fs};
+use crate::site::{Site, fs, lacks_descriptors};
 use crate::state::notes::decode_row;
 use crate::state::on_disk::Folders;
 use crate::state::raft_types::Position;
@@ -111,6 +111,10 @@ impl StateFolders {
 }
 
 impl Folders for StateFolders {
+    fn check_descriptors(&self) -> io::Result<()> {
+        fs::File::open(&self.dir).err().filter(lacks_descriptors).map_or(Ok(()), Err)
+    }
+
     fn newest(&self) -> io::Result<Option<PathBuf>> {
         let newest = self.newest_number()?;
         for number in self.names()?.iter().filter_map(|name| number_of(name)) {

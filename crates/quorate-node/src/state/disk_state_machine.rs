@@ -140,7 +140,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`NoSpaceYet`] if a later call can succeed. So does the system's `io::Error` for too many open files, if it is not wrapped.
+    /// [`NoSpaceYet`] if a later call can succeed. The system's `io::Error` for too many open files is retried too, unless it is wrapped.
     /// For others, see [above](Self#errors-and-panics).
     fn sync(&self) -> Result<(), Failed>;
 

@@ -58,6 +58,15 @@ pub trait Folders: Send + Sync + 'static {
 
     /// The size of the files in a folder, in bytes.
     fn size(&self, folder: &Path) -> u64;
+
+    /// Checks that a file can be opened.
+    ///
+    /// # Errors
+    ///
+    /// There are too many open files.
+    fn check_descriptors(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Opens the states of an application, behind an interface of bytes.
@@ -469,6 +478,8 @@ impl OnDisk {
     /// Makes the state durable, at least up to `position`, which it had before the call. Blocks.
     pub(crate) fn sync<C: NodeTypes>(&self, position: &Position<C>) -> io::Result<()> {
         let held = self.held();
+        // An engine that cannot open a file may fail for good. The snapshot can wait instead.
+        self.place.folders.check_descriptors()?;
         call(|| held.engine.sync())?;
         held.mark(self.place.owner, position).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => io_error(NoSpaceYet.into()),
