@@ -5,7 +5,7 @@
 //! only when a response requires it. Keys are independent, so a history is linearizable if the history of every key is.
 //!
 //! Operations with an unknown outcome stay open: they may take effect at any time after they began, or never. They cost
-//! little here, because an order without one is never worse than the same order with it (see [`Seen`]), and because
+//! little here, because an order without one is never worse than the same order with it (see `Seen`), and because
 //! open operations that do the same are counted together.
 //!
 //! [`revisions`](crate::revisions) checks operations on several keys.

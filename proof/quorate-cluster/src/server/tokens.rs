@@ -54,6 +54,11 @@ impl World {
     pub(crate) fn replace_token(&mut self, number: u8) -> Result<bool, Trouble> {
         let has_state = !self.disk(number).is_log_only;
         let Some((uid, cluster)) = self.identity(number)?.filter(|_| has_state) else { return Ok(false) };
+        // Before the first token of a service, each member must say that its version can read tokens. Until then, the node rejects clients.
+        let needs_all = self.terms.workload != Workload::Server && self.token_of(number).is_none();
+        if needs_all && !self.is_calm(&uid) {
+            return Ok(false);
+        }
         let dir = self.machine(number).dir.clone();
         let file = self.token_folder(dir)?.join("token");
         self.machine(number).stop();
@@ -68,10 +73,7 @@ impl World {
             if self.read_token(&file).is_some() {
                 return Ok(true);
             }
-            // Before the first token of a service, each member must say that its version can read tokens.
-            if !self.serving().contains(&uid)
-                || self.terms.workload != Workload::Server && !self.is_calm(&uid)
-            {
+            if !self.serving().contains(&uid) {
                 return Ok(false);
             }
             if self.backend.now() > deadline {
