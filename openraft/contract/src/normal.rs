@@ -60,7 +60,12 @@ impl Aliases {
                     self.config.insert(item.name().to_owned(), item.bounds.clone());
                 }
                 (Kind::Trait, _) => {
-                    self.supers.insert(item.name().to_owned(), supertraits(item));
+                    // Names lack their crate here, so the `NodeId` of 0.9 would seem to imply itself.
+                    let mut supers = supertraits(item);
+                    supers.retain(|bound| {
+                        !matches!(bound, Bound::Trait { path: Ty::Path { name, .. }, .. } if name == item.name())
+                    });
+                    self.supers.insert(item.name().to_owned(), supers);
                 }
                 _ => {}
             }
