@@ -292,8 +292,10 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery_on_disk() {
 
 #[tokio::test(crate = "world")]
 async fn a_state_on_disk_takes_its_snapshot_later_if_there_are_no_file_descriptors() {
-    let place = Place::new();
-    let node = place.builder(1).bootstrap().start_on_disk(FiledTimers::open).await.unwrap();
+    // This engine has its file on the real machine.
+    let (place, real) = (Place::new(), tempfile::tempdir().unwrap());
+    let open = move |_: &std::path::Path| FiledTimers::open(real.path());
+    let node = place.builder(1).bootstrap().start_on_disk(open).await.unwrap();
     let (index, _) = node.propose(u64::MAX).await.unwrap();
     let disk = world::machine().disk(place.dir(1));
     disk.set_out_of_descriptors(true);
