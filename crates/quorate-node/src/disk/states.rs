@@ -16,6 +16,9 @@ use crate::state::on_disk::Folders;
 use crate::state::raft_types::Position;
 use crate::types::error::StartError;
 
+/// File descriptors that must be free for a flush. That of `lsm-tree` needs three, and may begin a merge.
+const FLUSH_DESCRIPTORS: usize = 16;
+
 /// The folder of the states.
 pub(crate) const STATE: &str = "state";
 /// The ending of the file that marks a state as whole.
@@ -112,7 +115,8 @@ impl StateFolders {
 
 impl Folders for StateFolders {
     fn check_descriptors(&self) -> io::Result<()> {
-        fs::File::open(&self.dir).err().filter(lacks_descriptors).map_or(Ok(()), Err)
+        let opened: io::Result<Vec<_>> = (0..FLUSH_DESCRIPTORS).map(|_| fs::File::open(&self.dir)).collect();
+        opened.err().filter(lacks_descriptors).map_or(Ok(()), Err)
     }
 
     fn newest(&self) -> io::Result<Option<PathBuf>> {

@@ -59,7 +59,7 @@ pub trait Folders: Send + Sync + 'static {
     /// The size of the files in a folder, in bytes.
     fn size(&self, folder: &Path) -> u64;
 
-    /// Checks that a file can be opened.
+    /// Checks that the files of a flush can be opened.
     ///
     /// # Errors
     ///

@@ -138,6 +138,7 @@ impl Client {
                         return Ok(again);
                     }
                 }
+                return Err(in_doubt("its balancer sends no renewal to a node that confirms it".to_owned()));
             }
             Ok(error) if error.code == "invalid" => _ = response.headers.insert(LEASE_HEADER, id.into()),
             // A proxy that no longer reaches the server.
