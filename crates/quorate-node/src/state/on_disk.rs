@@ -478,7 +478,7 @@ impl OnDisk {
     /// Makes the state durable, at least up to `position`, which it had before the call. Blocks.
     pub(crate) fn sync<C: NodeTypes>(&self, position: &Position<C>) -> io::Result<()> {
         let held = self.held();
-        // An engine that cannot open a file may fail for good. The snapshot can wait instead.
+        // An engine that cannot open a file may fail permanently. The snapshot can wait instead.
         self.place.folders.check_descriptors()?;
         call(|| held.engine.sync())?;
         held.mark(self.place.owner, position).map_err(|error| match error.kind() {

@@ -123,7 +123,7 @@ impl Model {
         if !self.knows(cluster) {
             return broken(
                 Promise::Unique,
-                format!("node {uid} belongs to cluster {cluster}, which nobody began"),
+                format!("node {uid} belongs to cluster {cluster}, which was never created"),
             );
         }
         self.directories.entry(uid.to_owned()).or_default().cluster = Some(cluster.to_owned());

@@ -288,7 +288,7 @@ impl Process for Running {
         };
         let pid = self.0.as_ref().and_then(|child| Pid::from_raw(i32::try_from(child.id()).ok()?));
         if let Some(pid) = pid.filter(|_| !self.has_ended()) {
-            // The process id cannot have been reused, because nobody has got the status of this child yet.
+            // The process id cannot have been reused, because this child has not been reaped yet.
             let _ = kill_process(pid, signal);
         }
     }
