@@ -253,43 +253,13 @@ async fn only_a_node_can_confirm_a_renewal() {
     let other = Fake::new(|_, _| r#"{"ok":true}"#.into_response()).await;
     let failed = client(&[&other.address]).renew_lease(7).await.unwrap_err();
     assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
-    // A balancer sends the renewal to that program, and the next request to a node.
-    let balancer = Fake::new(|_, request| match request.method().as_str() {
-        "POST" => r#"{"ok":true}"#.into_response(),
-        _ => ([("quorate-lease", "0")], error(400, "invalid", "not_accepted")).into_response(),
-    })
-    .await;
-    let renewed = Client::new([balancer.address.clone()], Duration::from_secs(1)).renew_lease(7).await;
-    assert!(renewed.is_err(), "{renewed:?}");
-}
+    let failed = client(&[&other.address]).revoke_lease(7).await.unwrap_err();
+    assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
 
-#[tokio::test]
-async fn a_renewal_succeeds_behind_a_balancer_that_alternates_between_an_older_node_and_a_newer_one() {
-    let balancer = Fake::new(|number, request| match (number.is_multiple_of(2), request.method().as_str()) {
-        (true, "POST") => r#"{"ok":true}"#.into_response(),
-        (true, _) => error(400, "invalid", "not_accepted"),
-        (false, "POST") => ([("quorate-lease", "7")], r#"{"ok":true}"#).into_response(),
-        (false, _) => ([("quorate-lease", "0")], error(400, "invalid", "not_accepted")).into_response(),
-    })
-    .await;
-    assert_eq!(client(&[&balancer.address]).renew_lease(7).await, Ok(true));
-    assert_eq!(balancer.requests(), 4);
-}
-
-#[tokio::test]
-async fn a_renewal_at_an_older_node_goes_on_elsewhere_if_that_node_stops_after_its_response() {
-    // Release acaaaa0 sends no header with it.
-    let older = |stops: bool| {
-        Fake::new(move |_, request| match (request.method().as_str(), request.uri().path()) {
-            ("POST", _) => r#"{"ok":true}"#.into_response(),
-            _ if stops => reqwest::StatusCode::BAD_GATEWAY.into_response(),
-            (_, "/v1/leases/7") => panic!("the keys of the lease may be megabytes"),
-            _ => error(400, "invalid", "not_accepted"),
-        })
-    };
-    let (stopping, other) = (older(true).await, older(false).await);
-    assert_eq!(client(&[&stopping.address, &other.address]).renew_lease(7).await, Ok(true));
-    assert_eq!((stopping.requests(), other.requests()), (2, 2));
+    // One request is enough, so neither a slow link nor a balancer matters. `cargo xtask upgrade` renews at real nodes of acaaaa0.
+    let node = Fake::new(|_, _| ([("quorate-batch", "1")], r#"{"ok":true}"#).into_response()).await;
+    assert_eq!(client(&[&other.address, &node.address]).renew_lease(7).await, Ok(true));
+    assert_eq!(node.requests(), 1);
 }
 
 #[tokio::test]

@@ -562,8 +562,7 @@ impl<S> Client<S> {
     }
 
     /// The end of a request that begins now.
-    #[doc(hidden)]
-    pub fn deadline(&self) -> Instant {
+    fn deadline(&self) -> Instant {
         Instant::now() + self.timeout.min(TIMEOUT_MAX)
     }
 

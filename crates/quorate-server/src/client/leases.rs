@@ -5,19 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
 
-use super::{Attempt, Call, Client, ClientError, Kind, NoResponse, Response, decode};
+use super::{Call, Client, ClientError, Kind, Response, decode};
 use crate::access::TokenId;
-use crate::api::{Done, ErrorBody, LEASE_HEADER, Written};
+use crate::api::{BATCH_HEADER, Done, Written};
 use crate::machine::Expiry;
 use crate::requests::{
     LeaseGranted, LeaseInfo, LeasePage, LeaseRequest, LeaseUsage, PrefixDeleted, PrefixRequest, Transacted,
     TransactionRequest,
 };
-
-/// Number of requests in which a balancer must reach a node that is known to be behind it.
-const BALANCED_MAX: usize = 8;
 
 impl Client {
     /// Applies all writes at one revision, if all comparisons hold.
@@ -75,77 +71,7 @@ impl Client {
     ///
     /// As [`put`](Self::put).
     pub async fn renew_lease(&self, id: u64) -> Result<bool, ClientError> {
-        let path = format!("/v1/leases/{id}/renew");
-        let call =
-            Call { method: Method::POST, path: &path, query: Vec::new(), body: None, kind: Kind::Write };
-        let read = |_: &str, response: Response| match response.header(LEASE_HEADER) {
-            Some(_) => decode::<Done>(&response).map(drop),
-            None => Err("it accepts any request, and so cannot have renewed the lease".to_owned()),
-        };
-        let deadline = self.service.deadline();
-        let deliver = |attempt| self.deliver_renewal(&call, id, attempt, deadline);
-        match self.service.send_with(&call, deliver, read).await {
-            Ok(()) => Ok(true),
-            Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Sends a renewal once. A successful response has [`LEASE_HEADER`] if it comes from a node.
-    ///
-    /// Release acaaaa0 responds with `{"ok":true}` alone, as any other program at that address may. A node also rejects a lease that is
-    /// not a number, without a read. That check belongs to the attempt: if the server stops in between, the renewal goes on at another
-    /// one with the same request id.
-    ///
-    /// Later releases put the header on that rejection too. The address is then a balancer, and the first response may be from an older
-    /// node or from another program. So the renewal is repeated until it reaches the newer node.
-    async fn deliver_renewal(
-        &self,
-        call: &Call<'_>,
-        id: u64,
-        attempt: Attempt,
-        deadline: Instant,
-    ) -> Result<Response, NoResponse> {
-        let (request_id, server, within) =
-            (attempt.id, attempt.server.clone(), attempt.deadline - Instant::now());
-        // On a slow link, one attempt has no time for two round trips.
-        let next =
-            |id| Attempt { id, server: server.clone(), deadline: deadline.min(Instant::now() + within) };
-        let response = self.service.deliver(call, attempt).await?;
-        let is_conclusive =
-            |response: &Response| !response.status.is_success() || response.header(LEASE_HEADER).is_some();
-        if is_conclusive(&response) {
-            return Ok(response);
-        }
-        let in_doubt = |cause| NoResponse { is_unseen: false, cause };
-        let mut response = response.complete().await.map_err(in_doubt)?;
-        let invalid = Call {
-            method: Method::GET,
-            path: "/v1/leases/none",
-            query: Vec::new(),
-            body: None,
-            kind: Kind::Read,
-        };
-        let rejection =
-            self.service.deliver(&invalid, next(None)).await.map_err(|failure| in_doubt(failure.cause))?;
-        let rejection = rejection.complete().await.map_err(in_doubt)?;
-        match decode::<ErrorBody>(&rejection) {
-            Ok(_) if rejection.header(LEASE_HEADER).is_some() => {
-                for _ in 0..BALANCED_MAX {
-                    let again = self.service.deliver(call, next(request_id)).await;
-                    let again = again.map_err(|failure| in_doubt(failure.cause))?;
-                    if is_conclusive(&again) {
-                        return Ok(again);
-                    }
-                }
-                return Err(in_doubt("its balancer sends no renewal to a node that confirms it".to_owned()));
-            }
-            Ok(error) if error.code == "invalid" => _ = response.headers.insert(LEASE_HEADER, id.into()),
-            // A proxy that no longer reaches the server.
-            _ if rejection.status.is_server_error() => return Err(in_doubt(rejection.status.to_string())),
-            _ => {}
-        }
-        Ok(response)
+        Ok(self.of_lease::<Done>(Method::POST, &format!("/v1/leases/{id}/renew")).await?.is_some())
     }
 
     /// Ends a lease, and deletes its keys. Returns `false` if the lease had ended before.
@@ -209,7 +135,13 @@ impl Client {
         path: &str,
     ) -> Result<Option<T>, ClientError> {
         let kind = if method == Method::GET { Kind::Read } else { Kind::Write };
-        match self.json(&Call { method, path, query: Vec::new(), body: None, kind }, None).await {
+        // Another program may have taken the address of a node, and respond with `{"ok":true}` to any request. If that counted as a
+        // renewal, the holder would keep a lock that the cluster has given away. Every release with leases sends this header.
+        let read = |_: &str, response: Response| match response.header(BATCH_HEADER) {
+            Some(_) => decode(&response),
+            None => Err(format!("it lacks the header {BATCH_HEADER}, which a proxy must pass on")),
+        };
+        match self.send(&Call { method, path, query: Vec::new(), body: None, kind }, None, read).await {
             Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(None),
             other => other.map(Some),
         }

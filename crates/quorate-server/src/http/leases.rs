@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 
 use axum::Json;
 use axum::http::Uri;
-use axum::response::{IntoResponse, Response};
 use quorate_node::{Node, Time};
 
 use super::app::{Caller, Requested};
@@ -14,7 +13,7 @@ use super::json::Sent;
 use super::query::Params;
 use super::transaction::{refusal, rejected};
 use crate::access::{AccessError, TokenId};
-use crate::api::{Done, LEASE_HEADER, RANGE_BYTES_MAX, RANGE_LIMIT_MAX};
+use crate::api::{Done, RANGE_BYTES_MAX, RANGE_LIMIT_MAX};
 use crate::machine::{
     Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Expiry, Readable, Rejection, Response as Applied, check_key,
 };
@@ -50,10 +49,8 @@ pub(super) async fn renew(
     grant: Grant,
     Requested(id): Requested,
     uri: Uri,
-) -> Result<impl IntoResponse, ApiError> {
-    let lease = lease_of(&uri)?;
-    let renewed = done(node.propose_for_client(id, grant.command(Command::RenewLease(lease))?).await?)?;
-    Ok(([(LEASE_HEADER, lease.to_string())], renewed))
+) -> Result<Json<Done>, ApiError> {
+    done(node.propose_for_client(id, grant.command(Command::RenewLease(lease_of(&uri)?))?).await?)
 }
 
 pub(super) async fn revoke(
@@ -65,12 +62,12 @@ pub(super) async fn revoke(
     done(node.propose_for_client(id, grant.command(Command::RevokeLease(lease_of(&uri)?))?).await?)
 }
 
-pub(super) async fn inspect(Caller(node): Caller, grant: Grant, uri: Uri) -> Result<Response, ApiError> {
-    let id = match lease_of(&uri) {
-        Ok(id) => id,
-        // Clients tell this release from acaaaa0 by the header; see `Client::deliver_renewal`.
-        Err(error) => return Ok(([(LEASE_HEADER, "0")], error).into_response()),
-    };
+pub(super) async fn inspect(
+    Caller(node): Caller,
+    grant: Grant,
+    uri: Uri,
+) -> Result<Json<LeaseInfo>, ApiError> {
+    let id = lease_of(&uri)?;
     let found = node.query(false, move |state| grant.view(state)?.lease(id)).await??;
     let (lease, keys) = found.ok_or_else(|| refusal(Rejection::NoLease))?;
     Ok(Json(LeaseInfo {
@@ -79,8 +76,7 @@ pub(super) async fn inspect(Caller(node): Caller, grant: Grant, uri: Uri) -> Res
         remaining_ms: remaining_ms(node.time(), lease.end).min(lease.ttl_ms),
         prefix: lease.prefix.to_string(),
         keys: keys.iter().map(|key| key.to_string()).collect(),
-    })
-    .into_response())
+    }))
 }
 
 pub(super) async fn list(

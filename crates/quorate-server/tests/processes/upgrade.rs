@@ -45,8 +45,12 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let reads = members.members.iter().map(|listed| listed.member.command_version).min().flatten();
     let (reads_less, lacks_leases) = (reads != Some(KeyValue::COMMAND_VERSION), reads < Some(LEASES_VERSION));
     assert_eq!(version != env!("CARGO_PKG_VERSION") || reads_less, is_other);
+    let lease = if lacks_leases { None } else { Some(cluster.client.grant_lease(HOUR).await.unwrap()) };
     let writer = Writer::start(&cluster);
     for id in 1..=3 {
+        if let Some(lease) = lease {
+            assert_eq!(cluster.server(id).client().renew_lease(lease).await, Ok(true));
+        }
         assert!(
             replace(&mut cluster, id, Path::new(PROGRAM)).await,
             "the data of the older build is refused"
