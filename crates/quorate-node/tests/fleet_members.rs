@@ -248,6 +248,18 @@ async fn removals_choose_other_targets_than_those_that_leave_or_die() {
 }
 
 #[tokio::test(crate = "world")]
+async fn a_removal_leaves_a_silent_voter_of_an_earlier_move_in_its_place() {
+    let place = Place::new();
+    let all: [_; 6] = fleets(&place).await;
+    create(&all[0], 7, [1, 2, 3]).await;
+    all[0].place(7, Placement::voters([1, 2, 6])).await.unwrap();
+    all[5].abort().await;
+    World::pass(Duration::from_secs(10)).await;
+    all[0].node().remove(2).await.unwrap();
+    assert_eq!(all[0].placement(7), Some(Placement::voters([1, 3, 6])));
+}
+
+#[tokio::test(crate = "world")]
 async fn a_new_node_at_the_address_of_a_silent_one_takes_its_place_only_with_its_groups() {
     let place = Place::new();
     let [one, _two, three] = fleets(&place).await;

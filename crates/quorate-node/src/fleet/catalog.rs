@@ -69,6 +69,9 @@ pub(super) struct Plan {
     /// Whether the only founder gets its first state from the caller.
     pub(super) is_seeded: bool,
     pub(super) is_moving: bool,
+    /// See [`Self::move_start`]. Snapshots do not store it.
+    #[serde(skip)]
+    move_start: Option<u64>,
     /// The node on which a caller here found the leader last; 0 for none. Not replicated.
     #[serde(skip)]
     leader: Arc<AtomicU64>,
@@ -183,7 +186,7 @@ impl Plans {
                 let plan = self.plan_mut(group)?;
                 if plan.is_placed(Seat { node, since }) {
                     plan.seats.push(Seat { node, since: index });
-                    (plan.revision, plan.is_moving) = (index, true);
+                    plan.revise(index);
                 }
                 Ok(plan.revision)
             }
@@ -217,6 +220,7 @@ impl Plan {
             placement: first,
             is_seeded: seeded_on.is_some(),
             is_moving: false,
+            move_start: None,
             leader: Arc::default(),
         };
         if plan.is_seeded {
@@ -231,7 +235,20 @@ impl Plan {
                 self.seats.push(Seat { node, since: index });
             }
         }
-        (self.revision, self.placement, self.is_moving) = (index, placement, true);
+        self.placement = placement;
+        self.revise(index);
+    }
+
+    /// Starts a move, or changes the one in progress.
+    fn revise(&mut self, index: u64) {
+        self.move_start = self.move_start().or(Some(index));
+        (self.revision, self.is_moving) = (index, true);
+    }
+
+    /// The log index at which the move in progress began. A node that has read the plan from a snapshot knows only the last revision
+    /// in that snapshot. So nodes may differ in this value, and applying a change must not depend on it.
+    pub(super) fn move_start(&self) -> Option<u64> {
+        self.is_moving.then(|| self.move_start.unwrap_or(self.revision))
     }
 
     pub(super) fn seat(&self, node: NodeId) -> Option<Seat> {

@@ -107,11 +107,12 @@ impl Placements for CatalogPlacements {
     }
 }
 
-/// The voters of a moving group that are newer than its drained replicas, and that are not among the members which may take replicas.
+/// The voters that the move in progress has added, and that are not among the members which may take replicas.
+///
+/// A voter from before the move keeps its place, even if it is silent. It may only be restarting, and the move does not wait for it.
 fn failed_targets(plan: &Plan, drain: &Drain) -> BTreeSet<NodeId> {
-    let drained =
-        plan.seats.iter().filter(|seat| drain.from.contains(&seat.node)).map(|seat| seat.since).max();
-    let is_added = |node| plan.is_moving && plan.seat(node).map(|seat| seat.since) > drained;
+    let is_added =
+        |node| plan.seat(node).zip(plan.move_start()).is_some_and(|(seat, start)| seat.since >= start);
     let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);
     plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
 }
