@@ -271,6 +271,7 @@ impl Changes {
             tombstones: members.tombstones.clone(),
             settings: members.settings.clone(),
             in_progress: unfinished.then(|| newest.log_id().as_ref().map(|log_id| log_id.index)),
+            leader: Some(self.replica.id()),
             live: recent.map(|(id, _)| *id).chain([self.replica.id()]).collect(),
             moved: newest.nodes().filter(|node| self.has_moved(*node)).map(|(id, _)| *id).collect(),
             lag: progress.lag,
