@@ -31,6 +31,8 @@ pub(crate) fn render(
     text.series("limit_max", "gauge", "A limit that all clients share.", "limit", max);
     let help = "Handshakes between this node and others that either end refused, by reason.";
     text.series("refused_connections_total", "counter", help, "reason", connections.refusals.iter().copied());
+    let help = "Messages from other members that could not be decoded.";
+    text.single("malformed_messages_total", "counter", help, Some(connections.malformed));
     let traffic = || connections.traffic.iter();
     let help = "Bytes sent on the connections that this node opened to a member.";
     let sent = traffic().map(|peer| (peer.id, peer.sent_bytes));
