@@ -12,19 +12,21 @@ use std::process::Command;
 
 use measure::{Run, Spread};
 
-const HELP: &str = "\
-Usage: cargo xtask bench [--quick] [--only NAME]
-
-Runs Quorate and its peers in turns, and prints for each comparison a line `ratio NAME VALUE`: our operations a
-second divided by theirs, higher is better. Close other programs first. `bench/NOTES.md` explains the output.
-
-  --quick      five pairs of half a second instead of eleven of one, three pairs for servers; counts fewer
-               instructions, and leaves out how the speed changes with more nodes, a longer log or many groups
-  --only NAME  one comparison, such as library, or one of its lines, such as library/64
-  --help       this text
-
-Comparisons:
-";
+/// Compare the speed with that of other libraries
+///
+/// Runs Quorate and its peers in turns, and prints for each comparison a line `ratio NAME VALUE`: our operations a second divided by
+/// theirs, higher is better. Close other programs first. `bench/NOTES.md` explains the output.
+#[derive(clap::Args)]
+#[command(after_help = help())]
+pub(crate) struct Options {
+    /// Five pairs of half a second instead of eleven of one, three pairs for servers; counts fewer instructions, and leaves out how
+    /// the speed changes with more nodes, a longer log or many groups
+    #[arg(long)]
+    quick: bool,
+    /// One comparison, such as library, or one of its lines, such as library/64
+    #[arg(long, value_name = "NAME")]
+    only: Option<String>,
+}
 
 /// A comparison with one peer. It has a line for each size.
 struct Comparison {
@@ -181,17 +183,8 @@ struct Line {
 }
 
 /// Runs the comparisons, prints the results and draws them.
-pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
-    let (mut quick, mut only) = (false, None);
-    let mut rest = arguments.iter();
-    while let Some(argument) = rest.next() {
-        match argument.as_str() {
-            "--help" | "-h" => return crate::print(&help()).map(|()| true),
-            "--quick" => quick = true,
-            "--only" => only = Some(rest.next().ok_or("--only needs a name")?.as_str()),
-            other => return Err(format!("no option `{other}`\n\n{}", help())),
-        }
-    }
+pub(crate) fn run(Options { quick, only }: Options) -> Result<bool, String> {
+    let only = only.as_deref();
     let wanted: Vec<(&Comparison, Vec<u64>)> = COMPARISONS
         .iter()
         .map(|comparison| (comparison, comparison.sizes_of(only)))
@@ -237,7 +230,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
 
 fn help() -> String {
     let names = COMPARISONS.iter().map(|each| format!("  {:<13} {}\n", each.name, each.about));
-    format!("{HELP}{}{}", names.collect::<String>(), groups::HELP)
+    format!("Comparisons:\n{}{}", names.collect::<String>(), groups::HELP)
 }
 
 impl Comparison {

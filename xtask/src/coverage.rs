@@ -4,57 +4,36 @@
 //! any group reaches it. Tests, examples and benchmarks do not count.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use crate::repo::{Repo, top};
 
-/// A call of cargo-tarpaulin: its name, and the packages and tests to run.
-struct Group {
-    name: &'static str,
-    arguments: &'static [&'static str],
+/// Measure line coverage with cargo-tarpaulin, and compare it with the minimums
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Read the reports of the last run, instead of running the tests
+    #[arg(long)]
+    last: bool,
+    /// List the uncovered lines of the files whose path contains this
+    part: Option<String>,
 }
 
-const GROUPS: &[Group] = &[
-    Group { name: "core", arguments: &["-p", "quorate-core", "-p", "quorate-sim"] },
-    Group { name: "log", arguments: &["-p", "quorate-log"] },
-    Group { name: "library", arguments: &["-p", "quorate"] },
-    Group {
-        name: "features",
-        arguments: &[
-            "-p",
-            "quorate",
-            "--features",
-            "runtime-stats,compat,metrics-logids,type-alias,tracing-log",
-            "--lib",
-            "--test",
-            "behaviour",
-            "surface",
-        ],
-    },
-    Group {
-        name: "family",
-        arguments: &[
-            "-p",
-            "quorate-rt",
-            "-p",
-            "quorate-rt-tokio",
-            "-p",
-            "quorate-macros",
-            "-p",
-            "quorate-memstore",
-            "-p",
-            "quorate-legacy",
-            "-p",
-            "quorate-multi",
-            "-p",
-            "quorate-v09",
-            "-p",
-            "xtask",
-        ],
-    },
-    Group { name: "node", arguments: &["-p", "quorate-grpc", "-p", "quorate-node"] },
-    Group { name: "server", arguments: &["-p", "quorate-server", "-p", "quorate-service"] },
+/// The calls of cargo-tarpaulin: a name, and the packages and tests to run.
+const GROUPS: &[(&str, &str)] = &[
+    ("core", "-p quorate-core -p quorate-sim"),
+    ("log", "-p quorate-log"),
+    ("library", "-p quorate"),
+    (
+        "features",
+        "-p quorate --features runtime-stats,compat,metrics-logids,type-alias,tracing-log --lib --test behaviour surface",
+    ),
+    (
+        "family",
+        "-p quorate-rt -p quorate-rt-tokio -p quorate-macros -p quorate-memstore -p quorate-legacy -p quorate-multi -p quorate-v09 -p xtask",
+    ),
+    ("node", "-p quorate-grpc -p quorate-node"),
+    ("server", "-p quorate-server -p quorate-service"),
 ];
 
 /// Arguments of every call. Programs started by tests count too. Tests that hang are aborted after five minutes.
@@ -82,51 +61,42 @@ const FLOORS: &[Floor] = &[
 /// For each file, the lines that tests could reach, and whether one did. Lines count from 1.
 type Lines = BTreeMap<String, BTreeMap<usize, bool>>;
 
-/// Runs the tests and checks the minimums. `--last` reads the reports of the last run instead. With a part of a path,
-/// lists the uncovered lines of the matching files.
-pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
-    let is_last = arguments.iter().any(|argument| argument == "--last");
-    let mut parts = arguments.iter().filter(|argument| *argument != "--last");
-    let (part, rest) = (parts.next(), parts.next());
-    if let Some(extra) = rest.or(part.filter(|part| part.starts_with('-'))) {
-        return Err(format!("unexpected argument `{extra}`: coverage [--last] [PART OF A PATH]"));
-    }
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from);
-    let folder = target.join("coverage");
-    if !is_last {
+pub(crate) fn run(Options { last, part }: Options) -> Result<bool, String> {
+    let folder = crate::target()?.join("coverage");
+    if !last {
         GROUPS.iter().try_for_each(|group| measure(group, &folder))?;
     }
     let top = top()?;
     let mut lines = Lines::new();
-    for group in GROUPS {
-        let path = folder.join(group.name).join("lcov.info");
+    for (name, _) in GROUPS {
+        let path = folder.join(name).join("lcov.info");
         let report = std::fs::read_to_string(&path)
             .map_err(|error| format!("cannot read {}: {error}; run without --last", path.display()))?;
         read(&report, &format!("{top}/"), &mut lines);
     }
     count_product(&mut lines, &Repo::read()?);
     let (text, is_enough) = table(&lines);
-    crate::print(&part.map_or(text, |part| uncovered(&lines, part)))?;
+    crate::print(&part.map_or(text, |part| uncovered(&lines, &part)))?;
     Ok(is_enough)
 }
 
 /// Runs the tests of one group.
-fn measure(group: &Group, folder: &Path) -> Result<(), String> {
+fn measure((name, arguments): &(&str, &str), folder: &Path) -> Result<(), String> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let is_there = Command::new(&cargo).args(["tarpaulin", "--version"]).output();
     if !is_there.is_ok_and(|output| output.status.success()) {
         return Err("cargo-tarpaulin is not installed; run `cargo install cargo-tarpaulin`".to_owned());
     }
-    let output = folder.join(group.name);
+    let output = folder.join(name);
     std::fs::create_dir_all(&output)
         .map_err(|error| format!("cannot create {}: {error}", output.display()))?;
     let mut command = Command::new(&cargo);
-    command.arg("tarpaulin").args(ALWAYS).args(group.arguments);
+    command.arg("tarpaulin").args(ALWAYS).args(arguments.split(' '));
     command.arg("--target-dir").arg(folder.join("build")).arg("--output-dir").arg(&output);
     let status = command.status().map_err(|error| format!("cannot run cargo-tarpaulin: {error}"))?;
     match status.success() {
         true => Ok(()),
-        false => Err(format!("the tests of the group `{}` failed or could not be built", group.name)),
+        false => Err(format!("the tests of the group `{name}` failed or could not be built")),
     }
 }
 
@@ -278,13 +248,5 @@ mod tests {
             assert!(!is_enough && text.contains("IS BELOW"), "{text}");
         }
         assert!(!table(&Lines::new()).1, "no measurement means no coverage");
-    }
-
-    #[test]
-    fn what_it_does_not_know_is_refused_before_anything_runs() {
-        for arguments in [vec!["--fast"], vec!["a", "b"], vec!["--last", "a", "b"]] {
-            let arguments: Vec<String> = arguments.into_iter().map(str::to_owned).collect();
-            assert!(run(&arguments).is_err_and(|error| error.contains("unexpected argument")));
-        }
     }
 }

@@ -3,18 +3,24 @@
 //! Cargo unifies features: what one crate of a build turns on in a dependency is on for all others. A build of the whole workspace hides
 //! both a crate that breaks through the features of another, and one that works only through them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use crate::{cargo, print, repo};
 
-const HELP: &str = "\
-Usage: cargo xtask features [--quick | CRATE...]
-
-Runs `cargo check` on each published crate without features, with each one alone, and
-without features beside each other crate with all of its own. Names restrict the crates.
-`--quick` runs only the combinations that have failed before.
-";
+/// Check the published crates feature by feature, and in pairs
+///
+/// Runs `cargo check` on each without features, with each one alone, and without features beside each other crate with all of its own.
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Only the combinations that have failed before
+    #[arg(long, conflicts_with = "names")]
+    quick: bool,
+    /// Only these crates
+    names: Vec<String>,
+}
 
 /// Features that are left out, as `crate/feature`, or as `feature` for all crates.
 const EXCLUDED: &[&str] = &[
@@ -46,19 +52,15 @@ struct Package {
     features: Vec<String>,
 }
 
-pub(crate) fn run(names: &[String]) -> Result<bool, String> {
-    if names.iter().any(|name| name == "--help" || name == "-h") {
-        return print(HELP).map(|()| true);
-    }
+pub(crate) fn run(Options { quick, names }: Options) -> Result<bool, String> {
     let top = repo::top()?;
-    let is_quick = names == ["--quick"];
     let mut packages = published(Path::new(&top))?;
-    let is_unknown = |name: &&String| !is_quick && packages.iter().all(|package| package.name != **name);
+    let is_unknown = |name: &&String| packages.iter().all(|package| package.name != **name);
     if let Some(unknown) = names.iter().find(is_unknown) {
-        return Err(format!("no published crate `{unknown}`\n\n{HELP}"));
+        return Err(format!("no published crate `{unknown}`"));
     }
     packages.retain(|package| names.is_empty() || names.contains(&package.name));
-    let builds = if is_quick { QUICK.map(str::to_owned).into() } else { builds(&packages) };
+    let builds = if quick { QUICK.map(str::to_owned).into() } else { builds(&packages) };
     let mut failed = 0;
     for build in &builds {
         let mut check = cargo("check", Path::new(&top))?;
@@ -72,7 +74,26 @@ pub(crate) fn run(names: &[String]) -> Result<bool, String> {
             failed += 1;
         }
     }
+    let all = resolved(&top, &["--workspace"])?;
+    for package in resolved(&top, &["--edges=no-dev"])?.difference(&all) {
+        // Only the tests give the service and the server their feature `testing`.
+        if !package.starts_with("quorate-serv") {
+            print(&format!("FAILED: the tests build {package} again; give `shared-build` their features\n"))?;
+            failed += 1;
+        }
+    }
     print(&format!("{} builds, {failed} failed\n", builds.len())).map(|()| failed == 0)
+}
+
+/// The packages of a build, each with its features.
+fn resolved(top: &str, build: &[&str]) -> Result<BTreeSet<String>, String> {
+    let tree = ["tree", "--prefix=none", "--format={p} [{f}]"];
+    match Command::new("cargo").current_dir(top).args(tree).args(build).output() {
+        Ok(tree) if tree.status.success() => {
+            Ok(String::from_utf8_lossy(&tree.stdout).lines().map(|line| line.replace(" (*)", "")).collect())
+        }
+        failed => Err(format!("cargo tree has failed: {failed:?}")),
+    }
 }
 
 /// The arguments of each check.

@@ -9,8 +9,15 @@ use std::process::{Command, Stdio};
 
 use crate::repo;
 
-const HELP: &str = "Usage: cargo xtask fuzz [--seconds N] [target ...]\n\n\
-    Runs all fuzz targets, or the given ones, for N seconds each (default 60). Needs nightly Rust and cargo-fuzz.\n";
+/// Run the fuzz targets; needs nightly Rust and cargo-fuzz
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Time for each target
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// Only these targets
+    names: Vec<String>,
+}
 
 /// The tracked inputs, with a folder for each target.
 const CORPUS: &str = "proof/quorate-fuzz/corpus";
@@ -30,13 +37,9 @@ const INPUT_SECONDS_MAX: u32 = 10;
 const EXECUTED: &str = "stat::number_of_executed_units:";
 
 /// Runs the targets in order. Returns false if any of them failed.
-pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
-    if arguments.iter().any(|argument| matches!(argument.as_str(), "--help" | "-h")) {
-        crate::print(HELP)?;
-        return Ok(true);
-    }
+pub(crate) fn run(Options { seconds, names }: Options) -> Result<bool, String> {
     let top = PathBuf::from(repo::top()?);
-    let (seconds, targets) = parse(arguments, &targets(&top)?)?;
+    let targets = choose(names, targets(&top)?)?;
     let version = fuzz(&top, &["--version"]).stdout(Stdio::null()).stderr(Stdio::null()).status();
     if !version.is_ok_and(|status| status.success()) {
         return Err(
@@ -98,21 +101,12 @@ fn executed(line: &str) -> Option<u64> {
     line.strip_prefix(EXECUTED)?.trim().parse().ok()
 }
 
-/// Parses the seconds for each target, and the targets; all if none is given.
-fn parse(arguments: &[String], all: &[String]) -> Result<(u64, Vec<String>), String> {
-    let (mut seconds, mut targets) = (60, Vec::new());
-    let mut rest = arguments.iter();
-    while let Some(argument) = rest.next() {
-        if argument == "--seconds" {
-            let given = rest.next().and_then(|number| number.parse().ok());
-            seconds = given.filter(|seconds| *seconds > 0).ok_or("--seconds needs a positive number")?;
-        } else if all.contains(argument) {
-            targets.push(argument.clone());
-        } else {
-            return Err(format!("no target `{argument}`; there are {}", all.join(", ")));
-        }
+/// The named targets; all if none is named.
+fn choose(names: Vec<String>, all: Vec<String>) -> Result<Vec<String>, String> {
+    match names.iter().find(|name| !all.contains(name)) {
+        Some(unknown) => Err(format!("no target `{unknown}`; there are {}", all.join(", "))),
+        None => Ok(if names.is_empty() { all } else { names }),
     }
-    Ok((seconds, if targets.is_empty() { all.to_vec() } else { targets }))
 }
 
 fn targets(top: &Path) -> Result<Vec<String>, String> {
@@ -136,11 +130,6 @@ fn fuzz(top: &Path, arguments: &[&str]) -> Command {
 mod tests {
     use super::*;
 
-    fn parsed(arguments: &[&str]) -> Result<(u64, Vec<String>), String> {
-        let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        parse(&arguments, &["a".to_owned(), "b".to_owned()])
-    }
-
     #[test]
     fn what_the_fuzzer_tried_is_read_from_its_last_lines() {
         assert_eq!(executed("stat::number_of_executed_units: 98198"), Some(98198));
@@ -149,9 +138,9 @@ mod tests {
 
     #[test]
     fn all_targets_run_unless_some_are_named() {
-        assert_eq!(parsed(&[]), Ok((60, vec!["a".to_owned(), "b".to_owned()])));
-        assert_eq!(parsed(&["b", "--seconds", "5"]), Ok((5, vec!["b".to_owned()])));
-        assert!(parsed(&["c"]).is_err_and(|error| error.contains("there are a, b")));
-        assert!(parsed(&["--seconds"]).is_err() && parsed(&["--seconds", "0"]).is_err());
+        let chosen = |names| choose(names, vec!["a".to_owned(), "b".to_owned()]);
+        assert_eq!(chosen(vec![]).unwrap(), ["a", "b"]);
+        assert_eq!(chosen(vec!["b".to_owned()]).unwrap(), ["b"]);
+        assert!(chosen(vec!["c".to_owned()]).unwrap_err().contains("there are a, b"));
     }
 }

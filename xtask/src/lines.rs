@@ -38,8 +38,7 @@ impl Count {
 }
 
 /// Prints the table.
-pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
-    crate::expect_none(arguments)?;
+pub(crate) fn run() -> Result<bool, String> {
     crate::print(&table(&Repo::read()?))?;
     Ok(true)
 }

@@ -1,6 +1,6 @@
 //! Developer commands: `cargo xtask <command>`.
 //!
-//! A command is an entry of [`COMMANDS`]. It returns `Ok(true)` on success, `Ok(false)` if it found and printed
+//! Each command returns `Ok(true)` on success, `Ok(false)` if it found and printed
 //! problems, and `Err` if it could not run.
 
 mod bench;
@@ -18,72 +18,62 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{self, ExitCode};
 
-/// A command of `cargo xtask`.
-struct Command {
-    name: &'static str,
-    about: &'static str,
-    run: fn(&[String]) -> Result<bool, String>,
+use clap::{Args, Parser};
+
+/// Commands for developers.
+#[derive(Parser)]
+#[command(
+    bin_name = "cargo xtask",
+    after_help = "Exit code: 0 success, 1 problems found, 2 the command could not run."
+)]
+enum Command {
+    /// Check the project's rules in all tracked files
+    Tidy {
+        /// List the rules instead
+        #[arg(long)]
+        rules: bool,
+    },
+    /// Compare our public items with the contract's lists
+    Contract(Forwarded),
+    Features(features::Options),
+    /// Simulate the core, the whole library or the storage
+    Sim(Forwarded),
+    /// Play faults and operations on whole clusters
+    Cluster(Forwarded),
+    Coverage(coverage::Options),
+    Fuzz(fuzz::Options),
+    Upgrade(upgrade::Options),
+    Bench(bench::Options),
+    /// Generate the code of the protobuf files again, and fail if it was outdated
+    Protobuf,
+    /// Count lines of code, tests and comments per crate
+    Lines,
 }
 
-const COMMANDS: &[Command] = &[
-    Command {
-        name: "tidy",
-        about: "check the project's rules in all tracked files; `tidy --rules` lists them",
-        run: tidy::run,
-    },
-    Command { name: "contract", about: "compare our public items with the contract's lists", run: contract },
-    Command {
-        name: "features",
-        about: "check the published crates feature by feature, and in pairs",
-        run: features::run,
-    },
-    Command {
-        name: "sim",
-        about: "simulate the core, the whole library or the storage; see `sim --help`",
-        run: sim,
-    },
-    Command {
-        name: "coverage",
-        about: "measure line coverage with cargo-tarpaulin, and compare it with the minimums",
-        run: coverage::run,
-    },
-    Command {
-        name: "cluster",
-        about: "play faults and operations on whole clusters; see `cluster --help`",
-        run: cluster,
-    },
-    Command {
-        name: "fuzz",
-        about: "run the fuzz targets with cargo-fuzz; see `fuzz --help`",
-        run: fuzz::run,
-    },
-    Command {
-        name: "upgrade",
-        about: "upgrade a server cluster and a fleet from an older build; see `upgrade --help`",
-        run: upgrade::run,
-    },
-    Command {
-        name: "bench",
-        about: "compare the speed with that of other libraries; see `bench --help`",
-        run: bench::run,
-    },
-    Command { name: "protobuf", about: "generate the code of the protobuf files again", run: protobuf },
-    Command { name: "lines", about: "count lines of code, tests and comments per crate", run: lines::run },
-];
+#[derive(Args)]
+#[command(disable_help_flag = true)]
+struct Forwarded {
+    /// The arguments of another program; `--help` lists them
+    #[arg(allow_hyphen_values = true)]
+    arguments: Vec<String>,
+}
 
 /// The profile of optimized checkers. It builds faster than `release`.
 const SEARCH: &str = "search";
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (name, rest) = match arguments.split_first() {
-        Some((name, rest)) => (name.as_str(), rest),
-        None => ("help", [].as_slice()),
-    };
-    let outcome = match COMMANDS.iter().find(|command| command.name == name) {
-        Some(command) => (command.run)(rest),
-        None if matches!(name, "help" | "--help" | "-h") => print(&help()).map(|()| true),
-        None => Err(format!("no command `{name}`\n\n{}", help())),
+    let outcome = match Command::parse() {
+        Command::Tidy { rules } => tidy::run(rules),
+        Command::Contract(Forwarded { arguments }) => contract(&arguments),
+        Command::Features(options) => features::run(options),
+        Command::Sim(Forwarded { arguments }) => sim(&arguments),
+        Command::Cluster(Forwarded { arguments }) => cluster(&arguments),
+        Command::Coverage(options) => coverage::run(options),
+        Command::Fuzz(options) => fuzz::run(options),
+        Command::Upgrade(options) => upgrade::run(options),
+        Command::Bench(options) => bench::run(options),
+        Command::Protobuf => source(false).and_then(|top| run_program(&top.join("xtask/protobuf"), &[], &[])),
+        Command::Lines => lines::run(),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -97,12 +87,6 @@ fn main() -> ExitCode {
 
 fn contract(arguments: &[String]) -> Result<bool, String> {
     run_program(&source(false)?, &["--package", "contract"], arguments)
-}
-
-/// Returns false if the code was outdated.
-fn protobuf(arguments: &[String]) -> Result<bool, String> {
-    expect_none(arguments)?;
-    run_program(&source(false)?.join("xtask/protobuf"), &[], &[])
 }
 
 fn sim(arguments: &[String]) -> Result<bool, String> {
@@ -173,26 +157,16 @@ fn cargo(what: &str, source: &Path) -> Result<process::Command, String> {
     Ok(command)
 }
 
-fn help() -> String {
-    let mut text = String::from("Usage: cargo xtask <command>\n\nCommands:\n");
-    for command in COMMANDS {
-        text.push_str(&format!("  {:<9} {}\n", command.name, command.about));
-    }
-    text.push_str(
-        "  help      this text\n\nExit code: 0 success, 1 problems found, 2 the command could not run.\n",
-    );
-    text
-}
-
 /// Prints to stdout. Unlike `println!`, does not panic when the reader (such as `head`) has closed the pipe.
 fn print(text: &str) -> Result<(), String> {
     std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("cannot write to stdout: {error}"))
 }
 
-/// Rejects arguments, for commands that take none.
-fn expect_none(arguments: &[String]) -> Result<(), String> {
-    match arguments.first() {
-        None => Ok(()),
-        Some(extra) => Err(format!("unexpected argument `{extra}`\n\n{}", help())),
+#[test]
+fn wrong_arguments_are_refused_before_anything_runs() {
+    let parse = |line: &str| Command::try_parse_from(["xtask"].into_iter().chain(line.split(' ')));
+    for line in ["coverage --fast", "coverage --last a b", "fuzz --seconds", "fuzz --seconds 0", "lines x"] {
+        assert!(parse(line).is_err(), "{line}");
     }
+    assert!(matches!(parse("sim --help -x"), Ok(Command::Sim(sim)) if sim.arguments == ["--help", "-x"]));
 }

@@ -10,32 +10,31 @@ use crate::repo::{git, top};
 /// Path of the edits in the repository.
 const EDITS: &str = "proof/mutants.txt";
 
-/// Creates the copy below `target` and returns its folder. Files keep their modification times, so that cargo rebuilds
-/// only what changed.
+/// Creates the copy below `target` and returns its folder. A file that is the same as in the previous copy keeps its modification
+/// time, so that cargo rebuilds only what changed.
 pub(crate) fn copy(target: &Path) -> Result<PathBuf, String> {
     let top = PathBuf::from(top()?);
     let edits =
         fs::read_to_string(top.join(EDITS)).map_err(|error| format!("cannot read {EDITS}: {error}"))?;
     let edits = parse(&edits)?;
-    let edited_at = modified(&top.join(EDITS))?;
-    let copy = target.join("mutants");
-    if copy.exists() {
-        fs::remove_dir_all(&copy).map_err(|error| format!("cannot remove {}: {error}", copy.display()))?;
-    }
+    let (copy, previous) = (target.join("mutants"), target.join("mutants.previous"));
+    // Neither exists at first.
+    let _ = (fs::remove_dir_all(&previous), fs::rename(&copy, &previous));
     for path in files(&top)? {
-        let (from, to) = (top.join(&path), copy.join(&path));
-        let folder = to.parent().unwrap_or(&copy);
+        let (from, to, old) = (top.join(&path), copy.join(&path), previous.join(&path));
         let cannot = |error| format!("cannot copy {path}: {error}");
-        fs::create_dir_all(folder).map_err(cannot)?;
-        let mut time = modified(&from)?;
-        match edits.get(path.as_str()) {
-            Some(edits) => {
-                let text = fs::read_to_string(&from).map_err(cannot)?;
-                fs::write(&to, apply(&path, &text, edits)?).map_err(cannot)?;
-                time = time.max(edited_at);
-            }
-            None => drop(fs::copy(&from, &to).map_err(cannot)?),
+        fs::create_dir_all(to.parent().unwrap_or(&copy))
+            .and_then(|()| fs::copy(&from, &to))
+            .map_err(cannot)?;
+        if let Some(edits) = edits.get(path.as_str()) {
+            let text = fs::read_to_string(&from).map_err(cannot)?;
+            fs::write(&to, apply(&path, &text, edits)?).map_err(cannot)?;
         }
+        let time = match fs::read(&old) {
+            Ok(bytes) if bytes == fs::read(&to).map_err(cannot)? => modified(&old)?,
+            Err(_) if !edits.contains_key(path.as_str()) => modified(&from)?,
+            _ => SystemTime::now(),
+        };
         File::options().write(true).open(&to).and_then(|file| file.set_modified(time)).map_err(cannot)?;
     }
     Ok(copy)

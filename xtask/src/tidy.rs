@@ -43,12 +43,11 @@ impl Rule {
 }
 
 /// Checks the repository, or lists the rules.
-pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
-    if arguments.iter().any(|argument| argument == "--rules") {
+pub(crate) fn run(lists_rules: bool) -> Result<bool, String> {
+    if lists_rules {
         crate::print(&rules().map(|rule| format!("{:<22}{}\n", rule.name, rule.why)).collect::<String>())?;
         return Ok(true);
     }
-    crate::expect_none(arguments)?;
     let repo = Repo::read()?;
     let mut count = 0;
     for rule in rules() {

@@ -9,10 +9,16 @@ use std::process::Stdio;
 
 use crate::repo::{git, top};
 
-const HELP: &str = "Usage: cargo xtask upgrade [--from REVISION] [--allow-missing]\n\n\
-    Builds the server and sharded-kv of REVISION, and upgrades a cluster of each to the current code, node by node, and back.\n\n\
-    \x20 --from REVISION   a commit or tag (default: the newest release)\n\
-    \x20 --allow-missing   skip the tests if the clone lacks the revision; with QUORATE_NO_SKIPS set, only a shallow clone may\n";
+/// Upgrade a server cluster and a fleet from an older build, node by node, and back
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// A commit or tag [default: the newest release]
+    #[arg(long, value_name = "REVISION")]
+    from: Option<String>,
+    /// Skip the tests if the clone lacks the revision; with QUORATE_NO_SKIPS set, only a shallow clone may
+    #[arg(long)]
+    allow_missing: bool,
+}
 
 /// The newest commit that counts as a release, until there is a tag.
 const RELEASED: &str = "acaaaa0";
@@ -47,17 +53,7 @@ const PROGRAMS: [Program; 2] = [
 ];
 
 /// Runs the tests with the older programs.
-pub(crate) fn run(arguments: &[String]) -> Result<bool, String> {
-    let (mut from, mut allow_missing) = (None, false);
-    let mut rest = arguments.iter();
-    while let Some(argument) = rest.next() {
-        match argument.as_str() {
-            "--help" | "-h" => return crate::print(HELP).map(|()| true),
-            "--from" => from = Some(rest.next().ok_or("--from needs a revision")?.clone()),
-            "--allow-missing" => allow_missing = true,
-            other => return Err(format!("no option `{other}`\n\n{HELP}")),
-        }
-    }
+pub(crate) fn run(Options { from, allow_missing }: Options) -> Result<bool, String> {
     let from = from.or_else(newest_release).unwrap_or_else(|| RELEASED.to_owned());
     let Ok(commit) = git(&["rev-parse", "--quiet", "--verify", &format!("{from}^{{commit}}")]) else {
         let missing =
@@ -124,7 +120,7 @@ fn build(commit: &str, programs: &[&Program]) -> Result<Vec<PathBuf>, String> {
     // Dependencies as in the current tests, which have often been built before.
     fs::copy(Path::new(&top()?).join("Cargo.lock"), source.join("Cargo.lock"))
         .map_err(|error| format!("cannot copy Cargo.lock: {error}"))?;
-    let profile = "profile.dev.package.\"*\".debug=false";
+    let profile = "profile.dev.debug=false";
     let names = programs.iter().flat_map(|program| ["--bin", program.name]);
     let built =
         crate::cargo("build", &source)?.args(["--workspace", "--config", profile]).args(names).status();
