@@ -45,11 +45,6 @@ pub trait Checker: Sync {
         ""
     }
 
-    /// Whether drawn acts may find what a fixed case finds. If the first seeds miss a seeded bug, only such seeds are played.
-    fn resembles(&self, _drawn: &str, _case: &str) -> bool {
-        true
-    }
-
     /// The minimum counts of a search with `--floor`. Without them, a search could pass because nothing happened.
     fn floor(&self) -> &'static [(&'static str, u64)];
 

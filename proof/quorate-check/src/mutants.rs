@@ -12,11 +12,8 @@ const LIST: &str = include_str!("../../mutants.txt");
 /// Maximum seeds with which a fixed case is played. Many cases depend on the moment of a crash.
 const CASE_SEEDS_MAX: usize = 20;
 
-/// Maximum seeds that are drawn to find those which resemble a case.
-const DRAWN_MAX: u64 = 300_000;
-
 /// The stages of the search for a seeded bug. Only the first one shows that a search which knows nothing of the bug finds it.
-const STAGES: [&str; 3] = ["seed", "a seed like its case:", "its case, with seed"];
+const STAGES: [&str; 2] = ["seed", "its case, with seed"];
 
 /// A seeded bug.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,10 +76,8 @@ pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<b
         let (name, seconds) = (checker.name(), begun.elapsed().as_secs_f64());
         print(&format!("| {number} | {what} | {name} | {rule} | {by} | {runs} | {seconds:.1} |\n"));
     }
-    let ([drawn, similar, fixed], found) = (by_stage, by_stage.iter().sum::<usize>());
-    print(&format!(
-        "\n{found} of {some} found: {drawn} by drawing, {similar} by seeds like a fixed case, {fixed} by a fixed case\n"
-    ));
+    let ([drawn, fixed], found) = (by_stage, by_stage.iter().sum::<usize>());
+    print(&format!("\n{found} of {some} found: {drawn} by drawing, {fixed} by a fixed case\n"));
     Ok(found == some)
 }
 
@@ -96,22 +91,17 @@ fn find(
     let own = cases(checker.cases()).filter(|(mutants, _)| mutants.contains(&mutant));
     let own = Vec::from_iter(own.map(|(_, acts)| acts));
     let run = |seed, acts| Run { seed, acts, mutant, is_reported: false };
-    let seeds = || (0..DRAWN_MAX).map(|offset| options.seed.wrapping_add(offset));
+    let seeds = || (0..).map(|offset| options.seed.wrapping_add(offset));
     let draws =
         if options.cases && !own.is_empty() { 0 } else { options.seeds.unwrap_or(checker.runs_per_mutant()) };
-    let drawn = || seeds().map(|seed| run(seed, checker.draw(seed)));
-    let resembles = |run: &Run| own.first().is_some_and(|case| checker.resembles(&run.acts, case));
-    let similar = drawn().skip(draws as usize).filter(resembles).take(draws as usize);
+    let drawn = seeds().take(draws as usize).map(|seed| run(seed, checker.draw(seed)));
     let fixed = seeds()
         .take(CASE_SEEDS_MAX)
         .flat_map(|seed| own.iter().map(move |acts| run(seed, (*acts).to_owned())));
-    let stages: [Box<dyn Iterator<Item = Run> + Send>; STAGES.len()] = [
-        Box::new(within(options.minutes, drawn().take(draws as usize))),
-        Box::new(within(options.minutes, similar)),
-        Box::new(fixed),
-    ];
+    let stages: [Box<dyn Iterator<Item = Run> + Send>; STAGES.len()] =
+        [Box::new(within(options.minutes, drawn)), Box::new(fixed)];
     let (options, mut errors) = (Options { go_on: false, ..options.clone() }, Vec::new());
-    for (stage, runs) in stages.into_iter().enumerate().take(if own.is_empty() { 1 } else { STAGES.len() }) {
+    for (stage, runs) in stages.into_iter().enumerate() {
         let result = search(checker, runs, &options);
         *played += result.runs;
         errors.extend(result.errors);

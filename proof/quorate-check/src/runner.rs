@@ -66,7 +66,7 @@ pub struct Options {
     /// Switch on seeded bug N. With --mutants: search only for that one
     #[arg(long, value_name = "N")]
     pub mutant: Option<u32>,
-    /// Search for each seeded bug: in the first seeds, then in seeds that resemble its fixed case, then in that case. The run that finds it must pass without it
+    /// Search for each seeded bug: in the first seeds, then in its fixed case. The run that finds it must pass without it
     #[arg(long)]
     pub mutants: bool,
     /// With --mutants: search for K bugs only

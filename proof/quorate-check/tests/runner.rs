@@ -126,7 +126,7 @@ fn a_seeded_bug_is_found_only_by_a_run_that_passes_without_it() {
     assert_eq!(run(one, |run, _| outcome(run.seed == 2)).0, 1);
     assert_eq!(run(one, |_, _| outcome(false)).0, 1);
     let by_case = |run: &Run, _| outcome(run.mutant == 306 && run.acts == "form 2");
-    assert_eq!(seeds(run(one, by_case)), (0, vec![1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 1, 1]));
+    assert_eq!(seeds(run(one, by_case)), (0, vec![1, 2, 3, 4, 5, 1, 1]));
     assert_eq!(seeds(run("--mutants --mutant 306 --cases", by_case)), (0, vec![1, 1]));
     assert_eq!(run("--mutants --mutant 1", by_case).0, 2);
 }

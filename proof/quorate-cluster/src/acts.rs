@@ -108,6 +108,7 @@ verbs! {
     Renew "renew" 1 NO,
     Sleep "sleep" 1 NO,
     Busy "busy" 0 NO,
+    DelayResponses "delay-responses" 2 NO,
 
     // Only the key-value server, from `OnDisk` on.
     OnDisk "on-disk" 1 NO,
@@ -157,40 +158,8 @@ verbs! {
 }
 
 /// The acts of [`Workload::ServiceFleet`] beside the faults. Others need a model of where each group is, as the workload `fleet` has.
-const OF_SERVICE_FLEET: &[Verb] = {
-    use Verb::*;
-    &[
-        Tls,
-        Zones,
-        SnapshotOften,
-        Form,
-        Start,
-        StartAll,
-        Stop,
-        StopAll,
-        StopTwo,
-        Kill,
-        KillAll,
-        Halt,
-        Resume,
-        Only,
-        Without,
-        PowerFail,
-        PowerFailAll,
-        PowerFailAt,
-        Fill,
-        Free,
-        Heal,
-        Move,
-        Transfer,
-        Write,
-        Read,
-        Clients,
-        Rest,
-        Pass,
-        Check,
-    ]
-};
+const OF_SERVICE_FLEET: &str = "tls zones snapshot-often form start start-all stop stop-all stop-two kill kill-all halt resume only \
+    without power-fail power-fail-all power-fail-at fill free heal move transfer write read clients delay-responses rest pass check";
 
 /// What the nodes run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -224,10 +193,14 @@ impl Workload {
 
     /// Its verbs, each with the number of its arguments.
     pub(crate) fn verbs(self) -> impl Iterator<Item = (Verb, usize)> {
-        let count = move |verb, [server, fleet]: [usize; 2]| match self {
+        let count = move |verb: Verb, [server, fleet]: [usize; 2]| match self {
             Self::Server => server,
             Self::Service if verb < Verb::OnDisk && !matches!(verb, Verb::Rot | Verb::Upgrade) => server,
-            Self::ServiceFleet if verb.is_fault() || OF_SERVICE_FLEET.contains(&verb) => server,
+            Self::ServiceFleet
+                if verb.is_fault() || OF_SERVICE_FLEET.split(' ').any(|it| it == verb.name()) =>
+            {
+                server
+            }
             Self::Fleet => fleet,
             _ => NO,
         };

@@ -15,8 +15,9 @@ mod program;
 mod record;
 mod recovery;
 
-pub(crate) use self::draw::{draw, is_incidental};
+pub(crate) use self::draw::draw;
 pub(crate) use self::play::simulate;
+use crate::acts::{Act, Acts, Verb, Workload};
 
 /// The basic situations, which a search with `--floor` must reach.
 pub(crate) const FLOOR: &[(&str, u64)] = &[
@@ -49,3 +50,23 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("survivors that rejoined", 1),
     ("ways out of full disks", 1),
 ];
+
+/// Parses a sequence, and checks that each machine has one digit. An act on a machine that has not joined does nothing.
+pub(crate) fn parse(text: &str) -> Result<Acts, String> {
+    use Verb::*;
+    let machines = |&Act { verb, numbers: [first, second, third, fourth] }: &Act| match verb {
+        Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom => [0, 0],
+        RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop => [0, 0],
+        Cut | Block | Bridge | Survive => [first, second],
+        Damage => [first, third],
+        Failover => [second, 0],
+        Crowd => [third, 0],
+        Create | Place => [fourth, 0],
+        _ => [first, 0],
+    };
+    let acts = Workload::Fleet.parse(text)?;
+    match acts.0.iter().find(|act| machines(act).iter().any(|machine| *machine > 9)) {
+        Some(act) => Err(format!("`{act}`: the machines are 1 to 9")),
+        None => Ok(acts),
+    }
+}

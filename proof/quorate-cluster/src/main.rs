@@ -148,7 +148,7 @@ impl Checker for Cluster {
 
     fn check_acts(&self, acts: &str) -> Result<(), String> {
         match self.workload {
-            Workload::Fleet => self.workload.parse(acts).map(drop),
+            Workload::Fleet => fleet::parse(acts).map(drop),
             Workload::Clocks => Err("this workload draws its acts while it runs, and takes none".to_owned()),
             _ => server::parse(self.workload, acts).map(drop),
         }
@@ -183,16 +183,6 @@ impl Checker for Cluster {
             Workload::Fleet => include_str!("../cases/fleet.txt"),
             Workload::ServiceFleet => include_str!("../cases/service-fleet.txt"),
             Workload::Clocks => "",
-        }
-    }
-
-    fn resembles(&self, drawn: &str, case: &str) -> bool {
-        let (Ok(drawn), Ok(case)) = (self.workload.parse(drawn), self.workload.parse(case)) else {
-            return false;
-        };
-        match self.workload {
-            Workload::Server | Workload::Service => server::resembles(&drawn, &case),
-            _ => case.0.iter().all(|act| drawn.has(&[act.verb]) || fleet::is_incidental(act.verb)),
         }
     }
 

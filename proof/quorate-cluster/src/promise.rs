@@ -15,6 +15,7 @@ pub(crate) enum Promise {
     Guards,
     HandsOver,
     Heals,
+    Intact,
     Joins,
     Kept,
     Lasts,

@@ -28,10 +28,10 @@ mod tokens;
 mod world;
 
 pub(crate) use self::draw::draw;
-pub(crate) use self::features::{pairs_met, resembles};
+pub(crate) use self::features::pairs_met;
 pub(crate) use self::processes::Programs;
 pub(crate) use self::simulated::simulate;
-use crate::acts::{Acts, Verb, Workload};
+use crate::acts::{Acts, Verb, Workload, digits};
 
 /// Number of machines. Some are spare at first.
 const MACHINES: u8 = 6;
@@ -67,6 +67,9 @@ pub(crate) fn parse(workload: Workload, text: &str) -> Result<Acts, String> {
             Verb::Interrupt | Verb::Sleep => [1..=255, 0..=0],
             Verb::Rule => [1..=4, 0..=0],
             Verb::Cut | Verb::Block | Verb::Bridge => [0..=*machines.end(), machines.clone()],
+            Verb::Isolate if digits(act.numbers[0]).any(|it| it > *machines.end()) => {
+                [machines.clone(), 0..=0]
+            }
             Verb::Pass | Verb::Lag | Verb::Isolate => [0..=1_000_000, 0..=0],
             verb if verb.is_fault() || play::HITS_LEADER.contains(&verb) => [0..=*machines.end(), 0..=10_000],
             _ => [machines.clone(), machines.clone()],

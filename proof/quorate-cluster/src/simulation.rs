@@ -14,6 +14,7 @@ use std::time::Duration;
 use quorate_check::runner::print;
 use quorate_check::{Outcome, Run, Tally, mutants};
 use quorate_node::testing::World;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::faults::Faults;
 use crate::preload::Library;
@@ -24,6 +25,9 @@ pub(crate) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Real time after which a sequence counts as endless.
 const JOB_MAX: Duration = Duration::from_secs(900);
+
+/// Maximum memory of a sequence. A leak then ends its own process as a violation, before the system kills any process that it likes.
+const MEMORY_BYTES_MAX: u64 = 6 << 30;
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 
@@ -105,6 +109,10 @@ pub(crate) fn play_job(
     });
     let outcome = serde_json::from_str(job).map_err(|error| error.to_string()).and_then(|run: Run| {
         mutants::switch_on(run.mutant)?;
+        let limit = getrlimit(Resource::Data);
+        let current = Some(limit.current.unwrap_or(u64::MAX).min(MEMORY_BYTES_MAX));
+        // Some systems have no such limit.
+        let _ = setrlimit(Resource::Data, Rlimit { current, ..limit });
         events::listen(is_verbose);
         let mut tally = Tally::default();
         let result = play(&run, &mut tally);

@@ -31,13 +31,14 @@ pub(crate) fn draw(seed: u64) -> Acts {
     (1..=groups).for_each(|group| draw.place(Verb::Create, group));
     draw.add(Verb::Wait, &[]);
     for _ in 0..3 + draw.random.below(3) {
-        match draw.random.below(33) {
+        match draw.random.below(35) {
             0 => draw.change_nodes(),
             1 | 2 => draw.illness(),
             3 => draw.crowd(),
             4 => draw.move_onto_dead_node(),
             5..17 => draw.operation(),
             17..20 => draw.resting_leader(),
+            20 | 21 => draw.outdated_catalog(),
             _ => draw.faults(),
         }
     }
@@ -46,12 +47,6 @@ pub(crate) fn draw(seed: u64) -> Acts {
         draw.failover();
     }
     Acts(draw.acts)
-}
-
-/// Whether a case may have this act only to arrange what drawn sequences reach in other ways.
-pub(crate) fn is_incidental(verb: Verb) -> bool {
-    use Verb::{Check, Heal, Pass, Read, Start, Wait, Write};
-    matches!(verb, Check | Heal | Pass | Read | Start | Wait | Write)
 }
 
 impl Draw {
@@ -234,6 +229,29 @@ impl Draw {
         self.add(Verb::Heal, &[]);
     }
 
+    /// A move waits for a halted node, and is replaced by another one. One voter does not learn that from the catalog.
+    fn outdated_catalog(&mut self) {
+        let (group, mut nodes) = (self.group(), self.nodes.clone());
+        // The first node mostly leads the catalog.
+        let catalog = nodes.remove(0);
+        nodes.sort_by_cached_key(|_| self.random.below(u64::MAX));
+        let [outdated, halted, other, ..] = nodes[..] else { return };
+        let both = other * 10 + outdated;
+        let (voters, leader, next) = self.random.pick([(outdated, outdated, other), (both, other, both)]);
+        self.add(Verb::Place, &[group, voters, 0, leader]);
+        self.add(Verb::Check, &[]);
+        self.add(Verb::Halt, &[halted]);
+        self.add(Verb::Place, &[group, voters * 10 + halted, 0, leader]);
+        self.add(Verb::Pass, &[200]);
+        self.add(Verb::Block, &[catalog, outdated]);
+        self.add(Verb::Place, &[group, next, 0, next % 10]);
+        let ms = self.random.pick([100, 4000]);
+        self.add(Verb::Pass, &[ms]);
+        self.add(Verb::Start, &[halted]);
+        self.pass();
+        self.add(Verb::Check, &[]);
+    }
+
     fn crowd(&mut self) {
         let (leader, voters) = (self.node(), self.nodes.iter().fold(0, |all, node| all * 10 + node));
         self.add(Verb::Crowd, &[30, voters, leader]);
@@ -350,8 +368,10 @@ impl Draw {
             self.add(Verb::Join, &[]);
         }
         if self.chance(2) {
-            let victim = self.node();
+            // After the longer time, the leader of the catalog knows who is silent.
+            let (victim, ms) = (self.node(), self.random.pick([0, 3000]));
             self.fault(victim);
+            self.add(Verb::Pass, &[ms]);
         }
         let raced = if self.chance(4) { group } else { 0 };
         self.add(Verb::Decommission, &[node, raced]);
@@ -419,7 +439,7 @@ mod tests {
     #[test]
     fn seeds_draw_all_acts_but_those_that_others_include() {
         let drawn: Vec<Acts> = (0..300).map(draw).collect();
-        assert!(drawn.iter().all(|acts| Workload::Fleet.parse(&acts.to_string()).as_ref() == Ok(acts)));
+        assert!(drawn.iter().all(|acts| crate::fleet::parse(&acts.to_string()).as_ref() == Ok(acts)));
         let missing =
             Workload::Fleet.verbs().filter(|(verb, _)| !drawn.iter().any(|acts| acts.has(&[*verb])));
         assert_eq!(

@@ -32,7 +32,7 @@ const FALSE_ALARMS: [&str; 7] =
     ["no_leader", "lost_majority", "silent_member", "no_space", "disk_hangs", "repairing", "certificate"];
 
 /// A promise that does not hold yet, the machine, and what it does.
-type Late = Option<(Promise, u8, String)>;
+pub(super) type Late = Option<(Promise, u8, String)>;
 
 impl World {
     /// Waits long enough for nodes to find each other.
@@ -72,7 +72,10 @@ impl World {
     }
 
     /// Repeats these steps until none of them finds anything late.
-    fn eventually(&mut self, steps: &[fn(&mut Self) -> Result<Late, Trouble>]) -> Result<(), Trouble> {
+    pub(super) fn eventually(
+        &mut self,
+        steps: &[fn(&mut Self) -> Result<Late, Trouble>],
+    ) -> Result<(), Trouble> {
         let deadline = self.deadline();
         loop {
             self.observe()?;
@@ -182,7 +185,7 @@ impl World {
             }
             let lie = if self.is_mixed {
                 None
-            } else if must_answer && !(is_ready && self.answers(number, "/metrics")) {
+            } else if must_answer && !(is_ready && self.has_metrics(number)?) {
                 Some("is fit, but /readyz or /metrics fails".to_owned())
             } else if must_answer && self.disk(number).is_log_only && !self.names_leader(number) {
                 Some("is log-only, and does not send clients to the leader".to_owned())
@@ -198,6 +201,16 @@ impl World {
 
     fn answers(&mut self, number: u8, path: &str) -> bool {
         self.ask(number, "GET", path, "", ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
+    }
+
+    fn has_metrics(&mut self, number: u8) -> Result<bool, Trouble> {
+        let Ok(metrics) = self.ask(number, "GET", "/metrics", "", ANSWER_MAX) else { return Ok(false) };
+        // The sender repeats such a message on a new stream, so no client would notice. Only a proxy between processes loses bytes.
+        let is_intact = metrics.text.contains("\nquorate_malformed_messages_total 0\n");
+        if metrics.status == 200 && !is_intact && self.backend.is_virtual() {
+            return broken(Promise::Intact, format!("machine {number} has received a malformed message"));
+        }
+        Ok(metrics.status == 200)
     }
 
     fn names_leader(&mut self, number: u8) -> bool {

@@ -21,12 +21,14 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
+use super::check::Late;
 use super::model::ClusterId;
+use super::network::Network;
 use super::notebook::Notebook;
 use super::world::{ANSWER_MAX, World};
 use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, Violation, broken};
-use crate::simulation::events;
+use crate::simulation::{OPERATOR, address, events};
 
 /// Clients that use any node. Beside them, one stays with each node and mostly reads, so that outdated nodes are asked too.
 const ROAMING: usize = 4;
@@ -89,12 +91,17 @@ struct Worker {
 }
 
 impl World {
-    /// Starts the clients. In a sequence with several clusters, they could not tell which one has responded.
+    /// Starts the clients, unless nodes of several clusters run. The clients could not tell which one has responded.
     pub(crate) fn start_clients(&mut self) -> Result<bool, Trouble> {
         self.check_clients()?;
-        let Some((number, _, cluster)) = self.some_server().filter(|_| self.model.clusters() == 1) else {
+        let Some((number, _, cluster)) = self.some_server() else { return Ok(false) };
+        if self.numbers().into_iter().any(|it| self.machine(it).runs() && self.may_be_foreign(it, &cluster)) {
             return Ok(false);
-        };
+        }
+        self.tally.add(
+            "restored or recovered clusters with concurrent clients",
+            (self.model.clusters() > 1).into(),
+        );
         let (network, prefix) = (self.backend.network(), format!("c{}/", self.next()));
         let begun = network.block_on(async { Instant::now() });
         let history = Arc::new(SharedHistory { prefix, begun, history: Mutex::default() });
@@ -124,6 +131,27 @@ impl World {
         Ok(true)
     }
 
+    /// Stops the clients if this machine is about to start a node of another cluster than theirs.
+    pub(crate) fn stop_clients_before_start(&mut self, number: u8) -> Result<bool, Trouble> {
+        let cluster = self.concurrent.as_ref().map(|clients| clients.cluster.clone());
+        Ok(cluster.is_some_and(|cluster| self.may_be_foreign(number, &cluster)) && self.stop_clients()?)
+    }
+
+    fn may_be_foreign(&mut self, number: u8, cluster: &ClusterId) -> bool {
+        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let is_member = self.model.directory(&uid).cluster.as_ref() == Some(cluster);
+        self.model.clusters() > 1 && self.machine(number).has_data() && !is_member
+    }
+
+    /// Holds up the responses of a machine for a time. Its node goes on with the requests, while their clients repeat them elsewhere.
+    pub(crate) fn delay_responses(&self, number: u8, time: Duration) -> bool {
+        let Network::Simulated(world) = self.backend.network() else { return false };
+        world.cut(address(number), OPERATOR);
+        self.backend.sleep(time);
+        world.mend(address(number), OPERATOR);
+        self.has_clients()
+    }
+
     pub(crate) fn has_clients(&self) -> bool {
         self.concurrent.as_ref().is_some_and(|clients| clients.budget.is_some())
     }
@@ -150,20 +178,10 @@ impl World {
     /// Stops the clients, reads their keys on each node that must serve, and checks the histories.
     pub(crate) fn check_clients(&mut self) -> Result<(), Trouble> {
         self.stop_clients()?;
-        let Some(Concurrent { cluster, history: shared, .. }) = self.concurrent.take() else { return Ok(()) };
-        let serving = self.serving();
-        for number in self.awake() {
-            if self.is_among(number, &serving) && !self.disk(number).is_log_only {
-                let server = self.machine(number).addresses[0];
-                let client = self.any_client(number, &[server], ANSWER_MAX)?;
-                self.backend.network().block_on(async {
-                    registers::read_all(&client, &shared).await;
-                    if let AnyClient::Server(client) = &client {
-                        transactions::read_all(client, &shared).await;
-                    }
-                });
-            }
+        if self.concurrent.is_some() {
+            self.eventually(&[Self::late_final_read])?;
         }
+        let Some(Concurrent { cluster, history: shared, .. }) = self.concurrent.take() else { return Ok(()) };
         let History { registers, transactions, violation, .. } = std::mem::take(&mut *shared.lock());
         events::hash(format!("{registers:?}{transactions:?}"));
         if self.model.is_given_up(&cluster) {
@@ -183,6 +201,36 @@ impl World {
             }
         }
         self.judge_history(&transactions, self.slack().max(transactions::SLACK)).map(drop)
+    }
+
+    /// A machine that must serve, and fails to read the keys of the clients. Only these reads show the loss of a last write.
+    fn late_final_read(&mut self) -> Result<Late, Trouble> {
+        let Some(Concurrent { cluster, history, .. }) = &self.concurrent else { return Ok(None) };
+        let (cluster, shared, serving) = (cluster.clone(), history.clone(), self.serving());
+        for number in self.awake() {
+            if !self.is_among(number, &serving)
+                || self.disk(number).is_log_only
+                || self.may_be_foreign(number, &cluster)
+            {
+                continue;
+            }
+            let server = self.machine(number).addresses[0];
+            let client = self.any_client(number, &[server], ANSWER_MAX)?;
+            let read = self.backend.network().block_on(async {
+                if let AnyClient::Server(client) = &client {
+                    transactions::read_all(client, &shared).await?;
+                }
+                registers::read_all(&client, &shared).await
+            });
+            if read.is_none() {
+                return Ok(Some((
+                    Promise::Serves,
+                    number,
+                    "does not read the keys of the clients".to_owned(),
+                )));
+            }
+        }
+        Ok(None)
     }
 
     /// A client with the token for the cluster of a machine. That of one server stays with it.

@@ -5,7 +5,7 @@ use quorate_check::rng::SeededRng;
 use crate::acts::{Act, Acts, Verb, Workload};
 use crate::faults;
 use crate::server::MACHINES;
-use crate::server::play::{HANDOVERS, HITS_LEADER, SUDDEN};
+use crate::server::play::{ENDS_CLIENTS, HANDOVERS, HITS_LEADER, SUDDEN};
 
 /// Acts, and how often each is drawn.
 type Weights = &'static [(Verb, u64)];
@@ -85,84 +85,47 @@ const SETUP: &[(Verb, u64, &[Weights])] = &[
     (Verb::SnapshotOften, 6, &[]),
 ];
 
-/// The machine of an act that follows another one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum On {
-    Same,
-    Any,
-    Leader,
-    /// One that runs, and does not lead.
-    Follower,
-    /// The machine of the act before this one.
-    Last,
-}
-
 /// What often follows an act, because a fault shows only when something needs the part that it hit. Each has a chance in ten.
-const SEQUELS: &[(Verb, u64, &[(Verb, On)])] = &[
-    (Verb::Rot, 6, &[(Verb::Join, On::Any), (Verb::Check, On::Any)]),
-    (Verb::Rot, 3, &[(Verb::Stop, On::Same), (Verb::Start, On::Same), (Verb::Touch, On::Same)]),
-    (Verb::EmptyState, 8, &[(Verb::Start, On::Same)]),
-    (Verb::LoseState, 8, &[(Verb::Start, On::Same)]),
-    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Unload, On::Same), (Verb::Check, On::Any)]),
-    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Join, On::Any), (Verb::Check, On::Any)]),
-    (Verb::Load, 3, &[(Verb::Cramp, On::Same), (Verb::Backup, On::Same)]),
-    (
-        Verb::Cramp,
-        8,
-        &[(Verb::Stop, On::Same), (Verb::Load, On::Any), (Verb::Start, On::Same), (Verb::Check, On::Any)],
-    ),
-    (Verb::StateApart, 9, &[(Verb::Fill, On::Same), (Verb::Check, On::Any)]),
-    (Verb::Fill, 3, &[(Verb::Load, On::Any)]),
-    (Verb::Fill, 2, &[(Verb::Snapshot, On::Same)]),
-    (Verb::Fill, 4, &[(Verb::Check, On::Any)]),
-    (Verb::Hang, 3, &[(Verb::Hang, On::Any), (Verb::Check, On::Any)]),
-    (Verb::Hang, 5, &[(Verb::Check, On::Any), (Verb::Fix, On::Same)]),
-    (Verb::PowerFail, 7, &[(Verb::Start, On::Same)]),
-    (Verb::PowerFailAll, 8, &[(Verb::StartAll, On::Any)]),
-    (Verb::Bridge, 8, &[(Verb::Check, On::Any)]),
-    (Verb::Cut, 5, &[(Verb::Write, On::Same)]),
-    (Verb::Expire, 7, &[(Verb::Stop, On::Any), (Verb::Start, On::Last), (Verb::Check, On::Any)]),
-    (Verb::Learn, 6, &[(Verb::Stop, On::Same), (Verb::Start, On::Same)]),
-    (
-        Verb::Rule,
-        2,
-        &[
-            (Verb::Kill, On::Follower),
-            (Verb::Kill, On::Follower),
-            (Verb::Check, On::Any),
-            (Verb::Transfer, On::Follower),
-        ],
-    ),
-    (
-        Verb::Rule,
-        2,
-        &[
-            (Verb::Kill, On::Follower),
-            (Verb::Kill, On::Follower),
-            (Verb::Check, On::Any),
-            (Verb::Hang, On::Leader),
-            (Verb::Check, On::Any),
-            (Verb::Fix, On::Leader),
-        ],
-    ),
-    (
-        Verb::Rule,
-        2,
-        &[
-            (Verb::Kill, On::Follower),
-            (Verb::Kill, On::Follower),
-            (Verb::Check, On::Any),
-            (Verb::Remove, On::Leader),
-        ],
-    ),
-    (Verb::Rule, 2, &[(Verb::Join, On::Any)]),
-    (Verb::Replace, 5, &[(Verb::Without, On::Leader)]),
-    (Verb::Stop, 2, &[(Verb::Write, On::Leader), (Verb::Write, On::Leader)]),
-    (
-        Verb::LoseDisk,
-        4,
-        &[(Verb::Start, On::Same), (Verb::Check, On::Any), (Verb::Return, On::Same), (Verb::Start, On::Same)],
-    ),
+///
+/// A second word chooses the machine: the `same` as in the first act, that of the `last` act, the `leader`, or a `follower` that runs.
+const SEQUELS: &[(Verb, u64, &str)] = &[
+    (Verb::Rot, 5, "join, check"),
+    (Verb::Rot, 4, "stop same, start same, touch same"),
+    (Verb::EmptyState, 8, "start same"),
+    (Verb::LoseState, 8, "start same"),
+    (Verb::Load, 3, "cramp same, unload same, check"),
+    (Verb::Load, 3, "cramp same, join, check"),
+    (Verb::Load, 3, "cramp same, backup same"),
+    (Verb::Cramp, 8, "stop same, load, start same, check"),
+    (Verb::StateApart, 9, "fill same, check"),
+    (Verb::Fill, 3, "load"),
+    (Verb::Fill, 2, "snapshot same"),
+    (Verb::Fill, 4, "check"),
+    (Verb::Hang, 3, "hang, check"),
+    (Verb::Hang, 5, "check, fix same"),
+    (Verb::PowerFail, 7, "start same"),
+    (Verb::PowerFailAll, 8, "start-all"),
+    (Verb::Bridge, 8, "check"),
+    (Verb::Cut, 5, "write same"),
+    (Verb::Isolate, 8, "token leader, mend, write same"),
+    (Verb::Expire, 7, "stop follower, start last, check"),
+    (Verb::Learn, 6, "stop same, start same"),
+    (Verb::Rule, 2, "kill follower, kill follower, check, transfer follower, check"),
+    (Verb::Rule, 2, "kill follower, kill follower, check, hang leader, check, fix leader, check"),
+    (Verb::Rule, 2, "kill follower, kill follower, check, remove leader"),
+    (Verb::Rule, 3, "join, check"),
+    (Verb::Replace, 5, "without leader"),
+    (Verb::Stop, 2, "write leader, write leader"),
+    (Verb::LoseDisk, 6, "start same, check, return same, start same, check"),
+];
+
+/// What happens to the only two copies of some writes, which the `same` voter has missed. See [`Draft::endanger_copies`].
+const LAST_COPIES: &[&str] = &[
+    "without leader",
+    "replace follower, without leader",
+    "stop follower, lose-log last, without leader",
+    "stop follower, lose-log last, start last, check, without leader",
+    "stop follower, older last, without leader",
 ];
 
 /// Acts of clients with transactions and leases. Half of the sequences with a setup have some of them between their other acts.
@@ -233,9 +196,9 @@ struct Draft {
 pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     let mut rng = SeededRng(seed);
     let is_rich = rng.chance(3, 4);
-    let nodes = rng.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 1, 2]).copied().unwrap_or(3);
     let (is_busy, is_calm) = (is_rich && rng.chance(1, 2), is_rich && rng.chance(2, 3));
     let weights = if is_calm { CALM } else { STORMY }.to_vec();
+    let common = weights.len();
     let mut draft = Draft {
         rng,
         acts: Vec::new(),
@@ -251,12 +214,23 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     }
     if workload == Workload::Service {
         // A service keeps its tokens in another way than the key-value server does.
-        draft.weights.extend([(Verb::Token, 3), (Verb::Backup, 1), (Verb::Restore, 1)]);
+        draft.weights.extend([(Verb::Token, 3), (Verb::Isolate, 2), (Verb::Backup, 1), (Verb::Restore, 1)]);
     }
+    // With three voters, all quorum rules are the same, and a leader that reaches one voter has a majority.
+    let needs_more =
+        draft.weights.iter().any(|(verb, _)| matches!(verb, Verb::Rule | Verb::Bridge | Verb::StopTwo));
+    let sizes: &[u8] = if needs_more { &[3, 4, 5, 5] } else { &[3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 1, 1, 2, 2] };
+    let nodes = draft.rng.pick(sizes).copied().unwrap_or(3);
     draft.form(nodes);
+    if is_rich && nodes == 3 && draft.rng.chance(1, 4) {
+        draft.endanger_copies();
+    } else if is_rich {
+        // Most is promised while the cluster is whole, so a rare act comes first.
+        draft.extend(common);
+    }
     let length = draft.acts.len() as u64 + ACTS.start + draft.rng.below(ACTS.end - ACTS.start);
     while (draft.acts.len() as u64) < length {
-        draft.extend();
+        draft.extend(0);
     }
     if is_rich {
         draft.cut_power();
@@ -306,12 +280,23 @@ impl Draft {
         later.into_iter().for_each(|act| self.push(act));
     }
 
-    /// Draws the next act, with those that follow it.
-    fn extend(&mut self) {
+    /// Lets one of three voters miss writes, and then hits another one. Later in a sequence, other faults would mostly excuse a loss.
+    fn endanger_copies(&mut self) {
+        let end = self.rng.pick(LAST_COPIES).copied().unwrap_or_default();
+        if end.contains("older") {
+            self.push_all("stop same, copy same, start same, check", 3);
+        }
+        self.push_all(&format!("stop same, write leader, write leader, {end}"), 2);
+    }
+
+    /// Draws the next act, with those that follow it. The first `skipped` weights are left out.
+    fn extend(&mut self, skipped: usize) {
         if let Some(next) = self.acts.last().and_then(|last| follow(*last, &self.machines, &mut self.rng)) {
             return self.push(next);
         }
-        let Some(verb) = weighted(&mut self.rng, self.weights.iter().copied(), 0) else { return };
+        let Some(verb) = weighted(&mut self.rng, self.weights.iter().copied().skip(skipped), 0) else {
+            return;
+        };
         let Some(on) = choose(verb, &self.machines, &mut self.rng) else { return };
         let has_backup = self.acts.iter().any(|act| act.verb == Verb::Backup);
         if verb == Verb::Restore && !has_backup {
@@ -320,25 +305,26 @@ impl Draft {
         self.push(Act::on(verb, &on));
         let sequels = SEQUELS.iter().filter(|(after, ..)| *after == verb && self.is_rich);
         let sequel = weighted(&mut self.rng, sequels.map(|(_, chance, sequel)| (*sequel, *chance)), 10);
-        let mut last = on;
-        for (verb, whom) in sequel.unwrap_or_default() {
-            let Some(any) =
-                choose(*verb, &self.machines, &mut self.rng).or((*whom != On::Any).then_some([0, 0]))
-            else {
-                return;
+        self.push_all(sequel.unwrap_or_default(), on[0]);
+    }
+
+    /// Adds acts in the form of [`SEQUELS`], up to the first one for which no machine fits.
+    fn push_all(&mut self, acts: &str, same: u8) -> Option<()> {
+        let mut last = same;
+        for act in acts.split_terminator(", ") {
+            let (name, whom) = act.split_once(' ').unwrap_or((act, ""));
+            let (verb, machines, rng) = (name.parse::<Act>().ok()?.verb, &self.machines, &mut self.rng);
+            let first = match whom {
+                "" => choose(verb, machines, rng)?[0],
+                "same" => same,
+                "last" => last,
+                _ => one_of(machines, rng, |machine| machine.runs && machine.leads == (whom == "leader"))?,
             };
-            last = match whom {
-                On::Same => [on[0], any[1]],
-                On::Any => any,
-                On::Last => last,
-                On::Leader | On::Follower => {
-                    let fits = |machine: &Sketch| machine.runs && machine.leads == (*whom == On::Leader);
-                    let Some(number) = one_of(&self.machines, &mut self.rng, fits) else { return };
-                    [number, any[1]]
-                }
-            };
-            self.push(Act::on(*verb, &last));
+            let second = choose_second(verb, first, machines, rng)?;
+            self.push(Act::on(verb, &[first, second]));
+            last = first;
         }
+        Some(())
     }
 
     /// Lets the power fail in the middle of some acts: mostly on a machine of the act, and mostly at one of its first changes.
@@ -403,6 +389,9 @@ impl Draft {
             let victim = if self.rng.chance(1, 2) { 0 } else { victim };
             let [fault, end] =
                 match self.rng.pick(&HITS_LEADER).filter(|_| has_clients && self.rng.chance(1, 3)) {
+                    Some(Verb::DelayResponses) => {
+                        [victim, other].map(|it| Act::new(Verb::DelayResponses, &[it, 1500]))
+                    }
                     Some(verb) => [Act::new(*verb, &[victim]), Act::new(Verb::Heal, &[])],
                     None => faults::draw(&mut self.rng, victim, other),
                 };
@@ -417,10 +406,8 @@ impl Draft {
         }
         if has_clients {
             self.acts.insert(formed, Act::new(Verb::Clients, &[]));
-            // A new token ends the clients that lack it.
             let again = |act: Act| {
-                let ends = matches!(act.verb, Verb::Token | Verb::TokenLost | Verb::SkipWrong);
-                [Some(act), ends.then(|| Act::new(Verb::Clients, &[]))]
+                [Some(act), ENDS_CLIENTS.contains(&act.verb).then(|| Act::new(Verb::Clients, &[]))]
             };
             self.acts = self.acts.drain(..).flat_map(again).flatten().collect();
         }
@@ -669,6 +656,18 @@ mod tests {
         }
         let missing = Workload::Server.verbs().filter(|(verb, _)| !drawn.contains(verb));
         assert_eq!(Vec::from_iter(missing.map(|(verb, _)| verb.name())), ["rest"]);
+    }
+
+    #[test]
+    fn sequels_have_known_words() {
+        let sequels = SEQUELS.iter().map(|(.., acts)| acts).chain(LAST_COPIES);
+        for act in sequels.flat_map(|acts| acts.split(", ")) {
+            let (name, whom) = act.split_once(' ').unwrap_or((act, "same"));
+            assert!(
+                name.parse::<Act>().is_ok() && ["same", "last", "leader", "follower"].contains(&whom),
+                "{act}"
+            );
+        }
     }
 
     #[test]

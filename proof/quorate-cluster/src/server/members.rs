@@ -114,9 +114,10 @@ impl World {
         let (id, uid) = (self.machine(number).id.to_string(), self.disk(number).uid.clone());
         let serving = self.serving();
         let is_calm = uid.as_ref().is_some_and(|uid| serving.contains(uid)) && !self.is_at_once();
+        let all_serve = serving == self.awake_uids();
         let is_done = self.change(&["member", "remove", &id], uid, number)?;
         // With fewer copies than a majority, the others may be unable to elect a successor.
-        if is_done && is_calm && self.setup.has_rules && serving == self.awake_uids() {
+        if is_done && is_calm && self.setup.has_rules && all_serve {
             self.check_any_serves()?;
         }
         Ok(is_done)

@@ -15,10 +15,11 @@ use crate::server::world::{ANSWER_MAX, Haste, World};
 pub(crate) const HANDOVERS: [Verb; 4] = [Verb::Stop, Verb::StopTwo, Verb::Transfer, Verb::Remove];
 
 /// Acts that hit the present leader if their machine is 0, as most [faults](Verb::is_fault) do.
-pub(crate) const HITS_LEADER: [Verb; 4] = [Verb::Stop, Verb::Kill, Verb::Halt, Verb::PowerFail];
+pub(crate) const HITS_LEADER: [Verb; 5] =
+    [Verb::Stop, Verb::Kill, Verb::Halt, Verb::PowerFail, Verb::DelayResponses];
 
 /// Acts that may begin another cluster, or change the token of clients.
-const ENDS_CLIENTS: [Verb; 8] = [
+pub(crate) const ENDS_CLIENTS: [Verb; 8] = [
     Verb::Restore,
     Verb::Recover,
     Verb::RecoverCut,
@@ -219,6 +220,7 @@ impl World {
                 Ok(true)
             }
             Verb::Clients => self.start_clients(),
+            Verb::DelayResponses => Ok(self.delay_responses(number, Duration::from_millis(act.numbers[1]))),
             Verb::Rest => self.stop_clients(),
             Verb::Busy => Ok(!std::mem::replace(&mut self.is_busy, true)),
             _ => self.befall(act),

@@ -283,6 +283,7 @@ impl World {
         if self.machine(number).runs() {
             return Ok(());
         }
+        self.stop_clients_before_start(number)?;
         let mut all = self.flags(number)?;
         all.extend_from_slice(flags);
         // If its power has failed, that ended an earlier node.

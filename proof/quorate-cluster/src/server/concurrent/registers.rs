@@ -41,10 +41,11 @@ impl Worker {
     }
 }
 
-pub(super) async fn read_all(client: &AnyClient, shared: &SharedHistory) {
+pub(super) async fn read_all(client: &AnyClient, shared: &SharedHistory) -> Option<()> {
     for key in 0..KEYS {
-        perform(client, shared, (0, key), What::Get(None)).await;
+        perform(client, shared, (0, key), What::Get(None)).await?;
     }
+    Some(())
 }
 
 /// Sends a request and records it. Returns it with its response, if there is one.
