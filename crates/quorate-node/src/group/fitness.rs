@@ -168,8 +168,13 @@ impl Fitness {
     /// The other voters that answer this node, and would vote.
     pub(crate) async fn voters_in_reach(&self) -> BTreeSet<NodeId> {
         let membership = self.replica.metrics().membership_config;
-        let others = membership.voter_ids().filter(|id| *id != self.replica.id());
-        let answers = join_all(others.map(async |id| {
+        self.would_vote(membership.voter_ids().filter(|id| *id != self.replica.id()).collect()).await
+    }
+
+    /// The same among these members.
+    pub(crate) async fn would_vote(&self, members: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let membership = self.replica.metrics().membership_config;
+        let answers = join_all(members.into_iter().map(async |id| {
             let flaws = self.ask((id, membership.get_node(&id)?), self.replica.timeouts().election_min).await;
             flaws.is_ok_and(|flaws| flaws.votes()).then_some(id)
         }));

@@ -14,7 +14,7 @@ use crate::group::leadership::{Progress, UNCONFIRMED, forward_to};
 use crate::group::members::Changes;
 use crate::group::members::plan::{Step, View, must_catch_up};
 use crate::group::messages::{Changed, Elsewhere, Joined, Miss};
-use crate::state::quorums::Rule;
+use crate::state::quorums::{Quorums, Rule};
 use crate::state::raft_types::NodeConfig;
 use crate::state::settings::Settings;
 use crate::types::change::Change;
@@ -53,6 +53,15 @@ impl Changes {
         let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
         if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
             return Err(self.leadership.elsewhere("it hands leadership over before it is removed"));
+        }
+        match timeout_at(deadline, self.check_successor(&step)).await {
+            Ok(Ok(())) => {}
+            Ok(refusal) => return Ok(refusal),
+            Err(_) => {
+                return Err(self
+                    .leadership
+                    .elsewhere("it waits for the voters that must elect its successor"));
+            }
         }
         tracing::info!(?change, ?step, "changing the membership");
         let sets = matches!(step, Step::Settings(_));
@@ -121,6 +130,28 @@ impl Changes {
             sleep(self.replica.timeouts().heartbeat).await;
         }
         has_left
+    }
+
+    /// Refuses a step that removes this leader if the next voters could not elect another one.
+    ///
+    /// A commit proves less than that. With `copies=2`, it takes two of five voters, and an election four. Voters whose certificates
+    /// have expired still acknowledge entries on their old connections. The core lets a removed leader stay until it can be replaced,
+    /// but the members refuse a removed node. The voters are asked now, because one that has just died still counts as live.
+    async fn check_successor(&self, step: &Step) -> Changed {
+        let (Step::Voters(rule), leader) = (step, self.replica.id()) else { return Ok(()) };
+        if rule.voters().contains(&leader) {
+            return Ok(());
+        }
+        let electors = self.fitness.would_vote(rule.voters()).await;
+        if Quorums::with([rule.clone()]).can_elect(|id| electors.contains(id)) {
+            return Ok(());
+        }
+        let cause = format!(
+            "node {leader} is the leader, and no successor could be elected without the votes of {:?}; start, repair or remove \
+             those nodes first",
+            &rule.voters() - &electors
+        );
+        Err(MembershipError::Invalid { cause })
     }
 
     /// Gives the voters the rule that follows from the settings, unless they have it.
@@ -271,7 +302,6 @@ impl Changes {
             tombstones: members.tombstones.clone(),
             settings: members.settings.clone(),
             in_progress: unfinished.then(|| newest.log_id().as_ref().map(|log_id| log_id.index)),
-            leader: Some(self.replica.id()),
             live: recent.map(|(id, _)| *id).chain([self.replica.id()]).collect(),
             moved: newest.nodes().filter(|node| self.has_moved(*node)).map(|(id, _)| *id).collect(),
             lag: progress.lag,

@@ -41,7 +41,6 @@ pub(super) struct View {
     pub(super) in_progress: Option<Option<u64>>,
     /// Number of entries that each member lacks, if known.
     pub(super) lag: BTreeMap<NodeId, u64>,
-    pub(super) leader: Option<NodeId>,
     /// The members that answered within an election timeout, and the leader.
     pub(super) live: BTreeSet<NodeId>,
     /// The members that run at another address than `nodes` has.
@@ -76,7 +75,6 @@ impl View {
             settings,
             in_progress: None,
             lag: [(id, 0)].into(),
-            leader: listed().find(|listed| listed.leader).map(|leader| leader.id),
             live: live.map(|listed| listed.id).chain([id]).collect(),
             moved: BTreeSet::new(),
             lag_max: 0,
@@ -279,19 +277,8 @@ impl View {
             return Err(no_quorum(&self.rule, staying, "remove one voter at a time"));
         }
         let live: BTreeSet<NodeId> = after.intersection(&self.live).copied().collect();
-        let (quorums, advice) =
-            (Quorums::with([next.clone()]), "start, remove or replace the silent voters first");
-        if !quorums.can_commit(|id| live.contains(id)) {
-            return Err(no_quorum(next, live, advice));
-        }
-        // With `copies=2`, three of five voters commit under their leader, and could not elect another one. The core lets such a leader
-        // stay after its removal, but its node cannot: the members refuse the connections of a removed node.
-        let has_successor = quorums.can_elect(|id| live.contains(id));
-        if let Some(leader) = self.leader.filter(|leader| leaving.contains(leader) && !has_successor) {
-            let cause = format!(
-                "node {leader} is the leader, and the voters {live:?} could not elect another one; {advice}"
-            );
-            return Err(MembershipError::Invalid { cause });
+        if !Quorums::with([next.clone()]).can_commit(|id| live.contains(id)) {
+            return Err(no_quorum(next, live, "start, remove or replace the silent voters first"));
         }
         Ok(())
     }
@@ -353,7 +340,6 @@ mod tests {
             settings: Settings::default(),
             in_progress: None,
             lag: (1..=5).map(|id| (id, 0)).collect(),
-            leader: Some(1),
             live: (1..=5).collect(),
             moved: BTreeSet::new(),
             lag_max: 10,
@@ -392,24 +378,6 @@ mod tests {
         view.nodes.extend((10..).map(|id| (id, member(id))).take(MEMBERS_MAX - 5));
         assert!(view.plan(&add(6, member(6))).unwrap_err().to_string().contains("1000 members"));
         assert!(view.plan(&add(5, member(5))).unwrap().is_some());
-    }
-
-    #[test]
-    fn a_leader_leaves_only_if_the_other_voters_can_elect_a_successor() {
-        let mut view = view([1, 2, 3, 4, 5]);
-        view.settings.rule = "copies=2".parse().unwrap();
-        view.rule = view.settings.rule_for(&view.voters()).unwrap();
-        view.live = [1, 2, 3].into();
-        for change in [
-            Change::Remove { id: 1 },
-            Change::Swap { old: 1, new: 2 },
-            Change::SetVoters { voters: (2..=5).collect() },
-        ] {
-            assert!(view.plan(&change).unwrap_err().to_string().contains("could not elect"), "{change:?}");
-        }
-        assert!(view.plan(&Change::Remove { id: 5 }).is_ok());
-        view.live.insert(4);
-        assert!(view.plan(&Change::Remove { id: 1 }).is_ok());
     }
 
     #[test]
