@@ -153,6 +153,13 @@ impl Joining {
                 join_all(new.map(async |(id, member)| (member.uid, self.greet(*id, member).await))).await;
             let is_done = answers.iter().all(|(_, has_answered)| *has_answered);
             greeted.extend(answers.into_iter().filter(|(_, has_answered)| *has_answered).map(|(uid, _)| uid));
+            if pause >= PAUSE_MAX && greeted.len() <= membership.nodes().count() / 2 {
+                // The others may have moved while this node was down. They would call a member, but not a node that they have removed
+                // or replaced since. Such a node learns that only from a handshake at the addresses that it was started with.
+                let is_new =
+                    |addr: &&String| membership.nodes().all(|(_, member)| member.peer_addr != **addr);
+                join_all(self.given.iter().filter(is_new).map(|addr| self.join_at(addr, ATTEMPT_MAX))).await;
+            }
             tokio::select! {
                 biased;
                 changed = server.changed(), if is_done => if changed.is_err() { return },
