@@ -260,6 +260,17 @@ async fn a_removal_leaves_a_silent_voter_of_an_earlier_move_in_its_place() {
 }
 
 #[tokio::test(crate = "world")]
+async fn a_removal_promotes_another_learner_if_the_first_one_dies() {
+    let place = Place::new();
+    let all: [_; 5] = fleets(&place).await;
+    all[0].create(7, Placement::voters([1, 2, 3]).with_learners([4, 5])).await.unwrap();
+    write(&all[0], 7, "a").await;
+    all[3].abort().await;
+    all[0].node().remove(3).await.unwrap();
+    assert_eq!(all[0].placement(7), Some(Placement::voters([1, 2, 5]).with_learners([4])));
+}
+
+#[tokio::test(crate = "world")]
 async fn a_new_node_at_the_address_of_a_silent_one_takes_its_place_only_with_its_groups() {
     let place = Place::new();
     let [one, _two, three] = fleets(&place).await;

@@ -69,9 +69,9 @@ pub(super) struct Plan {
     /// Whether the only founder gets its first state from the caller.
     pub(super) is_seeded: bool,
     pub(super) is_moving: bool,
-    /// See [`Self::move_start`]. Snapshots do not store it.
+    /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
-    move_start: Option<u64>,
+    before_move: Option<Box<Members>>,
     /// The node on which a caller here found the leader last; 0 for none. Not replicated.
     #[serde(skip)]
     leader: Arc<AtomicU64>,
@@ -169,7 +169,7 @@ impl Plans {
             Change::Settle { group, revision } => {
                 let plan = self.plan_mut(group)?;
                 if plan.revision == revision {
-                    plan.is_moving = false;
+                    (plan.is_moving, plan.before_move) = (false, None);
                     let placed: Vec<_> = plan.placement.nodes().filter_map(|node| plan.seat(node)).collect();
                     plan.seats.retain(|seat| placed.contains(seat));
                 }
@@ -185,8 +185,8 @@ impl Plans {
                 self.is_version_2 = true;
                 let plan = self.plan_mut(group)?;
                 if plan.is_placed(Seat { node, since }) {
-                    plan.seats.push(Seat { node, since: index });
                     plan.revise(index);
+                    plan.seats.push(Seat { node, since: index });
                 }
                 Ok(plan.revision)
             }
@@ -220,7 +220,7 @@ impl Plan {
             placement: first,
             is_seeded: seeded_on.is_some(),
             is_moving: false,
-            move_start: None,
+            before_move: None,
             leader: Arc::default(),
         };
         if plan.is_seeded {
@@ -230,25 +230,29 @@ impl Plan {
     }
 
     fn place(&mut self, index: u64, placement: Placement) {
+        self.revise(index);
         for node in placement.nodes() {
             if self.seat(node).is_none() {
                 self.seats.push(Seat { node, since: index });
             }
         }
         self.placement = placement;
-        self.revise(index);
     }
 
     /// Starts a move, or changes the one in progress.
     fn revise(&mut self, index: u64) {
-        self.move_start = self.move_start().or(Some(index));
+        if !self.is_moving {
+            let (voters, learners) =
+                (vec![self.seats_of(&self.placement.voters)], self.seats_of(&self.placement.learners));
+            self.before_move = Some(Box::new(Members { voters, learners, plan: self.revision }));
+        }
         (self.revision, self.is_moving) = (index, true);
     }
 
-    /// The log index at which the move in progress began. A node that has read the plan from a snapshot knows only the last revision
-    /// in that snapshot. So nodes may differ in this value, and applying a change must not depend on it.
-    pub(super) fn move_start(&self) -> Option<u64> {
-        self.is_moving.then(|| self.move_start.unwrap_or(self.revision))
+    /// The members before the move in progress. If the move began before this node's snapshot, it knows only the initial ones.
+    /// So nodes may differ in this value, and applying a change must not depend on it.
+    pub(super) fn before_move(&self) -> Option<&Members> {
+        self.is_moving.then(|| self.before_move.as_deref().unwrap_or(&self.founders))
     }
 
     pub(super) fn seat(&self, node: NodeId) -> Option<Seat> {

@@ -78,7 +78,13 @@ impl Placements for CatalogPlacements {
             };
             // A target of an earlier attempt that has failed or is leaving since would keep the group on the drained node.
             let failed = failed_targets(&plan, drain);
-            let placement = without(&placement, &failed, drain, &mut load).unwrap_or(placement);
+            let mut placement = without(&placement, &failed, drain, &mut load).unwrap_or(placement);
+            // A learner whose promotion is given up stays a learner.
+            let given_up = &(&failed - &drain.from) - &placement.voters;
+            let learners = plan.before_move().into_iter().flat_map(|before| &before.learners);
+            placement
+                .learners
+                .extend(learners.map(|learner| learner.node).filter(|node| given_up.contains(node)));
             if placement != plan.placement {
                 drained
                     .moves
@@ -107,12 +113,12 @@ impl Placements for CatalogPlacements {
     }
 }
 
-/// The voters that the move in progress has added, and that are not among the members which may take replicas.
+/// The voters that the move in progress adds or promotes, and that are not among the members which may take replicas.
 ///
 /// A voter from before the move keeps its place, even if it is silent. It may only be restarting, and the move does not wait for it.
 fn failed_targets(plan: &Plan, drain: &Drain) -> BTreeSet<NodeId> {
-    let is_added =
-        |node| plan.seat(node).zip(plan.move_start()).is_some_and(|(seat, start)| seat.since >= start);
+    let Some(before) = plan.before_move() else { return BTreeSet::new() };
+    let is_added = |node| before.voters.iter().flatten().all(|voter| Some(*voter) != plan.seat(node));
     let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);
     plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
 }
