@@ -61,7 +61,8 @@ impl Client {
     /// As [`put`](Self::put).
     pub async fn grant_lease(&self, ttl: Duration) -> Result<u64, ClientError> {
         let request = LeaseRequest { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX), prefix: None };
-        let LeaseGranted { id, .. } = self.post("/v1/leases", &request, Kind::Write, None).await?;
+        let call = Call::post("/v1/leases", &request, Kind::Write)?;
+        let LeaseGranted { id, .. } = self.send(&call, None, decode_from_node).await?;
         Ok(id)
     }
 
@@ -135,15 +136,24 @@ impl Client {
         path: &str,
     ) -> Result<Option<T>, ClientError> {
         let kind = if method == Method::GET { Kind::Read } else { Kind::Write };
-        // Another program may have taken the address of a node, and respond with `{"ok":true}` to any request. If that counted as a
-        // renewal, the holder would keep a lock that the cluster has given away. Every release with leases sends this header.
-        let read = |_: &str, response: Response| match response.header(BATCH_HEADER) {
-            Some(_) => decode(&response),
-            None => Err(format!("it lacks the header {BATCH_HEADER}, which a proxy must pass on")),
-        };
-        match self.send(&Call { method, path, query: Vec::new(), body: None, kind }, None, read).await {
+        match self
+            .send(&Call { method, path, query: Vec::new(), body: None, kind }, None, decode_from_node)
+            .await
+        {
             Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(None),
             other => other.map(Some),
         }
+    }
+}
+
+/// Decodes a response about a lease, if it comes from a node.
+///
+/// Another program may have taken the address of a node, and respond with `{"ok":true}` to any request. If that counted as a renewal,
+/// the holder would keep a lock that the cluster has given away. Every release with leases sends this header. A grant needs it too, so
+/// that a proxy which drops it is noticed before a lock is taken.
+fn decode_from_node<T: DeserializeOwned>(_server: &str, response: Response) -> Result<T, String> {
+    match response.header(BATCH_HEADER) {
+        Some(_) => decode(&response),
+        None => Err(format!("it lacks the header {BATCH_HEADER}, which a proxy must pass on")),
     }
 }
