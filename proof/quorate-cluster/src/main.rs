@@ -197,7 +197,7 @@ impl Checker for Cluster {
     }
 
     fn runs_per_mutant(&self) -> u64 {
-        if self.is_simulated() { 400 } else { 20 }
+        if self.is_simulated() { 1000 } else { 20 }
     }
 
     fn is_deterministic(&self) -> bool {

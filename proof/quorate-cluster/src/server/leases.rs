@@ -130,7 +130,11 @@ impl World {
             let Some((number, uid, cluster)) = self.some_server() else { break };
             // After a restart, the time stands still until a majority of the calendars agree, or all voters respond.
             let differ = self.machines.iter().any(|machine| machine.condition().clock_error_ms != 0);
-            if differ && self.store.calendars.has_restarted && !self.is_calm(&uid) {
+            if differ
+                && self.store.calendars.has_restarted
+                && !self.is_calm(&uid)
+                && !self.model.has_voters(&cluster, 1)
+            {
                 break;
             }
             let asked = self.backend.now();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::backend::Signal;
+use crate::server::machine::Room;
 use crate::server::model::Uid;
 use crate::server::observe::{Member, members_of};
 use crate::server::operate::CUT_MAX;
@@ -112,12 +113,15 @@ impl World {
     /// An operator removes the node of a machine from its cluster.
     pub(crate) fn remove(&mut self, number: u8) -> Result<bool, Trouble> {
         let (id, uid) = (self.machine(number).id.to_string(), self.disk(number).uid.clone());
-        let serving = self.serving();
-        let is_calm = uid.as_ref().is_some_and(|uid| serving.contains(uid)) && !self.is_at_once();
-        let all_serve = serving == self.awake_uids();
+        // Faults that may end the service during the command, whatever it does.
+        let is_disturbed = self.is_at_once()
+            || self.model.clusters() > 1
+            || self.is_partitioned(&self.awake())
+            || self.machines.iter().any(|machine| machine.loses_power || machine.room != Room::Plenty);
+        let is_serving_leader = !is_disturbed && self.leader(0)? == Some(number) && self.write(number)?;
         let is_done = self.change(&["member", "remove", &id], uid, number)?;
-        // With fewer copies than a majority, the others may be unable to elect a successor.
-        if is_done && is_calm && self.setup.has_rules && all_serve {
+        // The voters that commit under this leader may be unable to elect a successor. Then the removal must be refused.
+        if is_done && is_serving_leader && !self.is_mixed {
             self.check_any_serves()?;
         }
         Ok(is_done)

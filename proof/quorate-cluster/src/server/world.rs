@@ -85,6 +85,8 @@ pub(crate) struct Disk {
     pub(crate) has_only_state: bool,
     /// The version with which this start began, until the node answers.
     pub(crate) unproven: Option<u64>,
+    /// The latest version before this start. It is a later one than `unproven` if the directory is an older copy.
+    pub(crate) latest_before: Option<u64>,
 }
 
 /// The last backup: its file, its cluster, what it must hold, the files for its tokens, and whether it certainly has a token.
@@ -298,7 +300,7 @@ impl World {
         let disk = self.disk(number);
         disk.unproven = Some(std::mem::replace(&mut disk.version, version));
         if let Some(uid) = disk.uid.clone() {
-            self.latest.insert(uid, version);
+            self.disk(number).latest_before = self.latest.insert(uid, version);
         }
         // Before it says anything: what it says is judged by what can be known.
         self.note_running();
@@ -360,8 +362,8 @@ impl World {
         if let Some(version) = disk.unproven.take() {
             // It refused to start, and has promised nothing to anyone.
             disk.version = version;
-            if let Some(uid) = disk.uid.clone() {
-                self.latest.insert(uid, version);
+            if let (Some(uid), latest) = (disk.uid.clone(), disk.latest_before) {
+                self.latest.insert(uid, latest.unwrap_or(version));
             }
         }
         let is_too_old = self.machine(number).is_older && words.contains("start the node with their program");
