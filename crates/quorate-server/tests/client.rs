@@ -253,8 +253,6 @@ async fn only_a_node_can_confirm_a_renewal() {
     let other = Fake::new(|_, _| r#"{"ok":true}"#.into_response()).await;
     let failed = client(&[&other.address]).renew_lease(7).await.unwrap_err();
     assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
-    let failed = client(&[&other.address]).revoke_lease(7).await.unwrap_err();
-    assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
 
     // One request is enough, so neither a slow link nor a balancer matters. `cargo xtask upgrade` renews at real nodes of acaaaa0.
     let node = Fake::new(|_, _| ([("quorate-batch", "1")], r#"{"ok":true}"#).into_response()).await;

@@ -51,7 +51,7 @@ impl Client {
 
     pub(super) async fn grant(&self, ttl: Duration) -> Result<GrantedLease, ClientError> {
         let sent = Instant::now();
-        Ok(GrantedLease { id: self.grant_lease(ttl).await?, ttl, sent })
+        Ok(GrantedLease { id: self.grant_renewable_lease(ttl).await?, ttl, sent })
     }
 
     /// Renews a lease if slow requests have used much of its time. Returns whether it has enough left then.

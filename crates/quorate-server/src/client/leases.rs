@@ -60,10 +60,22 @@ impl Client {
     ///
     /// As [`put`](Self::put).
     pub async fn grant_lease(&self, ttl: Duration) -> Result<u64, ClientError> {
-        let request = LeaseRequest { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX), prefix: None };
-        let call = Call::post("/v1/leases", &request, Kind::Write)?;
-        let LeaseGranted { id, .. } = self.send(&call, None, decode_from_node).await?;
-        Ok(id)
+        self.json(&grant_call(ttl)?, None).await.map(|granted: LeaseGranted| granted.id)
+    }
+
+    /// The same for a lease that this client will renew. If a proxy makes that impossible, it fails before a lock is taken.
+    pub(super) async fn grant_renewable_lease(&self, ttl: Duration) -> Result<u64, ClientError> {
+        // An error of `read` would leave the outcome unknown, and a waiter would ask for one lease after the other.
+        let read = |server: &str, response: Response| {
+            let check = check_sender(&response)
+                .map_err(|cause| ClientError::Protocol { server: server.to_owned(), cause });
+            decode(&response).map(|granted: LeaseGranted| (granted.id, check))
+        };
+        let (id, check) = self.send(&grant_call(ttl)?, None, read).await?;
+        if check.is_err() {
+            drop(self.revoke_lease(id).await);
+        }
+        check.map(|()| id)
     }
 
     /// Starts the time to live of a lease again. Returns `false` if the lease has ended.
@@ -72,7 +84,12 @@ impl Client {
     ///
     /// As [`put`](Self::put).
     pub async fn renew_lease(&self, id: u64) -> Result<bool, ClientError> {
-        Ok(self.of_lease::<Done>(Method::POST, &format!("/v1/leases/{id}/renew")).await?.is_some())
+        let path = format!("/v1/leases/{id}/renew");
+        let call =
+            Call { method: Method::POST, path: &path, query: Vec::new(), body: None, kind: Kind::Write };
+        let read =
+            |_: &str, response: Response| check_sender(&response).and_then(|()| decode::<Done>(&response));
+        Ok(unless_ended(self.send(&call, None, read).await)?.is_some())
     }
 
     /// Ends a lease, and deletes its keys. Returns `false` if the lease had ended before.
@@ -136,24 +153,27 @@ impl Client {
         path: &str,
     ) -> Result<Option<T>, ClientError> {
         let kind = if method == Method::GET { Kind::Read } else { Kind::Write };
-        match self
-            .send(&Call { method, path, query: Vec::new(), body: None, kind }, None, decode_from_node)
-            .await
-        {
-            Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(None),
-            other => other.map(Some),
-        }
+        unless_ended(self.json(&Call { method, path, query: Vec::new(), body: None, kind }, None).await)
     }
 }
 
-/// Decodes a response about a lease, if it comes from a node.
+fn grant_call(ttl: Duration) -> Result<Call<'static>, ClientError> {
+    let request = LeaseRequest { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX), prefix: None };
+    Call::post("/v1/leases", &request, Kind::Write)
+}
+
+fn unless_ended<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match result {
+        Err(ClientError::Refused(body)) if body.code == "no_lease" => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Checks that a response comes from a node.
 ///
 /// Another program may have taken the address of a node, and respond with `{"ok":true}` to any request. If that counted as a renewal,
-/// the holder would keep a lock that the cluster has given away. Every release with leases sends this header. A grant needs it too, so
-/// that a proxy which drops it is noticed before a lock is taken.
-fn decode_from_node<T: DeserializeOwned>(_server: &str, response: Response) -> Result<T, String> {
-    match response.header(BATCH_HEADER) {
-        Some(_) => decode(&response),
-        None => Err(format!("it lacks the header {BATCH_HEADER}, which a proxy must pass on")),
-    }
+/// the holder would keep a lock that the cluster has given away. Every release with leases sends this header.
+fn check_sender(response: &Response) -> Result<(), String> {
+    let missing = || format!("it lacks the header {BATCH_HEADER}, which a proxy must pass on");
+    response.header(BATCH_HEADER).map(drop).ok_or_else(missing)
 }

@@ -1,6 +1,7 @@
 //! Transactions, deletions by prefix and leases, and watches of revisions with several changes. No key expires here.
 
 use quorate_server::api::{TransactionRequest, WatchEvent};
+use quorate_server::client::ClientError;
 
 use super::*;
 
@@ -189,5 +190,31 @@ async fn the_client_loses_and_repeats_nothing_if_its_connection_breaks_within_a_
         assert_eq!((&pair.key, watch.revision() >= Some(pair.revision)), (key, number % 5 == 4));
     }
     proxy.abort();
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_lock_fails_at_once_behind_a_proxy_that_drops_the_headers_of_responses() {
+    let server = Server::founded().await;
+    let (http, node) = (server.http.clone(), server.address.clone());
+    let forward = move |method: Method,
+                        uri: axum::http::Uri,
+                        headers: axum::http::HeaderMap,
+                        body: bytes::Bytes| async move {
+        let request = http.request(method, format!("http://{node}{uri}")).headers(headers).body(body);
+        let response = request.send().await.unwrap();
+        (response.status(), response.bytes().await.unwrap())
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(forward)).await });
+
+    let client = quorate_server::client::Client::new([proxy.clone()], Duration::from_secs(60)).pinned(&proxy);
+    let error = client.lock("k", b"", Duration::from_millis(HOUR_MS)).await.unwrap_err();
+    assert!(
+        matches!(&error, ClientError::Protocol { cause, .. } if cause.contains("quorate-batch")),
+        "{error:?}"
+    );
+    assert_eq!(client.lease_usage().await.unwrap().count, 0);
     server.stop().await;
 }
