@@ -119,9 +119,11 @@ impl World {
             || self.is_partitioned(&self.awake())
             || self.machines.iter().any(|machine| machine.loses_power || machine.room != Room::Plenty);
         let is_serving_leader = !is_disturbed && self.leader(0)? == Some(number) && self.write(number)?;
+        let serving = self.serving();
+        let is_calm = self.is_among(number, &serving) && serving == self.awake_uids() && !self.is_at_once();
         let is_done = self.change(&["member", "remove", &id], uid, number)?;
         // The voters that commit under this leader may be unable to elect a successor. Then the removal must be refused.
-        if is_done && is_serving_leader && !self.is_mixed {
+        if is_done && (is_serving_leader && !self.is_mixed || is_calm && self.setup.has_rules) {
             self.check_any_serves()?;
         }
         Ok(is_done)
