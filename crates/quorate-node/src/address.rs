@@ -2,9 +2,9 @@
 
 use std::net::Ipv6Addr;
 
+use crate::api::error::ConfigError;
 use crate::secret::shown;
 use crate::show::{is_active, message};
-use crate::types::error::ConfigError;
 
 /// Maximum length of `host:port` in bytes: the longest name in DNS, and a port.
 pub const ADDRESS_BYTES_MAX: usize = 260;

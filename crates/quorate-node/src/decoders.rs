@@ -11,9 +11,9 @@ use quorate_log::Codec as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::disk::identity;
+use crate::api::error::StartError;
+use crate::cluster::wire::{Call, Response};
 pub use crate::fleet::decoders::groups;
-use crate::group::wire::{Call, Response};
 use crate::state::application::State;
 use crate::state::command::{Command, decode, encode};
 use crate::state::header::read_header;
@@ -21,7 +21,7 @@ use crate::state::old_formats::EntryCodec;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
-use crate::types::error::StartError;
+use crate::storage::identity;
 
 /// Decodes an identity file, and encodes it again.
 ///

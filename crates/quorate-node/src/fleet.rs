@@ -38,6 +38,7 @@
 mod backup;
 mod catalog;
 mod client;
+mod context;
 #[cfg(feature = "testing")]
 pub(crate) mod decoders;
 mod driver;
@@ -48,25 +49,14 @@ mod framed;
 #[cfg(test)]
 mod golden_tests;
 mod group;
-mod health;
-mod hosts;
 mod links;
-mod machine;
-mod merge;
-mod ordered_reads;
-mod placements;
-mod prometheus;
-mod ready;
-mod rebuild;
+mod observe;
+mod recovery;
 mod repair;
 mod replica;
-mod restore;
-mod shared;
+mod replica_state;
+mod scheduling;
 mod start;
-mod superseded;
-mod survey;
-mod survivors;
-mod turns;
 mod types;
 mod wire;
 
@@ -78,29 +68,29 @@ use std::time::Duration;
 
 #[doc(hidden)]
 pub use self::backup::SavedGroup;
+#[doc(hidden)]
+pub use self::backup::restore::{Origin, SavedGroups};
+pub use self::backup::restore::{Restored, recover, rejoin};
+use self::catalog::placements::CatalogPlacements;
 use self::catalog::{Catalog, CatalogMachine, Change, Plan};
 use self::client::{Client, Patience};
 use self::driver::{Order, Seed};
 use self::entry::{LeaderId, LogId, Seat};
 pub use self::error::GroupError;
 pub use self::group::Group;
-use self::machine::{Machine, NewState};
-use self::placements::CatalogPlacements;
-#[doc(hidden)]
-pub use self::restore::{Origin, SavedGroups};
-pub use self::restore::{Restored, recover, rejoin};
-pub use self::survey::{FleetSurvey, GroupSurvey};
+pub use self::observe::survey::{FleetSurvey, GroupSurvey};
+use self::replica_state::{Machine, NewState};
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, Illness, Limits, Placement,
 };
 use self::wire::Call;
-use crate::engine::Engine;
+use crate::api::builder::Builder;
+use crate::api::error::{ConfigError, StartError, StopReason};
+use crate::api::member::NodeId;
 use crate::node::Node;
+use crate::node::untyped::Engine;
 use crate::state::application::State;
 use crate::state::state_machine::StateMachine;
-use crate::types::builder::Builder;
-use crate::types::error::{ConfigError, StartError, StopReason};
-use crate::types::member::NodeId;
 
 /// Indexes that a group skips when it continues the state of another one. That one may have gone on after the snapshot.
 const INDEX_GAP: u64 = 1_000_000_000;

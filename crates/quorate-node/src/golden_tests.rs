@@ -15,19 +15,19 @@ use quorate_log::golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::group::messages::{Objection, Reading, Told};
-use crate::group::wire::{CALL_KIND, Call, Outcome, Request, Response};
+use crate::api::attributes::{Attributes, AttributesChange, QuorumRule};
+use crate::api::error::{MembershipError, NotAccepted, OutcomeUnknown, ProposeError, StopReason};
+use crate::api::member::{ClusterId, EntryId, Member, Uid};
+use crate::api::membership_change::Change;
+use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
+use crate::api::time::Time;
+use crate::cluster::peers::{Objection, Reading, Told};
+use crate::cluster::wire::{CALL_KIND, Call, Outcome, Request, Response};
 use crate::state::command::{Command, ENVELOPE, Format, Request as Once, decode, encode};
-use crate::state::extras::{Annex, Extras};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
+use crate::state::replicated_metadata::{Annex, Extras};
 use crate::state::settings::Settings;
-use crate::types::attributes::{Attributes, AttributesChange, QuorumRule};
-use crate::types::change::Change;
-use crate::types::error::{MembershipError, NotAccepted, OutcomeUnknown, ProposeError, StopReason};
-use crate::types::member::{ClusterId, EntryId, Member, Uid};
-use crate::types::status::{MemberKind, MemberStatus, Members, Tombstone};
-use crate::types::time::Time;
 
 /// The folder of the golden files of a version, such as `identity-1`.
 pub(crate) fn folder(version: &str) -> PathBuf {

@@ -6,7 +6,7 @@
 use std::io::{self, Read};
 use std::path::Path;
 
-use crate::site::fs::File;
+use quorate_host::fs::File;
 
 /// The byte-order mark, which is not part of a text.
 pub const MARK: char = '\u{feff}';

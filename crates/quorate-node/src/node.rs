@@ -1,5 +1,9 @@
 //! The handle of a running node.
 
+pub(crate) mod start;
+pub(crate) mod subscription;
+pub(crate) mod untyped;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,34 +13,34 @@ use bytes::Bytes;
 use quorate::sessions::RequestId;
 use quorate::watch;
 
-use crate::disk::backup::{Backup, BackupError, BackupInfo};
-use crate::engine::Engine;
+use crate::api::alarm::{AlarmKind, LimitUsage};
+use crate::api::attributes::{Attributes, AttributesChange, QuorumRule};
+use crate::api::builder::Builder;
+use crate::api::error::{
+    BootstrapError, JoinError, MembershipError, NotAccepted, ProposeError, ReadError, StartError, StopReason,
+};
+use crate::api::history::History;
+use crate::api::leadership_watch::{Leader, LeadershipWatch};
+use crate::api::member::{ClusterId, Member, NodeId};
+use crate::api::membership_change::Change;
+use crate::api::metrics::Metrics;
+use crate::api::status::{Members, PeerCounters, QuorumStatus, Role, Status};
+use crate::api::time::Time;
+use crate::node::start::Running;
+use crate::node::subscription::Subscription;
+use crate::node::untyped::Engine;
 use crate::observe::alarms::limits;
 use crate::observe::ready::NotReady;
 use crate::observe::survey::{ClusterStatus, survey};
-use crate::observe::{prometheus, quorum, status};
-use crate::site::Site;
-use crate::start::Running;
+use crate::observe::{node_status, prometheus, quorum};
 use crate::state::application::State;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
-use crate::state::extras::Annex;
 use crate::state::feed::Feed;
 use crate::state::on_disk::{Machines, Opener};
+use crate::state::replicated_metadata::Annex;
 use crate::state::state_machine::StateMachine;
-use crate::subscription::Subscription;
-use crate::types::alarm::{AlarmKind, LimitUsage};
-use crate::types::attributes::{Attributes, AttributesChange, QuorumRule};
-use crate::types::builder::Builder;
-use crate::types::change::Change;
-use crate::types::error::{
-    BootstrapError, JoinError, MembershipError, NotAccepted, ProposeError, ReadError, StartError, StopReason,
-};
-use crate::types::history::History;
-use crate::types::leadership::{Leader, LeadershipWatch};
-use crate::types::member::{ClusterId, Member, NodeId};
-use crate::types::metrics::Metrics;
-use crate::types::status::{Members, PeerCounters, QuorumStatus, Role, Status};
-use crate::types::time::Time;
+use crate::storage::backup_file::{Backup, BackupError, BackupInfo};
+use quorate_host::Site;
 
 /// A running node. Clones are handles of the same node. When the last handle is dropped, the node stops at once, as in
 /// a crash. To stop it in order, call [`shutdown`](Self::shutdown).
@@ -299,7 +303,7 @@ impl<S: StateMachine> Node<S> {
 
     /// The status of this node.
     pub fn status(&self) -> Status {
-        status::status(&self.engine)
+        node_status::status(&self.engine)
     }
 
     /// Waits until this node does its part: it has caught up with a leader, and none of its disks hangs. For readiness
@@ -387,7 +391,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Latencies and counts of this node's operations.
     pub fn metrics(&self) -> Metrics {
-        status::operations(&self.engine)
+        node_status::operations(&self.engine)
     }
 
     /// The membership as known to this node. Only the leader knows the progress of each member.

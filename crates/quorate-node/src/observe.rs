@@ -2,9 +2,9 @@
 
 pub(crate) mod alarms;
 pub(crate) mod explain;
+pub(crate) mod node_status;
 pub(crate) mod prometheus;
 pub(crate) mod quorum;
 pub(crate) mod ready;
 pub(crate) mod recorder;
-pub(crate) mod status;
 pub(crate) mod survey;

@@ -21,7 +21,6 @@ pub use self::search::{Outcome, Search};
 // For our own simulators: whole machines, and the storage of a node.
 #[doc(hidden)]
 pub use crate::{
-    site::simulated::{Machine as SimulatedMachine, Process, World},
     state::application::{LogOnly, State},
     state::apply::Machine,
     state::command::{Answer, Command, Reply, Request, decode, encode},
@@ -31,6 +30,8 @@ pub use crate::{
     state::replicated::Shared,
     state::snapshots::{SnapshotFile, Snapshots, Stored},
 };
+#[doc(hidden)]
+pub use quorate_host::simulated::{Machine as SimulatedMachine, Process, World};
 
 /// What a test has found. `Debug` prints the same text as `Display`, so that `?` and `unwrap` show it legibly.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

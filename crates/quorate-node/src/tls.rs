@@ -70,7 +70,7 @@ pub use self::clients::{ClientTls, SecureStream, ServerTls};
 pub(crate) use self::files::Expiry;
 pub use self::files::{TlsError, TlsFiles};
 pub(crate) use self::peers::{PeerConnector, PeerTls};
-use crate::site::Site;
+use quorate_host::Site;
 
 /// Interval at which the files are read again, and time for requests to finish before their connection is closed.
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(5);

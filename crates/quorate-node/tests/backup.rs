@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::{
     BackupError, BackupFile, BackupInfo, Node, NodeId, ProposeError, RecoverError, StateMachine, inspect,
     recover, restore,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::testing::World;
 use quorate_node::{
     BootstrapError, JoinError, Member, MemberKind, MembershipError, Node, ProposeError, Role, StartError,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::{AlarmKind, ProposeError};
 
 use crate::common::book::{OnDisk, add, cut_power, start, words};

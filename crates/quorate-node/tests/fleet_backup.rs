@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use quorate_host::fs;
 use quorate_node::fleet::{Fleet, GroupId, GroupSnapshot, Illness, Limits, Placement};
-use quorate_node::site::fs;
 use quorate_node::testing::World;
 use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
 use tokio::time::Instant;

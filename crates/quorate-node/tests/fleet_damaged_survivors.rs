@@ -1,8 +1,8 @@
 //! A recovery merges the logs of damaged survivors, and names the groups that may have lost entries.
 
 use futures_util::StreamExt as _;
+use quorate_host::fs;
 use quorate_node::fleet::{Illness, Limits, Placement};
-use quorate_node::site::fs;
 
 use crate::common::fleet::{fleets, fleets_with, ill, lines, start, write};
 use crate::common::recovery::{

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_host::fs;
 use quorate_log::Directory as _;
 use quorate_node::fleet::{Fleet, GroupError, Illness, Limits, Placement};
-use quorate_node::site::fs;
 use quorate_node::testing::World;
 use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, Node, NodeId, StartError};

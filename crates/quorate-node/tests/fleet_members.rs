@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_host::{Site, fs};
 use quorate_node::fleet::{self, Fleet, GroupId, Placement};
-use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
 use quorate_node::{MembershipError, Node, NodeId, NotReady, StateMachine, id_on_machine};
 

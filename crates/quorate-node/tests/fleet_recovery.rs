@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_node::fleet::{self, Fleet, GroupError, Illness, Placement};
-use quorate_node::site::fs;
 use quorate_node::testing::World;
 
 use crate::common::fleet::{Lines, fleets, hasty, ill, lines, replica, start, write};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_node::fleet::{self, Fleet, GroupError, Limits, Placement};
-use quorate_node::site::fs;
 use quorate_node::{NodeId, RecoverError, inspect};
 
 use crate::common::fleet::{Lines, fleets, fleets_with, hasty, lines, replica, start, write};

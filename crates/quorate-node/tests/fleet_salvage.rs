@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_log::Directory as _;
 use quorate_node::Builder;
 use quorate_node::fleet::{Fleet, Illness, Limits, Placement};
-use quorate_node::site::fs;
 use quorate_node::testing::World;
 
 use crate::common::fleet::{Lines, fleets_with, ill, lines, replica, start, write};

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_node::StateMachine;
 use quorate_node::fleet::{self, Fleet, GroupId, Illness, Limits, Placement};
-use quorate_node::site::fs;
 use quorate_node::testing::World;
 use serde::{Deserialize, Serialize};
 

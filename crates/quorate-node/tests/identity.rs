@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::{
     BootstrapError, Builder, JoinError, MembershipError, Node, NodeId, ReadError, StartError, StopReason,
     create_cluster,

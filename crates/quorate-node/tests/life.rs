@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::{EntryId, StartError, StopReason, create_cluster};
 
 use crate::common::{Place, Words, add, copy, leader_of, numbered, refused, until, within, words, world};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_grpc::{Identity, Roster, Standing, Transport, TransportOptions};
-use quorate_node::site::{Site, fs};
+use quorate_host::{Site, fs};
 use quorate_node::{
     AlarmKind, AttributesChange, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StopReason,
     Uid, restore,

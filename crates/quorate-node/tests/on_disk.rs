@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::{
     BackupError, Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason, has_state_on_disk,
     inspect, recover, recover_on_disk, restore, restore_on_disk,

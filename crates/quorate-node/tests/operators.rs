@@ -6,8 +6,8 @@ use std::path::Path;
 use std::task::Poll;
 use std::time::Duration;
 
+use quorate_host::{Site, fs};
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Illness, Placement};
-use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
 use quorate_node::{AlarmKind, BackupError, BackupInfo, Builder, NodeId, StartError};
 

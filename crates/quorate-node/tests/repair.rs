@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::{AlarmKind, Node, ProposeError, RecoverError, StartError, recover};
 
 use crate::common::{DEADLINE, Place, Words, add, numbered, refused, repeat, until, within, words, world};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::testing::{Process, SimulatedMachine, World};
 use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, MemberKind, Node, NodeId, inspect, restore};

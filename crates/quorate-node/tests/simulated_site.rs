@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use quorate_grpc::Duplex;
-use quorate_node::site::Site;
-use quorate_node::site::fs::{self, OpenOptions};
+use quorate_host::Site;
+use quorate_host::fs::{self, OpenOptions};
 use quorate_node::testing::{Process, World};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};

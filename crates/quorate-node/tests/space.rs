@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use quorate_grpc::Incoming;
+use quorate_host::{Site, fs};
 use quorate_node::Node;
-use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
 use tokio::io::{AsyncReadExt as _, copy, split};
 use tokio::sync::Notify;

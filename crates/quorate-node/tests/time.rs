@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use quorate_node::site::Site;
+use quorate_host::Site;
 use quorate_node::testing::{Program, TestCluster};
 use quorate_node::{AlarmKind, Annex, Disk, NodeId, ProposeError, StateMachine, Time};
 

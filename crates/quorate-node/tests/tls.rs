@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
-use quorate_node::site::{Site, fs};
+use quorate_host::{Site, fs};
 use quorate_node::tls::{Authority, ServerTls, TlsFiles};
 use quorate_node::{AlarmKind, Builder, Node, NodeId, Role, StartError};
 use rustls::pki_types::pem::PemObject as _;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use axum::http::uri::Authority;
 use quorate_node::address::{ADDRESS_BYTES_MAX, check_address};
 use quorate_node::secret::{HIDDEN, shown, shown_file};
-use quorate_node::site;
 use quorate_node::tls::TlsFiles;
 use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
 use serde::de::Error as _;
@@ -486,7 +485,9 @@ impl Settings {
     pub fn keep_peer_address(&self) -> io::Result<()> {
         let file = self.data.join(PEER_LISTEN_FILE);
         match &self.peer_listen {
-            Some(address) if !site::fs::exists(&file) => site::fs::write(file, format!("{address}\n")),
+            Some(address) if !quorate_host::fs::exists(&file) => {
+                quorate_host::fs::write(file, format!("{address}\n"))
+            }
             _ => Ok(()),
         }
     }
@@ -549,7 +550,7 @@ fn at_home(path: Option<PathBuf>) -> Option<PathBuf> {
 fn default_peer_listen(data: &Path) -> String {
     match input::read(&data.join(PEER_LISTEN_FILE), FILE_BYTES_MAX) {
         Ok(address) => address.trim().to_owned(),
-        Err(_) if site::fs::exists(data.join("identity")) => PEER_LISTEN_BEFORE.to_owned(),
+        Err(_) if quorate_host::fs::exists(data.join("identity")) => PEER_LISTEN_BEFORE.to_owned(),
         Err(_) => PEER_LISTEN.to_owned(),
     }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_host::fs;
 use quorate_node::fleet::{Fleet, Placement};
-use quorate_node::site::fs;
 use quorate_node::testing::World;
 use quorate_node::{Node, StateMachine as _};
 use tokio::time::timeout;

@@ -44,7 +44,7 @@ const LIBRARY: Ban = Ban {
         "crates/quorate-grpc/src/snapshot.rs",
         "crates/quorate-grpc/src/testing.rs",
         "crates/quorate-node/src/state/",
-        "crates/quorate-node/src/types/member.rs",
+        "crates/quorate-node/src/api/member.rs",
         "crates/quorate-server/src/access.rs",
         "crates/quorate-server/src/machine.rs",
         "crates/quorate-server/src/rules.rs",
@@ -111,12 +111,12 @@ const LIBRARY: Ban = Ban {
 /// Code of a node that runs on simulated hosts. It may use tokio's tasks and timers.
 const ON_HOST: Ban = Ban {
     places: &[
-        "crates/quorate-node/src/group.rs",
+        "crates/quorate-node/src/main_group.rs",
         "crates/quorate-node/src/group/",
         "crates/quorate-node/src/disk/",
         "crates/quorate-node/src/offline/",
         "crates/quorate-node/src/tls/",
-        "crates/quorate-node/src/start.rs",
+        "crates/quorate-node/src/node/start.rs",
         "crates/quorate-node/src/node.rs",
     ],
     paths: &[
@@ -124,7 +124,7 @@ const ON_HOST: Ban = Ban {
         (&["std::time::SystemTime", "std::time::Instant"], "use the clock of the host or the runtime"),
     ],
     // Checks the storage engine of an application, which has real files.
-    exceptions: &[("crates/quorate-node/src/disk/check.rs", ALL)],
+    exceptions: &[("crates/quorate-node/src/storage/disk_state_check.rs", ALL)],
 };
 
 const TOKIO_WATCH: Ban = Ban {
@@ -139,12 +139,12 @@ const WALL_CLOCK: Ban = Ban {
     // These display the time, create unique names, or handle the times of files, certificates and clusters.
     exceptions: &[
         ("crates/quorate/src/metrics/instant.rs", ALL),
-        ("crates/quorate-node/src/site.rs", ALL),
-        ("crates/quorate-node/src/site/host.rs", ALL),
-        ("crates/quorate-node/src/types/time.rs", ALL),
-        ("crates/quorate-node/src/site/real.rs", ALL),
-        ("crates/quorate-node/src/site/simulated/clocks.rs", ALL),
-        ("crates/quorate-node/src/site/simulated/process.rs", ALL),
+        ("crates/quorate-host/src/lib.rs", ALL),
+        ("crates/quorate-host/src/system.rs", ALL),
+        ("crates/quorate-node/src/api/time.rs", ALL),
+        ("crates/quorate-host/src/real.rs", ALL),
+        ("crates/quorate-host/src/simulated/clocks.rs", ALL),
+        ("crates/quorate-host/src/simulated/process.rs", ALL),
         ("crates/quorate-node/src/tls.rs", ALL),
         ("crates/quorate-service/src/backups.rs", ALL),
         ("crates/quorate-service/src/cli/traces.rs", ALL),
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_node_is_repeatable() {
-        let path = "crates/quorate-node/src/start.rs";
+        let path = "crates/quorate-node/src/node/start.rs";
         assert_rule("through-host", path, "use std::fs::File;", "use tokio::time::Instant;");
         assert_rule("random-order", path, "select! { () = a => {} }", "select! { biased; () = a => {} }");
         assert_rule("random-order", path, "use tokio::sync::watch;", "use quorate::watch;");

@@ -63,7 +63,7 @@ const CORE: Ban = Ban {
 };
 
 const WIRE: Ban = Ban {
-    places: &["crates/quorate-node/src/group.rs", "crates/quorate-node/src/group/"],
+    places: &["crates/quorate-node/src/main_group.rs", "crates/quorate-node/src/group/"],
     paths: &[(&["crate::group::wire"], "call a function of `Peers`")],
     exceptions: &[
         ("crates/quorate-node/src/group/messages", ALL),
@@ -197,7 +197,7 @@ mod tests {
             "use crate::{Raft, a};",
             "use crate::types::A;",
         );
-        let path = "crates/quorate-node/src/group/reads/a.rs";
+        let path = "crates/quorate-node/src/requests/reads/a.rs";
         assert_rule("layers", path, "use crate::group::members::A;", "use crate::group::roster::A;");
         assert_rule("layers", path, "use crate::fleet::A;", "use crate::disk::A;");
         assert_rule("layers", path, "use super::super::serve;", "mod b { use super::super::serve; }");

@@ -1,4 +1,7 @@
-//! Writes the states of groups to a [file](crate::disk::group_backup): all of them for a backup, or those without a quorum for a recovery.
+//! Writes the states of groups to a [file](crate::storage::group_backup_file): all of them for a backup, or those without a quorum for a recovery.
+
+pub(crate) mod ordered_reads;
+pub(crate) mod restore;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -11,16 +14,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::Fleet;
+use super::backup::ordered_reads::OrderedReads;
 use super::catalog::Plan;
-use super::machine::Position;
-use super::ordered_reads::OrderedReads;
-use super::survey::{PIECE_BYTES, pieces};
+use super::observe::survey::{PIECE_BYTES, pieces};
+use super::replica_state::Position;
 use super::types::{GroupId, Placement};
-use crate::disk::backup::{BackupError, BackupFile, BackupInfo, PartialBackup};
-use crate::disk::group_backup::{Encoder, End, Head, Record};
-use crate::site::Site;
+use crate::api::error::{ReadError, StartError};
 use crate::state::state_machine::StateMachine;
-use crate::types::error::{ReadError, StartError};
+use crate::storage::backup_file::{BackupError, BackupFile, BackupInfo, PartialBackup};
+use crate::storage::group_backup_file::{Encoder, End, Head, Record};
+use quorate_host::Site;
 
 /// What a file says about a group, beside its state. Not a stable API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +59,7 @@ enum Counts {
 }
 
 /// Sends the records of a file.
-pub(super) struct Writer {
+pub(crate) struct Writer {
     encoder: Encoder,
     out: mpsc::Sender<Bytes>,
 }
@@ -138,7 +141,7 @@ impl Fleet<()> {
     }
 
     /// The first record of a file. Brings this node's catalog up to date.
-    pub(super) async fn file_head(&self, is_stale: bool) -> Result<Head, BackupError> {
+    pub(crate) async fn file_head(&self, is_stale: bool) -> Result<Head, BackupError> {
         let ((), index) = self.node().read_at(|()| ()).await?;
         let cluster_id = self.node().cluster_id().ok_or(ReadError::Uninitialized)?;
         let members = self.engine().replica().state().members();
@@ -185,7 +188,7 @@ impl Fleet<()> {
     }
 
     /// The groups that were created after a generation, oldest first.
-    pub(super) fn plans_after(&self, generation: u64) -> Vec<(GroupId, Arc<Plan>)> {
+    pub(crate) fn plans_after(&self, generation: u64) -> Vec<(GroupId, Arc<Plan>)> {
         let copy = self.catalog().lock();
         let newer = copy.plans.groups.iter().filter(|(_, plan)| plan.generation > generation);
         let mut plans: Vec<_> = newer.map(|(group, plan)| (*group, plan.clone())).collect();
@@ -195,20 +198,20 @@ impl Fleet<()> {
     }
 
     /// The plan of a group, unless this generation of it is removed.
-    pub(super) fn plan_of(&self, group: GroupId, generation: u64) -> Option<Arc<Plan>> {
+    pub(crate) fn plan_of(&self, group: GroupId, generation: u64) -> Option<Arc<Plan>> {
         self.catalog().plan(group).filter(|plan| plan.generation == generation)
     }
 }
 
 impl Writer {
     /// A writer, and the bytes that it produces.
-    pub(super) fn new() -> (Self, BoxStream<'static, Bytes>) {
+    pub(crate) fn new() -> (Self, BoxStream<'static, Bytes>) {
         let (out, mut bytes) = mpsc::channel(1);
         (Self { encoder: Encoder::default(), out }, stream::poll_fn(move |cx| bytes.poll_recv(cx)).boxed())
     }
 
-    /// Writes one generation of a group from the snapshot of a [rebuilt](super::rebuild) replica.
-    pub(super) async fn write_rebuilt(
+    /// Writes one generation of a group from the snapshot of a [rebuilt](super::recovery::rebuild) replica.
+    pub(crate) async fn write_rebuilt(
         &mut self,
         (id, generation): (GroupId, u64),
         placement: Placement,
@@ -220,11 +223,11 @@ impl Writer {
             .await
     }
 
-    pub(super) async fn write_group(&mut self, group: SavedGroup, state: Bytes) -> Result<(), String> {
+    pub(crate) async fn write_group(&mut self, group: SavedGroup, state: Bytes) -> Result<(), String> {
         self.write(&Record::Group(group), state).await
     }
 
-    pub(super) async fn write(&mut self, record: &Record<SavedGroup>, data: Bytes) -> Result<(), String> {
+    pub(crate) async fn write(&mut self, record: &Record<SavedGroup>, data: Bytes) -> Result<(), String> {
         let begin = self.encoder.begin(record, data.len()).map_err(|error| error.to_string())?;
         self.send(begin).await?;
         for piece in pieces(data) {
@@ -240,7 +243,7 @@ impl Writer {
 }
 
 /// Writes the bytes of a backup to a file, and ends it with `finish`.
-pub(super) async fn store<T: Send + 'static>(
+pub(crate) async fn store<T: Send + 'static>(
     mut bytes: BoxStream<'static, Bytes>,
     path: PathBuf,
     finish: fn(BackupFile) -> Result<T, BackupError>,
@@ -264,7 +267,7 @@ pub(super) async fn store<T: Send + 'static>(
     }
 }
 
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
     let done = Site::default().blocking(work).await;

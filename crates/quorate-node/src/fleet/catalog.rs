@@ -3,6 +3,9 @@
 //! Nodes create and delete replicas only as the catalog says, and never because of a message. So a late message cannot bring a deleted
 //! replica back without its vote.
 
+pub(crate) mod locations;
+pub(crate) mod placements;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
@@ -15,60 +18,60 @@ use serde::{Deserialize, Serialize};
 use super::entry::{Label, Members, Seat};
 use super::error::GroupError;
 use super::types::{GroupId, Placement};
+use crate::api::member::NodeId;
 use crate::state::command::{Format, invalid};
 use crate::state::state_machine::{Snapshot, StateMachine};
-use crate::types::member::NodeId;
 
 /// Maximum groups in a cluster. Each node holds the plans of all.
-pub(super) const GROUPS_MAX: usize = 1_000_000;
+pub(crate) const GROUPS_MAX: usize = 1_000_000;
 
 /// The newest version of the catalog. Version 2 adds [`Change::Renew`] and [`Change::Replace`], and is written only after the first of these.
-pub(super) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 2;
 
 /// The first line of a snapshot of the catalog, in versions 1 and 2.
 const SNAPSHOT_HEADS: [&[u8]; 2] = [b"quorate catalog 1\n", b"quorate catalog 2\n"];
 
 /// This node's copy of the catalog.
 #[derive(Debug, Default)]
-pub(super) struct Catalog(Mutex<Copy>);
+pub(crate) struct Catalog(Mutex<Copy>);
 
 #[derive(Debug, Default)]
-pub(super) struct Copy {
-    pub(super) plans: Plans,
+pub(crate) struct Copy {
+    pub(crate) plans: Plans,
     /// The groups that changed since the driver looked. `None` if any may have.
-    pub(super) changed: Option<BTreeSet<GroupId>>,
+    pub(crate) changed: Option<BTreeSet<GroupId>>,
     /// Woken at the next change.
-    pub(super) driver: Option<Waker>,
+    pub(crate) driver: Option<Waker>,
 }
 
 /// What is replicated.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Plans {
     /// The log index of the last change.
-    pub(super) revision: u64,
+    pub(crate) revision: u64,
     /// The index at which the catalog was restored or recovered. Older seats may have had a replica that is lost.
-    pub(super) restored: u64,
-    pub(super) groups: BTreeMap<GroupId, Arc<Plan>>,
+    pub(crate) restored: u64,
+    pub(crate) groups: BTreeMap<GroupId, Arc<Plan>>,
     /// Whether a change of version 2 was applied. The head of a snapshot tells it.
     #[serde(skip)]
-    pub(super) is_version_2: bool,
+    pub(crate) is_version_2: bool,
 }
 
 /// One group in the catalog.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// The log index of its creation.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
     /// The log index of its placement.
-    pub(super) revision: u64,
-    pub(super) placement: Placement,
+    pub(crate) revision: u64,
+    pub(crate) placement: Placement,
     /// The replicas of the placement. During a move, also those that the group may still count on. If a node has several, the
     /// last one is that of the placement.
-    pub(super) seats: Vec<Seat>,
-    pub(super) founders: Members,
+    pub(crate) seats: Vec<Seat>,
+    pub(crate) founders: Members,
     /// Whether the only founder gets its first state from the caller.
-    pub(super) is_seeded: bool,
-    pub(super) is_moving: bool,
+    pub(crate) is_seeded: bool,
+    pub(crate) is_moving: bool,
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
     before_move: Option<Box<Members>>,
@@ -118,15 +121,15 @@ pub(crate) enum Change {
 
 impl Change {
     /// Changes nothing, since no group has this generation. Once it is applied, so is each change that the leader has accepted before.
-    pub(super) const BARRIER: Self = Self::Remove { group: 0, generation: 0 };
+    pub(crate) const BARRIER: Self = Self::Remove { group: 0, generation: 0 };
 }
 
 impl Catalog {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Copy> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Copy> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn plan(&self, group: GroupId) -> Option<Arc<Plan>> {
+    pub(crate) fn plan(&self, group: GroupId) -> Option<Arc<Plan>> {
         self.lock().plans.groups.get(&group).cloned()
     }
 
@@ -204,7 +207,7 @@ impl Plans {
 }
 
 impl Plan {
-    pub(super) fn new(index: u64, placement: Placement, seeded_on: Option<NodeId>) -> Self {
+    pub(crate) fn new(index: u64, placement: Placement, seeded_on: Option<NodeId>) -> Self {
         let first = seeded_on.map_or_else(|| placement.clone(), |node| Placement::voters([node]));
         let seats =
             |nodes: &BTreeSet<NodeId>| nodes.iter().map(|&node| Seat { node, since: index }).collect();
@@ -251,40 +254,40 @@ impl Plan {
 
     /// The members before the move in progress. If the move began before this node's snapshot, it knows only the initial ones.
     /// So nodes may differ in this value, and applying a change must not depend on it.
-    pub(super) fn before_move(&self) -> Option<&Members> {
+    pub(crate) fn before_move(&self) -> Option<&Members> {
         self.is_moving.then(|| self.before_move.as_deref().unwrap_or(&self.founders))
     }
 
-    pub(super) fn seat(&self, node: NodeId) -> Option<Seat> {
+    pub(crate) fn seat(&self, node: NodeId) -> Option<Seat> {
         self.seats.iter().rfind(|seat| seat.node == node).copied()
     }
 
     /// Whether a seat belongs to the placement, and is not one that the group is leaving.
-    pub(super) fn is_placed(&self, seat: Seat) -> bool {
+    pub(crate) fn is_placed(&self, seat: Seat) -> bool {
         self.seat(seat.node) == Some(seat) && self.placement.nodes().any(|node| node == seat.node)
     }
 
-    pub(super) fn seats_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Seat> {
+    pub(crate) fn seats_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Seat> {
         nodes.iter().filter_map(|&node| self.seat(node)).collect()
     }
 
-    pub(super) fn label(&self, group: GroupId, seat: Seat) -> Label {
+    pub(crate) fn label(&self, group: GroupId, seat: Seat) -> Label {
         Label { group, generation: self.generation, seat, founders: self.founders.clone() }
     }
 
     /// The seat on which a caller here found the leader last.
-    pub(super) fn last_leader(&self) -> Option<Seat> {
+    pub(crate) fn last_leader(&self) -> Option<Seat> {
         self.seat(self.leader.load(Ordering::Relaxed))
     }
 
-    pub(super) fn note_leader(&self, node: NodeId) {
+    pub(crate) fn note_leader(&self, node: NodeId) {
         self.leader.store(node, Ordering::Relaxed);
     }
 }
 
 /// The state machine of the node's own group. It reports the command version of `S`, so that nodes know what the others can read.
 pub(crate) struct CatalogMachine<S> {
-    pub(super) catalog: Arc<Catalog>,
+    pub(crate) catalog: Arc<Catalog>,
     groups: PhantomData<fn() -> S>,
 }
 

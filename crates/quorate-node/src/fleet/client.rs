@@ -10,37 +10,37 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::catalog::{Catalog, CatalogMachine, Change, Plan};
+use super::context::Setup;
 use super::driver::Order;
 use super::entry::{Key, Proposal, Seat, extend};
 use super::error::GroupError;
-use super::machine::Machine;
-use super::shared::Setup;
+use super::replica_state::Machine;
 use super::types::GroupId;
 use super::wire::{Call, Outcome};
+use crate::api::builder::Limits;
+use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
+use crate::api::member::{NodeId, Uid};
 use crate::node::Node;
 use crate::state::command::{Command, Format};
-use crate::types::builder::Limits;
-use crate::types::error::{NotAccepted, ProposeError, ReadError, StopReason};
-use crate::types::member::{NodeId, Uid};
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// What all handles of a fleet share. The node stops when it is dropped.
-pub(super) struct Client {
-    pub(super) node: Node<()>,
-    pub(super) setup: Setup,
-    pub(super) catalog: Arc<Catalog>,
-    pub(super) orders: mpsc::Sender<Order>,
-    pub(super) limits: Limits,
-    pub(super) in_flight: Mutex<InFlight>,
+pub(crate) struct Client {
+    pub(crate) node: Node<()>,
+    pub(crate) setup: Setup,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) orders: mpsc::Sender<Order>,
+    pub(crate) limits: Limits,
+    pub(crate) in_flight: Mutex<InFlight>,
     /// Turns true when the driver has ended and the log is closed.
-    pub(super) down: watch::Receiver<bool>,
+    pub(crate) down: watch::Receiver<bool>,
 }
 
 /// The commands of this node's callers that have no result yet.
 #[derive(Default)]
-pub(super) struct InFlight {
+pub(crate) struct InFlight {
     last_number: u64,
     all: Load,
     groups: BTreeMap<GroupId, (Load, BTreeSet<u64>)>,
@@ -62,27 +62,27 @@ struct Admitted<'a> {
 }
 
 /// The time of one call, and its pauses.
-pub(super) struct Patience {
+pub(crate) struct Patience {
     began: Instant,
-    pub(super) deadline: Instant,
+    pub(crate) deadline: Instant,
     pause: Duration,
     pause_max: Duration,
 }
 
 impl Client {
-    pub(super) fn patience(&self, timeout: Duration) -> Patience {
+    pub(crate) fn patience(&self, timeout: Duration) -> Patience {
         // The clock cannot count as far as a caller may like to wait.
         let (began, timeout) = (Instant::now(), timeout.min(Duration::from_secs(365 * 86_400)));
         let pause_max = self.setup.options.heartbeat_interval;
         Patience { began, deadline: began + timeout, pause: PAUSE_MIN, pause_max }
     }
 
-    pub(super) fn stopped(&self) -> GroupError {
+    pub(crate) fn stopped(&self) -> GroupError {
         GroupError::Stopped(self.node.stop_reason().unwrap_or(StopReason::Shutdown))
     }
 
     /// Sends an order to the driver, and waits for the response. `None` if the driver dropped it, or has ended.
-    pub(super) async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
+    pub(crate) async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
         let (sender, response) = oneshot::channel();
         self.orders.send(order(sender)).await.ok()?;
         response.await.ok()
@@ -91,7 +91,7 @@ impl Client {
     // --- The catalog.
 
     /// Waits until this node's catalog has all changes that were made before this call.
-    pub(super) async fn refresh(&self, patience: &Patience) -> Result<(), GroupError> {
+    pub(crate) async fn refresh(&self, patience: &Patience) -> Result<(), GroupError> {
         self.node.engine().wait_linearizable(patience.left()).await.map_err(|error| match error {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
@@ -101,14 +101,14 @@ impl Client {
     }
 
     /// The plan of a group, which may be outdated. Only the absence of a group is linearizable.
-    pub(super) async fn plan(&self, group: GroupId, patience: &Patience) -> Result<Arc<Plan>, GroupError> {
+    pub(crate) async fn plan(&self, group: GroupId, patience: &Patience) -> Result<Arc<Plan>, GroupError> {
         match self.catalog.plan(group) {
             Some(plan) => Ok(plan),
             None => self.fresh_plan(group, patience).await,
         }
     }
 
-    pub(super) async fn fresh_plan(
+    pub(crate) async fn fresh_plan(
         &self,
         group: GroupId,
         patience: &Patience,
@@ -118,7 +118,7 @@ impl Client {
     }
 
     /// Changes the catalog. Returns the revision of the plan.
-    pub(super) async fn change(&self, change: &Change, patience: &Patience) -> Result<u64, GroupError> {
+    pub(crate) async fn change(&self, change: &Change, patience: &Patience) -> Result<u64, GroupError> {
         let command = Command::of::<CatalogMachine<()>>(change, false)
             .map_err(|cause| GroupError::Invalid { cause })?;
         let response = self.node.engine().propose(command, None, patience.left()).await;
@@ -131,7 +131,7 @@ impl Client {
     }
 
     /// Waits until `look` finds something in this node's catalog, once that has reached `revision`.
-    pub(super) async fn until<T>(
+    pub(crate) async fn until<T>(
         &self,
         (group, revision): (GroupId, u64),
         patience: &mut Patience,
@@ -149,7 +149,7 @@ impl Client {
     // --- Groups.
 
     /// Applies a command once, and returns its encoded response.
-    pub(super) async fn propose(
+    pub(crate) async fn propose(
         &self,
         group: GroupId,
         command: Command,
@@ -174,7 +174,7 @@ impl Client {
     }
 
     /// Returns the state here, when it has all commands that were applied before this call.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         group: GroupId,
         by_lease: bool,
@@ -205,7 +205,7 @@ impl Client {
     }
 
     /// Returns the state here, as it is.
-    pub(super) async fn read_stale(
+    pub(crate) async fn read_stale(
         &self,
         group: GroupId,
         patience: &mut Patience,
@@ -221,7 +221,7 @@ impl Client {
     }
 
     /// The plan of a group, and its replica on this node.
-    pub(super) async fn seat(
+    pub(crate) async fn seat(
         &self,
         group: GroupId,
         patience: &Patience,
@@ -272,7 +272,7 @@ impl Client {
 
     /// Makes a call to the leader of this generation of a group. If that leaves the catalog before the call can have had an
     /// effect, the outcome is [`Sealed`](Outcome::Sealed).
-    pub(super) async fn call(
+    pub(crate) async fn call(
         &self,
         group: GroupId,
         mut plan: Arc<Plan>,
@@ -379,7 +379,7 @@ impl Drop for Admitted<'_> {
 }
 
 impl Patience {
-    pub(super) fn left(&self) -> Duration {
+    pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
@@ -393,7 +393,7 @@ impl Patience {
     }
 
     /// Waits before the next attempt. Returns whether there is time for it.
-    pub(super) async fn pause(&mut self) -> bool {
+    pub(crate) async fn pause(&mut self) -> bool {
         // An attempt without the time for a response would turn a certain refusal into an unknown outcome.
         let is_last = self.left() < self.pause + self.pause / 2;
         sleep_until(if is_last { self.deadline } else { self.part(self.pause).deadline }).await;
@@ -401,11 +401,11 @@ impl Patience {
         !self.left().is_zero()
     }
 
-    pub(super) fn timeout(&self, group: GroupId) -> GroupError {
+    pub(crate) fn timeout(&self, group: GroupId) -> GroupError {
         GroupError::Timeout { group, waited: self.waited() }
     }
 
-    pub(super) fn unknown(&self, group: GroupId) -> GroupError {
+    pub(crate) fn unknown(&self, group: GroupId) -> GroupError {
         GroupError::OutcomeUnknown { group, waited: self.waited() }
     }
 }

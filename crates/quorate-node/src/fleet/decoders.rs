@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::catalog::CatalogMachine;
 use super::entry::{Head, Label, extend};
-use super::machine::{Machine, NewState};
+use super::replica_state::{Machine, NewState};
 use super::wire::{Ask, PROTOCOL, Request, Response, messages};
 use crate::state::application::State;
 use crate::state::state_machine::{Snapshot, StateMachine};

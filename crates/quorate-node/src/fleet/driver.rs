@@ -5,10 +5,10 @@
 //!
 //! Heartbeats are sent and handled in each round. All other work has a [budget](budget), so they never wait long.
 
-mod arrivals;
 mod budget;
 mod damage;
-mod seats;
+mod incoming;
+mod reconcile;
 mod status;
 mod superseded;
 
@@ -27,24 +27,24 @@ use quorate_core::Time;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
-use self::arrivals::Deferred;
 use self::budget::Budget;
-use self::seats::Watermark;
-pub(super) use self::seats::{Opened, Seed};
+use self::incoming::Deferred;
+use self::reconcile::Watermark;
+pub(crate) use self::reconcile::{Opened, Seed};
 use super::catalog::Catalog;
+use super::context::{Caller, Done, Reader, Setup, Shared, Synced};
 use super::entry::{Key, Seat};
 use super::failure::Failure;
 use super::links::{Arrival, Asked, Links};
-use super::machine::EXPIRY_INTERVAL;
+use super::recovery::superseded::Superseded;
 use super::replica::{CAMPAIGNS_MAX, Reception, Replica};
-use super::shared::{Caller, Done, Reader, Setup, Shared, Synced};
-use super::superseded::Superseded;
-use super::turns::{Gate, Line, Workers};
+use super::replica_state::EXPIRY_INTERVAL;
+use super::scheduling::{Gate, Line, Workers};
 use super::types::{FleetStatus, GroupId, GroupStatus, Illness};
 use super::wire::{Ask, Call, Outcome};
-use crate::engine::Engine;
+use crate::api::error::StopReason;
+use crate::node::untyped::Engine;
 use crate::state::raft_types::KnownMembers;
-use crate::types::error::StopReason;
 
 /// Maximum messages in the backlog, above which no pipe is read. Only nodes of earlier versions send that many on their control pipes.
 const BACKLOG_MAX: usize = 1 << 16;
@@ -53,7 +53,7 @@ const BACKLOG_MAX: usize = 1 << 16;
 const JOBS_STOP_MAX: Duration = Duration::from_secs(5);
 
 /// What a handle wants of the driver.
-pub(super) enum Order {
+pub(crate) enum Order {
     /// One attempt at a call, on this node or another one.
     Call {
         to: Seat,
@@ -71,7 +71,7 @@ pub(super) enum Order {
     Damaged(oneshot::Sender<Option<Vec<(GroupId, Seat)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
     CatalogIsCurrent(u64),
-    /// Follows [`Order::CatalogIsCurrent`]. Replicas that leave the catalog from now on are not [superseded](super::superseded).
+    /// Follows [`Order::CatalogIsCurrent`]. Replicas that leave the catalog from now on are not [superseded](super::recovery::superseded).
     EndKeeping,
     /// The superseded replicas that the driver keeps.
     Superseded(oneshot::Sender<Vec<Superseded>>),
@@ -82,7 +82,7 @@ pub(super) enum Order {
     Leave(oneshot::Sender<bool>),
 }
 
-pub(super) struct Driver {
+pub(crate) struct Driver {
     replicas: BTreeMap<Key, Box<Replica>>,
     /// Seats of this node whose replica has failed, or is missing.
     absent: BTreeMap<Key, Absent>,
@@ -154,7 +154,7 @@ struct Inputs {
 }
 
 impl Driver {
-    pub(super) fn new(
+    pub(crate) fn new(
         setup: Setup,
         engine: Engine,
         catalog: Arc<Catalog>,
@@ -217,7 +217,7 @@ impl Driver {
     }
 
     /// Runs until the node stops. If the log fails, the node stops.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let life = self.shared.engine.replica().life().clone();
         tokio::select! {
             biased;

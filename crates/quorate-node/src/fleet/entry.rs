@@ -7,22 +7,22 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::types::GroupId;
+use crate::api::member::NodeId;
 use crate::state::command::{Command, decode, decode_first};
-use crate::types::member::NodeId;
 
 /// The version of labels, entries and snapshots of groups.
-pub(super) const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 
 /// Takes the place of a vote, an entry or the watermark that was lost to damage. No version can decode it as such a value.
-pub(super) const DAMAGED: &[u8] = &[];
+pub(crate) const DAMAGED: &[u8] = &[];
 
-pub(super) type LeaderId = quorate_core::ids::leader_id_adv::LeaderId<u64, Seat>;
-pub(super) type LogId = quorate_core::ids::LogId<LeaderId>;
-pub(super) type Vote = quorate_core::ids::Vote<LeaderId>;
-pub(super) type Placed = quorate_core::Placed<LeaderId, Seat>;
+pub(crate) type LeaderId = quorate_core::ids::leader_id_adv::LeaderId<u64, Seat>;
+pub(crate) type LogId = quorate_core::ids::LogId<LeaderId>;
+pub(crate) type Vote = quorate_core::ids::Vote<LeaderId>;
+pub(crate) type Placed = quorate_core::Placed<LeaderId, Seat>;
 
 /// Names a replica on its node: the [`since`](Seat::since) of its seat.
-pub(super) type Key = u64;
+pub(crate) type Key = u64;
 
 /// A replica, as a member of its group.
 ///
@@ -30,10 +30,10 @@ pub(super) type Key = u64;
 /// still counts on the old one, and could elect it although it lacks committed entries. So each replica has a name that is never
 /// used again. For the same reason, a group that is created again receives no message of the old one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(super) struct Seat {
-    pub(super) node: NodeId,
+pub(crate) struct Seat {
+    pub(crate) node: NodeId,
     /// The log index of the change of the catalog that placed the replica.
-    pub(super) since: Key,
+    pub(crate) since: Key,
 }
 
 impl fmt::Display for Seat {
@@ -44,49 +44,49 @@ impl fmt::Display for Seat {
 
 /// A membership of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Members {
+pub(crate) struct Members {
     /// Two sets in a joint configuration, otherwise one.
-    pub(super) voters: Vec<BTreeSet<Seat>>,
-    pub(super) learners: BTreeSet<Seat>,
+    pub(crate) voters: Vec<BTreeSet<Seat>>,
+    pub(crate) learners: BTreeSet<Seat>,
     /// The revision of the plan that the leader followed.
-    pub(super) plan: u64,
+    pub(crate) plan: u64,
 }
 
 impl Members {
-    pub(super) fn membership(&self) -> quorate_core::Membership<Seat> {
+    pub(crate) fn membership(&self) -> quorate_core::Membership<Seat> {
         quorate_core::Membership::new(self.voters.clone(), self.learners.iter().copied())
     }
 }
 
 /// What never changes about a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Label {
-    pub(super) group: GroupId,
-    pub(super) generation: u64,
-    pub(super) seat: Seat,
+pub(crate) struct Label {
+    pub(crate) group: GroupId,
+    pub(crate) generation: u64,
+    pub(crate) seat: Seat,
     /// The members before the first entry.
-    pub(super) founders: Members,
+    pub(crate) founders: Members,
 }
 
 impl Label {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         extend(vec![FORMAT], self)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         decode(without_format(bytes)?)
     }
 }
 
 /// The beginning of an entry. An encoded [`Proposal`] follows that of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
-    pub(super) id: LogId,
-    pub(super) kind: Kind,
+pub(crate) struct Head {
+    pub(crate) id: LogId,
+    pub(crate) kind: Kind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Blank,
     Members(Members),
     Command {
@@ -98,38 +98,38 @@ pub(super) enum Kind {
 
 impl Head {
     /// The entry with this head.
-    pub(super) fn entry(&self, proposal: &[u8]) -> Bytes {
+    pub(crate) fn entry(&self, proposal: &[u8]) -> Bytes {
         let mut entry = extend(Vec::with_capacity(proposal.len().saturating_add(24)), self);
         entry.extend_from_slice(proposal);
         entry.into()
     }
 
     /// Splits an entry into its head and its proposal.
-    pub(super) fn of(entry: &[u8]) -> Result<(Self, &[u8]), String> {
+    pub(crate) fn of(entry: &[u8]) -> Result<(Self, &[u8]), String> {
         decode_first(entry)
     }
 }
 
 /// A command, and what is needed to apply it once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Proposal {
+pub(crate) struct Proposal {
     /// The session of the caller's node, and the number of its start. Earlier versions put the node's id here.
-    pub(super) node: u64,
-    pub(super) start: u64,
+    pub(crate) node: u64,
+    pub(crate) start: u64,
     /// Grows with each request of that start.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     /// No caller on that node waits for a smaller number in this group any more.
-    pub(super) floor: u64,
-    pub(super) command: Command,
+    pub(crate) floor: u64,
+    pub(crate) command: Command,
 }
 
 /// Appends a value of this module's kind. Postcard fails only for sequences of unknown length, which none of them has.
-pub(super) fn extend(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn extend(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, bytes).unwrap_or_default()
 }
 
 /// Checks the version at the beginning, and returns the rest.
-pub(super) fn without_format(bytes: &[u8]) -> Result<&[u8], String> {
+pub(crate) fn without_format(bytes: &[u8]) -> Result<&[u8], String> {
     match bytes.split_first() {
         Some((&FORMAT, rest)) => Ok(rest),
         Some((found, _)) => {

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::types::GroupId;
-use crate::types::error::{ProposeError, StopReason};
-use crate::types::member::NodeId;
+use crate::api::error::{ProposeError, StopReason};
+use crate::api::member::NodeId;
 
 /// Why a call on a [`Fleet`](super::Fleet) or a [`Group`](super::Group) failed.
 ///

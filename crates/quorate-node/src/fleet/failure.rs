@@ -5,7 +5,7 @@ use quorate_log::LogError;
 use super::types::Illness;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// File descriptors, memory or disk space ran out. The work is repeated.
     Transient(String),
     /// Stored data is damaged or missing. The replica writes it again from its state in memory, or is replaced by a new replica.
@@ -16,7 +16,7 @@ pub(super) enum Failure {
 
 impl Failure {
     /// What is wrong with a replica that has stopped for this reason.
-    pub(super) fn into_illness(self) -> Illness {
+    pub(crate) fn into_illness(self) -> Illness {
         match self {
             Self::Damage(cause) => Illness::Damaged { cause },
             Self::Transient(cause) | Self::Fatal(cause) => Illness::Failed { cause },

@@ -17,7 +17,7 @@ const FRAME_BYTES: usize = 256 << 10;
 /// Maximum frames that are taken from one pipe in a turn.
 const FRAMES_PER_TURN_MAX: usize = 4;
 
-pub(super) struct Framed {
+pub(crate) struct Framed {
     end: End,
     /// The frame that is being written.
     frame: Vec<u8>,
@@ -30,12 +30,12 @@ enum End {
 }
 
 impl Framed {
-    pub(super) fn new(pipe: Pipe) -> Self {
+    pub(crate) fn new(pipe: Pipe) -> Self {
         Self { end: End::Remote(Box::new(pipe)), frame: Vec::new() }
     }
 
     /// Both ends of a pipe within this node.
-    pub(super) fn local() -> (Self, Self) {
+    pub(crate) fn local() -> (Self, Self) {
         let ((requests, requested), (responses, responded)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let end = |sender, receiver| Self { end: End::Local(sender, receiver), frame: Vec::new() };
@@ -43,14 +43,14 @@ impl Framed {
     }
 
     /// Bytes that the connection has not taken yet.
-    pub(super) fn queued_bytes(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         match &self.end {
             End::Remote(pipe) => pipe.sender.queued_bytes(),
             End::Local(..) => 0,
         }
     }
 
-    pub(super) fn write(&mut self, message: &impl Serialize) {
+    pub(crate) fn write(&mut self, message: &impl Serialize) {
         if self.frame.is_empty() {
             self.frame.reserve(256);
             self.frame.push(PROTOCOL);
@@ -61,7 +61,7 @@ impl Framed {
         }
     }
 
-    pub(super) fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         if self.frame.is_empty() {
             return;
         }
@@ -74,7 +74,7 @@ impl Framed {
     }
 
     /// Passes on the frames that have arrived, and `None` at the end of the pipe. Returns whether there was any.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, mut take: impl FnMut(Option<Bytes>)) -> bool {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, mut take: impl FnMut(Option<Bytes>)) -> bool {
         for count in 0..FRAMES_PER_TURN_MAX {
             let polled = match &mut self.end {
                 End::Remote(pipe) => pipe.receiver.poll_next_unpin(cx),

@@ -8,7 +8,7 @@ use quorate_log::golden;
 
 use super::catalog::{CatalogMachine, Change, Plan};
 use super::entry::{Head, Kind, Label, LeaderId, LogId, Proposal, Seat, Vote, extend};
-use super::machine::{Machine, NewState};
+use super::replica_state::{Machine, NewState};
 use super::types::Placement;
 use super::wire::{Answer, Ask, Call, Outcome, PROTOCOL, Request, Response, messages};
 use crate::golden_tests::folder;
@@ -18,11 +18,11 @@ use crate::state::state_machine::{Snapshot, StateMachine};
 
 const SEAT: Seat = Seat { node: 2, since: 40 };
 
-pub(super) fn id(index: u64) -> LogId {
+pub(crate) fn id(index: u64) -> LogId {
     LogId::new(LeaderId { term: 3, node_id: SEAT }, index)
 }
 
-pub(super) fn machine() -> Machine {
+pub(crate) fn machine() -> Machine {
     let new_state: NewState = Arc::new(|_| {
         let state = State::new(0u64);
         (state.clone(), state)
@@ -30,12 +30,12 @@ pub(super) fn machine() -> Machine {
     Machine::new(&new_state, 7, label().founders).unwrap()
 }
 
-pub(super) fn sum(machine: &Machine) -> u64 {
+pub(crate) fn sum(machine: &Machine) -> u64 {
     *machine.typed.downcast_ref::<State<u64>>().unwrap().read()
 }
 
 /// The entry in which node 1 adds a number, with the start, the number and the floor of its request.
-pub(super) fn add(index: u64, (start, number, floor): (u64, u64, u64), summand: u64) -> Bytes {
+pub(crate) fn add(index: u64, (start, number, floor): (u64, u64, u64), summand: u64) -> Bytes {
     let proposal =
         Proposal { node: 1, start, number, floor, command: Command::of::<u64>(&summand, false).unwrap() };
     Head { id: id(index), kind: Kind::Command { frees_space: false } }.entry(&extend(Vec::new(), &proposal))

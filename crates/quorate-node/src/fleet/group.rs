@@ -10,7 +10,7 @@ use tokio::time::timeout_at;
 use super::client::{Client, Patience};
 use super::driver::Order;
 use super::error::GroupError;
-use super::machine::Machine;
+use super::replica_state::Machine;
 use super::types::{GroupId, GroupSnapshot, GroupStatus};
 use crate::state::application::State;
 use crate::state::command::Command;
@@ -21,10 +21,10 @@ use crate::state::state_machine::StateMachine;
 /// Each call fails with [`GroupError::NotFound`] if there is no such group. A call may be dropped at any time; a command may then
 /// still be applied.
 pub struct Group<S> {
-    pub(super) client: Arc<Client>,
-    pub(super) id: GroupId,
-    pub(super) timeout: Duration,
-    pub(super) state: PhantomData<fn() -> S>,
+    pub(crate) client: Arc<Client>,
+    pub(crate) id: GroupId,
+    pub(crate) timeout: Duration,
+    pub(crate) state: PhantomData<fn() -> S>,
 }
 
 impl<S: StateMachine> Group<S> {

@@ -15,10 +15,10 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::entry::{Key, LogId, Seat, Vote};
 use super::framed::Framed;
-use super::turns::{Line, Window};
+use super::scheduling::{Line, Window};
 use super::wire::{Ask, Outcome, Request, Response};
-use crate::engine::Engine;
-use crate::types::member::NodeId;
+use crate::api::member::NodeId;
+use crate::node::untyped::Engine;
 
 /// Maximum bytes of entries in flight to one node, for all groups. The last request may exceed it.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
@@ -30,12 +30,12 @@ const BEATS_LATE_LEASES_MAX: u32 = 4;
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Names a pipe that another node has opened. Never reused.
-pub(super) type PipeId = u64;
+pub(crate) type PipeId = u64;
 
-pub(super) struct Links {
+pub(crate) struct Links {
     engine: Engine,
     /// The removed nodes whose replicas run on a member, with that member.
-    pub(super) renamed: BTreeMap<NodeId, NodeId>,
+    pub(crate) renamed: BTreeMap<NodeId, NodeId>,
     /// The nodes that this one sends requests to.
     outbound: BTreeMap<NodeId, Outbound>,
     inbound: BTreeMap<PipeId, Inbound>,
@@ -43,7 +43,7 @@ pub(super) struct Links {
     accepted: mpsc::Receiver<(NodeId, Lane, Pipe)>,
     /// The last number of a request or a pipe.
     numbers: u64,
-    pub(super) messages_sent: u64,
+    pub(crate) messages_sent: u64,
 }
 
 enum Outbound {
@@ -53,7 +53,7 @@ enum Outbound {
 }
 
 /// The two pipes to another node. They end together, and all requests in flight with them.
-pub(super) struct Link {
+pub(crate) struct Link {
     /// Beats, and what must stay in order with them.
     control: Framed,
     /// All other requests.
@@ -61,7 +61,7 @@ pub(super) struct Link {
     /// When the beats without a response were sent, oldest first.
     beats: VecDeque<Time>,
     /// When the newest beat with a response was sent.
-    pub(super) acked: Time,
+    pub(crate) acked: Time,
     /// Beats sent since the last frame arrived.
     silent_beats: u32,
     /// Whether the node's disk was full at the last beat, and whether it has said so since.
@@ -69,8 +69,8 @@ pub(super) struct Link {
     is_told_full: bool,
     asked: BTreeMap<u64, Asked>,
     /// Bytes of entries, and heartbeats of single groups.
-    pub(super) entries: Window,
-    pub(super) heartbeats: Window,
+    pub(crate) entries: Window,
+    pub(crate) heartbeats: Window,
 }
 
 /// A pipe from another node.
@@ -86,7 +86,7 @@ struct Inbound {
 }
 
 /// A request that waits for its answer.
-pub(super) enum Asked {
+pub(crate) enum Asked {
     Call(oneshot::Sender<Outcome>),
     /// Of the replica `key`, to `peer`.
     Raft {
@@ -96,7 +96,7 @@ pub(super) enum Asked {
     },
 }
 
-pub(super) enum Sent {
+pub(crate) enum Sent {
     Vote { vote: Vote, is_pre_vote: bool },
     Transfer,
     Heartbeat(Ticket),
@@ -105,26 +105,26 @@ pub(super) enum Sent {
 }
 
 /// A snapshot on its way to a peer.
-pub(super) struct Sending {
-    pub(super) ticket: Ticket,
-    pub(super) session: u64,
-    pub(super) vote: Vote,
-    pub(super) last: Option<LogId>,
-    pub(super) offset: u64,
+pub(crate) struct Sending {
+    pub(crate) ticket: Ticket,
+    pub(crate) session: u64,
+    pub(crate) vote: Vote,
+    pub(crate) last: Option<LogId>,
+    pub(crate) offset: u64,
     /// What is not sent yet.
-    pub(super) rest: Bytes,
-    pub(super) place: Option<OwnedSemaphorePermit>,
+    pub(crate) rest: Bytes,
+    pub(crate) place: Option<OwnedSemaphorePermit>,
 }
 
 /// Where an answer goes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asker {
-    pub(super) pipe: PipeId,
-    pub(super) number: u64,
+pub(crate) struct Asker {
+    pub(crate) pipe: PipeId,
+    pub(crate) number: u64,
 }
 
 /// What comes from the network. A frame of `None` is the end of its pipe.
-pub(super) enum Arrival {
+pub(crate) enum Arrival {
     Dialed(NodeId, Option<Box<Link>>),
     Accepted(NodeId, Lane, Box<Framed>),
     Requests(PipeId, Option<Bytes>),
@@ -132,7 +132,7 @@ pub(super) enum Arrival {
 }
 
 impl Links {
-    pub(super) fn new(engine: Engine) -> Self {
+    pub(crate) fn new(engine: Engine) -> Self {
         Self {
             accepted: engine.peers().accept_pipes(),
             engine,
@@ -146,7 +146,7 @@ impl Links {
     }
 
     /// Adds what has arrived, on bulk pipes only if `reads_bulk`. Frames come first: they belong to the pipes that are open now.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, reads_bulk: bool, arrivals: &mut Vec<Arrival>) {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, reads_bulk: bool, arrivals: &mut Vec<Arrival>) {
         for (&node, outbound) in &mut self.outbound {
             let Outbound::Up(link) = outbound else { continue };
             for pipe in once(&mut link.control).chain(reads_bulk.then_some(&mut link.bulk)) {
@@ -173,7 +173,7 @@ impl Links {
     }
 
     /// Sends what the turn has written.
-    pub(super) fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         for outbound in self.outbound.values_mut() {
             if let Outbound::Up(link) = outbound {
                 link.control.flush();
@@ -186,12 +186,12 @@ impl Links {
     // --- To other nodes.
 
     /// The node that runs the replicas that were placed on `node`.
-    pub(super) fn host(&self, node: NodeId) -> NodeId {
+    pub(crate) fn host(&self, node: NodeId) -> NodeId {
         self.renamed.get(&node).copied().unwrap_or(node)
     }
 
     /// The link to the host of a node, if it is up. From the first call on, this node keeps trying to have one.
-    pub(super) fn to(&mut self, node: NodeId) -> Option<&mut Link> {
+    pub(crate) fn to(&mut self, node: NodeId) -> Option<&mut Link> {
         let node = self.host(node);
         if !self.outbound.contains_key(&node) {
             self.dial(node);
@@ -203,7 +203,7 @@ impl Links {
     }
 
     /// Whether the host of a node has said that its disk is full.
-    pub(super) fn is_full(&self, node: NodeId) -> bool {
+    pub(crate) fn is_full(&self, node: NodeId) -> bool {
         matches!(self.outbound.get(&self.host(node)), Some(Outbound::Up(link)) if link.is_full)
     }
 
@@ -231,22 +231,22 @@ impl Links {
         }));
     }
 
-    pub(super) fn dialed(&mut self, node: NodeId, link: Option<Box<Link>>) {
+    pub(crate) fn dialed(&mut self, node: NodeId, link: Option<Box<Link>>) {
         self.outbound.insert(node, link.map_or(Outbound::Down, Outbound::Up));
     }
 
     /// Ends a link. Callers whose requests were in flight learn that these are lost.
-    pub(super) fn hang_up(&mut self, node: NodeId) {
+    pub(crate) fn hang_up(&mut self, node: NodeId) {
         self.outbound.insert(node, Outbound::Down);
     }
 
     /// Ends the link of this node to itself, if there is one, until a replica asks for it again.
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget(&mut self, node: NodeId) {
         self.outbound.remove(&node);
     }
 
     /// Sends a request, if the link is up. Returns its number.
-    pub(super) fn ask(&mut self, to: Seat, ask: Ask, asked: Asked) -> Option<u64> {
+    pub(crate) fn ask(&mut self, to: Seat, ask: Ask, asked: Asked) -> Option<u64> {
         self.numbers += 1;
         let number = self.numbers;
         let link = self.to(to.node)?;
@@ -262,7 +262,7 @@ impl Links {
     }
 
     /// Tells a follower that the leader `from` takes its group off the list.
-    pub(super) fn unlist(&mut self, to: Seat, from: Key) {
+    pub(crate) fn unlist(&mut self, to: Seat, from: Key) {
         if let Some(link) = self.to(to.node) {
             link.control.write(&Request::Unlist { to: to.since, from });
             self.messages_sent += 1;
@@ -270,7 +270,7 @@ impl Links {
     }
 
     /// Sends a beat on each link, and tries those that are down again. Returns the number of beats.
-    pub(super) fn beat(&mut self, now: Time) -> u64 {
+    pub(crate) fn beat(&mut self, now: Time) -> u64 {
         let (mut down, mut beats) = (Vec::new(), 0);
         for (&node, outbound) in &mut self.outbound {
             match outbound {
@@ -299,7 +299,7 @@ impl Links {
     /// overload, that adds the most work at the worst time. So a link that is only slow must last: any frame shows that its node is
     /// alive. And silence is counted in beats, not in time, because this node may be the one that was not running. Leases are not
     /// affected: they count only beats, by their time.
-    pub(super) fn silent(&self, beats_max: u32) -> (Vec<NodeId>, Vec<PipeId>) {
+    pub(crate) fn silent(&self, beats_max: u32) -> (Vec<NodeId>, Vec<PipeId>) {
         let is_dead = |silent: u32, late: u32| {
             silent >= beats_max || late >= beats_max.saturating_mul(BEATS_LATE_LEASES_MAX)
         };
@@ -319,7 +319,7 @@ impl Links {
     // --- From other nodes.
 
     /// Adds a pipe. Returns the one that it replaces, which the caller closes.
-    pub(super) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, pipe: Framed) -> Option<PipeId> {
+    pub(crate) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, pipe: Framed) -> Option<PipeId> {
         let mut earlier = self.inbound.iter().rev();
         let replaced = earlier.find(|(_, pipe)| pipe.node == node && pipe.lane == lane).map(|(id, _)| *id);
         self.numbers += 1;
@@ -328,17 +328,17 @@ impl Links {
         replaced
     }
 
-    pub(super) fn close(&mut self, pipe: PipeId) {
+    pub(crate) fn close(&mut self, pipe: PipeId) {
         self.inbound.remove(&pipe);
     }
 
     /// When the last beat arrived on a pipe, if that is open.
-    pub(super) fn heard(&self, pipe: PipeId) -> Option<Time> {
+    pub(crate) fn heard(&self, pipe: PipeId) -> Option<Time> {
         self.inbound.get(&pipe).map(|inbound| inbound.heard)
     }
 
     /// Notes a beat, and responds to it.
-    pub(super) fn hear_beat(&mut self, now: Time, pipe: PipeId, is_full: bool) {
+    pub(crate) fn hear_beat(&mut self, now: Time, pipe: PipeId, is_full: bool) {
         if let Some(inbound) = self.inbound.get_mut(&pipe) {
             (inbound.heard, inbound.late_beats) = (now, 0);
         }
@@ -349,7 +349,7 @@ impl Links {
     }
 
     /// Sends a response, unless the pipe has ended.
-    pub(super) fn respond(&mut self, pipe: PipeId, response: &Response) {
+    pub(crate) fn respond(&mut self, pipe: PipeId, response: &Response) {
         if let Some(inbound) = self.inbound.get_mut(&pipe) {
             inbound.pipe.write(response);
             self.messages_sent += 1;
@@ -374,7 +374,7 @@ impl Link {
     }
 
     /// Removes the request that has got its answer.
-    pub(super) fn answered(&mut self, number: u64, ready: &mut Line) -> Option<Asked> {
+    pub(crate) fn answered(&mut self, number: u64, ready: &mut Line) -> Option<Asked> {
         let asked = self.asked.remove(&number)?;
         if let Some((window, amount)) = self.window_of(&asked) {
             window.release(amount, ready);
@@ -383,11 +383,11 @@ impl Link {
     }
 
     /// Notes a [`Response::DISK_FULL`]. It holds until a beat is answered without one before it.
-    pub(super) fn note_full(&mut self) {
+    pub(crate) fn note_full(&mut self) {
         self.is_told_full = true;
     }
 
-    pub(super) fn beat_answered(&mut self) {
+    pub(crate) fn beat_answered(&mut self) {
         self.acked = self.beats.pop_front().unwrap_or(self.acked);
         self.is_full = std::mem::take(&mut self.is_told_full);
     }

@@ -14,14 +14,14 @@ use super::catalog::{self, Change};
 use super::driver::Order;
 use super::entry::Seat;
 use super::types::GroupId;
-use crate::types::member::NodeId;
+use crate::api::member::NodeId;
 
 /// Maximum changes of the catalog in flight.
 const RENEWALS_IN_FLIGHT_MAX: usize = 64;
 
 impl Fleet<()> {
     /// Looks for damaged replicas once in an election timeout, until the node stops.
-    pub(super) fn repair_replicas(&self) {
+    pub(crate) fn repair_replicas(&self) {
         let interval = self.client.setup.options.election_timeout_max;
         let fleet = self.with_timeout(interval).downgrade();
         self.engine().replica().life().spawn(async move {
@@ -77,14 +77,14 @@ impl Fleet<()> {
     }
 
     /// Tells the driver that the catalog has just been read, so that it can replace a watermark that damage has taken.
-    pub(super) async fn confirm_catalog(&self) {
+    pub(crate) async fn confirm_catalog(&self) {
         let revision = self.catalog().lock().plans.revision;
         // If the driver has ended, the caller's next order fails.
         drop(self.client.orders.send(Order::CatalogIsCurrent(revision)).await);
     }
 
     /// The members that are not known to read version 2 of the catalog, with the version of those that respond. None once it is in use.
-    pub(super) async fn unconfirmed_readers(&self) -> BTreeMap<NodeId, Option<u32>> {
+    pub(crate) async fn unconfirmed_readers(&self) -> BTreeMap<NodeId, Option<u32>> {
         if self.catalog().lock().plans.is_version_2 {
             return BTreeMap::new();
         }

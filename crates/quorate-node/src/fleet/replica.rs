@@ -3,7 +3,7 @@
 mod apply;
 mod calls;
 mod elections;
-mod list;
+mod heartbeats;
 mod messages;
 mod moves;
 mod open;
@@ -22,17 +22,17 @@ use quorate_core::work::{Born, Event, Write};
 use quorate_core::{Read, Time};
 use quorate_log::LogError;
 
-pub(super) use self::elections::CAMPAIGNS_MAX;
+pub(crate) use self::elections::CAMPAIGNS_MAX;
 use self::elections::Elections;
-use self::list::{Listed, Peer};
-pub(super) use self::snapshots::Reception;
+use self::heartbeats::{Listed, Peer};
+pub(crate) use self::snapshots::Reception;
 use self::snapshots::Snapshots;
 use super::catalog::Plan;
+use super::context::{Caller, Done, Reader, Shared, Synced};
 use super::entry::{Head, Key, Kind, LeaderId, LogId, Seat};
 use super::failure::Failure;
 use super::links::Asker;
-use super::machine::Machine;
-use super::shared::{Caller, Done, Reader, Shared, Synced};
+use super::replica_state::Machine;
 use super::types::GroupId;
 use super::wire::{Answer, Outcome};
 
@@ -42,9 +42,9 @@ const FOUNDING_DELAY: Duration = Duration::from_millis(10);
 /// How often it tries that before it leaves the election to the timers.
 const FOUNDING_ATTEMPTS: u8 = 4;
 
-pub(super) struct Replica {
-    pub(super) group: GroupId,
-    pub(super) generation: u64,
+pub(crate) struct Replica {
+    pub(crate) group: GroupId,
+    pub(crate) generation: u64,
     core: quorate_core::Replica<LeaderId>,
     machine: Arc<Machine>,
     /// `None` after a start, until the catalog has caught up.
@@ -78,7 +78,7 @@ pub(super) struct Replica {
     /// When the first founder campaigns next, and how often it still does.
     founding: Option<(Time, u8)>,
     /// The time under which the driver keeps this replica among its deadlines.
-    pub(super) armed: Option<Time>,
+    pub(crate) armed: Option<Time>,
 
     /// On a leader: who waits for the entry at an index, and who for a quorum.
     proposers: VecDeque<(u64, Caller)>,
@@ -87,15 +87,15 @@ pub(super) struct Replica {
     readers: Vec<(u64, Reader)>,
 
     /// Why the driver must stop this replica.
-    pub(super) failure: Option<Failure>,
+    pub(crate) failure: Option<Failure>,
 }
 
 impl Replica {
-    pub(super) fn seat(&self) -> Seat {
+    pub(crate) fn seat(&self) -> Seat {
         *self.core.id()
     }
 
-    pub(super) fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.core.leading().is_some()
     }
 
@@ -105,7 +105,7 @@ impl Replica {
 
     /// Does something with this replica. Before, it learns of the beats since its last step. Afterwards, it leaves the lists on which
     /// it must not stay, so that no later beat counts for it.
-    pub(super) fn step<T>(
+    pub(crate) fn step<T>(
         &mut self,
         shared: &mut Shared,
         step: impl FnOnce(&mut Self, &mut Shared) -> T,
@@ -117,12 +117,12 @@ impl Replica {
     }
 
     /// Lets a founder campaign soon.
-    pub(super) fn found(&mut self, now: Time) {
+    pub(crate) fn found(&mut self, now: Time) {
         self.founding = Some((now + FOUNDING_DELAY, FOUNDING_ATTEMPTS));
     }
 
     /// Does a limited amount of the work that is due. Returns when the replica needs its next turn, if nothing else happens.
-    pub(super) fn turn(&mut self, shared: &mut Shared) -> Option<Time> {
+    pub(crate) fn turn(&mut self, shared: &mut Shared) -> Option<Time> {
         self.run_timers(shared);
         self.follow_plan(shared);
         self.settle(shared);
@@ -241,7 +241,7 @@ impl Replica {
     }
 
     /// Ends a replica that has failed or is removed, and tells all that wait for it.
-    pub(super) fn end(mut self: Box<Self>, shared: &mut Shared) {
+    pub(crate) fn end(mut self: Box<Self>, shared: &mut Shared) {
         self.end_leadership(shared);
         self.leave_list(shared);
         let askers = self.answers.iter().map(|(_, asker, _)| *asker);
@@ -283,12 +283,12 @@ impl Replica {
         Ok(())
     }
 
-    pub(super) fn flushed(&mut self, now: Time, seq: WriteSeq) {
+    pub(crate) fn flushed(&mut self, now: Time, seq: WriteSeq) {
         self.core.flushed(now, seq);
     }
 
     /// Takes the result of a job.
-    pub(super) fn finish(&mut self, shared: &mut Shared, done: Done) {
+    pub(crate) fn finish(&mut self, shared: &mut Shared, done: Done) {
         match done {
             Done::Applied { last, outcomes, is_complete } => {
                 self.applied(shared, last, outcomes, is_complete)

@@ -11,18 +11,18 @@ use tokio::time::{Instant, sleep};
 
 use super::catalog::Catalog;
 use super::client::Client;
+use super::context::{Setup, options_of};
 use super::driver::{Driver, Opened};
 use super::failure::Failure;
-use super::machine::NewState;
-use super::shared::{Setup, options_of};
+use super::replica_state::NewState;
 use super::types::Limits;
-use crate::disk::groups::{GroupStorage, OpenError};
-use crate::disk::joining::is_returning;
+use crate::api::builder::Builder;
+use crate::api::error::{ConfigError, StartError, StopReason};
+use crate::api::member::Uid;
 use crate::node::Node;
-use crate::start::when_free;
-use crate::types::builder::Builder;
-use crate::types::error::{ConfigError, StartError, StopReason};
-use crate::types::member::Uid;
+use crate::node::start::when_free;
+use crate::storage::groups_folder::{GroupStorage, OpenError};
+use crate::storage::join_file::is_returning;
 
 /// Maximum orders that wait for the driver. Further callers wait.
 const ORDERS_MAX: usize = 1024;
@@ -30,7 +30,7 @@ const ORDERS_MAX: usize = 1024;
 const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens the replicas, and runs the driver until the node stops.
-pub(super) async fn start(
+pub(crate) async fn start(
     builder: Builder,
     limits: Limits,
     node: Node<()>,

@@ -6,14 +6,14 @@ use std::{fmt, io};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::api::member::NodeId;
 use crate::state::state_machine::Snapshot;
-use crate::types::member::NodeId;
 
 /// The id of a group, chosen by the application. After a removal, it can be given to another group.
 pub type GroupId = u64;
 
 /// Maximum voters and learners of a group.
-pub(super) const MEMBERS_MAX: usize = 16;
+pub(crate) const MEMBERS_MAX: usize = 16;
 
 /// The nodes that hold a group, and their roles in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ impl Placement {
     }
 
     /// Why no group can be placed like this.
-    pub(super) fn flaw(&self) -> Option<String> {
+    pub(crate) fn flaw(&self) -> Option<String> {
         let count = self.nodes().count();
         if self.voters.is_empty() {
             Some("a group needs a voter".to_owned())

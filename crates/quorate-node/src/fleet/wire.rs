@@ -8,14 +8,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Key, LeaderId, LogId, Seat, Vote};
+use crate::api::member::NodeId;
 use crate::state::command::decode_first;
-use crate::types::member::NodeId;
 
 /// The version of the messages.
-pub(super) const PROTOCOL: u8 = 1;
+pub(crate) const PROTOCOL: u8 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// Repeats the last heartbeat of all listed groups.
     Beat,
     /// The leader `from` takes its group off the list.
@@ -31,7 +31,7 @@ pub(super) enum Request {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Response {
+pub(crate) enum Response {
     /// Responds to the oldest beat, for the groups that are listed at this point of the pipe.
     Beat,
     /// The follower `from` takes its group off the list.
@@ -47,7 +47,7 @@ pub(super) enum Response {
 
 /// A request to one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Ask {
+pub(crate) enum Ask {
     Vote { vote: Vote, last: Option<LogId>, is_pre_vote: bool, is_transfer: bool },
     Transfer { from: Vote, to: Seat, last: Option<LogId> },
     Heartbeat { vote: Vote, prev: Option<LogId>, commit: Option<LogId> },
@@ -58,14 +58,14 @@ pub(super) enum Ask {
 
 /// What a caller wants of the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Call {
+pub(crate) enum Call {
     Propose { proposal: Bytes, frees_space: bool },
     ReadIndex { by_lease: bool },
     Seal,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(crate) enum Answer {
     /// There is no such replica, or it cannot take the request now.
     Refused,
     /// A transfer, or a part of a snapshot, has arrived.
@@ -87,7 +87,7 @@ pub(super) enum Answer {
 
 /// The result of one attempt at a [`Call`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Response(Bytes),
     NoResponse(String),
     /// A read must see the entry at this index.
@@ -108,17 +108,17 @@ pub(super) enum Outcome {
 
 impl Request {
     /// Whether it is a beat, or changes what beats stand for. These are handled in their order, and before all other requests.
-    pub(super) fn is_heartbeat(&self) -> bool {
+    pub(crate) fn is_heartbeat(&self) -> bool {
         matches!(self, Self::Beat | Self::Unlist { .. } | Self::Ask { ask: Ask::Heartbeat { .. }, .. })
     }
 }
 
 impl Response {
     /// Precedes each [`Beat`](Self::Beat) of a node whose disk is full. No request has the number 0, so nodes of earlier versions ignore it.
-    pub(super) const DISK_FULL: Self = Self::Answer { number: 0, answer: Answer::NO_SPACE };
+    pub(crate) const DISK_FULL: Self = Self::Answer { number: 0, answer: Answer::NO_SPACE };
 
     /// As [`Request::is_heartbeat`].
-    pub(super) fn is_heartbeat(&self) -> bool {
+    pub(crate) fn is_heartbeat(&self) -> bool {
         matches!(self, Self::Beat | Self::Unlist { .. } | Self::Answer { answer: Answer::Listed, .. })
             || *self == Self::DISK_FULL
     }
@@ -136,10 +136,10 @@ impl From<AppendReply<LeaderId>> for Answer {
 
 impl Answer {
     /// Entries or a snapshot do not fit on the disk. To nodes of earlier versions, this is like [`Refused`](Self::Refused).
-    pub(super) const NO_SPACE: Self = Self::Call(Outcome::NoSpace);
+    pub(crate) const NO_SPACE: Self = Self::Call(Outcome::NoSpace);
 
     /// The response to entries or a heartbeat, if this is one.
-    pub(super) fn into_append_reply(self) -> Option<AppendReply<LeaderId>> {
+    pub(crate) fn into_append_reply(self) -> Option<AppendReply<LeaderId>> {
         match self {
             Self::Listed => Some(AppendReply::Success(None)),
             Self::Matched(matched) => Some(AppendReply::Success(matched)),
@@ -151,7 +151,7 @@ impl Answer {
 }
 
 /// The messages of a frame.
-pub(super) fn messages<T: DeserializeOwned>(frame: &[u8]) -> Result<Vec<T>, String> {
+pub(crate) fn messages<T: DeserializeOwned>(frame: &[u8]) -> Result<Vec<T>, String> {
     let (&version, mut rest) = frame.split_first().ok_or("a frame is empty")?;
     if version != PROTOCOL {
         return Err(format!(

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 
 use quorate::RaftMetrics;
 
-use crate::group::Group;
-use crate::group::fitness::{Flaw, Flaws};
-use crate::group::members::MEMBERS_MAX;
+use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
+use crate::cluster::eligibility::{Flaw, Flaws};
+use crate::cluster::members::MEMBERS_MAX;
+use crate::main_group::Group;
 use crate::observe::quorum::{can_commit, has_successor};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
-use crate::types::alarm::{Alarm, AlarmKind, LimitUsage};
 
 /// The present alarms, the most urgent first.
 pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::api::member::NodeId;
 use crate::state::quorums::{Quorums, Rule};
-use crate::types::member::NodeId;
 
 /// Maximum number of voters. Each more doubles the number of combinations.
 const VOTERS_MAX: usize = 16;

@@ -4,9 +4,9 @@ use std::fmt::{Display, Write as _};
 
 use quorate::metrics::Latencies;
 
-use crate::types::alarm::{AlarmKind, LimitUsage};
-use crate::types::metrics::{CertificateUsage, Metrics};
-use crate::types::status::{MemberStatus, Members, PeerCounters, QuorumStatus, Role, Status};
+use crate::api::alarm::{AlarmKind, LimitUsage};
+use crate::api::metrics::{CertificateUsage, Metrics};
+use crate::api::status::{MemberStatus, Members, PeerCounters, QuorumStatus, Role, Status};
 
 /// The status of a node, the latencies of its operations, and the counters of its connections.
 pub(crate) fn render(

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use quorate::RaftMetrics;
 
-use crate::group::Group;
-use crate::group::fitness::{Flaws, Grade};
+use crate::api::member::NodeId;
+use crate::api::status::QuorumStatus;
+use crate::cluster::eligibility::{Flaws, Grade};
+use crate::main_group::Group;
 use crate::observe::explain::{explain, needs};
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::raft_types::NodeConfig;
-use crate::types::member::NodeId;
-use crate::types::status::QuorumStatus;
 
 /// The quorums as known to this node. Only the leader knows which voters respond.
 pub(crate) fn status(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> QuorumStatus {

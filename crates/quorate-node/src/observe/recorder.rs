@@ -8,16 +8,16 @@ use std::time::Duration;
 use quorate::metrics::Latencies;
 use tokio::time::sleep;
 
-use crate::group::Group;
-use crate::observe::status::{operations, status};
+use crate::api::alarm::{Alarm, AlarmKind};
+use crate::api::builder::millis;
+use crate::api::history::{Happened, Sample};
+use crate::api::member::NodeId;
+use crate::api::metrics::Metrics;
+use crate::api::status::{MemberKind, Members, Role, Status};
+use crate::main_group::Group;
+use crate::observe::node_status::{operations, status};
 use crate::observe::survey::{Buckets, buckets};
-use crate::site::Site;
-use crate::types::alarm::{Alarm, AlarmKind};
-use crate::types::builder::millis;
-use crate::types::history::{Happened, Sample};
-use crate::types::member::NodeId;
-use crate::types::metrics::Metrics;
-use crate::types::status::{MemberKind, Members, Role, Status};
+use quorate_host::Site;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of a sample. After a longer one, the process was paused, and knows nothing about that time.

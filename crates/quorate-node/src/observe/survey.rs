@@ -7,15 +7,15 @@ use futures_util::future::join_all;
 use quorate::metrics::Latencies;
 use serde::{Deserialize, Serialize};
 
-use crate::group::Group;
-use crate::group::fitness::{Flaw, Flaws};
-use crate::group::messages::Topic;
+use crate::api::alarm::AlarmKind;
+use crate::api::member::NodeId;
+use crate::api::status::{Members, QuorumStatus, Role, Status};
+use crate::cluster::eligibility::{Flaw, Flaws};
+use crate::cluster::peers::Topic;
+use crate::main_group::Group;
+use crate::observe::node_status::{operations, status};
 use crate::observe::quorum::{self, could_elect};
-use crate::observe::status::{operations, status};
 use crate::state::quorums::Quorums;
-use crate::types::alarm::AlarmKind;
-use crate::types::member::NodeId;
-use crate::types::status::{Members, QuorumStatus, Role, Status};
 
 /// Maximum time that a member has to respond.
 const REPORT_MAX: Duration = Duration::from_millis(500);

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use quorate::vote::leader_id_adv::LeaderId;
 use quorate::{LogId, Membership};
 
-use crate::disk::identity::Identity;
-use crate::disk::log::{create_log, write_snapshot};
-use crate::disk::parts::{LOG, SNAPSHOTS};
-use crate::site::SiteDirectory;
-use crate::site::files::create_whole;
+use crate::api::builder::Builder;
+use crate::api::error::StartError;
+use crate::api::member::{ClusterId, Member, NodeId};
+use crate::atomic_files::create_whole;
 use crate::state::application::{Application as _, State};
 use crate::state::header::Frozen;
 use crate::state::raft_types::{KnownMembers, Position, StoredMembership};
 use crate::state::state_machine::StateMachine;
-use crate::types::builder::Builder;
-use crate::types::error::StartError;
-use crate::types::member::{ClusterId, Member, NodeId};
+use crate::storage::folders::{LOG, SNAPSHOTS};
+use crate::storage::identity::Identity;
+use crate::storage::log::{create_log, write_snapshot};
+use quorate_host::SiteDirectory;
 
 /// Creates the data directories of a new cluster whose members all begin with `state` instead of an empty one.
 ///

@@ -8,21 +8,21 @@ use quorate::storage::{RaftLogReader as _, RaftLogStorage as _};
 use quorate_log::{LogStore, Options, Writer};
 use serde::Serialize;
 
-use crate::disk::identity::Identity;
-use crate::disk::log::{at_once, refusal, unusable};
-use crate::disk::parts::GROUPS;
-use crate::disk::parts::{LOG, SNAPSHOTS};
-use crate::disk::repair;
-use crate::disk::replace::{self, Recovered};
-use crate::disk::states::StateFolders;
-use crate::site::SiteDirectory;
-use crate::site::fs;
+use crate::api::error::StartError;
+use crate::api::member::{ClusterId, NodeId};
+use crate::api::status::LogPosition;
+use crate::repair::quarantine;
 use crate::state::old_formats::EntryCodec;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig, StoredMembership};
 use crate::state::snapshots::Snapshots;
-use crate::types::error::StartError;
-use crate::types::member::{ClusterId, NodeId};
-use crate::types::status::LogPosition;
+use crate::storage::folders::GROUPS;
+use crate::storage::folders::{LOG, SNAPSHOTS};
+use crate::storage::identity::Identity;
+use crate::storage::log::{at_once, refusal, unusable};
+use crate::storage::replace::{self, Recovered};
+use crate::storage::state_folders::StateFolders;
+use quorate_host::SiteDirectory;
+use quorate_host::fs;
 
 /// What a stopped node holds. Compare the survivors of a cluster with it before you [`recover`](crate::recover) one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -102,7 +102,7 @@ impl Stopped {
             id: identity.node_id(),
             cluster_id: identity.cluster_id(),
             vote: vote.map(|vote| (vote.leader_id.term, vote.leader_id.node_id)),
-            is_damaged: repair::is_running(dir),
+            is_damaged: quarantine::is_running(dir),
             last_log: last.map(LogPosition::from),
             committed: committed.map(|committed| committed.index),
             snapshot: newest.applied.map(|applied| applied.index),

@@ -8,17 +8,12 @@ use std::time::Duration;
 use quorate::sessions::Sessions;
 use thiserror::Error;
 
-use crate::disk::identity::Identity;
-use crate::disk::joining;
-use crate::disk::log::{create_log, encoded_vote, write_snapshot};
-use crate::disk::log_only;
-use crate::disk::parts;
-use crate::disk::replace::{self, Part, Recovered, Recovery};
-use crate::disk::states::{self, StateFolders};
+use crate::api::error::{StartError, StopReason};
+use crate::api::member::{ClusterId, Member, NodeId};
+use crate::api::status::LogPosition;
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::rejoin::recovered_id;
 use crate::offline::restore::{begin_anew, position_beyond};
-use crate::site::{Site, SiteDirectory};
 use crate::state::application::State;
 use crate::state::apply::BATCH_ENTRIES_MAX;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
@@ -26,9 +21,14 @@ use crate::state::on_disk::{Engines, Opener, Place, Prepared};
 use crate::state::raft_types::{LogId, NodeConfig, Position};
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
-use crate::types::error::{StartError, StopReason};
-use crate::types::member::{ClusterId, Member, NodeId};
-use crate::types::status::LogPosition;
+use crate::storage::folders;
+use crate::storage::identity::Identity;
+use crate::storage::join_file;
+use crate::storage::log::{create_log, encoded_vote, write_snapshot};
+use crate::storage::log_only;
+use crate::storage::replace::{self, Part, Recovered, Recovery};
+use crate::storage::state_folders::{self, StateFolders};
+use quorate_host::{Site, SiteDirectory};
 
 /// The parts that a recovery replaces.
 pub(super) const PARTS: [Part; 2] = [Part::Snapshots, Part::Log];
@@ -148,7 +148,7 @@ pub fn recover<S: StateMachine>(
 ) -> Result<Recovered, RecoverError> {
     let dir = dir.as_ref();
     log_only::refuse(dir)?;
-    states::refuse(dir)?;
+    state_folders::refuse(dir)?;
     let stopped = Stopped::open(dir)?;
     if let Some(result) = earlier(dir, &stopped, others) {
         return Ok(result);
@@ -209,7 +209,7 @@ fn prepare<S: StateMachine>(
     let identity = close(stopped).and_then(|identity| {
         write_snapshot(&Part::Snapshots.next(dir)?, shared.freeze())?;
         // The log of a fleet's catalog may lack the entry that has placed a replica here: a node applies entries before it has stored them.
-        joining::begin_return(dir)?;
+        join_file::begin_return(dir)?;
         write_log(dir, Some(last), &identity)?;
         Ok(identity)
     });
@@ -337,7 +337,7 @@ pub(super) fn close(stopped: Stopped) -> io::Result<Identity> {
 pub(super) fn write_log(dir: &Path, last: Option<LogId>, identity: &Identity) -> io::Result<()> {
     let log = Part::Log.next(dir)?;
     create_log(SiteDirectory::open(&log)?, last.map(encoded_vote).transpose()?.as_deref())?;
-    parts::mark_log(&log, &identity.owner())
+    folders::mark_log(&log, &identity.owner())
 }
 
 /// The result of an earlier call for this directory, if its node is still the only member: its caller may not have seen it.
@@ -403,8 +403,8 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::disk::groups::GroupStorage;
-    use crate::rig::Sum;
+    use crate::storage::groups_folder::GroupStorage;
+    use crate::test_group::Sum;
     use crate::{create_cluster, inspect};
 
     /// The directories of two voters with the state 7, and one more directory.

@@ -14,19 +14,19 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::groups::GroupStorage;
-use crate::disk::joining;
-use crate::disk::log::write_snapshot;
-use crate::disk::replace::{Part, Recovered, Recovery};
+use crate::api::error::StartError;
+use crate::api::member::{ClusterId, Uid};
+use crate::api::status::LogPosition;
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::recover::{PARTS, RecoverError, close, replay, write_log};
 use crate::state::application::State;
 use crate::state::raft_types::{EntryPayload, KnownMembers, Position};
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
-use crate::types::error::StartError;
-use crate::types::member::{ClusterId, Uid};
-use crate::types::status::LogPosition;
+use crate::storage::groups_folder::GroupStorage;
+use crate::storage::join_file;
+use crate::storage::log::write_snapshot;
+use crate::storage::replace::{Part, Recovered, Recovery};
 
 /// See [`fleet::rejoin`](crate::fleet::rejoin). `catalog` is the state before any command, and `groups_log_bytes` the limit of the shared log.
 pub(crate) fn rejoin<S: StateMachine>(
@@ -72,8 +72,8 @@ pub(crate) fn rejoin<S: StateMachine>(
         let snapshots = Part::Snapshots.next(dir)?;
         applied.map_or(Ok(()), |_| write_snapshot(&snapshots, shared.freeze()))?;
         write_log(dir, applied, &identity)?;
-        joining::set_joining(dir, true)?;
-        joining::begin_return(dir)?;
+        join_file::set_joining(dir, true)?;
+        join_file::begin_return(dir)?;
         Ok(identity)
     });
     let identity = identity.map_err(|error| StartError::io("change", dir, &error))?;
@@ -117,7 +117,7 @@ pub(super) fn recovered_id(random: u128, from: Option<ClusterId>, last_log: LogP
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::identity::Identity;
+    use crate::storage::identity::Identity;
     use crate::{create_cluster, inspect, recover};
 
     #[test]

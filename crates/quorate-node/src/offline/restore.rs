@@ -12,13 +12,9 @@ use std::sync::Arc;
 use quorate::vote::leader_id_adv::LeaderId;
 use quorate::{LogId as RawLogId, Membership};
 
-use crate::disk::backup::{BackupError, BackupInfo, open, restore_time};
-use crate::disk::identity::Identity;
-use crate::disk::log::{create_log, encoded_vote, write_snapshot};
-use crate::disk::parts::{LOG, SNAPSHOTS};
-use crate::disk::states::StateFolders;
-use crate::site::files::create_whole;
-use crate::site::{Site, SiteDirectory};
+use crate::api::error::{StartError, is_lack_of_space};
+use crate::api::member::{ClusterId, Member, NodeId};
+use crate::atomic_files::create_whole;
 use crate::state::application::{Application as _, State};
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;
@@ -26,8 +22,12 @@ use crate::state::on_disk::{Engines, Opener, Place, read_all};
 use crate::state::raft_types::{KnownMembers, LogId, NodeConfig, Position, StoredMembership};
 use crate::state::replicated::Shared;
 use crate::state::state_machine::StateMachine;
-use crate::types::error::{StartError, is_lack_of_space};
-use crate::types::member::{ClusterId, Member, NodeId};
+use crate::storage::backup_file::{BackupError, BackupInfo, open, restore_time};
+use crate::storage::folders::{LOG, SNAPSHOTS};
+use crate::storage::identity::Identity;
+use crate::storage::log::{create_log, encoded_vote, write_snapshot};
+use crate::storage::state_folders::StateFolders;
+use quorate_host::{Site, SiteDirectory};
 
 /// Minimum distance between the indexes and terms of a new cluster and those of the old one: more than it can have used
 /// since.
@@ -250,7 +250,7 @@ pub(crate) fn position_beyond(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::member::Uid;
+    use crate::api::member::Uid;
 
     fn next(last: (u64, u64)) -> (u64, u64) {
         let state = State::new(7u64);

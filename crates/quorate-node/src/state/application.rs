@@ -5,13 +5,13 @@ use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
 
+use crate::api::member::EntryId;
+use crate::api::time::Time;
 use crate::state::command::{Answer, Command, Reply, encode, unpanicked};
-use crate::state::extras::At;
 use crate::state::fingerprint::fingerprint;
 use crate::state::raft_types::NodeTypes;
+use crate::state::replicated_metadata::At;
 use crate::state::state_machine::StateMachine;
-use crate::types::member::EntryId;
-use crate::types::time::Time;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
 pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;

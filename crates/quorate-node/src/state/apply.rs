@@ -10,7 +10,6 @@ use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
 use quorate_log::{Directory, LogStoreReader};
 
-use crate::site::{SiteDirectory, lacks_descriptors, let_others_run};
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::Frozen;
@@ -23,6 +22,7 @@ use crate::state::read_ahead::ReadAhead;
 use crate::state::replicated::Shared;
 use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
 use crate::state::transfers::Written;
+use quorate_host::{SiteDirectory, lacks_descriptors, let_others_run};
 
 pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::Machine>;
 pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, SiteDirectory>;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use crate::api::time::Time;
 use crate::state::application::{Application, State};
 use crate::state::command::{Command, Reply};
-use crate::state::extras::At;
 use crate::state::fingerprint::fingerprint;
+use crate::state::replicated_metadata::At;
 use crate::state::state_machine::StateMachine;
-use crate::types::time::Time;
 
 /// Checks that a state machine can be replicated. For the tests of an application.
 ///

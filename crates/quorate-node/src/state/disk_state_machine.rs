@@ -9,11 +9,11 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::api::time::Time;
 use crate::state::application::answer;
 use crate::state::command::{Answer, Command, Format};
-use crate::state::extras::At;
+use crate::state::replicated_metadata::At;
 use crate::state::state_machine::{Snapshot, StateMachine};
-use crate::types::time::Time;
 
 /// Any error. `?` turns the errors of an engine into it.
 pub type Failed = Box<dyn std::error::Error + Send + Sync>;

@@ -13,9 +13,9 @@ use quorate::vote::RaftCommittedLeaderId;
 use quorate::{LogId, Membership};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::api::member::{Member, NodeId};
 use crate::state::command::Command;
 use crate::state::raft_types::EntryPayload;
-use crate::types::member::{Member, NodeId};
 
 /// The number that postcard writes for [`EntryPayload::Normal`].
 const NORMAL: u32 = 1;

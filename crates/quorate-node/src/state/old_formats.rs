@@ -13,12 +13,12 @@ use quorate::entry::RaftEntry as _;
 use quorate_log::{Codec, Postcard};
 use serde::{Deserialize, Serialize};
 
+use crate::api::member::{Member, NodeId, Uid};
+use crate::api::status::Tombstone;
 use crate::state::command::{Command, decode, invalid};
 use crate::state::raft_types::{
     EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes, Position, StoredMembership, Vote,
 };
-use crate::types::member::{Member, NodeId, Uid};
-use crate::types::status::Tombstone;
 
 /// An entry of the log.
 pub(crate) type StoredEntry = quorate::type_config::alias::EntryOf<NodeConfig>;

@@ -14,17 +14,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use quorate::sessions::Sessions;
 
+use crate::api::member::Uid;
+use crate::api::time::Time;
+use crate::repair::damage::Damage;
 use crate::state::application::{Application, LogOnly, State, WriteSnapshot};
 use crate::state::command::{Answer, Command, invalid, unpanicked};
-use crate::state::damage::Damage;
 use crate::state::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, NoSpaceYet, Notes, Run, io_error,
 };
 use crate::state::header::{Frozen, read_whole_header};
-use crate::state::notes::{Noted, Rows, encode_row};
+use crate::state::raft_metadata::{Noted, Rows, encode_row};
 use crate::state::raft_types::{NodeTypes, Position};
-use crate::types::member::Uid;
-use crate::types::time::Time;
 
 /// The folders of states.
 pub trait Folders: Send + Sync + 'static {

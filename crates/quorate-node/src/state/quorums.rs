@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::Membership;
 use quorate_core::quorum::Quorum;
 
+use crate::api::attributes::QuorumRule;
+use crate::api::error::MembershipError;
+use crate::api::member::{Member, NodeId};
 use crate::state::settings::Settings;
-use crate::types::attributes::QuorumRule;
-use crate::types::error::MembershipError;
-use crate::types::member::{Member, NodeId};
 
 /// The voters of a configuration, and which of them are a quorum.
 pub(crate) type Rule = quorate::rule::Rule<NodeId>;
@@ -130,7 +130,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::attributes::Attributes;
+    use crate::api::attributes::Attributes;
 
     /// Members 1 and 2 are in zone a, 3 and 4 in b, 5 in c, and the others in none.
     fn settings(rule: &str) -> Settings {

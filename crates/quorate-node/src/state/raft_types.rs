@@ -8,13 +8,13 @@ use quorate::type_config::alias;
 use quorate::{OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
+use crate::api::member::{Member, NodeId};
+use crate::api::status::{LogPosition, Tombstone};
+use crate::requests::admission::Responder;
 use crate::state::command::{Answer, Command, Reply};
 use crate::state::entry::Entry;
-use crate::state::extras::Extras;
-use crate::state::limits::Responder;
+use crate::state::replicated_metadata::Extras;
 use crate::state::settings::Settings;
-use crate::types::member::{Member, NodeId};
-use crate::types::status::{LogPosition, Tombstone};
 
 /// Encoded commands, members with a uid and addresses, and leaders ordered by term and node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,25 +12,25 @@ use quorate::type_config::TypeConfigExt as _;
 use quorate::vote::RaftLeaderIdExt as _;
 use quorate::{Instant as _, watch};
 
-use crate::site::hand_tasks_over;
+use crate::api::error::{StartError, StopReason};
+use crate::api::member::EntryId;
+use crate::api::time::Time;
+use crate::repair::damage::{Damage, is_damage};
 use crate::state::application::Application;
 #[cfg(feature = "testing")]
 use crate::state::application::State;
 use crate::state::command::{Answer, Command, Reply, invalid};
-use crate::state::damage::{Damage, is_damage};
 use crate::state::disk_state_machine::{ApplyCommand, EngineFailed};
 #[cfg(feature = "testing")]
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
-use crate::state::extras::{Annex, At, Extras};
 use crate::state::header::{Frozen, read_whole_header};
 #[cfg(feature = "testing")]
 use crate::state::on_disk::{Folders, Opener};
 use crate::state::on_disk::{OnDisk, Place, Prepared};
 use crate::state::raft_types::{EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes, Position};
+use crate::state::replicated_metadata::{Annex, At, Extras};
 use crate::state::settings::Settings;
-use crate::types::error::{StartError, StopReason};
-use crate::types::member::EntryId;
-use crate::types::time::Time;
+use quorate_host::hand_tasks_over;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct Shared<C: NodeTypes = NodeConfig> {
@@ -77,7 +77,7 @@ impl<C: NodeTypes> Shared<C> {
         sessions: Sessions<Answer>,
     ) -> io::Result<(Arc<Self>, Arc<State<Disk<S>>>)> {
         let states = Opener::new(open);
-        let place = Place { engines: states.clone(), folders, owner: crate::types::member::Uid(1) };
+        let place = Place { engines: states.clone(), folders, owner: crate::api::member::Uid(1) };
         let state = place.open_or_create(sessions)?;
         let (_, shared) = Self::on_disk(place, state);
         Ok((shared, states.shown().ok_or_else(|| invalid("no state is open"))?))
@@ -463,6 +463,9 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
+    use crate::api::attributes::{Attributes, QuorumRule};
+    use crate::api::member::{Member, NodeId, Uid};
+    use crate::api::status::Tombstone;
     use crate::golden_tests;
     use crate::state::application::State;
     use crate::state::command::{Request, encode};
@@ -470,9 +473,6 @@ mod tests {
         SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS, read_header,
     };
     use crate::state::state_machine::StateMachine;
-    use crate::types::attributes::{Attributes, QuorumRule};
-    use crate::types::member::{Member, NodeId, Uid};
-    use crate::types::status::Tombstone;
 
     type Entry = EntryOf<NodeConfig>;
 

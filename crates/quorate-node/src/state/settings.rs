@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::attributes::{Attributes, QuorumRule};
+use crate::api::member::NodeId;
 use crate::state::command::{Command, decode, encode};
-use crate::types::attributes::{Attributes, QuorumRule};
-use crate::types::member::NodeId;
 
 /// The envelope of a command that holds settings. Commands of the application have lower numbers. If the bytes of the settings
 /// change, they get the next number, and a member that does not know it stops.

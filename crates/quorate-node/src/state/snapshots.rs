@@ -11,7 +11,7 @@ use quorate_log::{
     SnapshotWriter,
 };
 
-use crate::site::SiteDirectory;
+use crate::api::error::is_lack_of_space;
 use crate::state::application::{Application, WriteSnapshot};
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
@@ -21,7 +21,7 @@ use crate::state::raft_types::{LogId, NodeConfig, NodeTypes, Position};
 use crate::state::replicated::Shared;
 use crate::state::stream::Stream;
 use crate::state::transfers::{Failure, Views, Written};
-use crate::types::error::is_lack_of_space;
+use quorate_host::SiteDirectory;
 
 /// Number of snapshots to keep: the newest, and the one before, in case the newest is damaged.
 const SNAPSHOTS_KEPT: usize = 2;

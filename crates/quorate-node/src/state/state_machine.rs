@@ -5,8 +5,8 @@ use std::io;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::api::time::Time;
 use crate::state::command::{Format, invalid};
-use crate::types::time::Time;
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///

@@ -10,9 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, mem};
 
-use crate::site::Site;
 use crate::state::application::WriteSnapshot;
 use crate::state::command::unpanicked;
+use quorate_host::Site;
 
 /// Maximum size of the pieces that the thread passes on, in bytes.
 const PIECE_BYTES: usize = 256 * 1024;

@@ -14,13 +14,13 @@ use tokio::time::{sleep, timeout};
 
 use super::program::{DATA, Program, RealFolders};
 use super::{Random, TestFailure, fail, text_of};
+use crate::api::builder::{Timeouts, millis};
+use crate::api::error::{ProposeError, ReadError, StartError, StopReason};
+use crate::api::member::NodeId;
+use crate::api::status::Role;
 use crate::node::Node;
-use crate::site::simulated::{Machine, Process, World};
 use crate::state::state_machine::StateMachine;
-use crate::types::builder::{Timeouts, millis};
-use crate::types::error::{ProposeError, ReadError, StartError, StopReason};
-use crate::types::member::NodeId;
-use crate::types::status::Role;
+use quorate_host::simulated::{Machine, Process, World};
 
 /// Maximum number of members, with the removed ones. Each has an address in 10.0.0.0/24.
 const MEMBERS_MAX: u64 = 254;

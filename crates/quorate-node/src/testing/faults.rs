@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::cluster::{DISK_BYTES, Running, TestCluster, ip};
 use super::program::DATA;
 use super::{Random, fail};
+use crate::api::builder::millis;
+use crate::api::member::NodeId;
 use crate::state::state_machine::StateMachine;
-use crate::types::builder::millis;
-use crate::types::member::NodeId;
 
 /// Maximum error of a calendar that is drawn, in milliseconds: a year.
 const CLOCK_ERROR_MAX_MS: u64 = 365 * 24 * 3600 * 1000;

@@ -8,14 +8,14 @@ use std::{fmt, io};
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 
-use crate::disk::check::Temporary;
+use crate::api::builder::{Builder, Timeouts};
+use crate::api::error::StartError;
+use crate::api::member::NodeId;
 use crate::node::Node;
-use crate::site::{Site, fs};
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::state_machine::StateMachine;
-use crate::types::builder::{Builder, Timeouts};
-use crate::types::error::StartError;
-use crate::types::member::NodeId;
+use crate::storage::disk_state_check::Temporary;
+use quorate_host::{Site, fs};
 
 /// The data directory on each machine.
 pub(super) const DATA: &str = "/data";

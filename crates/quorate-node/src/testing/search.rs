@@ -7,9 +7,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::faults::{Step, draw_faults};
 use super::settle::{Compare, difference};
 use super::{Program, Random, TestCluster, TestFailure, text_of};
+use crate::api::builder::millis;
+use crate::api::error::ProposeError;
 use crate::state::state_machine::StateMachine;
-use crate::types::builder::millis;
-use crate::types::error::ProposeError;
 
 /// Maximum number of runs to shorten a sequence.
 const SHRINK_RUNS_MAX: usize = 200;

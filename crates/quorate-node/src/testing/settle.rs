@@ -5,9 +5,9 @@ use std::fmt::Debug;
 use std::io;
 
 use super::{TestCluster, TestFailure};
+use crate::api::error::StopReason;
+use crate::api::member::NodeId;
 use crate::state::state_machine::StateMachine;
-use crate::types::error::StopReason;
-use crate::types::member::NodeId;
 
 /// Maximum number of lines that a failure shows of each of two states.
 const LINES_MAX: usize = 8;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::{Batch, Builder, Disk, DiskStateMachine, Failed, Node};
 use serde::{Deserialize, Serialize};
 

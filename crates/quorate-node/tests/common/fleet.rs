@@ -5,8 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_host::Site;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, GroupStatus, Illness, Limits};
-use quorate_node::site::Site;
 use quorate_node::{Builder, NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval};

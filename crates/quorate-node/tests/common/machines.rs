@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_node::fleet::Fleet;
-use quorate_node::site::fs;
 use quorate_node::{Builder, MemberKind, Node, NodeId, StopReason, id_on_machine};
 
 use crate::common::fleet::{Lines, eventually, start};

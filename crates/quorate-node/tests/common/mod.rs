@@ -17,7 +17,7 @@ use std::str::FromStr as _;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use quorate_node::site::{Site, fs};
+use quorate_host::{Site, fs};
 use quorate_node::{Builder, Leader, Node, NodeId, StartError, StateMachine};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use quorate_host::{Site, fs};
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Placement};
-use quorate_node::site::{Site, fs};
 use quorate_node::testing::World;
 use quorate_node::{BackupFile, NodeId, Recovered};
 

@@ -9,8 +9,8 @@ use std::sync::Mutex;
 
 use imbl::OrdMap;
 use lsm_tree::Slice;
-use quorate_node::site::StoredFile as _;
-use quorate_node::site::fs::{self, File};
+use quorate_host::StoredFile as _;
+use quorate_host::fs::{self, File};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::disk::files::lock;

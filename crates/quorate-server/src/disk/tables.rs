@@ -142,7 +142,7 @@ impl Tables {
     /// [`InvalidData`](io::ErrorKind::InvalidData) if they are damaged, and errors of the disk.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Summary)> {
         #[cfg(feature = "testing")]
-        if quorate_node::site::Site::default().is_simulated() {
+        if quorate_host::Site::default().is_simulated() {
             return Self::of(crate::disk::flat::Flat::open(path)?, path);
         }
         Self::of(Tree::open(path)?, path)

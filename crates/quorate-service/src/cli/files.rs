@@ -9,7 +9,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_node::site::{self, Site};
+use quorate_host::Site;
 use tempfile::{TempDir, TempPath};
 
 use crate::cli::exit::{Exit, Failure};
@@ -65,7 +65,7 @@ enum Content {
 /// A new file with a temporary name, which is removed on drop.
 #[derive(Debug)]
 struct Unnamed {
-    file: site::fs::File,
+    file: quorate_host::fs::File,
     path: PathBuf,
 }
 
@@ -116,7 +116,7 @@ fn folder(path: &Path) -> &Path {
 
 /// Makes the name of a file durable.
 pub fn sync_folder(path: &Path) -> io::Result<()> {
-    site::fs::sync(folder(path))
+    quorate_host::fs::sync(folder(path))
 }
 
 impl OutputFile {
@@ -126,7 +126,11 @@ impl OutputFile {
             Place::Stream { file, is_stdout } => Ok(Content::Stream { file, is_stdout }),
             Place::Regular(path) => {
                 let new = folder(&path).join(format!(".quorate-{:016x}.new", Site::default().random()));
-                let file = site::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
+                let file = quorate_host::fs::OpenOptions::new()
+                    .write(true)
+                    .create_new(true)
+                    .mode(mode)
+                    .open(&new)?;
                 Ok(Content::New { file: Unnamed { file, path: new }, path })
             }
         });
@@ -173,7 +177,7 @@ impl OutputFile {
 
     /// Makes the file durable, and gives it its name.
     pub fn finish(self) -> Result<(), Failure> {
-        self.finish_with(|new, path| site::fs::rename(new, path))
+        self.finish_with(|new, path| quorate_host::fs::rename(new, path))
     }
 
     /// As [`finish`](Self::finish), but leaves a file as it is that was created since.
@@ -182,9 +186,11 @@ impl OutputFile {
         let rename = |new: &Path, path: &Path| {
             TempPath::try_from_path(new)?.persist_noclobber(path).map_err(|error| error.error)
         };
-        self.finish_with(|new, path| match site::fs::hard_link(new, path).or_else(|_| rename(new, path)) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-            _ => Ok(()),
+        self.finish_with(|new, path| {
+            match quorate_host::fs::hard_link(new, path).or_else(|_| rename(new, path)) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+                _ => Ok(()),
+            }
         })
     }
 
@@ -201,7 +207,7 @@ impl OutputFile {
 impl Drop for Unnamed {
     fn drop(&mut self) {
         // It is gone if it was renamed.
-        let _ = site::fs::remove_file(&self.path);
+        let _ = quorate_host::fs::remove_file(&self.path);
     }
 }
 

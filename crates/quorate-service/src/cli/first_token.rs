@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_host::fs;
 use quorate_node::secret::shown_file;
-use quorate_node::site::fs;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
-use quorate_node::site::Site;
+use quorate_host::Site;
 use tokio::time::Instant;
 
 use crate::cli::Global;

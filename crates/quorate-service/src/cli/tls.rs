@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use quorate_node::site::fs;
+use quorate_host::fs;
 use quorate_node::tls::Authority;
 use serde_json::json;
 

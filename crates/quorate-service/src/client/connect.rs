@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
-use quorate_node::site::{Duplex, Site};
+use quorate_host::{Duplex, Site};
 use quorate_node::tls::ClientTls;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::timeout;

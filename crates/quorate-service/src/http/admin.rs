@@ -6,9 +6,9 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::routing::post;
 use axum::{Json, Router};
+use quorate_host::Site;
 use quorate_node::address::check_address;
 use quorate_node::sessions::RequestId;
-use quorate_node::site::Site;
 use quorate_node::{Member, MemberKind, Node, NodeId, QuorumStatus};
 
 use super::app::{App, Caller, Requested, time_limit};

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post};
-use quorate_node::site::Site;
+use quorate_host::Site;
 use quorate_node::{Failed, Feed, FeedError, Node, ProposeError, ReadError, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -128,7 +128,7 @@ impl Play<'_> {
         let states = process.run(async { read_restored().await.map_err(|error| error.to_string()) }).await;
         process.kill();
         self.cluster.erase(ARCHIVE)?;
-        self.cluster.offline(ARCHIVE, || quorate_node::site::fs::remove_file(FILE))?;
+        self.cluster.offline(ARCHIVE, || quorate_host::fs::remove_file(FILE))?;
         Ok(states.unwrap_or_else(|| Err("its node has died".to_owned())))
     }
 }

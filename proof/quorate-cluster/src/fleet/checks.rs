@@ -5,8 +5,8 @@ use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_host::fs;
 use quorate_node::fleet::{FleetStatus, GroupError, GroupId, GroupStatus, Placement};
-use quorate_node::site::fs;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::acts::Verb;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_node::fleet::Limits;
-use quorate_node::site::fs;
 use quorate_node::testing::{Process, Random, SimulatedMachine, World};
 use quorate_node::tls::Authority;
 use tokio::time::Instant;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use quorate_host::{StoredFile as _, fs};
 use quorate_node::fleet::{GroupId, Illness, Placement};
-use quorate_node::site::{StoredFile as _, fs};
 use quorate_node::testing::Random;
 use tokio::time::sleep;
 

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_host::fs;
 use quorate_node::MembershipError;
 use quorate_node::fleet::{Fleet, GroupId, Placement};
-use quorate_node::site::fs;
 use tokio::time::sleep;
 
 use crate::acts::Verb;

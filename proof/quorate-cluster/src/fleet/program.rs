@@ -6,8 +6,8 @@
 use std::io;
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_node::fleet::{Fleet, Limits, Placement};
-use quorate_node::site::fs;
 use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, Node, NodeId, StartError, StopReason, id_on_machine};
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_node::site::{Duplex, Site};
+use quorate_host::{Duplex, Site};
 use quorate_node::testing::World;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::Runtime;

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::io;
 use std::time::UNIX_EPOCH;
 
-use quorate_node::site::Site;
+use quorate_host::Site;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 

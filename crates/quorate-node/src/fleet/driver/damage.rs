@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate_log::LogError;
 
 use super::{Absent, Driver};
+use crate::fleet::context::Done;
 use crate::fleet::entry::{DAMAGED, Key, Label, Seat};
 use crate::fleet::failure::Failure;
-use crate::fleet::shared::Done;
 use crate::fleet::types::{GroupId, Illness};
 
 /// Time for which the reads of an entry must fail before it counts as lost, unless its checksum shows that.

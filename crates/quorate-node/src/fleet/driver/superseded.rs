@@ -1,10 +1,10 @@
-//! Keeps the replicas that the catalog of a returning node does not list, until they are [saved](crate::fleet::superseded).
+//! Keeps the replicas that the catalog of a returning node does not list, until they are [saved](crate::fleet::recovery::superseded).
 
 use quorate_log::LogError;
 
 use super::{Absent, Driver};
 use crate::fleet::entry::Key;
-use crate::fleet::superseded::Superseded;
+use crate::fleet::recovery::superseded::Superseded;
 use crate::fleet::types::Illness;
 
 impl Driver {

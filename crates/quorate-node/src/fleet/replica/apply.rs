@@ -3,12 +3,12 @@
 use quorate_core::log::next_index;
 
 use super::Replica;
+use crate::fleet::context::{APPEND_BYTES_MAX, Done, Shared};
 use crate::fleet::entry::{Key, LogId};
 use crate::fleet::failure::Failure;
-use crate::fleet::machine::Machine;
-use crate::fleet::shared::{APPEND_BYTES_MAX, Done, Shared};
+use crate::fleet::replica_state::Machine;
 use crate::fleet::wire::Outcome;
-use crate::site::SiteDirectory;
+use quorate_host::SiteDirectory;
 
 impl Replica {
     /// Gives the state machine its next job, if it has none.
@@ -65,12 +65,12 @@ impl Replica {
         self.tell_proposers(shared, outcomes);
     }
 
-    pub(in crate::fleet) fn has_applied(&self, index: u64) -> bool {
+    pub(crate) fn has_applied(&self, index: u64) -> bool {
         index < next_index(self.core.applied())
     }
 
     /// Drops the stored responses that no caller has asked for since several calls of this. See [`Machine::expire_responses`].
-    pub(in crate::fleet) fn expire_responses(&self) {
+    pub(crate) fn expire_responses(&self) {
         self.machine.expire_responses();
     }
 }

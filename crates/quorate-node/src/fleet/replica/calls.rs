@@ -5,8 +5,8 @@ use quorate_core::Refusal;
 use quorate_core::log::next_index;
 
 use super::Replica;
+use crate::fleet::context::{Caller, Reader, Shared};
 use crate::fleet::entry::{Head, Kind, LeaderId};
-use crate::fleet::shared::{Caller, Reader, Shared};
 use crate::fleet::wire::{Call, Outcome};
 
 /// Maximum entries of a group that are not applied, and maximum reads that wait for its quorum.
@@ -16,7 +16,7 @@ pub(super) const WAITING_MAX: u64 = 8192;
 const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
 impl Replica {
-    pub(in crate::fleet) fn call(&mut self, shared: &mut Shared, call: Call, caller: Caller) {
+    pub(crate) fn call(&mut self, shared: &mut Shared, call: Call, caller: Caller) {
         match call {
             Call::Propose { proposal, frees_space } => match self.refusal(shared, frees_space) {
                 Some(refusal) => shared.tell(caller, refusal),
@@ -95,7 +95,7 @@ impl Replica {
     }
 
     /// Gives the state to a reader once the entries below `end` are applied.
-    pub(in crate::fleet) fn add_reader(&mut self, end: u64, reader: Reader) {
+    pub(crate) fn add_reader(&mut self, end: u64, reader: Reader) {
         if self.readers.len() == self.readers.capacity() {
             self.readers.retain(|(_, reader)| !reader.is_closed());
         }

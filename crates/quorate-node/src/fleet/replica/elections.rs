@@ -13,11 +13,11 @@ use quorate_core::Time;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Replica;
+use crate::fleet::context::Shared;
 use crate::fleet::entry::Seat;
-use crate::fleet::shared::Shared;
 
 /// Maximum replicas of a node with vote requests in flight.
-pub(in crate::fleet) const CAMPAIGNS_MAX: usize = 256;
+pub(crate) const CAMPAIGNS_MAX: usize = 256;
 
 /// Maximum wait for the response to a vote request, in election timeouts. A voter whose disk hangs never responds.
 const RESPONSE_TIMEOUTS_MAX: u32 = 2;

@@ -10,10 +10,10 @@ use quorate_core::message::{
 use quorate_core::work::{self, SendAppend};
 
 use super::Replica;
+use crate::fleet::context::{APPEND_BYTES_MAX, Caller, Done, Shared};
 use crate::fleet::entry::{Head, Kind, LeaderId, LogId, Placed, Seat, Vote};
 use crate::fleet::failure::Failure;
 use crate::fleet::links::{Asked, Asker, Sent};
-use crate::fleet::shared::{APPEND_BYTES_MAX, Caller, Done, Shared};
 use crate::fleet::wire::{Answer, Ask};
 
 /// Answers that may wait for the disk before further heartbeats and vote requests are refused. The leader's window limits the others.
@@ -166,7 +166,7 @@ impl Replica {
     }
 
     /// Takes the answer to the request with this number.
-    pub(in crate::fleet) fn answered(
+    pub(crate) fn answered(
         &mut self,
         shared: &mut Shared,
         (peer, number): (Seat, u64),
@@ -228,7 +228,7 @@ impl Replica {
     // --- Receiving.
 
     /// Handles a request of another node. The driver collects the parts of snapshots.
-    pub(in crate::fleet) fn receive(&mut self, shared: &mut Shared, asker: Asker, ask: Ask) {
+    pub(crate) fn receive(&mut self, shared: &mut Shared, asker: Asker, ask: Ask) {
         let now = shared.now;
         match ask {
             // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.

@@ -13,15 +13,15 @@ use quorate_core::{Mode, Standing};
 
 use super::Replica;
 use crate::fleet::catalog::{CatalogMachine, Change, Plan};
+use crate::fleet::context::Shared;
 use crate::fleet::entry::{Head, Kind, LogId, Members, Seat};
-use crate::fleet::shared::Shared;
 use crate::state::command::Command;
 
 /// Maximum entries by which a member may lag to count as ready for its vote.
 const LAG_MAX: u64 = 1000;
 
 impl Replica {
-    pub(in crate::fleet) fn set_plan(&mut self, plan: Arc<Plan>) {
+    pub(crate) fn set_plan(&mut self, plan: Arc<Plan>) {
         self.plan = Some(plan);
         self.set_preference();
     }
@@ -135,7 +135,7 @@ impl Replica {
     }
 
     /// Hands leadership to the best voter. Returns whether a handover is in progress.
-    pub(in crate::fleet) fn hand_over(&mut self, shared: &Shared) -> bool {
+    pub(crate) fn hand_over(&mut self, shared: &Shared) -> bool {
         let Some(leader) = self.core.leading() else { return false };
         if leader.transferring_to().is_some() {
             return true;

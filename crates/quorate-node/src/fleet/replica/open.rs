@@ -11,10 +11,10 @@ use quorate_log::shared::StoredGroup;
 
 use super::Replica;
 use super::snapshots::Snapshots;
+use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
 use crate::fleet::entry::{DAMAGED, Head, Kind, Label, LeaderId, LogId, Members, Placed, Vote, extend};
 use crate::fleet::failure::Failure;
-use crate::fleet::machine::Machine;
-use crate::fleet::shared::{APPEND_BYTES_MAX, Setup};
+use crate::fleet::replica_state::Machine;
 use crate::state::command::decode;
 
 /// What the log and the snapshot hold, besides the state.
@@ -29,13 +29,13 @@ struct Found {
 
 impl Replica {
     /// A replica without vote and entries.
-    pub(in crate::fleet) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
+    pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
         let machine = Machine::new(&setup.new_state, label.group, label.founders.clone())?;
         Ok(Self::new(setup, now, label, machine, Found::default()))
     }
 
     /// The first replica of a group that begins with a state. Its snapshot of `bytes` bytes is on the disk, and ends at `last`.
-    pub(in crate::fleet) fn seeded(
+    pub(crate) fn seeded(
         setup: &Setup,
         now: Time,
         label: &Label,
@@ -48,11 +48,7 @@ impl Replica {
     }
 
     /// Loads the snapshot, and applies the entries that are known to be committed. Blocks.
-    pub(in crate::fleet) fn open(
-        setup: &Setup,
-        label: &Label,
-        stored: &StoredGroup,
-    ) -> Result<Box<Self>, Failure> {
+    pub(crate) fn open(setup: &Setup, label: &Label, stored: &StoredGroup) -> Result<Box<Self>, Failure> {
         if stored.vote.as_deref() == Some(DAMAGED) {
             return Err(Failure::Damage("records of its log were lost".to_owned()));
         }

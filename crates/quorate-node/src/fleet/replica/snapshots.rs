@@ -7,14 +7,14 @@ use quorate_log::LogError;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Replica;
-use crate::disk::groups::GroupSnapshots;
+use crate::fleet::context::{Done, Shared, Unstored};
 use crate::fleet::entry::{Key, LogId, Seat, Vote};
 use crate::fleet::failure::Failure;
 use crate::fleet::links::{Asker, PipeId, Sending, Sent};
-use crate::fleet::machine::{Frozen, Position};
-use crate::fleet::shared::{Done, Shared, Unstored};
+use crate::fleet::replica_state::{Frozen, Position};
 use crate::fleet::types::GroupId;
 use crate::fleet::wire::{Answer, Ask};
+use crate::storage::groups_folder::GroupSnapshots;
 
 /// Size of the parts in which a snapshot is sent. One is in flight at a time, so entries of other groups wait little.
 const PART_BYTES: usize = 512 << 10;
@@ -37,12 +37,12 @@ pub(super) struct Snapshots {
 }
 
 /// A snapshot that is arriving.
-pub(in crate::fleet) struct Reception {
-    pub(in crate::fleet) pipe: PipeId,
-    pub(in crate::fleet) vote: Vote,
-    pub(in crate::fleet) bytes: Vec<u8>,
+pub(crate) struct Reception {
+    pub(crate) pipe: PipeId,
+    pub(crate) vote: Vote,
+    pub(crate) bytes: Vec<u8>,
     /// When its last part arrived.
-    pub(in crate::fleet) heard: Time,
+    pub(crate) heard: Time,
 }
 
 impl Snapshots {
@@ -56,7 +56,7 @@ impl Replica {
     // --- Building.
 
     /// Removes all applied entries from the log, after a new snapshot if that is needed.
-    pub(in crate::fleet) fn compact(&mut self) {
+    pub(crate) fn compact(&mut self) {
         if self.core.snapshot() >= self.core.applied() {
             self.core.purge_unneeded(self.core.log().next_index());
         } else if !self.snapshots.is_compacting {
@@ -68,7 +68,7 @@ impl Replica {
     /// Handles damage in the log from the index `first` on, or with `None` in the snapshot.
     ///
     /// The state in memory is intact. A new snapshot of it replaces the old one, and the entries that it has applied.
-    pub(in crate::fleet) fn repair(&mut self, first: Option<u64>, cause: String) {
+    pub(crate) fn repair(&mut self, first: Option<u64>, cause: String) {
         if first.is_some_and(|first| !self.has_applied(first)) {
             return self.fail(Failure::Damage(cause));
         }
@@ -85,7 +85,7 @@ impl Replica {
         self.core.snapshot_now();
     }
 
-    pub(in crate::fleet) fn snapshot_bytes(&self) -> u64 {
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshots.bytes
     }
 
@@ -196,7 +196,7 @@ impl Replica {
     // --- Installing.
 
     /// Offers a snapshot that has arrived whole.
-    pub(in crate::fleet) fn offer(&mut self, shared: &mut Shared, asker: Asker, reception: Reception) {
+    pub(crate) fn offer(&mut self, shared: &mut Shared, asker: Asker, reception: Reception) {
         let Reception { vote, bytes, .. } = reception;
         let Ok((position @ Position { applied: Some(last), .. }, _)) = Position::of(&bytes) else {
             return shared.answer(asker, Answer::Refused);

@@ -9,11 +9,11 @@ use std::ops::Range;
 use quorate_core::log::next_index;
 
 use super::Replica;
+use crate::api::member::NodeId;
+use crate::fleet::context::Shared;
 use crate::fleet::entry::{LogId, Seat};
-use crate::fleet::shared::Shared;
 use crate::fleet::wire::Outcome;
 use crate::state::quorums::lacks_space;
-use crate::types::member::NodeId;
 
 /// Election timeouts between two handovers of a leader whose disk is full.
 const ESCAPE_TIMEOUTS: u32 = 4;

@@ -5,13 +5,13 @@ use quorate_core::log::next_index;
 
 use super::Replica;
 use super::calls::WAITING_MAX;
-use crate::fleet::shared::Shared;
+use crate::api::member::NodeId;
+use crate::fleet::context::Shared;
 use crate::fleet::types::{FleetStatus, GroupStatus, Illness};
-use crate::types::member::NodeId;
 
 impl Replica {
     /// Adds this replica to the counts, and returns what is wrong with it.
-    pub(in crate::fleet) fn count(&self, shared: &mut Shared, status: &mut FleetStatus) -> Option<Illness> {
+    pub(crate) fn count(&self, shared: &mut Shared, status: &mut FleetStatus) -> Option<Illness> {
         if self.leads() {
             let has_quorum = self.core.lease_is_valid(shared.now);
             status.leading += 1;
@@ -24,7 +24,7 @@ impl Replica {
         self.illness(shared)
     }
 
-    pub(in crate::fleet) fn status(&self, shared: &Shared) -> GroupStatus {
+    pub(crate) fn status(&self, shared: &Shared) -> GroupStatus {
         let members = &self.core.effective_membership().membership;
         GroupStatus {
             id: self.group,

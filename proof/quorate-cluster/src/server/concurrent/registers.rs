@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_check::linearizability::{Operation, What};
-use quorate_node::site::Site;
+use quorate_host::Site;
 use quorate_server::client::{ClientError, Consistency};
 use quorate_server::machine::{Expect, Value};
 use serde_json::json;

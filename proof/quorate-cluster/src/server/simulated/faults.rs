@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use quorate_node::site::fs::File;
+use quorate_host::fs::File;
 use quorate_node::testing;
 
 use super::sites::{ROOT, Sites};
@@ -93,7 +93,7 @@ impl Sites {
     fn keeping(&self, folder: &Path, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let between = Path::new(ROOT).join("between");
         self.copy(folder, &between)?;
-        self.at(folder, || quorate_node::site::fs::list(folder))?
+        self.at(folder, || quorate_host::fs::list(folder))?
             .iter()
             .try_for_each(|entry| self.remove(&entry.path))?;
         change().and_then(|()| self.copy_into(&between, folder))

@@ -4,8 +4,8 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use quorate_node::site::StoredFile as _;
-use quorate_node::site::fs::{self, OpenOptions};
+use quorate_host::StoredFile as _;
+use quorate_host::fs::{self, OpenOptions};
 
 use super::sites::Sites;
 use crate::server::backend::Files;

@@ -1,0 +1,159 @@
+//! What a machine gives to a node: disk, network, calendar, random numbers and threads.
+//!
+//! All of it comes from the machine on which the calling code runs, as the time comes from the calling runtime. That is
+//! this machine, except in a process of a simulated world.
+#![forbid(unsafe_code)]
+
+pub mod clock;
+mod directory;
+pub mod file_system;
+pub mod fs;
+pub mod locked;
+pub mod probe;
+mod real;
+#[cfg(feature = "testing")]
+pub mod simulated;
+mod system;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, io};
+
+use futures_util::stream::BoxStream;
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+pub use quorate_grpc::Duplex;
+use quorate_grpc::{Connector, Incoming};
+pub use quorate_log::StoredFile;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use self::clock::ClockReading;
+pub use self::directory::SiteDirectory;
+pub use self::real::lacks_descriptors;
+use self::system::Host;
+
+/// A machine. The default is the one on which the calling code runs. Cheap to clone.
+#[derive(Clone)]
+pub struct Site(Arc<dyn Host>);
+
+/// A port on which a [`Site`] accepts connections, until this is dropped.
+pub struct Listener {
+    /// The address that the system chose.
+    pub address: SocketAddr,
+    /// The connections, without TLS.
+    pub incoming: BoxStream<'static, io::Result<Incoming>>,
+}
+
+impl Default for Site {
+    fn default() -> Self {
+        #[cfg(feature = "testing")]
+        if let Some(process) = simulated::current() {
+            return Self(process);
+        }
+        Self(real::host())
+    }
+}
+
+impl Site {
+    /// The time of the calendar. It may jump; measure durations with Tokio's clock.
+    pub fn now(&self) -> SystemTime {
+        self.0.now()
+    }
+
+    /// Reads the clocks from which the cluster's time is derived.
+    pub fn clocks(&self) -> ClockReading {
+        let (boot, monotonic) = self.0.monotonic();
+        ClockReading {
+            boot: Some(boot),
+            monotonic,
+            wall: self.now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+        }
+    }
+
+    /// A random number. Not for secrets: in a simulation, it follows from the seed.
+    pub fn random(&self) -> u64 {
+        self.0.random()
+    }
+
+    /// A random number that no other machine draws.
+    pub fn random_id(&self) -> u128 {
+        (u128::from(self.random()) << 64) | u128::from(self.random())
+    }
+
+    /// The interval of a background check on this machine. A simulation may stretch it, so that its time passes at less cost.
+    pub fn paced(&self, interval: Duration) -> Duration {
+        interval.saturating_mul(self.0.pace())
+    }
+
+    /// Accounts for one step of a replica. It is free on a real machine. A simulated one may charge CPU time for it, without which
+    /// a simulation would know no overload.
+    pub fn charge_step(&self) {
+        self.0.charge_step();
+    }
+
+    /// Runs work that waits for the disk, or takes long. Fails if the work panics.
+    pub async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        TokioRuntime::spawn_blocking(work).await
+    }
+
+    /// Whether this is a simulated machine, whose processes have one thread.
+    pub fn is_simulated(&self) -> bool {
+        self.0.is_simulated()
+    }
+
+    /// Fails if the calling code runs on another site, whose files [`fs`] would reach.
+    pub fn ensure_current(&self) -> io::Result<()> {
+        if Arc::ptr_eq(&self.0, &Self::default().0) {
+            Ok(())
+        } else {
+            Err(io::Error::other("it belongs to another process"))
+        }
+    }
+
+    /// Starts a thread. Fails on a simulated machine.
+    pub fn thread(&self, name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        if self.is_simulated() {
+            return Err(io::Error::other("a simulated process has no threads"));
+        }
+        std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+    }
+
+    /// Listens on `host:port`.
+    pub async fn listen(&self, addr: &str) -> io::Result<Listener> {
+        self.0.listen(addr.to_owned()).await
+    }
+
+    /// Makes connections, without TLS.
+    pub fn connector(&self) -> Arc<dyn Connector> {
+        self.0.connector()
+    }
+}
+
+impl fmt::Debug for Site {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Site").field("is_simulated", &self.is_simulated()).finish()
+    }
+}
+
+impl fmt::Debug for Listener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listener").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+/// Runs a call that may block. Another thread takes over the tasks of this one, if the runtime can do that.
+pub fn hand_tasks_over<T>(call: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(call),
+        _ => call(),
+    }
+}
+
+/// Lets the runtime look at its sockets and timers, and run other tasks.
+pub async fn let_others_run() {
+    tokio::task::yield_now().await;
+}

@@ -1,0 +1,148 @@
+//! Notices disks that hang, also while nothing is written.
+//!
+//! Each folder of a data directory may be on a disk of its own. So each has a thread that overwrites a byte of a file
+//! without a name, and syncs it.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use quorate_log::StoredFile as _;
+
+use super::Site;
+use super::fs::{self, File};
+
+/// Pause between two syncs in a folder.
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum duration of a sync at which a disk counts as hanging. A busy disk can take a second.
+const STALL_MIN: Duration = Duration::from_secs(2);
+/// The name of a probe's file while it is opened.
+const FILE: &str = "probe";
+
+/// The probes of a data directory.
+pub struct Probes {
+    site: Site,
+    folders: Mutex<Vec<(Folder, Arc<Mutex<Syncs>>)>>,
+    stall_max: Duration,
+}
+
+/// A folder of the data directory.
+#[derive(Debug, Clone, Copy)]
+pub struct Folder {
+    /// Relative to the data directory.
+    pub path: &'static str,
+    /// What an alarm calls it.
+    pub name: &'static str,
+    /// Whether votes and acknowledgements of entries wait for it.
+    pub is_for_votes: bool,
+}
+
+/// The probe of one folder. Its site calls [`begin`](Self::begin) and [`sync`](Self::sync) after each [`INTERVAL`].
+pub(super) struct Probe {
+    site: Site,
+    file: File,
+    syncs: Weak<Mutex<Syncs>>,
+}
+
+/// The latest syncs of a probe.
+#[derive(Debug, Default)]
+struct Syncs {
+    /// The uptime of the site at the begin of the running sync.
+    running_since: Option<Duration>,
+    last: Duration,
+}
+
+impl Probes {
+    /// Starts a thread for each folder that exists. A disk hangs if a sync takes `stall_max`. Blocks.
+    pub fn start(dir: &Path, wanted: &[Folder], stall_max: Duration) -> io::Result<Self> {
+        let (site, mut folders) = (Site::default(), Vec::new());
+        for &folder in wanted {
+            let path = dir.join(folder.path);
+            let Some(file) = open(&path) else { continue };
+            let syncs = Arc::new(Mutex::default());
+            site.0.run_probe(&path, Probe { site: site.clone(), file, syncs: Arc::downgrade(&syncs) })?;
+            folders.push((folder, syncs));
+        }
+        Ok(Self { site, folders: Mutex::new(folders), stall_max: stall_max.max(STALL_MIN) })
+    }
+
+    /// The folders whose disks hang.
+    pub fn hanging(&self) -> Vec<Folder> {
+        let (folders, now) = (lock(&self.folders), self.site.0.uptime());
+        let hanging = folders.iter().filter(|(_, syncs)| lock(syncs).duration(now) >= self.stall_max);
+        hanging.map(|(folder, _)| *folder).collect()
+    }
+
+    /// Lets the threads end.
+    pub fn stop(&self) {
+        lock(&self.folders).clear();
+    }
+}
+
+impl Syncs {
+    /// The duration of the last sync or of the running one. So a disk whose syncs are all slow hangs between them too.
+    fn duration(&self, now: Duration) -> Duration {
+        self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since)).max(self.last)
+    }
+}
+
+/// Opens a file without a name in a folder. On a disk that is too full for that, opens the folder itself.
+fn open(folder: &Path) -> Option<File> {
+    let path = folder.join(FILE);
+    let unnamed = File::create(&path).and_then(|file| fs::remove_file(&path).map(|()| file));
+    unnamed.or_else(|_| File::open(folder)).ok()
+}
+
+impl Probe {
+    /// Notes that a sync begins. Returns `false` if the probes have stopped.
+    pub(super) fn begin(&self) -> bool {
+        self.syncs.upgrade().inspect(|syncs| lock(syncs).running_since = Some(self.site.0.uptime())).is_some()
+    }
+
+    pub(super) fn sync(&self) {
+        // A disk that fails does not hang. Its errors are reported where they affect data.
+        let _ = (self.file.write_at(&[0], 0), self.file.sync_data());
+        let Some(syncs) = self.syncs.upgrade() else { return };
+        let mut syncs = lock(&syncs);
+        syncs.last = syncs
+            .running_since
+            .take()
+            .map_or(Duration::ZERO, |since| self.site.0.uptime().saturating_sub(since));
+    }
+}
+
+fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    value.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOG: &str = "log";
+
+    #[test]
+    fn a_slow_sync_counts_while_it_runs_and_until_the_next_one_ends() {
+        let (begun, seconds) = (Duration::from_secs(100), Duration::from_secs);
+        let running = |last| Syncs { running_since: Some(begun), last };
+        assert_eq!(running(seconds(0)).duration(begun + seconds(3)), seconds(3));
+        assert_eq!(running(seconds(3)).duration(begun + seconds(1)), seconds(3));
+        assert_eq!(Syncs::default().duration(begun + seconds(9)), seconds(0));
+    }
+
+    #[test]
+    fn probes_create_no_folder_and_leave_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(LOG)).unwrap();
+        fs::write(dir.path().join(LOG).join(FILE), "left by a crash").unwrap();
+        let folders = ["", LOG, "missing"].map(|path| Folder { path, name: path, is_for_votes: true });
+        let probes = Probes::start(dir.path(), &folders, Duration::ZERO).unwrap();
+        assert_eq!(
+            lock(&probes.folders).iter().map(|(folder, _)| folder.path).collect::<Vec<_>>(),
+            ["", LOG]
+        );
+        let count = |path: &Path| fs::list(path).unwrap().len();
+        assert_eq!([count(dir.path()), count(&dir.path().join(LOG))], [1, 0]);
+    }
+}

@@ -1,0 +1,200 @@
+//! This machine as a site.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use quorate_grpc::{Connector, TcpConnector, tcp_incoming};
+use quorate_log::Writer;
+use rustix::fs::{FlockOperation, flock, fstatvfs};
+use rustix::io::Errno;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::net::TcpListener;
+
+use super::fs::{Entry, Metadata, OpenOptions};
+use super::probe::{self, Probe};
+use super::system::{Handle, Host};
+use super::{Listener, Site, SiteDirectory};
+
+struct Real {
+    since: Instant,
+    /// The system's monotonic clock at that instant. An [`Instant`] cannot be stored, or compared with one of another process.
+    monotonic: Duration,
+    boot: u64,
+}
+
+/// The file in which Linux has a random id for each boot.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+pub(super) fn host() -> Arc<dyn Host> {
+    static HOST: LazyLock<Arc<Real>> = LazyLock::new(|| {
+        let id = fs::read_to_string(BOOT_ID)
+            .ok()
+            .and_then(|id| u128::from_str_radix(&id.trim().replace('-', ""), 16).ok());
+        // Without the id, each start of a process counts as a reboot.
+        let boot = id.map_or_else(rand::random, |id| id as u64);
+        let monotonic = clock_gettime(ClockId::Monotonic).try_into().unwrap_or_default();
+        Arc::new(Real { since: Instant::now(), monotonic, boot })
+    });
+    HOST.clone()
+}
+
+impl Host for Real {
+    fn is_simulated(&self) -> bool {
+        false
+    }
+
+    fn now(&self) -> SystemTime {
+        SystemTime::now()
+    }
+
+    fn uptime(&self) -> Duration {
+        self.since.elapsed()
+    }
+
+    fn monotonic(&self) -> (u64, Duration) {
+        // Tokio's clock is the same one, unless a test has paused it.
+        let elapsed = tokio::time::Instant::now().into_std().saturating_duration_since(self.since);
+        (self.boot, self.monotonic.saturating_add(elapsed))
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    fn process_id(&self) -> u32 {
+        std::process::id()
+    }
+
+    fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
+        Box::pin(async move {
+            let listener = TcpListener::bind(addr).await?;
+            Ok(Listener { address: listener.local_addr()?, incoming: tcp_incoming(listener).boxed() })
+        })
+    }
+
+    fn connector(&self) -> Arc<dyn Connector> {
+        Arc::new(TcpConnector)
+    }
+
+    fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<Arc<dyn Handle>> {
+        let OpenOptions { read, write, append, create, create_new, truncate, mode } = *options;
+        let mut options = fs::OpenOptions::new();
+        options.read(read).write(write).append(append).truncate(truncate);
+        Ok(Arc::new(options.create(create).create_new(create_new).mode(mode).open(path)?))
+    }
+
+    fn metadata(&self, path: &Path, follows_link: bool) -> io::Result<Metadata> {
+        if follows_link { fs::metadata(path) } else { fs::symlink_metadata(path) }.map(metadata)
+    }
+
+    fn read_link(&self, path: &Path) -> io::Result<PathBuf> {
+        fs::read_link(path)
+    }
+
+    fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
+        fs::canonicalize(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
+        let entry = |entry: io::Result<fs::DirEntry>| {
+            let (path, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
+            Ok(Entry { path, is_dir: kind.is_dir(), is_file: kind.is_file() })
+        };
+        // Some file systems tell the kind in a second call. The file may be gone by then.
+        let is_gone = |entry: &io::Result<Entry>| {
+            entry.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        };
+        fs::read_dir(dir)?.map(entry).filter(|entry| !is_gone(entry)).collect()
+    }
+
+    fn create_dir(&self, dir: &Path, all: bool, mode: u32) -> io::Result<()> {
+        fs::DirBuilder::new().recursive(all).mode(mode).create(dir)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::hard_link(from, to)
+    }
+
+    fn remove_file(&self, file: &Path) -> io::Result<()> {
+        fs::remove_file(file)
+    }
+
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir_all(dir)
+    }
+
+    fn run_writer(&self, _: &Path, writer: Writer<SiteDirectory>) -> io::Result<Box<dyn Send + Sync>> {
+        Ok(Box::new(writer.spawn()?))
+    }
+
+    fn run_probe(&self, _: &Path, probe: Probe) -> io::Result<()> {
+        // Not a blocking task: a runtime waits for those when it shuts down.
+        Site(host()).thread("quorate-probe", move || {
+            std::thread::sleep(probe::INTERVAL);
+            while probe.begin() {
+                probe.sync();
+                std::thread::sleep(probe::INTERVAL);
+            }
+        })
+    }
+}
+
+impl Handle for File {
+    fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        Read::read(&mut &*self, buffer)
+    }
+
+    fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+        Write::write(&mut &*self, bytes)
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        File::sync_all(self)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        File::set_len(self, len)
+    }
+
+    fn metadata(&self) -> io::Result<Metadata> {
+        File::metadata(self).map(metadata)
+    }
+
+    fn free(&self) -> io::Result<u64> {
+        let disk = fstatvfs(self)?;
+        // Some file systems, such as network ones, do not report their size.
+        Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+    }
+
+    fn try_lock(&self) -> io::Result<bool> {
+        match flock(self, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => Ok(true),
+            Err(Errno::WOULDBLOCK) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn unlock(&self) {
+        let _ = flock(self, FlockOperation::Unlock);
+    }
+}
+
+fn metadata(found: fs::Metadata) -> Metadata {
+    let (is_dir, is_file, len, mode) = (found.is_dir(), found.is_file(), found.len(), found.mode());
+    Metadata { is_dir, is_file, len, mode, device: found.dev(), inode: found.ino() }
+}
+
+/// Whether an error says that the process or the system has too many open files.
+pub fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}

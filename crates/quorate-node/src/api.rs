@@ -1,0 +1,13 @@
+//! What applications see: options, errors, members, status and metrics.
+
+pub(crate) mod alarm;
+pub(crate) mod attributes;
+pub(crate) mod builder;
+pub(crate) mod error;
+pub(crate) mod history;
+pub(crate) mod leadership_watch;
+pub(crate) mod member;
+pub(crate) mod membership_change;
+pub(crate) mod metrics;
+pub(crate) mod status;
+pub(crate) mod time;

@@ -1,0 +1,56 @@
+//! A change of the members or their settings, as it is asked of the leader.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::address::{check_address, check_client_address};
+use crate::api::attributes::{AttributesChange, QuorumRule};
+use crate::api::error::MembershipError;
+use crate::api::member::{Member, NodeId};
+
+/// What an operator or a joining node requests. Add new variants at the end: the position is the number on the wire.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Change {
+    AddLearner {
+        id: NodeId,
+        member: Member,
+    },
+    Promote {
+        id: NodeId,
+    },
+    Remove {
+        id: NodeId,
+    },
+    Swap {
+        old: NodeId,
+        new: NodeId,
+    },
+    SetVoters {
+        voters: BTreeSet<NodeId>,
+    },
+    SetAttributes(NodeId, AttributesChange),
+    SetRule(QuorumRule),
+    /// Removes a member of a fleet although it holds replicas.
+    ForceRemove {
+        id: NodeId,
+    },
+}
+
+impl Change {
+    /// Checks all text that this change would write to the log.
+    pub(crate) fn check(&self) -> Result<(), MembershipError> {
+        let checked = match self {
+            Self::AddLearner { member, .. } => check_address("peer_addr", &member.peer_addr)
+                .and_then(|()| check_client_address(&member.client_addr)),
+            Self::SetAttributes(_, attributes) => attributes.check(),
+            Self::SetRule(rule) => rule.check(),
+            Self::Promote { .. }
+            | Self::Remove { .. }
+            | Self::ForceRemove { .. }
+            | Self::Swap { .. }
+            | Self::SetVoters { .. } => Ok(()),
+        };
+        checked.map_err(|error| MembershipError::Invalid { cause: error.to_string() })
+    }
+}

@@ -1,0 +1,160 @@
+//! Files and directories that are complete, or not there.
+
+use std::ffi::OsStr;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use crate::api::error::StartError;
+use crate::input;
+use quorate_host::file_system::write_in_place;
+use quorate_host::fs::{self, Entry, File, OpenOptions};
+pub(crate) use quorate_host::fs::{parent, sync, sync_parent};
+use quorate_host::locked::Locked;
+
+/// Maximum size in bytes of a file that is read whole, such as the copy of the vote. Only damage makes one as large.
+const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// Reads a small file of a data directory.
+pub(crate) fn read_small(file: &Path) -> io::Result<Vec<u8>> {
+    input::bytes(file, FILE_BYTES_MAX)
+}
+
+/// Reads a small text file of a data directory, exactly as it is: it may have a checksum.
+pub(crate) fn read_text(file: &Path) -> io::Result<String> {
+    String::from_utf8(read_small(file)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Creates a directory with everything that `fill` writes, or not at all. The directory may exist if it is empty.
+///
+/// Until it is complete, it has another name. A process that was killed leaves that directory behind, and the next call
+/// replaces it.
+pub(crate) fn create_whole<T>(
+    dir: &Path,
+    fill: impl FnOnce(&Path) -> Result<T, StartError>,
+) -> Result<T, StartError> {
+    let failed = |error: io::Error| StartError::io("create", dir, &error);
+    if !is_free(dir).map_err(failed)? {
+        return Err(failed(io::ErrorKind::AlreadyExists.into()));
+    }
+    let unfinished = unfinished_name(dir).ok_or_else(|| failed(io::Error::other("give its name")))?;
+    let _lock = open_unfinished(&unfinished)?;
+    let created = fill(&unfinished).and_then(|created| {
+        // The names in the directory must be durable before it gets its own name.
+        let renamed =
+            sync(&unfinished).and_then(|()| fs::rename(&unfinished, dir)).and_then(|()| sync_parent(dir));
+        renamed.map(|()| created).map_err(failed)
+    });
+    if created.is_err()
+        && let Err(error) = fs::remove_dir_all(&unfinished)
+    {
+        tracing::warn!(dir = %unfinished.display(), %error, "cannot remove an unfinished directory");
+    }
+    created
+}
+
+/// The name of a file or directory until it is complete; `None` if `path` does not end with a name.
+pub(crate) fn unfinished_name(path: &Path) -> Option<PathBuf> {
+    Some(path.with_file_name([path.file_name()?, OsStr::new(".unfinished")].join(OsStr::new(""))))
+}
+
+/// Whether a directory does not exist, or can be replaced because it is empty.
+fn is_free(dir: &Path) -> io::Result<bool> {
+    let device = |dir: &Path| fs::metadata(dir).map(|metadata| metadata.device);
+    let entries = match fs::list(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+        entries => entries?,
+    };
+    if !entries.is_empty() {
+        return Ok(false);
+    }
+    if device(dir)? != device(parent(dir))? {
+        return Err(io::Error::other(
+            "it is a mount point, which cannot be replaced; give a directory in it",
+        ));
+    }
+    Ok(true)
+}
+
+/// Creates an empty directory, or empties what an earlier process left behind. Returns its lock.
+fn open_unfinished(dir: &Path) -> Result<Locked, StartError> {
+    let failed = |error: io::Error| StartError::io("create", dir, &error);
+    loop {
+        create_private_dir(dir)?;
+        let Ok(lock) = File::open(dir).and_then(Locked::try_new).map_err(failed)? else {
+            return Err(StartError::DataDirLocked { dir: dir.to_owned(), pid: None });
+        };
+        // The previous owner of the lock may have renamed or removed the directory since it was opened.
+        if lock.has_name(dir).map_err(failed)? {
+            for Entry { path, is_dir, .. } in fs::list(dir).map_err(failed)? {
+                let removed = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+                removed.map_err(failed)?;
+            }
+            return Ok(lock);
+        }
+    }
+}
+
+/// Replaces a small file atomically and durably.
+pub(crate) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    let mut file = File::create(&new)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(new, dir.join(name))?;
+    sync(dir)
+}
+
+/// As [`replace_file`], also on a full disk: the file `name.new` stays, and reserves the space for the next time.
+pub(crate) fn replace_file_in_place(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    overwrite(&new, content)?;
+    fs::rename(&new, dir.join(name))?;
+    sync(dir)?;
+    if let Err(error) = overwrite(&new, content) {
+        tracing::warn!(file = %new.display(), %error, "cannot reserve space for the next change of this file");
+    }
+    Ok(())
+}
+
+/// Begins the last line of a text with a checksum.
+const CHECKSUM: &str = "crc32c ";
+
+/// Ends a text, whose lines are complete, with a line that holds its checksum.
+pub(crate) fn with_checksum(text: &str) -> String {
+    format!("{text}{CHECKSUM}{:08x}\n", crc32c::crc32c(text.as_bytes()))
+}
+
+/// The text before its checksum; `None` if it is damaged. Ignores what follows: it is left of a longer text.
+pub(crate) fn without_checksum(text: &str) -> Option<&str> {
+    let (lines, end) = text.split_at_checked(text.find(CHECKSUM)?)?;
+    let (checksum, _) = end.strip_prefix(CHECKSUM)?.split_once('\n')?;
+    (u32::from_str_radix(checksum, 16).ok()? == crc32c::crc32c(lines.as_bytes())).then_some(lines)
+}
+
+/// Writes a file durably. If the file exists, its space is reused.
+pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().create(true).write(true).open(path)?;
+    file.write_all(content)?;
+    file.set_len(content.len() as u64)?;
+    file.sync_all()
+}
+
+pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn remove_file(file: &Path) -> io::Result<()> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn create_private_dir(dir: &Path) -> Result<(), StartError> {
+    fs::create_private_dir_all(dir).map_err(|error| StartError::io("create", dir, &error))?;
+    write_in_place(dir);
+    Ok(())
+}

@@ -1,0 +1,117 @@
+//! Snapshots and backups of this node, when its callers ask for them.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate::metrics::WaitError;
+
+use crate::api::error::{ReadError, StopReason};
+use crate::api::member::ClusterId;
+use crate::cluster::local_member::Replica;
+use crate::cluster::time::ClusterTime;
+use crate::repair::damage::is_damage;
+use crate::requests::reads::Reads;
+use crate::state::snapshots::{Snapshots, Stored};
+use crate::state::transfers::Written;
+use crate::storage::backup_file::{Backup, BackupError};
+use quorate_host::Site;
+
+/// Takes snapshots and backups.
+pub(crate) struct Backups {
+    replica: Arc<Replica>,
+    reads: Arc<Reads>,
+    time: Arc<ClusterTime>,
+    snapshots: Arc<Snapshots>,
+    data_dir: PathBuf,
+    /// Whether the state is only the catalog of many groups.
+    has_groups: AtomicBool,
+}
+
+impl Backups {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        reads: Arc<Reads>,
+        time: Arc<ClusterTime>,
+        snapshots: Arc<Snapshots>,
+        data_dir: PathBuf,
+    ) -> Self {
+        Self { replica, reads, time, snapshots, data_dir, has_groups: AtomicBool::new(false) }
+    }
+
+    /// Refuses backups from now on. One of the catalog would pass for a backup of the groups' data.
+    pub(crate) fn leave_to_fleet(&self) {
+        self.has_groups.store(true, Ordering::Relaxed);
+    }
+
+    /// The stored snapshots.
+    pub(crate) fn snapshots(&self) -> &Arc<Snapshots> {
+        &self.snapshots
+    }
+
+    /// Takes a snapshot that holds every command acknowledged before this call, unless there is one already.
+    pub(crate) async fn backup(&self, within: Duration) -> Result<Backup, BackupError> {
+        if self.has_groups.load(Ordering::Relaxed) {
+            return Err(BackupError::HasGroups);
+        }
+        self.reads.wait_linearizable(within).await?;
+        let (Some(cluster_id), Some(wanted)) = (self.replica.cluster_id(), self.replica.state().applied())
+        else {
+            return Err(ReadError::Uninitialized.into());
+        };
+        if self.replica.state().on_disk.is_some() {
+            return self.backup_from_disk(cluster_id).await;
+        }
+        loop {
+            let newest = self.snapshots.newest();
+            let covers = |stored: &Stored| stored.position.applied.is_some_and(|last| last.index >= wanted);
+            if let Some(stored) = newest.filter(covers) {
+                return Backup::of(&Written::File(stored), cluster_id, self.time.dated());
+            }
+            match self.snapshot(within).await {
+                // A large state takes longer.
+                Err(ReadError::SnapshotUnfinished { .. }) if self.snapshots.is_building() => {}
+                taken => drop(taken?),
+            }
+        }
+    }
+
+    /// Takes a view of a state on disk, and writes it.
+    async fn backup_from_disk(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
+        let view = self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.view() })).await;
+        let view =
+            view.map_err(|error| ReadError::Stopped(self.replica.cause_of_stop(&error.to_string())))?;
+        let snapshots = self.snapshots.clone();
+        let written = Site::default().blocking(move || snapshots.write_view(view)).await;
+        let failed = |error: io::Error| match is_damage(&error) {
+            true => BackupError::unreadable(&error),
+            false => BackupError::io("write a copy of the state in", &self.data_dir, &error),
+        };
+        Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id, self.time.dated())
+    }
+
+    /// Takes a snapshot on this node, and returns the index that it covers.
+    pub(crate) async fn snapshot(&self, waited: Duration) -> Result<u64, ReadError> {
+        let stopped = |cause: String| {
+            ReadError::Stopped(self.replica.life().stop_reason().unwrap_or(StopReason::Fatal { cause }))
+        };
+        let Some(wanted) = self.replica.state().applied() else { return Err(ReadError::Uninitialized) };
+        self.snapshots.request();
+        self.replica.raft().trigger().snapshot().await.map_err(|error| stopped(error.to_string()))?;
+        let wait = self.replica.raft().wait(Some(waited));
+        let taken = wait.metrics(
+            |metrics| metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index >= wanted),
+            "the snapshot is taken",
+        );
+        match taken.await {
+            Ok(metrics) => Ok(metrics.snapshot.map_or(wanted, |snapshot| snapshot.index)),
+            Err(WaitError::Timeout(..)) => Err(match self.snapshots.failure() {
+                Some(cause) if !self.snapshots.is_building() => ReadError::SnapshotFailed { cause },
+                _ => ReadError::SnapshotUnfinished { waited },
+            }),
+            Err(WaitError::ShuttingDown) => Err(stopped("it is shutting down".to_owned())),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! What this node remembers of itself and of other members. It is in memory only.
+//!
+//! Clients talk to the leader, and only the leader hears from all members. So its records matter most, and they must outlive it: it
+//! attaches them to the questions about fitness that it sends anyway. A node that starts asks the others once, so the history also
+//! outlives a restart of all members one by one.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::api::builder::millis;
+use crate::api::history::{Happened, History, Resources, Run, Sample};
+use crate::cluster::local_member::Replica;
+use crate::cluster::peers::{Peers, Topic};
+use crate::storage::space::Space;
+use quorate_host::{Site, fs};
+
+/// Time for which the leader repeats a record. A member that misses a question still gets it.
+const NEWS_SPAN: Duration = Duration::from_secs(3);
+
+/// The history on this node.
+pub(crate) struct Records {
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    space: Arc<Space>,
+    start: Instant,
+    kept: Mutex<Kept>,
+}
+
+#[derive(Default)]
+struct Kept {
+    own: Run,
+    /// The runs of other processes.
+    others: History,
+    /// When `own` got a record for the last time.
+    changed_ms: u64,
+    /// The age of the newest backup at a time.
+    backup: Option<(Duration, Instant)>,
+}
+
+impl Records {
+    pub(crate) fn new(replica: Arc<Replica>, peers: Arc<Peers>, space: Arc<Space>) -> Self {
+        let mut own =
+            Run { node: replica.id(), incarnation: replica.identity().incarnation(), ..Run::default() };
+        own.note(0, Happened::Started);
+        Self {
+            replica,
+            peers,
+            space,
+            start: Instant::now(),
+            kept: Mutex::new(Kept { own, ..Kept::default() }),
+        }
+    }
+
+    /// Milliseconds since the start of this run.
+    pub(crate) fn now_ms(&self) -> u64 {
+        millis(self.start.elapsed())
+    }
+
+    pub(crate) fn sample(&self, sample: Sample) {
+        let (mut kept, now_ms) = (self.kept(), self.now_ms());
+        if kept.own.sample(sample) {
+            kept.changed_ms = now_ms;
+        }
+        kept.own.trim(now_ms);
+        kept.others.trim();
+    }
+
+    pub(crate) fn note(&self, what: Happened) {
+        let (mut kept, now_ms) = (self.kept(), self.now_ms());
+        kept.own.note(now_ms, what);
+        kept.own.trim(now_ms);
+        kept.changed_ms = now_ms;
+    }
+
+    pub(crate) fn note_backup(&self, age: Duration) {
+        let mut kept = self.kept();
+        if kept.backup_age().is_none_or(|newest| age < newest) {
+            kept.backup = Some((age, Instant::now()));
+        }
+    }
+
+    /// The last `span`, as all members remember it that respond in time.
+    pub(crate) async fn gather(&self, span: Duration, within: Duration) -> History {
+        let told = self.ask_members(span, within).await;
+        let mut history = self.tell(span);
+        told.into_iter().for_each(|told| history.merge(told));
+        history
+    }
+
+    /// Takes over what the other members remember.
+    pub(crate) async fn inherit(&self, within: Duration) {
+        self.ask_members(Duration::MAX, within).await.into_iter().for_each(|told| self.learn(told));
+    }
+
+    /// The answer to a member. Its question is a span in milliseconds.
+    pub(crate) fn answer(&self, question: &[u8]) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(&self.tell(Duration::from_millis(serde_json::from_slice(question)?)))
+    }
+
+    /// The newest records of this node, for the other members. Empty while it is idle.
+    pub(crate) fn news(&self) -> Bytes {
+        let (kept, now_ms) = (self.kept(), self.now_ms());
+        let since = kept.own.before(now_ms, Site::default().paced(NEWS_SPAN));
+        if kept.changed_ms < since {
+            return Bytes::new();
+        }
+        let news = History { now_ms, runs: vec![kept.own.after(since)], ..History::default() };
+        serde_json::to_vec(&news).unwrap_or_default().into()
+    }
+
+    /// Keeps the [`news`](Self::news) of another member.
+    pub(crate) fn hear(&self, news: &[u8]) {
+        if !news.is_empty()
+            && let Ok(news) = serde_json::from_slice(news)
+        {
+            self.learn(news);
+        }
+    }
+
+    fn learn(&self, mut told: History) {
+        let mut kept = self.kept();
+        told.runs.retain(|run| (run.node, run.incarnation) != (kept.own.node, kept.own.incarnation));
+        told.resources.clear();
+        kept.others.merge(told);
+    }
+
+    /// What this node remembers of the last `span`.
+    fn tell(&self, span: Duration) -> History {
+        let resources = self.resources();
+        let kept = self.kept();
+        let mut history = kept.others.last(span);
+        history.runs.push(kept.own.after(kept.own.before(history.now_ms, span)));
+        history.resources.insert(kept.own.node, resources);
+        history
+    }
+
+    /// Members of earlier versions do not know the question.
+    async fn ask_members(&self, span: Duration, within: Duration) -> Vec<History> {
+        let (membership, question) = (self.replica.metrics().membership_config, millis(span).to_string());
+        let others = membership.nodes().filter(|(id, _)| **id != self.replica.id());
+        let answers = join_all(others.map(async |(id, member)| {
+            let told =
+                self.peers.ask_with((*id, member), Topic::History, question.clone().into(), within).await;
+            told.ok().map(|told: History| (told, Instant::now()))
+        }));
+        // An answer gets older while another member is silent.
+        let aged = |(told, at): (History, Instant)| History {
+            now_ms: told.now_ms.saturating_add(millis(at.elapsed())),
+            ..told
+        };
+        answers.await.into_iter().flatten().map(aged).collect()
+    }
+
+    fn resources(&self) -> Resources {
+        let usage = self.space.usage();
+        Resources {
+            data_bytes: usage.data(),
+            free_bytes: Some(usage.least_free()).filter(|free| *free < u64::MAX),
+            memory_bytes: if Site::default().is_simulated() { None } else { resident_bytes() },
+            backup_age_ms: self.kept().backup_age().map(millis),
+        }
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.others.now_ms = self.now_ms();
+        kept
+    }
+}
+
+impl Kept {
+    fn backup_age(&self) -> Option<Duration> {
+        self.backup.map(|(age, at)| age.saturating_add(at.elapsed()))
+    }
+}
+
+/// The resident memory of this process. Only Linux has this file, and reads no disk for it.
+fn resident_bytes() -> Option<u64> {
+    let status = String::from_utf8(fs::read("/proc/self/status").ok()?).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
+}

@@ -1,0 +1,352 @@
+//! How this node enters its cluster: it joins and becomes a voter, or it [bootstraps](bootstrap) one. It then
+//! [keeps](announce) its entry up to date.
+
+mod announce;
+mod bootstrap;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use quorate_grpc::HandshakeError;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use self::bootstrap::Bootstrapping;
+use crate::api::error::{JoinError, MembershipError, StopReason};
+use crate::api::member::ClusterId;
+use crate::api::membership_change::Change;
+use crate::cluster::foreign_nodes::Strangers;
+use crate::cluster::leadership::Leadership;
+use crate::cluster::local_member::Replica;
+use crate::cluster::members::Changes;
+use crate::cluster::peers::{Elsewhere, Joined, Miss, Peers};
+use crate::cluster::roster::{adopt, stop_reason};
+use crate::secret::HIDDEN;
+use crate::storage::join_file;
+use quorate_host::Site;
+
+/// Pause before the first retry. It doubles with each retry.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// Maximum pause between two attempts.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Maximum duration of one attempt, so that a leader that hangs does not use up the whole timeout.
+const ATTEMPT_MAX: Duration = Duration::from_secs(5);
+/// Maximum time without progress in catching up before this node requests its promotion again.
+const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+
+/// The way of this node into its cluster.
+pub(crate) struct Joining {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    members: Arc<Changes>,
+    strangers: Arc<Strangers>,
+    data_dir: PathBuf,
+    /// The addresses of the other members that this node was started with.
+    given: Vec<String>,
+    /// Why the leader does not promote this node.
+    promotion_refusal: Mutex<Option<MembershipError>>,
+    /// How long the start of a fleet waits for this node's promotion, if one is due.
+    deferred_promotion: OnceLock<Duration>,
+    bootstrapping: Mutex<Bootstrapping>,
+    /// Notified when this node lets another node bootstrap a cluster, which this node can then join.
+    agreed_to_bootstrap: Notify,
+}
+
+impl Joining {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        members: Arc<Changes>,
+        strangers: Arc<Strangers>,
+        data_dir: PathBuf,
+        given: Vec<String>,
+    ) -> Self {
+        Self {
+            replica,
+            leadership,
+            peers,
+            members,
+            strangers,
+            data_dir,
+            given,
+            promotion_refusal: Mutex::default(),
+            deferred_promotion: OnceLock::new(),
+            bootstrapping: Mutex::default(),
+            agreed_to_bootstrap: Notify::new(),
+        }
+    }
+
+    /// Why the leader does not promote this node, if it has joined to vote.
+    pub(crate) fn promotion_refusal(&self) -> Option<MembershipError> {
+        self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Asks the members at these addresses to add this node to their cluster, and stores the cluster's id.
+    pub(crate) async fn join(&self, members: &[String], within: Duration) -> Result<(), JoinError> {
+        // No node is reached with a password in its address, and each attempt would log it.
+        let hidden = |addr: String| if addr.contains('@') { HIDDEN.to_owned() } else { addr };
+        let others: Vec<String> = members
+            .iter()
+            .filter(|addr| **addr != self.replica.member().peer_addr)
+            .cloned()
+            .map(hidden)
+            .collect();
+        if others.is_empty() {
+            return Err(JoinError::SelfConnection { addr: self.replica.member().peer_addr.clone() });
+        }
+        let (addr, theirs) = self.ask_to_join(&others, within.min(self.replica.timeouts().join)).await?;
+        let adopted = adopt(self.replica.identity(), theirs, false).await;
+        let ours = adopted.map_err(|error| JoinError::Io { cause: error.to_string() })?;
+        if ours != theirs {
+            return Err(JoinError::WrongCluster { addr, ours, theirs });
+        }
+        Ok(())
+    }
+
+    /// Asks the members in turn, and the leader that they name. Returns the address that accepted this node, and
+    /// the cluster.
+    async fn ask_to_join(
+        &self,
+        members: &[String],
+        within: Duration,
+    ) -> Result<(String, ClusterId), JoinError> {
+        let started = Instant::now();
+        let deadline = started + within;
+        let had_cluster = self.replica.cluster_id().is_some();
+        let mut hopeless = Hopeless { members, errors: BTreeMap::new() };
+        let mut pause = PAUSE_MIN;
+        let mut turn = 0usize;
+        let (mut leader, mut told) = (None, String::new());
+        loop {
+            if let Some(reason) = self.replica.life().stop_reason() {
+                return Err(JoinError::Stopped(reason));
+            }
+            // The list may name this node in another way, which must not be reported as a member that is missing.
+            let others: Vec<&String> = members.iter().filter(|addr| !hopeless.is_own(addr)).collect();
+            let member = others.get(turn.checked_rem(others.len()).unwrap_or(0)).copied();
+            let addr = leader.take().or_else(|| {
+                turn = turn.wrapping_add(1);
+                member.cloned()
+            });
+            let addr = addr.unwrap_or_default();
+            if let Some(cluster) = self.replica.cluster_id().filter(|_| !had_cluster && self.is_member()) {
+                // This node has bootstrapped a cluster since, or a member added it. The id of a cluster alone is not enough:
+                // the leader that told it may have died before the other members knew this node.
+                return Ok((addr, cluster));
+            }
+            let asked = Instant::now();
+            let cause = match self.join_at(&addr, deadline.saturating_duration_since(asked)).await {
+                Ok(Ok(cluster_id)) => return Ok((addr, cluster_id)),
+                Err(Miss::Elsewhere(Elsewhere { leader: next, cause })) => {
+                    // The named leader may be this node itself, if it led before it lost its disk.
+                    let next = next.map(|next| next.1.peer_addr);
+                    leader = next.filter(|addr| *addr != self.replica.member().peer_addr);
+                    cause
+                }
+                Ok(Err(error)) if is_busy(&error) => error.to_string(),
+                // The member at this node's address died a moment ago, and counts as alive for an election timeout.
+                Ok(Err(error @ MembershipError::AddressInUse { .. }))
+                    if started.elapsed() < self.replica.timeouts().election_max.saturating_mul(4) =>
+                {
+                    error.to_string()
+                }
+                Ok(Err(error)) => return Err(JoinError::Refused(error)),
+                Err(miss) => match self.final_refusal(&addr, &miss, asked.elapsed()) {
+                    Some(error) => hopeless.add(&addr, error)?,
+                    None => miss.to_string(),
+                },
+            };
+            if deadline <= Instant::now() {
+                return Err(JoinError::Unreachable { addr, waited: within, cause });
+            }
+            if cause != told {
+                tracing::info!(%addr, %cause, "cannot join yet; trying again");
+                told = cause;
+            }
+            tokio::select! {
+                biased;
+                () = self.agreed_to_bootstrap.notified() => pause = PAUSE_MIN,
+                () = tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))) => {
+                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
+                }
+            }
+        }
+    }
+
+    /// Whether this node knows itself as a member.
+    fn is_member(&self) -> bool {
+        self.replica.metrics().membership_config.get_node(&self.replica.id()).is_some()
+    }
+
+    /// Sends one join request.
+    async fn join_at(&self, addr: &str, within: Duration) -> Result<Joined, Miss> {
+        self.peers.join_at(addr, (self.replica.id(), self.replica.member()), within.min(ATTEMPT_MAX)).await
+    }
+
+    /// The error if the connection was refused and waiting does not help.
+    fn final_refusal(&self, addr: &str, miss: &Miss, waited: Duration) -> Option<JoinError> {
+        let addr = addr.to_owned();
+        let Miss::Refused(refusal, _) = miss else { return None };
+        match HandshakeError::clone(refusal) {
+            HandshakeError::SelfConnection { .. } => Some(JoinError::SelfConnection { addr }),
+            HandshakeError::WrongCluster { expected, found } => {
+                Some(JoinError::WrongCluster { addr, ours: ClusterId(expected), theirs: ClusterId(found) })
+            }
+            HandshakeError::DuplicateNode { addr_a, addr_b, .. } => {
+                Some(MembershipError::DuplicateNode { id: self.replica.id(), addr_a, addr_b }.into())
+            }
+            refusal @ (HandshakeError::WrongProtocol { .. } | HandshakeError::VersionSkew { .. }) => {
+                Some(JoinError::Unreachable { addr, waited, cause: refusal.to_string() })
+            }
+            refusal => stop_reason(&refusal).map(JoinError::Stopped),
+        }
+    }
+
+    /// Requests promotion until this node is a voter or stops. Returns after `within`, and continues in the background.
+    pub(crate) async fn vote_when_ready(self: &Arc<Self>, within: Duration) {
+        let joining = self.clone();
+        let voting = self.replica.life().spawn(async move { joining.become_voter().await });
+        // The task continues when its handle is dropped.
+        let _ = timeout(within, voting).await;
+    }
+
+    /// Leaves [`vote_when_ready`](Self::vote_when_ready) to the fleet. The promotion may have to wait until groups have moved to this node,
+    /// so its replicas must run first.
+    pub(crate) fn defer_promotion(&self, within: Duration) {
+        self.deferred_promotion.get_or_init(|| within);
+    }
+
+    pub(crate) fn deferred_promotion(&self) -> Option<Duration> {
+        self.deferred_promotion.get().copied()
+    }
+
+    async fn become_voter(&self) {
+        let promote = || Change::Promote { id: self.replica.id() };
+        // The leader must know that this node holds no state before it counts its vote.
+        while self.replica.is_log_only()
+            && !self.replica.state().members().settings.of(self.replica.id()).log_only
+        {
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
+        while let Err(error) = self.members.change_when_ready(promote(), CATCH_UP_MAX, Duration::MAX).await {
+            match is_passing(&error) {
+                true => tracing::debug!(%error, "this node does not vote yet"),
+                false => self.set_promotion_refusal(Some(error)),
+            }
+            tokio::time::sleep(PAUSE_MAX).await;
+        }
+        self.set_promotion_refusal(None);
+        if let Err(error) = self.set_joining(false).await {
+            tracing::warn!(%error, "cannot store that the join is complete");
+        }
+        tracing::info!("this node is a voter");
+    }
+
+    /// Keeps the reason for the alarm, and logs each new one.
+    fn set_promotion_refusal(&self, refusal: Option<MembershipError>) {
+        let mut known = self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(error) = refusal.as_ref().filter(|_| *known != refusal) {
+            tracing::warn!(%error, "this node stays a learner; it asks again for its promotion every second");
+        }
+        *known = refusal;
+    }
+
+    /// Whether this node has asked to join as a voter, and has not seen its promotion.
+    pub(crate) async fn is_joining(&self) -> bool {
+        let dir = self.data_dir.clone();
+        let found = Site::default().blocking(move || join_file::is_joining(&dir)).await;
+        found.and_then(|found| found).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot tell whether a join was interrupted; if this node is a learner, it stays one");
+            false
+        })
+    }
+
+    /// Stores whether this node [is joining](Self::is_joining).
+    pub(crate) async fn set_joining(&self, wanted: bool) -> io::Result<()> {
+        let dir = self.data_dir.clone();
+        self.replica.change_directory(move || join_file::set_joining(&dir, wanted)).await
+    }
+
+    /// Lets the data directory join again under a new id, if this node has stopped because its machine replaced it.
+    pub(crate) async fn note_replacement(&self) {
+        let Some(StopReason::Replaced { .. }) = self.replica.life().stop_reason() else { return };
+        let (dir, id) = (self.data_dir.clone(), self.replica.id());
+        if let Err(error) = self.replica.change_directory(move || join_file::note_replaced(&dir, id)).await {
+            tracing::warn!(%error, "cannot store that this node was replaced");
+        }
+    }
+}
+
+/// Whether a join may succeed when it is repeated: a change in progress will finish, and a member without a cluster may get one.
+fn is_busy(error: &MembershipError) -> bool {
+    use MembershipError::{ChangeInProgress, NotAccepted, OutcomeUnknown, Uninitialized};
+    matches!(error, NotAccepted(_) | OutcomeUnknown(_) | ChangeInProgress { .. } | Uninitialized)
+}
+
+/// Whether a request of a node about itself will succeed later, without an operator.
+fn is_passing(error: &MembershipError) -> bool {
+    // A node that is unknown asks the leader to add it again.
+    is_busy(error) || matches!(error, MembershipError::Stopped(_) | MembershipError::UnknownNode { .. })
+}
+
+/// Members that this node cannot join, whatever it waits for. Others may still accept it.
+struct Hopeless<'a> {
+    members: &'a [String],
+    errors: BTreeMap<String, JoinError>,
+}
+
+impl Hopeless<'_> {
+    fn is_own(&self, addr: &str) -> bool {
+        matches!(self.errors.get(addr), Some(JoinError::SelfConnection { .. }))
+    }
+
+    /// Notes the error of the node at an address, and returns its text.
+    ///
+    /// # Errors
+    ///
+    /// The cluster has rejected this node, or no member is left to ask.
+    fn add(&mut self, addr: &str, error: JoinError) -> Result<String, JoinError> {
+        if !matches!(
+            error,
+            JoinError::SelfConnection { .. } | JoinError::WrongCluster { .. } | JoinError::Unreachable { .. }
+        ) {
+            return Err(error);
+        }
+        let cause = error.to_string();
+        self.errors.insert(addr.to_owned(), error);
+        if self.members.iter().any(|member| !self.errors.contains_key(member)) {
+            return Ok(cause);
+        }
+        // The list may be the same on all nodes, and then it includes this node. The other errors say more.
+        let is_self = |error: &&JoinError| matches!(error, JoinError::SelfConnection { .. });
+        let telling = self.errors.values().find(|error| !is_self(error)).or(self.errors.values().next());
+        telling.cloned().map_or(Ok(cause), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_member_that_cannot_be_joined_does_not_decide_for_the_others() {
+        let members = ["self:1", "web:80", "old:1"].map(str::to_owned);
+        let mut hopeless = Hopeless { members: &members, errors: BTreeMap::new() };
+        let [own, web, old] = members.clone();
+        let wrong = JoinError::WrongCluster { addr: old.clone(), ours: ClusterId(1), theirs: ClusterId(2) };
+        let http =
+            JoinError::Unreachable { addr: web.clone(), waited: Duration::ZERO, cause: "HTTP".to_owned() };
+        assert!(hopeless.add(&own, JoinError::SelfConnection { addr: own.clone() }).is_ok());
+        assert!(hopeless.add(&old, wrong.clone()).is_ok());
+        assert!(hopeless.is_own(&own) && !hopeless.is_own(&old));
+        assert!(hopeless.add(&old, wrong.clone()).is_ok(), "the same one again");
+        assert_eq!(hopeless.add(&web, http), Err(wrong));
+        let removed = JoinError::Stopped(StopReason::Removed { index: 7 });
+        assert_eq!(hopeless.add(&own, removed.clone()), Err(removed));
+    }
+}

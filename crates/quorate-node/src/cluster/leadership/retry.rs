@@ -1,0 +1,197 @@
+//! Brings a request to the leader, and repeats it while that is safe.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate::watch;
+use tokio::time::Instant;
+
+use crate::api::error::{NotAccepted, OutcomeUnknown, Unanswered};
+use crate::api::leadership_watch::Leader;
+use crate::api::member::{Member, NodeId};
+use crate::cluster::leadership::Leadership;
+use crate::cluster::peers::{Elsewhere, Miss};
+use quorate_host::Site;
+
+/// Pause before the first retry. It doubles with each retry.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+/// Maximum pause between two retries.
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
+
+/// What a request does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Asked {
+    /// Nothing.
+    Question,
+    /// It changes members or the leader. So its outcome is unknown if the response is lost.
+    Change,
+    /// The same for commands. They wait for their response until another node leads.
+    Proposal,
+}
+
+impl Leadership {
+    /// Does `here` if this node leads, and otherwise asks the leader `there`. Both get the time that is left. Follows leader
+    /// changes.
+    pub(crate) async fn ask<T, H, E>(
+        &self,
+        attempts: &mut Attempts,
+        here: impl Fn(Duration) -> H,
+        there: impl Fn(NodeId, Member, Duration) -> E,
+    ) -> Result<T, Unanswered>
+    where
+        H: Future<Output = Result<T, Elsewhere>>,
+        E: Future<Output = Result<T, Miss>>,
+    {
+        let mut hint = None;
+        loop {
+            let leaders = self.watch();
+            if let Some(reason) = self.replica.life().stop_reason() {
+                return Err(Unanswered::Stopped(reason));
+            }
+            if self.replica.cluster_id().is_none() {
+                return Err(Unanswered::Uninitialized);
+            }
+            let Some((leader, member)) = hint.take().or_else(|| self.known()) else {
+                self.wait_for_leader(attempts.remaining()).await;
+                attempts.check()?;
+                continue;
+            };
+            attempts.leader = Some(leader);
+            let answer = match leader == self.replica.id() {
+                true => here(attempts.remaining()).await.map_err(Miss::from),
+                false => tokio::select! {
+                    biased;
+                    answer = there(leader, member, attempts.remaining()) => answer,
+                    () = replaced(leader, leaders), if attempts.asked == Asked::Proposal => {
+                        Err(Miss::Unanswered("another node leads now".to_owned()))
+                    }
+                },
+            };
+            let miss = match answer {
+                Ok(answer) => return Ok(answer),
+                Err(miss) => miss,
+            };
+            attempts.is_in_doubt |= miss.is_in_doubt() && attempts.asked != Asked::Question;
+            attempts.cause = miss.to_string();
+            match miss {
+                // The hint may be stale as well. Follow it at once only if it names another node.
+                Miss::Elsewhere(next) => hint = next.leader.map(|next| *next).filter(|(id, _)| *id != leader),
+                Miss::Unexpected => {
+                    return Err(Unanswered::NotAccepted(NotAccepted::Invalid { cause: miss.to_string() }));
+                }
+                _ => {}
+            }
+            self.pause(attempts).await?;
+        }
+    }
+
+    /// Waits before the next attempt. Fails if there is no time for one.
+    pub(crate) async fn pause(&self, attempts: &mut Attempts) -> Result<(), Unanswered> {
+        attempts.pause().await?;
+        self.retries.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn wait_for_leader(&self, within: Duration) {
+        tokio::select! {
+            biased;
+            () = self.until(|leader| leader.member.is_some()) => {}
+            _ = self.replica.life().stopping() => {}
+            () = tokio::time::sleep(within) => {}
+        }
+    }
+}
+
+/// Waits until another node than `leader` is known to lead.
+async fn replaced(leader: NodeId, mut leaders: watch::Receiver<Option<Leader>>) {
+    while leaders.changed().await.is_ok() {
+        if leaders.borrow_and_update().as_ref().is_some_and(|known| known.id != leader) {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
+/// The attempts of one request: deadline, pauses, and last error.
+pub(crate) struct Attempts {
+    asked: Asked,
+    within: Duration,
+    started: Instant,
+    deadline: Instant,
+    pause: Duration,
+    leader: Option<NodeId>,
+    cause: String,
+    /// Whether an attempt may have changed something.
+    is_in_doubt: bool,
+}
+
+impl Attempts {
+    pub(crate) fn new(asked: Asked, within: Duration) -> Self {
+        let started = Instant::now();
+        let deadline = started + within.min(Duration::from_secs(86_400));
+        let (leader, cause) = (None, String::new());
+        Self { asked, within, started, deadline, pause: BACKOFF_MIN, leader, cause, is_in_doubt: false }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub(crate) fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Whether an attempt since the last call of this function may have changed something.
+    pub(crate) fn take_doubt(&mut self) -> bool {
+        std::mem::take(&mut self.is_in_doubt)
+    }
+
+    /// Fails if there is no time for another attempt.
+    pub(crate) fn check(&self) -> Result<(), Unanswered> {
+        if self.remaining() > Duration::ZERO {
+            return Ok(());
+        }
+        if self.is_in_doubt {
+            return Err(Unanswered::OutcomeUnknown(OutcomeUnknown::Timeout { waited: self.within }));
+        }
+        Err(Unanswered::NotAccepted(match self.leader {
+            None => NotAccepted::NoLeader { waited: self.within },
+            Some(leader) => {
+                NotAccepted::LeaderUnreachable { leader, waited: self.within, cause: self.cause.clone() }
+            }
+        }))
+    }
+
+    async fn pause(&mut self) -> Result<(), Unanswered> {
+        // Random jitter, so that callers that failed together do not retry together.
+        let pause = self.pause.mul_f64(0.5 + (Site::default().random() % 500) as f64 / 1000.0);
+        self.pause = self.pause.saturating_mul(2).min(BACKOFF_MAX);
+        tokio::time::sleep(pause.min(self.remaining())).await;
+        self.check()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::error::{MembershipError, ProposeError};
+
+    /// The error after the deadline.
+    fn end(change: impl FnOnce(&mut Attempts)) -> Unanswered {
+        let mut attempts = Attempts::new(Asked::Change, Duration::ZERO);
+        attempts.cause = "refused".to_owned();
+        change(&mut attempts);
+        attempts.check().expect_err("there is no time left")
+    }
+
+    #[test]
+    fn the_time_is_over_in_one_of_three_ways() {
+        let waited = Duration::ZERO;
+        assert_eq!(ProposeError::from(end(|_| {})), NotAccepted::NoLeader { waited }.into());
+        let unreachable = NotAccepted::LeaderUnreachable { leader: 3, waited, cause: "refused".into() };
+        assert_eq!(MembershipError::from(end(|attempts| attempts.leader = Some(3))), unreachable.into());
+        let doubt = end(|attempts| (attempts.leader, attempts.is_in_doubt) = (Some(3), true));
+        assert_eq!(ProposeError::from(doubt), OutcomeUnknown::Timeout { waited }.into());
+        assert!(Attempts::new(Asked::Change, Duration::MAX).check().is_ok());
+    }
+}

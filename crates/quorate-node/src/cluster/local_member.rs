@@ -1,0 +1,146 @@
+//! This node's part of a group, on which all other rooms stand: who it is, its Raft library, and its state.
+
+use std::io;
+use std::sync::Arc;
+
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::{RaftMetrics, ServerState};
+
+use crate::api::builder::Timeouts;
+use crate::api::error::StopReason;
+use crate::api::member::{ClusterId, Member, NodeId};
+use crate::cluster::members::fleet_hooks::{FleetRole, Placements};
+use crate::lifecycle::Life;
+use crate::state::apply::Raft;
+use crate::state::raft_types::NodeConfig;
+use crate::state::replicated::Shared;
+use crate::storage::identity::Identity;
+use quorate_host::Site;
+
+/// One member of a group, as it knows itself.
+pub(crate) struct Replica {
+    member: Member,
+    identity: Arc<Identity>,
+    raft: Raft,
+    state: Arc<Shared>,
+    timeouts: Timeouts,
+    life: Life,
+    fleet: FleetRole,
+}
+
+impl Replica {
+    pub(crate) fn new(
+        member: Member,
+        identity: Arc<Identity>,
+        raft: Raft,
+        state: Arc<Shared>,
+        timeouts: Timeouts,
+        life: Life,
+        fleet: FleetRole,
+    ) -> Self {
+        Self { member, identity, raft, state, timeouts, life, fleet }
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        *self.raft.node_id()
+    }
+
+    /// The uid of this node and the addresses that it advertises.
+    pub(crate) fn member(&self) -> &Member {
+        &self.member
+    }
+
+    pub(crate) fn identity(&self) -> &Arc<Identity> {
+        &self.identity
+    }
+
+    pub(crate) fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    pub(crate) fn state(&self) -> &Arc<Shared> {
+        &self.state
+    }
+
+    pub(crate) fn timeouts(&self) -> &Timeouts {
+        &self.timeouts
+    }
+
+    pub(crate) fn life(&self) -> &Life {
+        &self.life
+    }
+
+    pub(crate) fn fleet(&self) -> &FleetRole {
+        &self.fleet
+    }
+
+    /// The groups of this node's fleet, if it belongs to one.
+    pub(crate) fn placements(&self) -> Option<&dyn Placements> {
+        self.fleet.placements()
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.identity.cluster_id()
+    }
+
+    /// Whether this node holds no state.
+    pub(crate) fn is_log_only(&self) -> bool {
+        !self.state.application.holds_state()
+    }
+
+    pub(crate) fn metrics(&self) -> RaftMetrics<NodeConfig> {
+        // Clone at once: a borrowed value blocks the task that publishes the metrics.
+        self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// Changes a file of the data directory, unless another process may have the directory by now.
+    pub(crate) async fn change_directory(
+        &self,
+        change: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let identity = self.identity.clone();
+        Site::default().blocking(move || identity.while_locked(change)).await?
+    }
+
+    /// Why the node has stopped, or is stopping.
+    pub(crate) fn cause_of_stop(&self, cause: &str) -> StopReason {
+        let reason = self.life.stop_reason().or_else(|| self.state.failure().cloned());
+        reason.unwrap_or_else(|| StopReason::Fatal { cause: cause.to_owned() })
+    }
+
+    /// Waits until the library has stopped, and returns the reason.
+    pub(crate) async fn death(&self) -> StopReason {
+        // An error means the same.
+        drop(self.raft.server_metrics().wait_until(|server| server.state == ServerState::Shutdown).await);
+        if let Some(reason) = self.state.failure() {
+            return reason.clone();
+        }
+        // The metrics show the reason a moment after the stop.
+        match self.raft.metrics().wait_until(|metrics| metrics.running_state.is_err()).await {
+            Ok(RaftMetrics { running_state: Err(fatal), .. }) => {
+                StopReason::Fatal { cause: fatal.to_string() }
+            }
+            _ => StopReason::Shutdown,
+        }
+    }
+
+    /// Closes the state and the data directory of a node that has stopped. Another process may open them after that.
+    pub(crate) async fn close(&self) {
+        // A restarted node could otherwise serve requests until a member rejects it again.
+        if let Some(reason @ (StopReason::Outdated { .. } | StopReason::UnknownNode { .. })) =
+            self.life.stop_reason()
+        {
+            let identity = self.identity.clone();
+            let retired = Site::default().blocking(move || identity.retire(&reason.to_string())).await;
+            if let Err(error) = retired.and_then(|retired| retired) {
+                tracing::warn!(%error, "the data directory could not be marked as retired");
+            }
+        }
+        if let Some(on_disk) = self.state.on_disk.clone()
+            && let Err(error) = Site::default().blocking(move || on_disk.close()).await
+        {
+            tracing::warn!(%error, "the state was not closed in order");
+        }
+        self.identity.release();
+    }
+}

@@ -1,0 +1,220 @@
+//! Changes of the members, their attributes and their quorum rule. This is the caller's side.
+
+mod drain;
+pub(crate) mod fleet_hooks;
+mod leader;
+mod plan;
+mod rule;
+
+use std::cmp::Reverse;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+pub(crate) use self::plan::MEMBERS_MAX;
+use self::plan::View;
+use crate::api::error::{MembershipError, Unanswered};
+use crate::api::member::{Member, NodeId};
+use crate::api::membership_change::Change;
+use crate::api::status::Members;
+use crate::cluster::eligibility::Fitness;
+use crate::cluster::leadership::transfer::HandOver;
+use crate::cluster::leadership::{Asked, Attempts, Leadership};
+use crate::cluster::local_member::Replica;
+use crate::cluster::peers::{Changed, Miss, Peers};
+use crate::requests::reads::Reads;
+
+/// Interval at which to check whether a learner has caught up.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Minimum time for another attempt. With less time, the last error says more than a timeout would.
+const READY_ATTEMPT_MIN: Duration = Duration::from_millis(500);
+
+/// Maximum time that a new member needs to tell its zone.
+const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
+
+/// Changes the members: asks the leader to, or does it as the leader.
+pub(crate) struct Changes {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    fitness: Arc<Fitness>,
+    hand_over: Arc<HandOver>,
+    reads: Arc<Reads>,
+    /// Held while this node bootstraps a cluster, or makes a change as the leader.
+    turn: tokio::sync::Mutex<()>,
+    /// On a leader: why the voters do not have the quorum rule that the settings ask for.
+    rule_refusal: Mutex<Option<MembershipError>>,
+}
+
+impl Changes {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        fitness: Arc<Fitness>,
+        hand_over: Arc<HandOver>,
+        reads: Arc<Reads>,
+    ) -> Self {
+        Self {
+            replica,
+            leadership,
+            peers,
+            fitness,
+            hand_over,
+            reads,
+            turn: tokio::sync::Mutex::default(),
+            rule_refusal: Mutex::default(),
+        }
+    }
+
+    /// Waits until this node makes no change as the leader. It begins none until the result is dropped.
+    pub(crate) async fn take_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.turn.lock().await
+    }
+
+    /// The members and their progress, as the leader knows them.
+    pub(crate) async fn list(&self, within: Duration) -> Result<Members, Unanswered> {
+        let there = |id, member, within| async move { self.peers.members((id, &member), within).await };
+        self.leadership
+            .ask(&mut Attempts::new(Asked::Question, within), |within| self.list_here(within), there)
+            .await
+    }
+
+    /// Lets the leader make a change.
+    pub(crate) async fn change(&self, change: Change, within: Duration) -> Changed {
+        // The leader may be of an earlier version, which does not check.
+        change.check()?;
+        let (change, mut attempts) = (&change, Attempts::new(Asked::Change, within));
+        let here = |within| self.change_here(change.clone(), within);
+        let there = |id, member, within| async move {
+            if let Err(error) = self.check_leader_drains((id, &member), change, within).await? {
+                return Ok(Err(error));
+            }
+            match (self.peers.change((id, &member), change.clone(), within).await, change) {
+                // A leader of an earlier version cannot read a forced removal. It ignores the groups in an ordinary one.
+                (Err(Miss::Unknown(_)), &Change::ForceRemove { id: removed }) => {
+                    self.peers.change((id, &member), Change::Remove { id: removed }, within).await
+                }
+                (changed, _) => changed,
+            }
+        };
+        after(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
+    }
+
+    /// Lets the leader make a change once the replicas of a fleet have left the members that it removes. Fails if no group finishes its
+    /// move for a request timeout.
+    pub(crate) async fn change_when_drained(&self, change: Change, within: Duration) -> Changed {
+        let (started, timeout) = (Instant::now(), self.replica.timeouts().request);
+        let (mut left, mut progressed) = (None, started);
+        loop {
+            let changed =
+                self.change(change.clone(), within.saturating_sub(started.elapsed()).min(timeout)).await;
+            let Err(MembershipError::HasReplicas { id, count, is_moving: true, .. }) = changed else {
+                return changed;
+            };
+            if left.is_none_or(|left| (id, Reverse(count)) > left) {
+                (left, progressed) = (Some((id, Reverse(count))), Instant::now());
+            }
+            if progressed.elapsed() >= timeout
+                || within.saturating_sub(started.elapsed()) <= READY_ATTEMPT_MIN
+            {
+                return changed;
+            }
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Lets the leader hand over to a voter.
+    pub(crate) async fn transfer_leader(&self, to: NodeId, within: Duration) -> Changed {
+        let mut attempts = Attempts::new(Asked::Change, within);
+        let here = |within| self.hand_over.transfer_here(to, within);
+        let there = |id, member, within| async move { self.peers.transfer((id, &member), to, within).await };
+        after(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
+    }
+
+    /// Replaces member `old` by `new` once `new` has caught up. If `member` is given, it is added as a learner first, unless
+    /// it is clear already that it cannot replace `old`.
+    pub(crate) async fn replace(
+        &self,
+        old: NodeId,
+        new: NodeId,
+        member: Option<Member>,
+        within: Duration,
+    ) -> Changed {
+        let patience = within.min(self.replica.timeouts().request);
+        if let Some(member) = member {
+            self.check_swap(old, new, &member, patience).await?;
+            self.change_when_ready(Change::AddLearner { id: new, member }, patience, within).await?;
+        }
+        self.change_when_ready(Change::Swap { old, new }, patience, within).await
+    }
+
+    /// Checks that `new` could replace `old` if it had caught up. Changes nothing.
+    async fn check_swap(&self, old: NodeId, new: NodeId, member: &Member, within: Duration) -> Changed {
+        if self.replica.fleet().has_groups() && self.replica.state().members().tombstones.contains_key(&old) {
+            // It was removed by force, and only its replicas are left to move.
+            return Ok(());
+        }
+        // A leader that was just elected does not know yet which members answer.
+        let settled = Instant::now() + self.replica.timeouts().election_max.saturating_mul(2);
+        loop {
+            let members = self.list(within).await?;
+            // The new node tells its zone once it is a member. Until then, that of the old one counts.
+            let settings = self.replica.state().members().settings.clone();
+            let settings = settings.with(new, settings.of(old));
+            let view =
+                View::with_candidate(&members, settings, (new, member), self.replica.timeouts().election_max);
+            match view.plan(&Change::Swap { old, new }) {
+                Err(MembershipError::WouldLoseQuorum { .. } | MembershipError::NoQuorum { .. })
+                    if Instant::now() < settled => {}
+                planned => return planned.map(drop),
+            }
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes a change once its learner has caught up. Fails if the learner makes no progress for `patience`, or is not
+    /// ready `within`.
+    pub(crate) async fn change_when_ready(
+        &self,
+        change: Change,
+        patience: Duration,
+        within: Duration,
+    ) -> Changed {
+        let mut least_lag = None;
+        let started = Instant::now();
+        let mut progressed = started;
+        loop {
+            let remaining = within.saturating_sub(started.elapsed());
+            let in_time = progressed.elapsed() < patience && remaining > READY_ATTEMPT_MIN;
+            match self.change_when_drained(change.clone(), remaining).await {
+                Err(MembershipError::LearnerNotReady { lag, .. }) if in_time => {
+                    if lag.is_some_and(|lag| least_lag.is_none_or(|least| lag < least)) {
+                        (least_lag, progressed) = (lag, Instant::now());
+                    }
+                }
+                // A member that just died counts as alive for an election timeout. A new node with its address must
+                // wait until then.
+                Err(MembershipError::ChangeInProgress { .. } | MembershipError::AddressInUse { .. })
+                    if in_time => {}
+                // A new member tells its zone a moment after it was added.
+                Err(MembershipError::RuleMismatch { .. })
+                    if in_time && started.elapsed() < ZONE_TOLD_WITHIN => {}
+                result => return result,
+            }
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Makes the duration in an error that of all attempts, instead of that of the last one.
+fn after(mut changed: Changed, attempts: &Attempts) -> Changed {
+    match &mut changed {
+        Err(MembershipError::NotAccepted(reason)) => reason.waited(attempts.elapsed()),
+        Err(MembershipError::OutcomeUnknown(reason)) => reason.waited(attempts.elapsed()),
+        _ => {}
+    }
+    changed
+}

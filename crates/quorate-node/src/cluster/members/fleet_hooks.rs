@@ -1,0 +1,108 @@
+//! What a node must know of the groups of a [fleet](crate::fleet), whose catalog is its state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::api::member::NodeId;
+use crate::state::command::Command;
+use crate::state::raft_types::{KnownMembers, StoredMembership};
+
+/// A node's part in a fleet.
+#[derive(Default)]
+pub(crate) struct FleetRole {
+    /// Whether the node belongs to a fleet. Its placements are set a moment after its start.
+    has_groups: bool,
+    placements: OnceLock<Box<dyn Placements>>,
+    /// On a leader: the members that are being drained, and until when that holds without another request to remove them.
+    draining: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl FleetRole {
+    pub(crate) fn new(has_groups: bool) -> Self {
+        Self { has_groups, ..Self::default() }
+    }
+
+    pub(crate) fn has_groups(&self) -> bool {
+        self.has_groups
+    }
+
+    pub(crate) fn placements(&self) -> Option<&dyn Placements> {
+        self.placements.get().map(Box::as_ref)
+    }
+
+    pub(crate) fn set_placements(&self, placements: Box<dyn Placements>) {
+        self.placements.get_or_init(|| placements);
+    }
+
+    /// Keeps new replicas away from these members for a time.
+    pub(crate) fn mark_draining(&self, nodes: &BTreeSet<NodeId>, time: Duration) {
+        let (mut draining, now) = (self.draining(), Instant::now());
+        draining.extend(nodes.iter().map(|node| (*node, now + time)));
+        draining.retain(|_, until| *until > now);
+    }
+
+    pub(crate) fn is_draining(&self, node: NodeId) -> bool {
+        self.draining().get(&node).is_some_and(|until| Instant::now() < *until)
+    }
+
+    fn draining(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
+        self.draining.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The placements of a fleet's groups, as this node's copy of the catalog has them. Groups are named by their ids, in ascending order.
+pub(crate) trait Placements: Send + Sync {
+    /// The nodes that any group is placed on. They need not be members.
+    fn nodes(&self) -> BTreeSet<NodeId>;
+
+    /// The groups that may still count on a replica on one of these nodes.
+    fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<u64>;
+
+    /// The nodes on which a command for the catalog places a group.
+    fn targets_of(&self, command: &Command) -> Vec<NodeId>;
+
+    /// Why a command for the catalog would delete a replica that its caller has not seen. `newest` is the last membership in the log.
+    fn objection(
+        &self,
+        command: &Command,
+        applied: &KnownMembers,
+        newest: &StoredMembership,
+    ) -> Option<String>;
+
+    /// A command that changes nothing. Once it is applied, so are all commands that the leader accepted before.
+    fn barrier(&self) -> Option<Command>;
+
+    /// Plans to move all replicas off some nodes.
+    fn drain(&self, drain: &Drain) -> DrainPlan;
+
+    /// Says in sentences whether the groups survive the loss of one more node. `silent` members count as lost.
+    fn explain(&self, members: &KnownMembers, silent: &BTreeSet<NodeId>) -> Vec<String>;
+
+    /// Waits until the replicas of this node have loaded and caught up. Returns the groups that have not done so `within` that time.
+    fn catch_up(&self, within: Duration) -> BoxFuture<'_, Result<(), Vec<u64>>>;
+}
+
+/// Nodes whose replicas must move, and where they may go.
+#[derive(Debug, Default)]
+pub(crate) struct Drain {
+    pub(crate) from: BTreeSet<NodeId>,
+    /// The first choice for each replica.
+    pub(crate) successor: Option<NodeId>,
+    /// The members that may take the other replicas.
+    pub(crate) spare: BTreeSet<NodeId>,
+    /// The members that have a zone.
+    pub(crate) zones: BTreeMap<NodeId, String>,
+}
+
+/// How a [`Drain`] changes the catalog.
+#[derive(Debug, Default)]
+pub(crate) struct DrainPlan {
+    /// One command for each group that can move.
+    pub(crate) moves: Vec<Command>,
+    /// The groups with a voter that no member can take.
+    pub(crate) stuck: Vec<u64>,
+}

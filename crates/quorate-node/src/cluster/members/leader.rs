@@ -1,0 +1,415 @@
+//! Changes of the membership, made by the leader.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use quorate::raft::ChangeMembershipRequest;
+use quorate::{ChangeMembers, RaftMetrics};
+use quorate_grpc::NodeTag;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
+use crate::api::member::{Member, NodeId};
+use crate::api::membership_change::Change;
+use crate::api::status::Members;
+use crate::cluster::leadership::{Progress, UNCONFIRMED, forward_to};
+use crate::cluster::members::Changes;
+use crate::cluster::members::plan::{Step, View, must_catch_up};
+use crate::cluster::peers::{Changed, Elsewhere, Joined, Miss};
+use crate::state::quorums::{Quorums, Rule};
+use crate::state::raft_types::NodeConfig;
+use crate::state::settings::Settings;
+
+/// The step for a change, if it needs one, or why it is refused.
+type Planned = Result<Option<Step>, MembershipError>;
+/// Why the library did not write an entry.
+pub(super) type Refused = RaftError<NodeConfig, ClientWriteError<NodeConfig>>;
+
+impl Changes {
+    /// The members, if this node leads. A leader that has lost its voters must not present their last known state as current.
+    pub(crate) async fn list_here(&self, within: Duration) -> Result<Members, Elsewhere> {
+        self.reads.index_here(within).await?;
+        Ok(self.leadership.members())
+    }
+
+    /// Makes a change, if this node leads and the change is allowed.
+    pub(crate) async fn change_here(&self, change: Change, within: Duration) -> Result<Changed, Elsewhere> {
+        let within = within.min(self.replica.timeouts().request);
+        let deadline = Instant::now() + within;
+        let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else {
+            return Err(self.leadership.elsewhere("another change of the members is in progress"));
+        };
+        // Planning writes nothing. So a change that takes too long to plan was not made, and never will be.
+        let Ok(planned) = timeout_at(deadline, self.plan(&change, deadline)).await else {
+            return Err(self.leadership.elsewhere(UNCONFIRMED));
+        };
+        let (view, step) = match planned? {
+            (view, Ok(step)) => (view, step),
+            (_, Err(error)) => return Ok(Err(error)),
+        };
+        let drained = self.moved(deadline, self.drain(&view, &change, step.as_ref())).await?;
+        let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
+        if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
+            return Err(self.leadership.elsewhere("it hands leadership over before it is removed"));
+        }
+        match timeout_at(deadline, self.check_successor(&step)).await {
+            Ok(Ok(())) => {}
+            Ok(refusal) => return Ok(refusal),
+            Err(_) => {
+                return Err(self
+                    .leadership
+                    .elsewhere("it waits for the voters that must elect its successor"));
+            }
+        }
+        tracing::info!(?change, ?step, "changing the membership");
+        let sets = matches!(step, Step::Settings(_));
+        let taken = async {
+            match self.take(step).await {
+                Ok(Ok(())) if sets => Ok(self.follow_settings(within).await?.map_err(stored)),
+                Ok(taken) => Ok(taken),
+                Err(error) => self.change_failed(error).map(Err),
+            }
+        };
+        let timed_out = |_| Ok(Err(OutcomeUnknown::Timeout { waited: within }.into()));
+        timeout_at(deadline, taken).await.unwrap_or_else(timed_out)
+    }
+
+    /// Waits for work that moves the replicas of a fleet. It can be repeated, so the caller tries again after a failure.
+    async fn moved<T>(
+        &self,
+        deadline: Instant,
+        work: impl Future<Output = Result<T, Refused>>,
+    ) -> Result<T, Elsewhere> {
+        if self.replica.fleet().has_groups() && self.replica.placements().is_none() {
+            return Err(self.leadership.elsewhere("it is starting its groups"));
+        }
+        let done = timeout_at(deadline, work).await.ok().and_then(Result::ok);
+        done.ok_or_else(|| self.leadership.elsewhere("the moves of the node's replicas are not stored yet"))
+    }
+
+    /// Plans a change. A leader that was just elected refuses it only once it has heard from all members, or could have.
+    async fn plan(&self, change: &Change, deadline: Instant) -> Result<(View, Planned), Elsewhere> {
+        let pause = self.replica.timeouts().heartbeat;
+        loop {
+            let view = self.current_view(deadline.saturating_duration_since(Instant::now())).await?;
+            let planned = match change {
+                // Only the replicas of the old node are left to move. They may go to a learner of the catalog.
+                Change::Swap { old, new }
+                    if self.replica.fleet().has_groups()
+                        && view.is_removed(*old)
+                        && view.nodes.contains_key(new) =>
+                {
+                    Ok(None)
+                }
+                _ => view.plan(change),
+            };
+            let knows_all = view.nodes.keys().all(|id| view.lag.contains_key(id));
+            let is_late = self.leadership.led() >= self.replica.timeouts().election_max
+                || Instant::now() + pause * 2 >= deadline;
+            // In a fleet, the members that respond also decide where replicas can go.
+            let needs_all = planned.is_err()
+                || self.replica.fleet().has_groups() && !matches!(change, Change::AddLearner { .. });
+            if !needs_all || knows_all || is_late {
+                return Ok((view, planned));
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Hands leadership over if a step removes this node, and returns whether another voter makes the change. Members refuse
+    /// a removed node, so that it could not hand over afterwards.
+    async fn leaves_to_successor(&self, step: &Step) -> bool {
+        let Step::Voters(rule) = step else { return false };
+        let staying = rule.voters();
+        let has_left =
+            !staying.contains(&self.replica.id()) && self.hand_over.hand_over_to_one_of(&staying).await;
+        if has_left {
+            // A successor of an earlier version refuses the change until it has heard from the voters.
+            sleep(self.replica.timeouts().heartbeat).await;
+        }
+        has_left
+    }
+
+    /// Refuses a step that removes this leader if the next voters could not elect another one.
+    ///
+    /// A commit proves less than that. With `copies=2`, it takes two of five voters, and an election four. Voters whose certificates
+    /// have expired still acknowledge entries on their old connections. The core lets a removed leader stay until it can be replaced,
+    /// but the members refuse a removed node. The voters are asked now, because one that has just died still counts as live.
+    async fn check_successor(&self, step: &Step) -> Changed {
+        let (Step::Voters(rule), leader) = (step, self.replica.id()) else { return Ok(()) };
+        if rule.voters().contains(&leader) {
+            return Ok(());
+        }
+        let electors = self.fitness.would_vote(rule.voters()).await;
+        if Quorums::with([rule.clone()]).can_elect(|id| electors.contains(id)) {
+            return Ok(());
+        }
+        let cause = format!(
+            "node {leader} is the leader, and no successor could be elected without the votes of {:?}; start, repair or remove \
+             those nodes first",
+            &rule.voters() - &electors
+        );
+        Err(MembershipError::Invalid { cause })
+    }
+
+    /// Gives the voters the rule that follows from the settings, unless they have it.
+    async fn follow_settings(&self, within: Duration) -> Result<Changed, Elsewhere> {
+        let step = match self.current_view(within).await?.unfinished() {
+            Ok(Some(step)) => step,
+            done => return Ok(done.map(drop)),
+        };
+        tracing::info!(?step, "changing the quorum rule of the voters");
+        self.take(step).await.or_else(|error| self.change_failed(error).map(Err))
+    }
+
+    /// Completes a change of the settings that was interrupted before the voters had their new rule. Fails if that is refused.
+    pub(super) async fn finish_settings(&self, within: Duration) -> Changed {
+        // An operator's change comes first.
+        let Ok(_turn) = self.turn.try_lock() else { return Ok(()) };
+        match timeout(within, self.follow_settings(within)).await {
+            Ok(Ok(finished)) => finished,
+            // Another node leads, or it is not known yet whether the rule was changed.
+            Ok(Err(_)) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Writes a step to the log, and waits until it is applied.
+    async fn take(&self, step: Step) -> Result<Changed, Refused> {
+        // The library rejects voters that lack entries which log-only members have purged.
+        self.fitness.tell_standings();
+        let members = match step {
+            Step::AddNode { id, member } => ChangeMembers::AddNodes([(id, member)].into()),
+            Step::UpdateNode { id, member } => ChangeMembers::SetNodes([(id, member)].into()),
+            Step::RemoveLearner { id } => ChangeMembers::RemoveNodes([id].into()),
+            Step::Voters(rule) => return self.set_voters(rule).await,
+            Step::Settings(settings) => return self.set(&settings).await,
+        };
+        self.replica.raft().change_membership(members, false).await.map(|_| Ok(()))
+    }
+
+    /// Replaces the settings of the cluster, if all members understand them.
+    async fn set(&self, settings: &Settings) -> Result<Changed, Refused> {
+        let is_first = self.replica.state().members().settings.is_default();
+        if let Err(error) = self.check_settings_readers(|_| is_first).await {
+            return Ok(Err(error));
+        }
+        match settings.to_command() {
+            Ok(command) => self.replica.raft().client_write(command).await.map(|_| Ok(())),
+            Err(cause) => Ok(Err(MembershipError::Invalid { cause })),
+        }
+    }
+
+    /// Changes the voters or their rule.
+    async fn set_voters(&self, rule: Rule) -> Result<Changed, Refused> {
+        if let Err(error) = self.check_new_voters(&rule).await {
+            return Ok(Err(error));
+        }
+        let voters = ChangeMembers::ReplaceAllVoters(rule.voters());
+        let request = ChangeMembershipRequest::new(voters, false).with_rule(rule.clone());
+        let changed = self.replica.raft().change_membership_with_payload(request).await;
+        if let Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) = &changed
+            && matches!(error, ChangeMembershipError::UnsupportedMembershipTransition(_))
+            && let Some(error) = must_catch_up(&self.replica.raft().voters_behind(rule))
+        {
+            return Ok(Err(error));
+        }
+        changed.map(|_| Ok(()))
+    }
+
+    /// Checks that new voters understand the settings, if there are any, and that these say which of them are log-only: the
+    /// leader would otherwise count on a state that a voter does not have.
+    async fn check_new_voters(&self, rule: &Rule) -> Changed {
+        let members = self.replica.state().members();
+        let has_settings = !members.settings.is_default();
+        let is_new = |id: &NodeId| {
+            rule.voters().contains(id) && !members.membership.voter_ids().any(|voter| voter == *id)
+        };
+        for (id, answer) in self.ask_settings_readers(is_new).await {
+            match answer {
+                Ok(known) => known?,
+                // A node of an earlier version cannot read the question, and has a state.
+                Err(Miss::Unknown(_)) if !has_settings => {}
+                Err(miss) if has_settings => return Err(no_settings_reader(id, &miss)),
+                Err(_) => return Err(self.not_ready(id)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that these members understand settings of the cluster.
+    async fn check_settings_readers(&self, is_asked: impl Fn(&NodeId) -> bool) -> Changed {
+        let answers = self.ask_settings_readers(is_asked).await;
+        let failed = answers.into_iter().find_map(|(id, answer)| Some((id, answer.err()?)));
+        failed.map_or(Ok(()), |(id, miss)| Err(no_settings_reader(id, &miss)))
+    }
+
+    /// Asks other members whether they understand settings of the cluster.
+    async fn ask_settings_readers(
+        &self,
+        is_asked: impl Fn(&NodeId) -> bool,
+    ) -> Vec<(NodeId, Result<Changed, Miss>)> {
+        let members = self.replica.state().members();
+        let asked = members.membership.nodes().filter(|(id, _)| **id != self.replica.id() && is_asked(id));
+        let within = self.replica.timeouts().election_max;
+        join_all(
+            asked.map(async |(id, member)| (*id, self.peers.reads_settings((*id, member), within).await)),
+        )
+        .await
+    }
+
+    /// Whether the settings say that this node is log-only, if it is. It tells the leader a moment
+    /// after it became a member.
+    pub(crate) fn is_known_as_it_is(&self) -> Changed {
+        let id = self.replica.id();
+        let is_known = !self.replica.is_log_only() || self.replica.state().members().settings.of(id).log_only;
+        if is_known { Ok(()) } else { Err(self.not_ready(id)) }
+    }
+
+    fn not_ready(&self, id: NodeId) -> MembershipError {
+        MembershipError::LearnerNotReady { id, lag: None, lag_max: self.leadership.lag_max() }
+    }
+
+    /// The membership, as this leader must know it to plan a change.
+    async fn current_view(&self, within: Duration) -> Result<View, Elsewhere> {
+        // The leader must first apply all entries that were committed before its term. Until then, it may not know
+        // which members were removed.
+        let entry = self.reads.index_here(within).await?;
+        self.replica.state().wait_applied(&entry).await;
+        let metrics = self.replica.metrics();
+        if !metrics.state.is_leader() {
+            return Err(self.leadership.elsewhere("this node does not lead"));
+        }
+        Ok(self.view(&metrics))
+    }
+
+    /// The same without a confirmation that this node still leads.
+    pub(super) fn view(&self, metrics: &RaftMetrics<NodeConfig>) -> View {
+        // Metrics are published with a delay. The membership that is applied here may be newer.
+        let members = self.replica.state().members();
+        let published = &metrics.membership_config;
+        let newest =
+            if published.log_id() > members.membership.log_id() { published } else { &members.membership };
+        let unfinished =
+            newest.log_id() != members.membership.log_id() || newest.get_joint_config().len() > 1;
+        let progress = Progress::of(metrics);
+        let recent = progress.contact.iter().filter(|(_, age)| **age < self.replica.timeouts().election_max);
+        let recent = recent.filter(|(id, _)| self.fitness.flaws_of(**id).stores());
+        View {
+            rule: newest.membership().rules().last().unwrap_or_else(|| Rule::Majority(BTreeSet::new())),
+            nodes: newest.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+            tombstones: members.tombstones.clone(),
+            settings: members.settings.clone(),
+            in_progress: unfinished.then(|| newest.log_id().as_ref().map(|log_id| log_id.index)),
+            live: recent.map(|(id, _)| *id).chain([self.replica.id()]).collect(),
+            moved: newest.nodes().filter(|node| self.has_moved(*node)).map(|(id, _)| *id).collect(),
+            lag: progress.lag,
+            lag_max: self.leadership.lag_max(),
+        }
+    }
+
+    fn has_moved(&self, (id, member): (&NodeId, &Member)) -> bool {
+        let tag = NodeTag { node_id: id.to_string(), uid: Some(member.uid.0) };
+        let present = match *id == self.replica.id() {
+            true => Some(self.replica.member().peer_addr.clone()),
+            false => self.peers.transport().presented_address(&tag),
+        };
+        present.is_some_and(|address| address != member.peer_addr)
+    }
+
+    fn change_failed(&self, error: Refused) -> Result<MembershipError, Elsewhere> {
+        Ok(match error {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+                return Err(forward_to(forward));
+            }
+            RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
+                OutcomeUnknown::LeaderChanged.into()
+            }
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => match error {
+                ChangeMembershipError::InProgress(other) => MembershipError::ChangeInProgress {
+                    index: other.membership_log_id.map(|log_id| log_id.index),
+                },
+                ChangeMembershipError::EmptyMembership(_) => MembershipError::EmptyVoters,
+                ChangeMembershipError::LearnerNotFound(learner) => {
+                    MembershipError::UnknownNode { id: learner.node_id }
+                }
+                other => MembershipError::Invalid { cause: other.to_string() },
+            },
+            other => {
+                let reason = self
+                    .replica
+                    .life()
+                    .stop_reason()
+                    .unwrap_or(StopReason::Fatal { cause: other.to_string() });
+                OutcomeUnknown::Stopped(reason).into()
+            }
+        })
+    }
+
+    /// Adds a node as a learner, or confirms that it is a member. Returns the cluster id.
+    pub(crate) async fn join_here(
+        &self,
+        id: NodeId,
+        member: Member,
+        within: Duration,
+    ) -> Result<Joined, Elsewhere> {
+        let Some(cluster_id) = self.replica.cluster_id() else {
+            return Ok(Err(MembershipError::Uninitialized));
+        };
+        let deadline = Instant::now() + within.min(self.replica.timeouts().request);
+        let added = self.change_here(Change::AddLearner { id, member }, within).await?;
+        if added.is_ok() && self.replica.fleet().has_groups() {
+            let view = self.view(&self.replica.metrics());
+            self.moved(deadline, self.inherit(&view, id)).await?;
+        }
+        Ok(added.map(|()| cluster_id))
+    }
+}
+
+fn no_settings_reader(id: NodeId, cause: &Miss) -> MembershipError {
+    let cause = format!(
+        "node {id} must first confirm that it understands zones and quorum rules, and did not ({cause}); run this version on \
+         all members, or remove that node"
+    );
+    MembershipError::Invalid { cause }
+}
+
+/// The error for settings that are stored, although the voters cannot have the rule yet that follows from them.
+fn stored(error: MembershipError) -> MembershipError {
+    if matches!(error, MembershipError::NotAccepted(_) | MembershipError::OutcomeUnknown(_)) {
+        return error;
+    }
+    let cause = format!(
+        "the settings are stored, but the voters keep their quorum rule for now ({error}); the leader changes it as soon as it can"
+    );
+    MembershipError::Invalid { cause }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_group::{LONG, Rig, brings, builder, run, until};
+
+    #[test]
+    fn a_log_only_node_votes_only_once_the_leader_knows_what_it_is() {
+        run(async |_| {
+            let ([leader], options) = (Rig::voters().await, builder(2).log_only());
+            let second = Rig::open(options.clone()).await.joined().await;
+            until(|| second.replica.state().applied() == leader.replica.state().applied()).await;
+            let promoted = leader.members.change_here(Change::Promote { id: 2 }, LONG).await.unwrap();
+            assert!(matches!(promoted, Err(MembershipError::LearnerNotReady { id: 2, .. })), "{promoted:?}");
+            let is_known = || second.members.is_known_as_it_is().is_ok();
+            brings(second.joining.announce_attributes(options.attributes), is_known).await;
+            let _second = second.promoted().await;
+            assert!(
+                leader
+                    .leadership
+                    .members()
+                    .members
+                    .iter()
+                    .all(|member| member.kind == crate::MemberKind::Voter)
+            );
+        });
+    }
+}

@@ -1,0 +1,222 @@
+//! Tells the transport the cluster of this node and its members, and handles rejected connections.
+//!
+//! A node has an id that is never reused, and a random uid. The membership contains both, and removed members stay in the state as
+//! tombstones. If members refuse this node, because it was removed, copied or restored from an older copy, it stops.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_grpc::{HandshakeError, NodeStart, PeerAddress, PeerIdentity, Roster, Standing};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::api::error::StopReason;
+use crate::api::member::{ClusterId, Member, NodeId, Uid};
+use crate::lifecycle::Life;
+use crate::state::replicated::Shared;
+use crate::storage::identity::{Identity, is_same_machine};
+use crate::storage::incarnations::Starts;
+use quorate_host::Site;
+
+impl PeerAddress for Member {
+    fn peer_address(&self) -> String {
+        self.peer_addr.clone()
+    }
+
+    fn uid(&self) -> Option<u128> {
+        Some(self.uid.0)
+    }
+}
+
+/// How long a report of another node counts: several times the longest pause before the transport tries a peer again.
+const REPORT_COUNTS_FOR: Duration = Duration::from_secs(10);
+
+/// Answers the transport with the identity on disk and the applied membership.
+pub(crate) struct NodeRoster {
+    identity: Arc<Identity>,
+    shared: Arc<Shared>,
+    starts: Arc<Starts>,
+    reports: Arc<Reports>,
+    life: Life,
+    /// Whether this node was given members to join. These decide whether it may.
+    is_joining: bool,
+}
+
+impl NodeRoster {
+    pub(crate) fn new(
+        identity: Arc<Identity>,
+        shared: Arc<Shared>,
+        starts: Arc<Starts>,
+        reports: Arc<Reports>,
+        life: Life,
+        is_joining: bool,
+    ) -> Self {
+        Self { identity, shared, starts, reports, life, is_joining }
+    }
+}
+
+/// What nodes of other clusters have told this one. Each report counts for a while.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    /// Addresses at which they answer, with their cluster.
+    answers: Mutex<BTreeMap<String, (ClusterId, Instant)>>,
+    /// Set if a cluster knows the id of this node, which has none, with another data directory.
+    claim: Mutex<Option<(StopReason, Instant)>>,
+    answered: Notify,
+}
+
+impl Reports {
+    fn note_answer(&self, address: &str, cluster: ClusterId) {
+        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.retain(|_, (_, seen)| seen.elapsed() < REPORT_COUNTS_FOR);
+        answers.insert(address.to_owned(), (cluster, Instant::now()));
+        self.answered.notify_one();
+    }
+
+    /// Waits until a node of another cluster answers.
+    pub(crate) async fn answered(&self) {
+        self.answered.notified().await;
+    }
+
+    /// The cluster of the node that answers at this address, if it is another one.
+    pub(crate) fn cluster_at(&self, address: &str) -> Option<ClusterId> {
+        let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let answer = answers.get(address).filter(|(_, seen)| seen.elapsed() < REPORT_COUNTS_FOR);
+        answer.map(|(cluster, _)| *cluster)
+    }
+
+    /// Why this node, which has no cluster, must not bootstrap one.
+    pub(crate) fn claim(&self) -> Option<StopReason> {
+        let claim = self.claim.lock().unwrap_or_else(PoisonError::into_inner);
+        let claim = claim.as_ref().filter(|(_, seen)| seen.elapsed() < REPORT_COUNTS_FOR);
+        claim.map(|(reason, _)| reason.clone())
+    }
+}
+
+/// Stores the cluster of this node. Returns the stored cluster, which is another one if there was one before.
+pub(crate) async fn adopt(
+    identity: &Arc<Identity>,
+    cluster_id: ClusterId,
+    founder: bool,
+) -> io::Result<ClusterId> {
+    let identity = identity.clone();
+    // This syncs a file, so it must not run on a thread of the runtime.
+    Site::default().blocking(move || identity.adopt(cluster_id, founder)).await?
+}
+
+impl Roster for NodeRoster {
+    fn cluster_id(&self) -> Option<u128> {
+        self.identity.cluster_id().map(|id| id.0)
+    }
+
+    fn standing(&self, node_id: &str) -> Standing {
+        let Ok(id) = node_id.parse::<NodeId>() else { return Standing::Unknown };
+        let members = self.shared.members();
+        if let Some(member) = members.membership.get_node(&id) {
+            return Standing::Member { uid: Some(member.uid.0) };
+        }
+        match members.tombstones.get(&id) {
+            Some(tombstone) => Standing::Removed { uid: Some(tombstone.uid.0), index: tombstone.index },
+            None => Standing::Unknown,
+        }
+    }
+
+    fn successor(&self, removed: &PeerIdentity) -> Option<String> {
+        let (old, members) = (removed.node_id.parse().ok()?, self.shared.members());
+        let mut at_address =
+            members.membership.nodes().filter(|(_, member)| member.peer_addr == removed.address);
+        at_address.find(|(id, _)| is_same_machine(**id, old)).map(|(id, _)| id.to_string())
+    }
+
+    fn adopt_cluster(&self, cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let found = adopt(&self.identity, ClusterId(cluster_id), false).await?;
+            if found.0 == cluster_id {
+                return Ok(());
+            }
+            Err(io::Error::other(format!("this node belongs to cluster {found} by now")))
+        })
+    }
+
+    fn latest_start(&self, uid: u128) -> Option<NodeStart> {
+        self.starts.latest(Uid(uid))
+    }
+
+    fn note_start(&self, member: &PeerIdentity, is_established: bool) -> BoxFuture<'_, io::Result<()>> {
+        let (uid, start) = (Uid(member.uid), member.start());
+        if let Some(latest) = self.starts.latest(uid)
+            && is_established
+            && latest != start
+            && latest.incarnation >= start.incarnation
+        {
+            let (node, earlier, later) = (&member.node_id, start.incarnation, latest.incarnation);
+            tracing::error!(
+                "node {node} runs on an older copy of its data directory (start {earlier}, after start {later}), and the others \
+                 have gone on with it: what only the later start had acknowledged is lost"
+            );
+        }
+        if !self.starts.is_newer(uid, start, is_established) {
+            return Box::pin(std::future::ready(Ok(())));
+        }
+        // The directory of a machine's removed node may join again under a new id. An older copy of it must not.
+        let known = self.shared.members();
+        let returning = known.tombstones.values().filter(|gone| is_same_machine(gone.id, gone.id));
+        let members = known.membership.nodes().map(|(_, member)| member.uid);
+        let members = members.chain(returning.map(|gone| gone.uid)).collect();
+        let (starts, identity) = (self.starts.clone(), self.identity.clone());
+        Box::pin(async move {
+            let note = move || identity.while_locked(|| starts.note(uid, start, is_established, &members));
+            Site::default().blocking(note).await?
+        })
+    }
+
+    fn is_established(&self) -> bool {
+        let applied = self.shared.position().applied;
+        applied.zip(self.starts.first_term()).is_some_and(|(last, first)| last.leader_id.term > first)
+    }
+
+    fn refused(&self, address: &str, error: &HandshakeError) {
+        if let HandshakeError::WrongCluster { found, .. } = error {
+            self.reports.note_answer(address, ClusterId(*found));
+        } else if let Some(reason) = stop_reason(error) {
+            tracing::error!(%address, %error, "the cluster rejects this node; stopping");
+            self.life.stop(reason);
+        }
+    }
+
+    fn replaced(&self, by: &PeerIdentity, _cluster_id: u128, uid: u128) {
+        let cause = format!(
+            "node {} at {} looks for data directory {}, and this one is {}",
+            by.node_id,
+            by.address,
+            Uid(uid),
+            self.identity.uid()
+        );
+        let reason = StopReason::UnknownNode { cause };
+        if self.identity.cluster_id().is_none() && self.is_joining {
+            // The caller may be left over from an older cluster. So this only keeps the node from bootstrapping another one.
+            let mut claim = self.reports.claim.lock().unwrap_or_else(PoisonError::into_inner);
+            *claim = Some((reason, Instant::now()));
+        } else {
+            self.life.stop(reason);
+        }
+    }
+}
+
+/// Why this node must stop after a refused handshake. Other refusals are temporary, or concern one connection only.
+pub(crate) fn stop_reason(error: &HandshakeError) -> Option<StopReason> {
+    match error {
+        HandshakeError::Removed { index, .. } => Some(StopReason::Removed { index: *index }),
+        HandshakeError::Replaced { index, successor, .. } => Some(match successor.parse() {
+            Ok(by) => StopReason::Replaced { index: *index, by },
+            Err(_) => StopReason::Removed { index: *index },
+        }),
+        HandshakeError::Fenced { .. } => Some(StopReason::Fenced { cause: error.to_string() }),
+        HandshakeError::Outdated { .. } => Some(StopReason::Outdated { cause: error.to_string() }),
+        HandshakeError::UnknownNode { .. } => Some(StopReason::UnknownNode { cause: error.to_string() }),
+        _ => None,
+    }
+}

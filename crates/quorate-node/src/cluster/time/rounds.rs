@@ -1,0 +1,208 @@
+//! The rounds in which a leader reads the clocks of the members.
+//!
+//! A command gets its stamp from a round that began after it arrived, as a linearizable read gets its index. The leader's clock alone
+//! would not do: if it has jumped, the stamp ends leases, and if it has stood still, the lease that is granted is short by that time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::stopwatch::{Readings, Stopwatch};
+use super::{ClusterTime, StampRequest, since_1970, too_old};
+use crate::api::member::{Member, NodeId};
+use crate::api::time::Time;
+use crate::cluster::peers::{ClockReport, Miss};
+use crate::state::quorums::Quorums;
+use crate::storage::time_file::TimeRecord;
+use quorate_host::Site;
+
+/// Interval at which a leader reads the clocks of all members, whether commands wait or not.
+pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Number of rounds at each interval. The second one delivers the anchors of the first, and corrects those that were far behind.
+const FULL_ROUNDS: u32 = 2;
+
+/// The rounds of one term.
+pub(super) struct Rounds<'a> {
+    time: &'a ClusterTime,
+    term: u64,
+    /// `None` until a quorum has responded.
+    stopwatch: Option<Stopwatch>,
+    first_quorum: Option<Instant>,
+    number: u64,
+    /// At most one request for each member, with the number of its round. A round ends without the slowest members. Their requests go
+    /// on, because HTTP/2 takes a flood of cancelled ones for an attack.
+    requests: FuturesUnordered<BoxFuture<'a, (NodeId, u64, Result<ClockReport, Miss>)>>,
+    asked: BTreeSet<NodeId>,
+    /// The members whose last request has failed. Only a round without a quorum waits for them.
+    silent: BTreeSet<NodeId>,
+}
+
+/// The responses to one round.
+struct Round {
+    readings: Readings,
+    records: BTreeMap<NodeId, TimeRecord>,
+    has_quorum: bool,
+    /// A member that cannot read stamps.
+    too_old: Option<NodeId>,
+}
+
+impl<'a> Rounds<'a> {
+    pub(super) fn new(time: &'a ClusterTime, term: u64) -> Self {
+        let (requests, asked, silent) = Default::default();
+        Self { time, term, stopwatch: None, first_quorum: None, number: 0, requests, asked, silent }
+    }
+
+    /// Runs rounds once the cluster uses time.
+    pub(super) async fn run(mut self) -> Infallible {
+        let timeouts = self.time.replica.timeouts();
+        let (mut waiting, mut next_full, mut full_rounds) = (Vec::<StampRequest>::new(), Instant::now(), 0);
+        // The stamps of earlier leaders must be applied, because the time continues from the newest one.
+        let mut has_caught_up = false;
+        loop {
+            if waiting.is_empty() && full_rounds == 0 {
+                drop(timeout_at(next_full, self.time.until_requested()).await);
+            }
+            waiting.append(&mut self.time.take_requests());
+            waiting.retain(|request| !request.is_closed());
+            let is_due = Instant::now() >= next_full;
+            if is_due {
+                next_full = Instant::now() + Site::default().paced(INTERVAL);
+            }
+            if waiting.is_empty() && self.time.estimate().is_none() {
+                full_rounds = 0;
+                continue;
+            }
+            if is_due || self.stopwatch.is_none() {
+                full_rounds = FULL_ROUNDS;
+            }
+            has_caught_up = has_caught_up || self.time.reads.catch_up(timeouts.election_max).await.is_ok();
+            let is_full = full_rounds > 0;
+            full_rounds = full_rounds.saturating_sub(1);
+            if !has_caught_up || !self.run_round(is_full, &mut waiting).await {
+                full_rounds = 0;
+                sleep(timeouts.heartbeat).await;
+            }
+        }
+    }
+
+    /// Advances the time, and gives it to the waiting commands if it may. Returns `false` if the round has failed.
+    async fn run_round(&mut self, is_full: bool, waiting: &mut Vec<StampRequest>) -> bool {
+        let (round, stamped) = (self.ask(is_full).await, self.time.replica.state().time());
+        if let Some(id) = round.too_old.filter(|_| stamped.is_none()) {
+            waiting.drain(..).for_each(|request| drop(request.send(Err(too_old(id)))));
+            return false;
+        }
+        if !round.has_quorum {
+            return false;
+        }
+        // The first round has told the members nothing. If this leader failed after a stamp, its successor would not know the slip.
+        let has_told = self.stopwatch.is_some();
+        if !has_told {
+            self.stopwatch = self.resume(&round, stamped.unwrap_or_default());
+        }
+        let Some(stopwatch) = &mut self.stopwatch else { return false };
+        if stopwatch.advance(&round.readings) && has_told && !waiting.is_empty() {
+            let stamp = Time::default() + stopwatch.stamp();
+            waiting.drain(..).for_each(|request| drop(request.send(Ok(stamp))));
+        }
+        if is_full {
+            self.time.compare_dates(&round.readings, stopwatch.date());
+        }
+        true
+    }
+
+    /// Continues the time of earlier leaders. Returns `None` for a while if an absent voter could decide between clocks that are far
+    /// apart: after a stop of all members, it is often about to start, and the time would lose the whole stop. No lease expires or is
+    /// renewed during the wait, so it is worth it only for a greater loss.
+    fn resume(&mut self, round: &Round, stamped: Time) -> Option<Stopwatch> {
+        let Round { readings, records, .. } = round;
+        let stopwatch = Stopwatch::resume(records, readings, since_1970(stamped));
+        let wait_max = 2 * self.time.replica.timeouts().election_max;
+        let is_complete = readings.voters.iter().all(|id| readings.members.contains_key(id));
+        let waited = self.first_quorum.get_or_insert_with(Instant::now).elapsed();
+        (is_complete || stopwatch.shortfall(readings) <= wait_max || waited >= wait_max).then_some(stopwatch)
+    }
+
+    /// Reads the clocks of a quorum. A full round reads those of all members that respond soon after it.
+    async fn ask(&mut self, is_full: bool) -> Round {
+        let (membership, timeouts) = (self.time.membership(), self.time.replica.timeouts());
+        let quorums = Quorums::of(membership.membership());
+        let readings = Readings { voters: quorums.voters(), members: BTreeMap::new() };
+        let members: BTreeMap<NodeId, &Member> = membership
+            .nodes()
+            .map(|(id, member)| (*id, member))
+            .filter(|(id, _)| is_full || readings.voters.contains(id))
+            .collect();
+        let mut round = Round { readings, records: BTreeMap::new(), has_quorum: false, too_old: None };
+        self.number += 1;
+        members.iter().for_each(|(id, member)| self.send(*id, member));
+        if is_full {
+            self.silent.retain(|id| members.contains_key(id));
+            self.stopwatch.iter_mut().for_each(|stopwatch| stopwatch.retain(|id| members.contains_key(id)));
+        }
+        // An election timeout is at least ten round trips, but a heartbeat may be less than one. A distant voter that missed every
+        // round would have no anchor, and the time would stand still when a restart makes it part of the majority.
+        let grace =
+            if is_full { timeouts.heartbeat.max(timeouts.election_min / 5) } else { timeouts.heartbeat };
+        let mut deadline = Instant::now() + timeouts.election_max;
+        while let Ok(Some((id, number, response))) = timeout_at(deadline, self.requests.next()).await {
+            self.asked.remove(&id);
+            match &response {
+                Ok(_) => self.silent.remove(&id),
+                Err(_) => self.silent.insert(id),
+            };
+            match response {
+                // This reading may be older than the commands that wait.
+                _ if number != self.number => {
+                    members.get(&id).into_iter().for_each(|member| self.send(id, member))
+                }
+                Ok(ClockReport { clocks, record }) => {
+                    round.readings.members.insert(id, (clocks, clocks));
+                    if let Some((stopwatch, record)) = self.stopwatch.as_mut().zip(record) {
+                        stopwatch.adopt(id, &record);
+                        stopwatch.discount_step(id, &record, &clocks);
+                    }
+                    round.records.extend(record.map(|record| (id, record)));
+                }
+                Err(Miss::Unknown(_)) => round.too_old = Some(id),
+                Err(_) => {}
+            }
+            if let Some((_, last)) = round.readings.members.get_mut(&self.time.replica.id()) {
+                *last = Site::default().clocks();
+            }
+            round.has_quorum = quorums.can_commit(|id| round.readings.members.contains_key(id));
+            if round.has_quorum {
+                let is_settled =
+                    !is_full && self.stopwatch.as_ref().is_some_and(|it| it.is_settled_by(&round.readings));
+                let is_awaited = |id| members.contains_key(id) && !self.silent.contains(id);
+                if is_settled || !self.asked.iter().any(is_awaited) {
+                    break;
+                }
+                deadline = deadline.min(Instant::now() + grace);
+            }
+        }
+        round
+    }
+
+    /// Sends a member its record, and asks for its clocks, unless a request to it is in flight.
+    fn send(&mut self, id: NodeId, member: &Member) {
+        if !self.asked.insert(id) {
+            return;
+        }
+        let (time, number, member) = (self.time, self.number, member.clone());
+        let record = self.stopwatch.as_ref().map(|stopwatch| stopwatch.record_for(id, self.term));
+        self.requests.push(Box::pin(async move {
+            let response = match id == time.replica.id() {
+                true => Ok(time.receive(record).await),
+                false => time.peers.clocks((id, &member), record, time.replica.timeouts().election_max).await,
+            };
+            (id, number, response)
+        }));
+    }
+}

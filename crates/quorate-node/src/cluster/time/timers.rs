@@ -1,0 +1,84 @@
+//! Wakes the state at the time that it asks for.
+//!
+//! Nothing is stored for timers: each leader asks its own state, and writes an entry once that time has come.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::api::time::Time;
+use crate::cluster::leadership::Leadership;
+use crate::cluster::local_member::Replica;
+use crate::cluster::time::{CORRECTION_PARTS, ClusterTime, INTERVAL};
+use crate::requests::proposals::Proposals;
+use quorate_host::Site;
+
+/// Minimum time between two questions to the state, so that a busy leader does not ask after each command.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// Pause after a failure, such as a full disk or a member that cannot read the entry yet.
+const PAUSE_FAILED: Duration = Duration::from_millis(500);
+
+/// The timers of a state that uses time.
+pub(crate) struct Timers {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    time: Arc<ClusterTime>,
+    proposals: Arc<Proposals>,
+}
+
+impl Timers {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        time: Arc<ClusterTime>,
+        proposals: Arc<Proposals>,
+    ) -> Self {
+        Self { replica, leadership, time, proposals }
+    }
+
+    /// Writes an entry whenever this node leads, and a timer is due.
+    pub(crate) async fn wake_state(&self) {
+        let mut told = None;
+        loop {
+            self.leadership.until(|leader| leader.here).await;
+            let failure = self.look().await.err();
+            if let Some(cause) = failure.as_ref().filter(|_| told.is_none()) {
+                tracing::warn!(%cause, "cannot wake the state; trying again");
+            }
+            sleep(if failure.is_some() { PAUSE_FAILED } else { PAUSE_MIN }).await;
+            told = failure;
+        }
+    }
+
+    /// Wakes the state, or waits until that may be due.
+    async fn look(&self) -> Result<(), String> {
+        let (state, within) = (self.replica.state(), self.replica.timeouts().request);
+        let changed =
+            state.wait_applied_index(state.applied().map_or(0, |applied| applied.saturating_add(1)));
+        let Some(due) = self.due().await? else {
+            changed.await;
+            return Ok(());
+        };
+        let left = self.time.estimate().map_or(Duration::ZERO, |now| due.saturating_duration_since(now));
+        if !left.is_zero() {
+            // The cluster's time may run faster than the clock here, and each round corrects the estimate.
+            let wait = (left - left / CORRECTION_PARTS).min(Site::default().paced(INTERVAL));
+            return timeout(wait, changed).await.or(Ok(()));
+        }
+        // The clock here may be ahead. No entry is written before a majority agrees.
+        let now = self.time.stamp(within).await.map_err(|elsewhere| elsewhere.cause)?;
+        if now.map_err(|error| error.to_string())? < due { Ok(()) } else { self.proposals.wake(within).await }
+    }
+
+    async fn due(&self) -> Result<Option<Time>, String> {
+        let state = self.replica.state();
+        match state.on_disk.clone() {
+            None => state.call(|| state.application.next_wake()),
+            Some(on_disk) => {
+                let due = Site::default().blocking(move || on_disk.next_wake()).await;
+                due.and_then(|due| due).map_err(|error| error.to_string())
+            }
+        }
+    }
+}

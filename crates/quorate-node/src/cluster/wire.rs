@@ -1,0 +1,180 @@
+//! Requests and responses between nodes, beyond those of Raft. The transport carries them as calls.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::api::error::{MembershipError, ProposeError};
+use crate::api::member::{ClusterId, Member, NodeId};
+use crate::api::membership_change::Change;
+use crate::api::status::Members;
+use crate::cluster::peers::{BATCH_MAX, Elsewhere, Objection, Proposed, Reading, Told};
+use crate::state::command::Command;
+use crate::state::raft_types::{LogId, Vote};
+
+/// The transport's kind of call for a [`Call`].
+pub(crate) const CALL_KIND: u32 = 2;
+
+/// A request, and how long the caller waits for the response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Call {
+    pub(crate) within: Duration,
+    pub(crate) request: Request,
+}
+
+/// A request to another node. Add new variants at the end: the position of a variant is its number on the wire.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// Get the entry that must be applied before a linearizable read.
+    ReadIndex,
+    /// Get the members and their progress.
+    Members,
+    /// Change the membership.
+    Change(Change),
+    /// Transfer leadership.
+    TransferLeader { to: NodeId },
+    /// Add this node as a learner, or confirm that it is a member.
+    Join { id: NodeId, member: Member },
+    /// Propose several commands, in order.
+    ProposeMany(#[serde(deserialize_with = "batch")] Vec<Command>),
+    /// Ask whether a node without a cluster may bootstrap one.
+    Bootstrap { id: NodeId },
+    /// Ask whether the node's disk has room for commands.
+    HasRoom,
+    /// Ask for the time on the node's clock.
+    Clock,
+    /// Ask whether the node understands settings of the cluster. One of an earlier version cannot read the question.
+    ReadsSettings,
+    /// Ask the leader which entries all members with a state hold.
+    Held,
+    /// Ask the leader which entries members with a state hold that are a quorum without any other.
+    HeldByQuorum,
+    /// Ask whether the node has an intact state.
+    HoldsState,
+    /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
+    SendState { to: NodeId, applied: u64 },
+    /// Ask for the node's clocks, and tell it the cluster's time. One that reads no stamps cannot read the question.
+    Time(Option<Told>),
+}
+
+/// The response to a [`Request`]. Add new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Response {
+    /// Not done, and will not be done: this node does not lead, or cannot act as the leader now. Retry at `leader`, if
+    /// it is known.
+    Elsewhere { leader: Option<(NodeId, Member)>, cause: String },
+    /// The result of a single command: the encoded response of the application, or an error. Leaders send [`Many`](Self::Many).
+    Proposed(Result<Bytes, ProposeError>),
+    /// The entry that must be applied before the read.
+    ReadIndex(LogId),
+    /// The members.
+    Members(Members),
+    /// The result of a change of the membership or the leader.
+    Changed(Result<(), MembershipError>),
+    /// The node is a member of this cluster.
+    Joined(ClusterId),
+    /// The result of each command, in order.
+    Many(#[serde(deserialize_with = "batch")] Vec<Outcome>),
+    /// Whether the node agrees to a new cluster.
+    MayBootstrap(Result<(), Objection>),
+    /// Whether the node's disk has room for commands.
+    HasRoom(bool),
+    /// The time since the node was started.
+    Clock(Duration),
+    /// The members in question hold the entries below `end`, as the leader with this vote says.
+    Held { vote: Vote, end: u64 },
+    /// The clocks of the node.
+    Time(Reading),
+}
+
+impl From<Elsewhere> for Response {
+    fn from(Elsewhere { leader, cause }: Elsewhere) -> Self {
+        Self::Elsewhere { leader: leader.map(|leader| *leader), cause }
+    }
+}
+
+/// The result of one of many commands. The variants have the same numbers on the wire as in [`Response`].
+///
+/// [`Response::Many`] does not contain responses, because a peer could nest these until decoding overflows the stack.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    /// As in [`Response`].
+    Elsewhere { leader: Option<(NodeId, Member)>, cause: String },
+    /// As in [`Response`].
+    Proposed(Result<Bytes, ProposeError>),
+}
+
+impl From<Result<Proposed, Elsewhere>> for Outcome {
+    fn from(proposed: Result<Proposed, Elsewhere>) -> Self {
+        match proposed {
+            Ok(result) => Self::Proposed(result),
+            Err(Elsewhere { leader, cause }) => {
+                Self::Elsewhere { leader: leader.map(|leader| *leader), cause }
+            }
+        }
+    }
+}
+
+impl From<Outcome> for Result<Proposed, Elsewhere> {
+    fn from(outcome: Outcome) -> Self {
+        match outcome {
+            Outcome::Proposed(result) => Ok(result),
+            Outcome::Elsewhere { leader, cause } => Err(Elsewhere { leader: leader.map(Box::new), cause }),
+        }
+    }
+}
+
+/// Decodes a list of at most [`BATCH_MAX`] elements.
+///
+/// An element takes far more memory than its shortest encoding. Without this limit, the largest message that a
+/// transport accepts could exhaust the memory of the node.
+fn batch<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    struct Batch<T>(PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for Batch<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "at most {BATCH_MAX} parts")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Vec<T>, A::Error> {
+            let mut batch = Vec::new();
+            while let Some(part) = parts.next_element()? {
+                if batch.len() >= BATCH_MAX {
+                    return Err(A::Error::invalid_length(BATCH_MAX.saturating_add(1), &self));
+                }
+                batch.push(part);
+            }
+            Ok(batch)
+        }
+    }
+
+    deserializer.deserialize_seq(Batch(PhantomData))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::command::{decode, encode};
+
+    #[test]
+    fn a_peer_cannot_ask_for_more_than_a_batch() {
+        let many = |count| vec![Command::new(Bytes::new()); count];
+        let most = encode(&Request::ProposeMany(many(BATCH_MAX))).unwrap();
+        assert!(decode::<Request>(&most).is_ok());
+        let more = encode(&Request::ProposeMany(many(BATCH_MAX + 1))).unwrap();
+        assert!(decode::<Request>(&more).is_err());
+        let outcomes = vec![Outcome::Proposed(Ok(Bytes::new())); BATCH_MAX + 1];
+        assert!(decode::<Response>(&encode(&Response::Many(outcomes)).unwrap()).is_err());
+    }
+
+    #[test]
+    fn answers_within_answers_are_refused() {
+        assert!(decode::<Response>(&[6, 1].repeat(500_000)).is_err());
+    }
+}

@@ -1,0 +1,220 @@
+//! Reads the states of all groups for a backup, in the order of their creation.
+//!
+//! A split hands data to a group that was created later than its source. If the new group were read first, the split could copy the data
+//! and drop it at the source between the two reads, and the file would hold it nowhere. So the read of a group begins only when the
+//! states of all older groups are frozen. The same holds for groups that are created during the backup, which further passes add.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt as _};
+
+use super::{SavedGroup, Writer};
+use crate::api::member::NodeId;
+use crate::fleet::Fleet;
+use crate::fleet::catalog::Plan;
+use crate::fleet::error::GroupError;
+use crate::fleet::observe::survey::{Backoff, Silence};
+use crate::fleet::types::{GroupId, GroupSnapshot, Illness};
+use crate::fleet::wire::{Call, Outcome};
+use crate::storage::group_backup_file::Missing;
+
+/// Maximum passes over the catalog. Each one reads the groups that were created during the one before, so they get shorter.
+const PASSES_MAX: usize = 64;
+
+/// Maximum groups that are checked for changes at once.
+const CHECKS_MAX: usize = 64;
+
+/// The progress of one backup.
+pub(crate) struct OrderedReads<'a> {
+    fleet: &'a Fleet<()>,
+    /// The generation and the log index of each group in the file.
+    saved: BTreeMap<GroupId, (u64, u64)>,
+    missing: Missing,
+    /// The groups that were removed before they could be read.
+    removed: Vec<(GroupId, u64)>,
+    /// The obstacles that have outlasted a timeout. An outage affects thousands of groups, and only the first one waits for its end.
+    lasting: BTreeSet<Obstacle>,
+    /// Whether a read has failed. A node that is asked for a state waits a whole timeout for a leader, so ask for its status first then.
+    has_failed: bool,
+    backoff: Backoff,
+}
+
+/// What a group lacks that cannot be read now.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    /// No majority of its voters runs.
+    Quorum,
+    /// A majority runs, and has not elected a leader.
+    Leader,
+    /// It has a leader, and no replica delivers the state.
+    State,
+}
+
+impl<'a> OrderedReads<'a> {
+    /// Writes each group that can be read. Returns the number of these, and the others. This node's catalog must be up to date.
+    pub(crate) async fn write_all(
+        fleet: &'a Fleet<()>,
+        writer: &mut Writer,
+    ) -> Result<(u64, Missing), String> {
+        let (saved, missing, removed, lasting, backoff) = Default::default();
+        let mut reads = Self { fleet, saved, missing, removed, lasting, has_failed: false, backoff };
+        let mut plans = fleet.plans_after(0);
+        for _ in 0..PASSES_MAX {
+            let Some(newest) = plans.last().map(|(_, plan)| plan.generation) else { break };
+            let mut may_hand_over = false;
+            for (group, plan) in std::mem::take(&mut plans) {
+                may_hand_over |= reads.save(group, plan, writer).await?;
+            }
+            if may_hand_over {
+                fleet.read_catalog().await.map_err(|error| error.to_string())?;
+                plans = fleet.plans_after(newest);
+            }
+        }
+        for (group, _) in plans {
+            reads.missing.add(group, "groups are created faster than the backup reads them");
+        }
+        reads.check_removed().await;
+        Ok((reads.saved.len() as u64, reads.missing))
+    }
+
+    /// Saves one group, or notes why it is not saved. Returns whether it may have handed data to a newer group.
+    async fn save(&mut self, group: GroupId, plan: Arc<Plan>, writer: &mut Writer) -> Result<bool, String> {
+        let generation = plan.generation;
+        if self.saved.contains_key(&group) {
+            // A file holds one state for each id, and the new group may have data of a group that was read after the old one.
+            self.missing.add(group, "it was removed and created again after it was saved");
+            return Ok(true);
+        }
+        match self.read(group, generation).await {
+            Ok(Some(GroupSnapshot { index, state })) => {
+                let placement = self.fleet.plan_of(group, generation).unwrap_or(plan).placement.clone();
+                writer
+                    .write_group(SavedGroup { id: group, generation, placement, index, term: None }, state)
+                    .await?;
+                self.saved.insert(group, (generation, index));
+                // Entry 0 is never a command.
+                return Ok(index > 0);
+            }
+            Ok(None) => self.removed.push((group, generation)),
+            Err(cause) => self.missing.add(group, &cause),
+        }
+        Ok(true)
+    }
+
+    /// The current state of a group. `None` if it is removed.
+    async fn read(&mut self, group: GroupId, generation: u64) -> Result<Option<GroupSnapshot>, String> {
+        let (fleet, mut causes) = (self.fleet, BTreeMap::new());
+        let mut patience = fleet.client.patience(fleet.timeout);
+        let mut is_last = false;
+        loop {
+            let Some(plan) = fleet.plan_of(group, generation) else { return Ok(None) };
+            let mut nodes = self.sources(&plan);
+            let mut obstacle = None;
+            if !self.has_failed {
+                nodes.truncate(1);
+            } else {
+                obstacle = Some(self.keep_led(group, &plan, &mut nodes, &mut causes).await);
+            }
+            for node in nodes {
+                match self.backoff.ask(node, fleet.state_on(node, group, generation)).await {
+                    Ok(snapshot) => return Ok(Some(snapshot)),
+                    // The group is sealed, and its leader is about to take it out of the catalog.
+                    Err(Silence::Refused(GroupError::NotFound { .. })) => {
+                        let mut patience = fleet.client.patience(fleet.timeout);
+                        while fleet.plan_of(group, generation).is_some() {
+                            if !patience.pause().await {
+                                return Err("its removal has begun, and does not finish".to_owned());
+                            }
+                        }
+                        return Ok(None);
+                    }
+                    Err(error) => drop(causes.insert(node, error.to_string())),
+                }
+            }
+            self.has_failed = true;
+            if let Some(obstacle) = obstacle.filter(|obstacle| is_last || self.lasting.contains(obstacle)) {
+                self.lasting.insert(obstacle);
+                let causes: Vec<_> =
+                    causes.iter().map(|(node, cause)| format!("node {node}: {cause}")).collect();
+                let no_member = || "its nodes were removed from the cluster".to_owned();
+                return Err(if causes.is_empty() { no_member() } else { causes.join(". ") });
+            }
+            is_last = !patience.pause().await;
+        }
+    }
+
+    /// The nodes to ask for a state: this one first, then the last known leader. Those that did not respond lately come last.
+    fn sources(&self, plan: &Plan) -> Vec<NodeId> {
+        let mut nodes = Vec::from_iter(self.fleet.hosts(plan));
+        let (here, leader) = (self.fleet.client.setup.node, plan.last_leader().map(|seat| seat.node));
+        nodes.sort_by_key(|node| (self.backoff.is_paused(*node), *node != here, Some(*node) != leader));
+        nodes
+    }
+
+    /// Keeps the nodes whose replica knows a leader, and notes what is wrong with the others. Returns the obstacle for the case that
+    /// none of them delivers the state.
+    async fn keep_led(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        nodes: &mut Vec<NodeId>,
+        causes: &mut BTreeMap<NodeId, String>,
+    ) -> Obstacle {
+        let asked = std::mem::take(nodes).into_iter().map(|node| async move {
+            (node, self.backoff.ask(node, self.fleet.replica_on(node, group)).await)
+        });
+        let mut electing = BTreeSet::new();
+        for (node, status) in join_all(asked).await {
+            match status {
+                Ok(status) if status.leader.is_some() => nodes.push(node),
+                Ok(status) => {
+                    let illness = status.illness.unwrap_or(Illness::NoLeader);
+                    electing.extend((illness == Illness::NoLeader).then_some(node));
+                    causes.insert(node, illness.to_string());
+                }
+                Err(error) => drop(causes.insert(node, error.to_string())),
+            }
+        }
+        let voters = &plan.placement.voters;
+        match () {
+            () if !nodes.is_empty() => Obstacle::State,
+            () if voters.intersection(&electing).count() > voters.len() / 2 => Obstacle::Leader,
+            () => Obstacle::Quorum,
+        }
+    }
+
+    /// Counts a removed group as missing if an older one has changed since it was saved.
+    ///
+    /// A merge copies the data of a group to another one, and removes its source. If the target is older, the backup may have read it
+    /// before the copy, and found the source gone. A file cannot replace a state that it already holds.
+    async fn check_removed(&mut self) {
+        let Some(newest) = self.removed.iter().map(|(_, generation)| *generation).max() else { return };
+        let mut older: Vec<_> = self.saved.iter().map(|(group, saved)| (*saved, *group)).collect();
+        older.retain(|((generation, _), _)| *generation < newest);
+        older.sort_unstable();
+        let fleet = self.fleet;
+        let checks = stream::iter(older).map(|((generation, index), group)| async move {
+            has_changed(fleet, group, generation, index).await.then_some((group, generation))
+        });
+        let mut changed = checks.buffered(CHECKS_MAX).filter_map(std::future::ready);
+        let Some((target, oldest)) = changed.next().await else { return };
+        let cause = format!(
+            "it was removed during the backup, and group {target} may have received its data after it was saved; try again"
+        );
+        for (group, _) in self.removed.iter().filter(|(_, generation)| *generation > oldest) {
+            self.missing.add(*group, &cause);
+        }
+    }
+}
+
+/// Whether a group may have committed an entry after `index`. One that is removed since may have received data, and passed it on.
+async fn has_changed(fleet: &Fleet<()>, group: GroupId, generation: u64, index: u64) -> bool {
+    let Some(plan) = fleet.plan_of(group, generation) else { return true };
+    let mut patience = fleet.client.patience(fleet.timeout);
+    match fleet.client.call(group, plan, &Call::ReadIndex { by_lease: false }, &mut patience).await {
+        Ok(Outcome::Index(committed)) => committed > index,
+        Ok(_) | Err(_) => true,
+    }
+}

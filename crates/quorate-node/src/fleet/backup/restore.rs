@@ -1,0 +1,448 @@
+//! Creates groups from a file, in a cluster that runs: after a backup, or in place of groups that have lost their quorum.
+//!
+//! Each step first looks at what an earlier attempt has left. So after a crash, the same file is restored again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use serde::{Deserialize, Serialize};
+
+use super::{SavedGroup, blocking, store};
+use crate::api::member::{ClusterId, NodeId};
+use crate::api::status::LogPosition;
+use crate::fleet::Fleet;
+use crate::fleet::catalog::placements::voters_in_zone_of;
+use crate::fleet::catalog::{CatalogMachine, Plan};
+use crate::fleet::error::GroupError;
+use crate::fleet::types::{GroupId, GroupSnapshot, Limits, Placement};
+use crate::offline::inspect::Survivor;
+use crate::offline::recover::RecoverError;
+use crate::state::state_machine::StateMachine;
+use crate::storage::backup_file::{BackupError, BackupFile, open_file};
+use crate::storage::group_backup_file::{Decoder, End, Record, Verified, verify};
+use crate::storage::replace::Recovered;
+use quorate_host::fs;
+
+/// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
+const RESTORING_MAX: usize = 32;
+const RESTORING_BYTES_MAX: usize = 16 << 20;
+
+/// What a [restore](Fleet::restore) or a [recovery](Fleet::recover) has done.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Restored {
+    /// Groups that were created from the file.
+    pub created: u64,
+    /// Those of them that have fewer voters than before, because the cluster has too few nodes.
+    pub shrunk: u64,
+    /// Groups that existed already, and were left as they are.
+    pub existing: u64,
+    /// Groups that have no surviving replica. [Abandon](Fleet::abandon) them, and [restore](Fleet::restore_only) them from a backup.
+    pub lost: Vec<GroupId>,
+    /// Groups that an interrupted restore or recovery has left without a state. [Restore](Fleet::restore) the file of that attempt.
+    pub stateless: Vec<GroupId>,
+    /// Groups that the file lacks, because it is a [partial backup](Fleet::partial_backup). Restore them from another one.
+    pub missing: Vec<GroupId>,
+    /// Recovered groups that may lack entries of a survivor, because of damage, or because an entry cannot be applied.
+    pub truncated: Vec<GroupId>,
+    /// Groups that lost their quorum during their [removal](Fleet::remove), and are not recovered. [Abandon](Fleet::abandon) them.
+    pub sealed: Vec<GroupId>,
+}
+
+/// Where a file comes from. Not a stable API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct Origin {
+    pub cluster_id: ClusterId,
+    /// Whether a recovery wrote it.
+    pub is_stale: bool,
+}
+
+/// A verified file with groups. Not a stable API.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct SavedGroups {
+    pub origin: Origin,
+    pub count: u64,
+    pub annex: Bytes,
+    /// The groups that the file names.
+    named: Restored,
+    decoder: Decoder,
+}
+
+impl<S: StateMachine> Fleet<S> {
+    /// Creates the groups of a [backup](Self::backup_to) in this cluster, and returns once all are placed. Let all nodes join first,
+    /// and keep clients away until it is complete. After an error or a crash, call it again.
+    ///
+    /// A group keeps the nodes of its placement whose ids are members of this cluster. Members that respond take the places of missing
+    /// voters, spread over the zones, as far as there are any; missing learners are left out. The [annex](crate::Node::annex) is restored last, unless this
+    /// cluster has one.
+    ///
+    /// A backup overwrites no state. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
+    /// Only the file of a recovery, or of superseded replicas, replaces the group that it was taken from, if that has lost its quorum.
+    /// Of a [partial backup](Self::partial_backup), the result names the [missing](Restored::missing) groups.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Damaged`] before anything is changed. [`BackupError::NotRestored`] if a group cannot be created, also if
+    /// another one has its id, or if one that is being moved may have its only state on a removed node.
+    pub async fn restore(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
+        self.restore_some(file.into(), None).await
+    }
+
+    /// Like [`restore`](Self::restore), for these groups only, and without the annex. Use it to get a lost group back from an older backup:
+    /// `restore` would also create the groups that were removed since. Only your application knows whether the old state still fits
+    /// to the other groups, for example after a split.
+    ///
+    /// # Errors
+    ///
+    /// As for [`restore`](Self::restore). It is no error if the file lacks a group.
+    pub async fn restore_only(
+        &self,
+        file: impl Into<PathBuf>,
+        ids: &BTreeSet<GroupId>,
+    ) -> Result<Restored, BackupError> {
+        self.restore_some(file.into(), Some(ids)).await
+    }
+
+    async fn restore_some(
+        &self,
+        file: PathBuf,
+        ids: Option<&BTreeSet<GroupId>>,
+    ) -> Result<Restored, BackupError> {
+        let (fleet, saved) = (&self.untyped(), SavedGroups::open(file).await?);
+        let (origin, annex) = (saved.origin, saved.annex.clone());
+        let restore = |group: SavedGroup, state| async move {
+            if ids.is_some_and(|ids| !ids.contains(&group.id)) {
+                return Ok(Restored::default());
+            }
+            let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
+            let what = format!("group {}{note}", group.id);
+            fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
+        };
+        let restored = saved.restore_each(restore).await?;
+        if !annex.is_empty() && ids.is_none() {
+            fleet.restore_annex(annex).await.map_err(|error| not_restored("the annex".to_owned(), &error))?;
+        }
+        Ok(restored)
+    }
+
+    /// Replaces the groups that have lost a majority of their voters by new ones. Each continues from the surviving replica with the
+    /// newest log, with all entries that this has on its disk, committed or not. **Commands that reached no survivor are lost, even
+    /// acknowledged ones.** The other survivors fill the gaps of a damaged log, with
+    /// entries that provably belong to it. The state ends before the first gap that stays, or entry that cannot be applied; the result
+    /// then names the group as [truncated](Restored::truncated).
+    ///
+    /// First [remove](crate::Node::force_remove) the lost nodes from the cluster, and let their successors join. A voter is lost if no
+    /// member has its data directory, or if its replica is damaged or gone. Groups that wait for a member that is down, or for the restart
+    /// of a failed replica, are not touched. All members must run this version or a later one. If the cluster itself has lost
+    /// its quorum, begin with [`fleet::recover`](crate::fleet::recover).
+    ///
+    /// The states are written to `file` before any group is changed. If that exists after an error or a crash, continue with
+    /// [`restore`](Self::restore). The new groups are placed as described there.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Io`] if the file exists. Those of [`backup_to`](Self::backup_to) and [`restore`](Self::restore).
+    pub async fn recover(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
+        let file = file.into();
+        SavedGroups::refuse_existing(file.clone()).await?;
+        store(self.untyped().salvage().await?, file.clone(), BackupFile::finish).await?;
+        self.restore(file).await
+    }
+}
+
+/// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
+///
+/// The node keeps its replicas, and [saves](crate::docs::groups#when-a-group-is-ill) those that its catalog does not list. Start it,
+/// let the other survivors [`rejoin`](crate::fleet::rejoin) with theirs, let new nodes join, and call
+/// [`Fleet::recover`]. While the node is the only member, a further call returns the same result.
+///
+/// # Errors
+///
+/// [`RecoverError`].
+pub fn recover<S: StateMachine>(
+    dir: impl AsRef<Path>,
+    others: &[Survivor],
+    lose_entries: u64,
+) -> Result<Recovered, RecoverError> {
+    crate::offline::recover::recover(dir, others, lose_entries, CatalogMachine::<S>::default())
+}
+
+/// Prepares another stopped survivor to join the cluster that [`recover`](crate::fleet::recover) has created. Blocks.
+///
+/// `cluster_id` and `last_log` are from the result of that call. The node keeps its id and its replicas. Start it with
+/// [`join`](crate::Builder::join), and call [`Fleet::recover`](crate::fleet::Fleet::recover) only when all survivors are members:
+/// that call replaces each group that lacks a quorum. A node that joins later [saves](crate::docs::groups#when-a-group-is-ill) its
+/// replicas of these groups in a file, and raises an alarm.
+///
+/// After an error or a crash, call this again. It does nothing if the directory belongs to the new cluster already.
+///
+/// # Errors
+///
+/// [`RecoverError::OtherRecovery`] if that cluster was not recovered from this node's. [`RecoverError::Newer`] if this node's catalog has
+/// more than `lose_entries` entries that the recovered one lacks.
+pub fn rejoin(
+    dir: impl AsRef<Path>,
+    cluster_id: ClusterId,
+    last_log: LogPosition,
+    lose_entries: u64,
+) -> Result<(), RecoverError> {
+    let catalog = CatalogMachine::<()>::default();
+    crate::offline::rejoin::rejoin(
+        dir.as_ref(),
+        (cluster_id, last_log),
+        lose_entries,
+        catalog,
+        Limits::default().log_bytes,
+    )
+}
+
+impl Fleet<()> {
+    /// Restores one group of a file. Not a stable API.
+    #[doc(hidden)]
+    pub async fn restore_group(
+        &self,
+        origin: Origin,
+        saved: SavedGroup,
+        state: Bytes,
+    ) -> Result<Restored, GroupError> {
+        let SavedGroup { id, index, .. } = saved;
+        self.read_catalog().await?;
+        let old = self.catalog().plan(id);
+        let seats = old.iter().flat_map(|plan| &plan.seats);
+        let unasked = seats.map(|seat| seat.node).filter(|node| self.host_of(*node).is_none()).collect();
+        let mut truncated = Vec::new();
+        if let Some(plan) = &old {
+            match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
+                Verdict::Keep => {
+                    if is_unfinished(plan) {
+                        self.place(id, adapt(id, &plan.placement, &self.candidates().await)).await?;
+                    }
+                    return Ok(Restored { existing: 1, ..Restored::default() });
+                }
+                Verdict::Replace => {}
+                Verdict::Truncate => truncated.push(id),
+            }
+            self.check_upgraded(origin).await?;
+            // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
+            if self.client.setup.is_returning {
+                self.pass_barrier().await?;
+                self.end_keeping().await;
+            }
+        }
+        let placement = adapt(id, &saved.placement, &self.candidates().await);
+        let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
+        let old = old.as_deref().map(|plan| (plan, unasked));
+        self.create_in_place_of(old, id, placement, GroupSnapshot { index, state }).await?;
+        Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
+    }
+
+    /// Fails if a member would stop at the replacement of a group. Only a recovery does not wait for one that is down.
+    async fn check_upgraded(&self, origin: Origin) -> Result<(), GroupError> {
+        let mut readers = self.unconfirmed_readers().await.into_iter();
+        let cause = match readers.find(|(_, version)| version.is_some() || !origin.is_stale) {
+            None => return Ok(()),
+            Some((node, Some(_))) => format!("node {node} runs an earlier version; upgrade it"),
+            Some((node, None)) => {
+                format!("node {node} does not respond; start it with this version, or remove it")
+            }
+        };
+        Err(GroupError::Invalid { cause })
+    }
+
+    async fn candidates(&self) -> Candidates {
+        let (known, timeout) =
+            (self.engine().replica().state().members(), self.client.setup.options.election_timeout_max);
+        let members = known.membership.nodes().map(|(node, _)| (*node, known.settings.of(*node)));
+        let members = members
+            .filter(|(_, attributes)| !attributes.log_only)
+            .map(|(node, attributes)| (node, attributes.zone));
+        // Without an answer, the next change of the catalog fails anyway.
+        let listed = self
+            .node()
+            .with_timeout(self.timeout)
+            .fetch_members()
+            .await
+            .map_or_else(|_| Vec::new(), |listed| listed.members);
+        let silent = listed.iter().filter(|it| {
+            !it.leader && it.last_contact_ms.is_none_or(|ms| u128::from(ms) >= timeout.as_millis())
+        });
+        Candidates { members: members.collect(), silent: silent.map(|it| it.id).collect() }
+    }
+
+    /// Sets the annex, unless the cluster has another one. Returns whether it has this one now. Not a stable API.
+    #[doc(hidden)]
+    pub async fn restore_annex(&self, bytes: Bytes) -> Result<bool, GroupError> {
+        self.read_catalog().await?;
+        let annex = self.node().annex();
+        if !annex.bytes.is_empty() {
+            return Ok(annex.bytes == bytes);
+        }
+        self.node().set_annex(annex.revision, bytes).await.map_err(GroupError::Catalog)
+    }
+
+    /// What to do with the group that has the id of a saved one. It is an error if it is neither replaced nor the same.
+    async fn verdict(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<Verdict, String> {
+        let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
+        if origin.is_stale && is_ours && plan.generation == saved.generation {
+            return self.compare_survivors(saved, plan).await;
+        }
+        // The node that was to create it may have crashed before it had stored the state.
+        if is_unfinished(plan) {
+            return Ok(if self.has_no_state(id, plan).await? { Verdict::Replace } else { Verdict::Keep });
+        }
+        if plan.is_seeded || is_ours && !origin.is_stale {
+            return Ok(Verdict::Keep);
+        }
+        if is_ours {
+            return Err(format!(
+                "an empty group {id} was created after its recovery began; remove it, and restore the file again"
+            ));
+        }
+        Err(format!("this cluster has a group {id} of its own; remove it, or restore into a new cluster"))
+    }
+}
+
+/// What a saved state means for the group that has its id.
+pub(crate) enum Verdict {
+    Keep,
+    Replace,
+    /// Replace it, although a survivor has later entries that cannot be applied.
+    Truncate,
+}
+
+/// The members on which groups can be restored.
+#[derive(Default)]
+struct Candidates {
+    /// With their zones, which may be empty.
+    members: BTreeMap<NodeId, String>,
+    /// These keep their places, and get no new ones: a restore would wait for them.
+    silent: BTreeSet<NodeId>,
+}
+
+/// Whether a group is created from a state, and may never have reached a placement. Its first replica keeps its seat until then.
+///
+/// A later move of a group that still has this replica looks the same. So this is no proof that the group lacks a state.
+pub(crate) fn is_unfinished(plan: &Plan) -> bool {
+    plan.is_seeded
+        && plan.is_moving
+        && plan.founders.voters.iter().flatten().all(|seat| plan.seats.contains(seat))
+}
+
+/// The placement that is closest to an old one. A new voter is from the zone with the fewest; among equals, the groups take turns.
+fn adapt(group: GroupId, old: &Placement, Candidates { members, silent }: &Candidates) -> Placement {
+    let nodes = &members.keys().copied().collect::<BTreeSet<_>>();
+    let mut voters = &old.voters & nodes;
+    let mut spare: Vec<NodeId> = (&(nodes - &voters) - silent).into_iter().collect();
+    let turn = group.checked_rem(spare.len() as u64).and_then(|turn| usize::try_from(turn).ok());
+    spare.rotate_left(turn.unwrap_or(0));
+    while voters.len() < old.voters.len()
+        && let Some(new) = spare.iter().copied().min_by_key(|node| voters_in_zone_of(*node, &voters, members))
+    {
+        spare.retain(|node| *node != new);
+        voters.insert(new);
+    }
+    let learners = &(&old.learners & nodes) - &voters;
+    Placement { preferred: old.preferred.filter(|node| voters.contains(node)), voters, learners }
+}
+
+fn not_restored(what: String, error: &GroupError) -> BackupError {
+    BackupError::NotRestored { what, cause: error.to_string() }
+}
+
+impl SavedGroups {
+    /// Opens a file, and verifies all of it.
+    pub async fn open(path: PathBuf) -> Result<Self, BackupError> {
+        blocking(move || {
+            let file = open_file(&path)?;
+            let Verified { end: End { groups, lost, sealed, stateless, truncated }, missing, .. } =
+                verify(&path, file.clone())?;
+            let (decoder, head, annex) = Decoder::open(&path, file)?;
+            let origin = Origin { cluster_id: head.cluster_id, is_stale: head.is_stale };
+            let named = Restored { lost, missing, truncated, sealed, stateless, ..Restored::default() };
+            Ok(Self { origin, count: groups, annex, named, decoder })
+        })
+        .await
+    }
+
+    /// Fails if a recovery would replace a file. That may hold the only copy of the groups of an earlier attempt.
+    pub async fn refuse_existing(path: PathBuf) -> Result<(), BackupError> {
+        let refusal = |path: &Path| {
+            let cause = "it exists; restore it to finish an earlier recovery: it may hold the only copy of some groups. Give another name only afterwards";
+            BackupError::io("write", path, &std::io::Error::other(cause))
+        };
+        blocking(move || if fs::exists(&path) { Err(refusal(&path)) } else { Ok(()) }).await
+    }
+
+    /// Passes each group to `restore`, several small ones at once, and adds up the results.
+    pub async fn restore_each<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
+        self,
+        restore: impl Fn(SavedGroup, Bytes) -> F,
+    ) -> Result<Restored, E> {
+        let (mut decoder, mut total) = (self.decoder, self.named);
+        let mut is_read = false;
+        while !is_read {
+            let groups;
+            (decoder, groups, is_read) = blocking(move || {
+                let (groups, is_read) = next_groups(&mut decoder)?;
+                Ok((decoder, groups, is_read))
+            })
+            .await?;
+            let running: FuturesUnordered<_> =
+                groups.into_iter().map(|(group, state)| restore(group, state)).collect();
+            // Dropped halfway, the recovery of a group would leave it neither old nor new. So an error waits for the others.
+            for one in running.collect::<Vec<_>>().await {
+                let one = one?;
+                total.created = total.created.saturating_add(one.created);
+                total.shrunk = total.shrunk.saturating_add(one.shrunk);
+                total.existing = total.existing.saturating_add(one.existing);
+                total.truncated.extend(one.truncated);
+            }
+        }
+        total.truncated.sort_unstable();
+        total.truncated.dedup();
+        Ok(total)
+    }
+}
+
+/// Groups with their states.
+type Batch = Vec<(SavedGroup, Bytes)>;
+
+/// Reads the groups that are restored together, and tells whether they are the last. Blocks.
+fn next_groups(decoder: &mut Decoder) -> Result<(Batch, bool), BackupError> {
+    let (mut groups, mut bytes) = (Vec::new(), 0_usize);
+    while groups.len() < RESTORING_MAX && bytes < RESTORING_BYTES_MAX {
+        let (Record::Group(group), state) = decoder.next()? else { return Ok((groups, true)) };
+        bytes = bytes.saturating_add(state.len());
+        groups.push((group, state));
+    }
+    Ok((groups, false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placement_keeps_its_members_and_replaces_missing_voters() {
+        let old = Placement::voters([1, 2, 3]).with_learners([4, 5]).preferring(2);
+        let on = |group, nodes: &[NodeId]| {
+            let members = nodes
+                .iter()
+                .map(|node| (*node, if *node > 10 { format!("zone {}", node / 10) } else { String::new() }));
+            adapt(group, &old, &Candidates { members: members.collect(), silent: [10].into() })
+        };
+        assert_eq!(on(0, &[11, 12, 13, 21, 31]), Placement::voters([11, 21, 31]));
+        assert_eq!(on(0, &[1, 10]), Placement::voters([1]));
+        assert_eq!(on(0, &[1, 2, 3, 4, 5, 6]), old);
+        assert_eq!(on(0, &[1, 3, 4, 5]), Placement::voters([1, 3, 4]).with_learners([5]));
+        assert_eq!(on(0, &[2]), Placement::voters([2]).preferring(2));
+        assert_eq!(on(0, &[6, 7, 8, 9]), Placement::voters([6, 7, 8]));
+        assert_eq!(on(3, &[6, 7, 8, 9]), Placement::voters([9, 6, 7]));
+        assert!(on(1, &[]).flaw().is_some());
+    }
+}

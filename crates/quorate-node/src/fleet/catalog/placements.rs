@@ -1,0 +1,199 @@
+//! Tells the node which groups its members hold, where their replicas go when members leave, and whether its own have caught up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate::watch;
+
+use super::locations::host_of;
+use super::{Catalog, CatalogMachine, Change, Plan};
+use crate::api::member::NodeId;
+use crate::cluster::members::fleet_hooks::{Drain, DrainPlan, Placements};
+use crate::fleet::observe::ready::Starting;
+use crate::fleet::types::{GroupId, Placement};
+use crate::state::command::Command;
+use crate::state::raft_types::{KnownMembers, StoredMembership};
+
+pub(crate) struct CatalogPlacements {
+    pub(crate) node: NodeId,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) starting: watch::Receiver<Starting>,
+}
+
+impl Placements for CatalogPlacements {
+    fn nodes(&self) -> BTreeSet<NodeId> {
+        let mut nodes = BTreeSet::new();
+        self.catalog.lock().plans.groups.values().for_each(|plan| nodes.extend(plan.placement.nodes()));
+        nodes
+    }
+
+    fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<GroupId> {
+        let groups = &self.catalog.lock().plans.groups;
+        let held = groups.iter().filter(|(_, plan)| plan.seats.iter().any(|seat| nodes.contains(&seat.node)));
+        held.map(|(group, _)| *group).collect()
+    }
+
+    fn targets_of(&self, command: &Command) -> Vec<NodeId> {
+        match command.decode() {
+            Ok(Change::Create { placement, seeded_on, .. }) => placement.nodes().chain(seeded_on).collect(),
+            Ok(Change::Replace { placement, seeded_on, .. }) => {
+                placement.nodes().chain([seeded_on]).collect()
+            }
+            Ok(Change::Place { placement, .. }) => placement.nodes().collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn objection(
+        &self,
+        command: &Command,
+        applied: &KnownMembers,
+        newest: &StoredMembership,
+    ) -> Option<String> {
+        let Ok(Change::Replace { unasked, .. }) = command.decode() else { return None };
+        let logged = KnownMembers { membership: newest.clone(), ..applied.clone() };
+        let node = unasked.into_iter().find_map(|node| host_of(applied, node).or(host_of(&logged, node)))?;
+        Some(format!("node {node} has joined during the recovery, and may have a newer replica; try again"))
+    }
+
+    fn barrier(&self) -> Option<Command> {
+        Command::of::<CatalogMachine<()>>(&Change::BARRIER, false).ok()
+    }
+
+    fn drain(&self, drain: &Drain) -> DrainPlan {
+        let (mut load, mut concerned) = (BTreeMap::new(), Vec::new());
+        for (group, plan) in &self.catalog.lock().plans.groups {
+            plan.placement.nodes().for_each(|node| *load.entry(node).or_default() += 1);
+            if plan.seats.iter().any(|seat| drain.from.contains(&seat.node)) {
+                concerned.push((*group, plan.clone()));
+            }
+        }
+        let mut drained = DrainPlan::default();
+        for (group, plan) in concerned {
+            let Some(placement) = without(&plan.placement, &drain.from, drain, &mut load) else {
+                drained.stuck.push(group);
+                continue;
+            };
+            // A target of an earlier attempt that has failed or is leaving since would keep the group on the drained node.
+            let failed = failed_targets(&plan, drain);
+            let mut placement = without(&placement, &failed, drain, &mut load).unwrap_or(placement);
+            // A learner whose promotion is given up stays a learner.
+            let given_up = &(&failed - &drain.from) - &placement.voters;
+            let learners = plan.before_move().into_iter().flat_map(|before| &before.learners);
+            placement
+                .learners
+                .extend(learners.map(|learner| learner.node).filter(|node| given_up.contains(node)));
+            if placement != plan.placement {
+                drained
+                    .moves
+                    .extend(Command::of::<CatalogMachine<()>>(&Change::Place { group, placement }, false));
+            }
+        }
+        drained
+    }
+
+    fn explain(&self, members: &KnownMembers, silent: &BTreeSet<NodeId>) -> Vec<String> {
+        let lines =
+            crate::fleet::observe::health::explain(&self.catalog, members, |node| !silent.contains(&node));
+        let verdict = "If all its replicas run, each group survives the loss of any one node.";
+        if lines.is_empty() { vec![verdict.to_owned()] } else { lines }
+    }
+
+    fn catch_up(&self, within: Duration) -> BoxFuture<'_, Result<(), Vec<GroupId>>> {
+        let mut starting = self.starting.clone();
+        Box::pin(async move {
+            let is_done = |starting: &Starting| starting.as_ref().is_some_and(BTreeSet::is_empty);
+            // The value tells the result.
+            drop(tokio::time::timeout(within, starting.wait_for(is_done)).await);
+            let pending = starting.borrow().clone();
+            let groups = pending.map_or_else(|| self.groups_on(&[self.node].into()), Vec::from_iter);
+            if groups.is_empty() { Ok(()) } else { Err(groups) }
+        })
+    }
+}
+
+/// The voters that the move in progress adds or promotes, and that are not among the members which may take replicas.
+///
+/// A voter from before the move keeps its place, even if it is silent. It may only be restarting, and the move does not wait for it.
+fn failed_targets(plan: &Plan, drain: &Drain) -> BTreeSet<NodeId> {
+    let Some(before) = plan.before_move() else { return BTreeSet::new() };
+    let is_added = |node| before.voters.iter().flatten().all(|voter| Some(*voter) != plan.seat(node));
+    let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);
+    plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
+}
+
+/// A placement without the nodes `from`, and with as many voters. `load` counts the replicas of each node.
+///
+/// The successor takes a role if it has none or a lesser one. Otherwise a spare member does: one that the group does not use yet, in the
+/// zone with the fewest of its voters, with the fewest replicas. A learner that no member can take is left out.
+fn without(
+    placement: &Placement,
+    from: &BTreeSet<NodeId>,
+    drain: &Drain,
+    load: &mut BTreeMap<NodeId, usize>,
+) -> Option<Placement> {
+    let mut next = placement.clone();
+    for old in placement.nodes().filter(|node| from.contains(node)) {
+        let is_voter = next.voters.remove(&old);
+        next.learners.remove(&old);
+        let may_take =
+            |node: &NodeId| !next.voters.contains(node) && (is_voter || !next.learners.contains(node));
+        let spare = drain.spare.iter().copied().filter(may_take);
+        let in_zone = |node| voters_in_zone_of(node, &next.voters, &drain.zones);
+        let spare =
+            spare.min_by_key(|node| (next.learners.contains(node), in_zone(*node), load.get(node).copied()));
+        let Some(new) = drain.successor.filter(|node| may_take(node) && !from.contains(node)).or(spare)
+        else {
+            if is_voter {
+                return None;
+            }
+            continue;
+        };
+        *load.entry(new).or_default() += 1;
+        next.learners.remove(&new);
+        if is_voter { &mut next.voters } else { &mut next.learners }.insert(new);
+        next.preferred = next.preferred.map(|preferred| if preferred == old { new } else { preferred });
+    }
+    Some(next)
+}
+
+/// The number of voters that fail together with a node; 0 if it has no zone.
+pub(crate) fn voters_in_zone_of(
+    node: NodeId,
+    voters: &BTreeSet<NodeId>,
+    zones: &BTreeMap<NodeId, String>,
+) -> usize {
+    let Some(zone) = zones.get(&node).filter(|zone| !zone.is_empty()) else { return 0 };
+    voters.iter().filter(|voter| zones.get(voter) == Some(zone)).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn without_3(placement: &Placement, successor: Option<NodeId>, spare: &[NodeId]) -> Option<Placement> {
+        let zones = [(1, "a"), (7, "a")].map(|(node, zone)| (node, zone.to_owned())).into();
+        let drain = Drain { from: [3].into(), successor, spare: spare.iter().copied().collect(), zones };
+        without(placement, &drain.from, &drain, &mut [(4, 9), (5, 1), (6, 0)].into())
+    }
+
+    #[test]
+    fn a_voter_goes_to_the_successor_then_to_the_emptiest_member_then_to_a_learner() {
+        let old = Placement::voters([1, 2, 3]).with_learners([6]).preferring(3);
+        let to = |node| Placement::voters([1, 2, node]).with_learners([6]).preferring(node);
+        assert_eq!(without_3(&old, Some(4), &[1, 2, 4, 5, 6]), Some(to(4)));
+        assert_eq!(without_3(&old, Some(2), &[1, 2, 4, 5, 6]), Some(to(5)));
+        assert_eq!(without_3(&old, None, &[1, 2, 6]), Some(Placement::voters([1, 2, 6]).preferring(6)));
+        assert_eq!(without_3(&old, None, &[4, 7]), Some(to(4)), "7 is empty, but in the zone of 1");
+        assert_eq!(without_3(&old, None, &[1, 2]), None);
+    }
+
+    #[test]
+    fn a_learner_moves_or_is_left_out() {
+        let old = Placement::voters([1]).with_learners([2, 3]);
+        assert_eq!(without_3(&old, Some(2), &[1, 2, 4]), Some(Placement::voters([1]).with_learners([2, 4])));
+        assert_eq!(without_3(&old, None, &[1, 2]), Some(Placement::voters([1]).with_learners([2])));
+    }
+}

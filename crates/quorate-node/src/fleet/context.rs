@@ -1,0 +1,208 @@
+//! What the replicas of a node share, and what reaches the driver from callers and from its workers.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::message::{Ticket, WriteSeq};
+use quorate_core::work::SendAppend;
+use quorate_core::{Options, Time};
+use quorate_log::shared::{Position, SharedLog};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::entry::{Key, LeaderId, LogId, Seat};
+use super::failure::Failure;
+use super::links::{Asker, Links, Sending};
+use super::replica_state::{Frozen, Machine, NewState};
+use super::scheduling::{Gate, Line, Workers};
+use super::types::{Counters, Limits};
+use super::wire::{Answer, Outcome, Response};
+use crate::api::builder::Builder;
+use crate::api::member::NodeId;
+use crate::node::untyped::Engine;
+use crate::state::command::unpanicked;
+use crate::storage::groups_folder::GroupSnapshots;
+use quorate_host::{Site, SiteDirectory};
+
+/// Maximum bytes of entries in one request, and in flight from one group to one peer. An entry may exceed it.
+pub(crate) const APPEND_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum entries in one job for a state machine. Then other groups have their turn.
+const APPLY_ENTRIES_MAX: u64 = 256;
+
+/// Maximum wait before failed work is repeated, in election timeouts.
+const BACKOFF_TIMEOUTS_MAX: u32 = 4;
+
+/// What is needed to open replicas, on any thread.
+#[derive(Clone)]
+pub(crate) struct Setup {
+    pub(crate) node: NodeId,
+    pub(crate) site: Site,
+    pub(crate) options: Options,
+    pub(crate) limits: Limits,
+    pub(crate) new_state: NewState,
+    pub(crate) log: SharedLog<SiteDirectory>,
+    pub(crate) snapshots: GroupSnapshots,
+    /// Whether the node may have [superseded](super::recovery::superseded) replicas.
+    pub(crate) is_returning: bool,
+}
+
+/// Everything in the driver but the replicas.
+pub(crate) struct Shared {
+    pub(crate) setup: Setup,
+    pub(crate) engine: Engine,
+    /// Read after the inputs of the turn have arrived, and before its outputs leave. Both keep a lease shorter than its promise.
+    pub(crate) now: Time,
+    pub(crate) links: Links,
+    pub(crate) workers: Workers<(Key, Done)>,
+    /// Replicas that may have work.
+    pub(crate) ready: Line,
+    /// Writes that are not durable yet, oldest first.
+    pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
+    pub(crate) building: Gate,
+    pub(crate) sending: Gate,
+    pub(crate) campaigning: Gate,
+    /// The states of replicas that have ended. A reader may still hold one, and would free it on a thread of the runtime if it held the
+    /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
+    pub(crate) ended: Vec<(Key, Arc<Machine>)>,
+    pub(crate) counters: Counters,
+    /// The disk hangs. No group may keep its followers from electing another leader.
+    pub(crate) is_stalled: bool,
+    /// The node is about to stop, and takes no leadership over.
+    pub(crate) is_leaving: bool,
+}
+
+/// What a write was, for when it is durable.
+pub(crate) enum Synced {
+    Write(WriteSeq),
+    Removal,
+}
+
+/// The result of a job.
+pub(crate) enum Done {
+    Applied {
+        last: LogId,
+        outcomes: Vec<(u64, Outcome)>,
+        /// False if a transient error has stopped the job before `last`.
+        is_complete: bool,
+    },
+    Read {
+        peer: Seat,
+        append: Box<SendAppend<LeaderId>>,
+        entries: Vec<Bytes>,
+    },
+    /// The entries from an index on, or with `None` the snapshot, could not be read for a peer.
+    Unread {
+        peer: Seat,
+        ticket: Ticket,
+        first: Option<u64>,
+        failure: Failure,
+    },
+    Frozen(Box<Frozen>, OwnedSemaphorePermit),
+    /// The last entry of a snapshot and its size, or why it could not be stored.
+    Built(Result<(Option<LogId>, u64), Unstored>),
+    Loaded {
+        peer: Seat,
+        sending: Box<Sending>,
+    },
+    /// The size of a received snapshot, or why it could not be stored.
+    Installed(Result<u64, Unstored>),
+    /// A transient error has kept the snapshot of a removed replica.
+    Undeleted,
+    Failed(Failure),
+    Nothing,
+}
+
+/// Why a snapshot is not on the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unstored {
+    NoSpace,
+    Other,
+}
+
+/// Who waits for the outcome of a call.
+pub(crate) enum Caller {
+    Here(oneshot::Sender<Outcome>),
+    There(Asker),
+}
+
+/// Receives the state of a replica, or why the replica has failed. Dropped if there is no such replica.
+pub(crate) type Reader = oneshot::Sender<Result<Arc<Machine>, String>>;
+
+impl Setup {
+    /// The wait before work is repeated that has failed this often in a row before.
+    pub(crate) fn backoff(&self, failures: u32) -> std::time::Duration {
+        let wait = self.options.heartbeat_interval.saturating_mul(2_u32.saturating_pow(failures) - 1);
+        wait.min(self.options.election_timeout_max.saturating_mul(BACKOFF_TIMEOUTS_MAX))
+    }
+}
+
+impl Shared {
+    pub(crate) fn answer(&mut self, asker: Asker, answer: Answer) {
+        self.links.respond(asker.pipe, &Response::Answer { number: asker.number, answer });
+    }
+
+    pub(crate) fn tell(&mut self, caller: Caller, outcome: Outcome) {
+        match caller {
+            // The caller may have given up.
+            Caller::Here(caller) => drop(caller.send(outcome)),
+            Caller::There(asker) => self.answer(asker, Answer::Call(outcome)),
+        }
+    }
+
+    /// Runs blocking work for a replica. An error stops the replica.
+    pub(crate) fn run(&mut self, key: Key, job: impl FnOnce() -> Result<Done, Failure> + Send + 'static) {
+        self.workers.push(move || (key, job().unwrap_or_else(Done::Failed)));
+    }
+
+    /// Drops a value on a worker's thread.
+    ///
+    /// A state with millions of allocations takes seconds to free. On the driver's task, that would delay the heartbeats of all groups.
+    pub(crate) fn dispose(&mut self, key: Key, value: impl Send + 'static) {
+        self.run(key, move || {
+            if let Err(panic) = unpanicked(|| drop(value)) {
+                tracing::error!(panic, "the state of a group panicked while it was dropped");
+            }
+            Ok(Done::Nothing)
+        });
+    }
+
+    pub(crate) fn dispose_of_ended(&mut self) {
+        let unused: Vec<_> =
+            self.ended.extract_if(.., |(_, machine)| Arc::strong_count(machine) == 1).collect();
+        unused.into_iter().for_each(|(key, machine)| self.dispose(key, machine));
+    }
+
+    /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.
+    pub(crate) fn delete_snapshot(&mut self, key: Key) {
+        let snapshots = self.setup.snapshots.clone();
+        self.run(key, move || match snapshots.remove(key).map_err(Failure::from) {
+            Ok(()) => Ok(Done::Nothing),
+            Err(Failure::Transient(_)) => Ok(Done::Undeleted),
+            Err(Failure::Damage(cause) | Failure::Fatal(cause)) => {
+                tracing::warn!(cause, "cannot delete the snapshot of a removed replica");
+                Ok(Done::Nothing)
+            }
+        });
+    }
+}
+
+/// The settings of all replicas.
+pub(crate) fn options_of(builder: &Builder) -> Options {
+    let timeouts = builder.timeouts;
+    Options {
+        election_timeout_min: timeouts.election_min,
+        election_timeout_max: timeouts.election_max,
+        lease: timeouts.election_max,
+        heartbeat_interval: timeouts.heartbeat,
+        pre_vote: true,
+        // Each membership names the plan that it follows, so all come from `moves`.
+        finish_joint: false,
+        removed_leader_step_down: Some(std::time::Duration::ZERO),
+        inflight_bytes_max: APPEND_BYTES_MAX,
+        apply_entries_max: APPLY_ENTRIES_MAX,
+        snapshot_after: Some(builder.snapshot_every),
+        keep_in_log: builder.snapshot_keep,
+        ..Options::default()
+    }
+}

@@ -1,0 +1,262 @@
+//! Creates and deletes the replicas of this node, as the catalog says.
+//!
+//! After a restart, the catalog is applied again from its last snapshot, and passes through old states. One of them may list a seat whose
+//! replica was deleted since, and which must not come back without its vote. So the log notes the revision by which it was last changed,
+//! and older ones are ignored.
+//!
+//! A replica is deleted only when its own seat has left the catalog: its group has committed a membership without it, or was removed or
+//! recovered. The id of this node does not matter: it changes when a disk is [mounted late](crate::fleet::catalog::locations).
+
+use std::collections::BTreeMap;
+use std::task::Context;
+
+use quorate_log::LogError;
+
+use super::{Absent, Driver};
+use crate::fleet::catalog::Plan;
+use crate::fleet::catalog::locations;
+use crate::fleet::context::{Setup, Synced};
+use crate::fleet::entry::{DAMAGED, Key, Label, LogId, Seat, extend};
+use crate::fleet::failure::Failure;
+use crate::fleet::replica::Replica;
+use crate::fleet::replica_state::Machine;
+use crate::fleet::types::{GroupId, Illness};
+use crate::state::command::decode;
+
+/// The replicas on the disk.
+pub(crate) struct Opened {
+    pub(super) replicas: BTreeMap<Key, Box<Replica>>,
+    pub(super) absent: BTreeMap<Key, Absent>,
+    pub(super) watermark: Option<Watermark>,
+    pub(super) orphans: Vec<Key>,
+}
+
+/// The note of the shared log: what a seat without a replica means.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Watermark {
+    /// The revision of the catalog that replicas were last created or deleted by.
+    revision: u64,
+    /// The revision up to which damage may have taken replicas, or 0. Such a replica may have voted, so it is not created again.
+    lost: u64,
+}
+
+/// The first state of a group. Its snapshot is on the disk, with this last entry and size.
+pub(crate) struct Seed {
+    pub(crate) label: Label,
+    pub(crate) machine: Machine,
+    pub(crate) snapshot: (LogId, u64),
+}
+
+impl Opened {
+    /// Opens all replicas. One that fails does not keep the others from starting. Blocks.
+    pub(crate) fn open(setup: &Setup) -> Result<Self, Failure> {
+        let watermark = Watermark::decode(setup.log.note().as_deref())?;
+        let mut opened =
+            Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark, orphans: Vec::new() };
+        for stored in setup.log.groups() {
+            // A salvage has kept its entries without its label. Only the catalog can tell to which group they belong.
+            if stored.label.is_empty() {
+                opened.orphans.push(stored.key);
+                continue;
+            }
+            let label =
+                Label::decode(&stored.label).map_err(|cause| format!("a replica cannot be read: {cause}"))?;
+            match Replica::open(setup, &label, &stored) {
+                Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
+                Err(transient @ Failure::Transient(_)) => return Err(transient),
+                Err(failure) => {
+                    let absent = Absent::stopped((label.group, label.generation), label.seat, failure);
+                    let snapshot_bytes = setup.snapshots.file_bytes(stored.key).unwrap_or(0);
+                    opened.absent.insert(stored.key, Absent { snapshot_bytes, ..absent });
+                }
+            }
+        }
+        let keys = setup.snapshots.keys()?.into_iter();
+        for key in keys.filter(|key| setup.log.group(*key).is_none()) {
+            match watermark {
+                Some(watermark) if key > watermark.lost => setup.snapshots.remove(key)?,
+                _ => opened.orphans.push(key),
+            }
+        }
+        Ok(opened)
+    }
+}
+
+impl Watermark {
+    /// `None` if the note was lost to damage.
+    fn decode(note: Option<&[u8]>) -> Result<Option<Self>, String> {
+        let (revision, lost) = match note {
+            None => (0, 0),
+            Some(DAMAGED) => return Ok(None),
+            Some(note) => decode(note).map(|revision| (revision, 0)).or_else(|_| decode(note))?,
+        };
+        Ok(Some(Self { revision, lost }))
+    }
+
+    /// Earlier versions read it unless replicas were lost. They would create those again.
+    fn encode(self) -> Vec<u8> {
+        let note = extend(Vec::new(), &self.revision);
+        if self.lost == 0 { note } else { extend(note, &self.lost) }
+    }
+}
+
+impl Driver {
+    /// Whether [`follow_catalog`](Self::follow_catalog) has work. If not, the task is woken by the next change.
+    pub(super) fn has_catalog_news(&self, cx: &Context<'_>) -> bool {
+        let mut copy = self.catalog.lock();
+        copy.driver.get_or_insert_with(|| cx.waker().clone());
+        self.watermark.is_some_and(|watermark| copy.plans.revision >= watermark.revision)
+            && copy.changed.as_ref().is_none_or(|changed| !changed.is_empty())
+    }
+
+    pub(super) fn follow_catalog(&mut self) -> Result<(), LogError> {
+        let mut copy = self.catalog.lock();
+        let Some(watermark) = self.watermark.filter(|watermark| copy.plans.revision >= watermark.revision)
+        else {
+            return Ok(());
+        };
+        let groups = copy.changed.replace(Default::default()).unwrap_or_else(|| {
+            self.seats.iter().map(|(group, _)| group).chain(copy.plans.groups.keys()).copied().collect()
+        });
+        let plans: Vec<_> =
+            groups.into_iter().map(|group| (group, copy.plans.groups.get(&group).cloned())).collect();
+        let (watermark, restored) =
+            (Watermark { revision: copy.plans.revision, ..watermark }, copy.plans.restored);
+        drop(copy);
+        let (own, members) =
+            (self.shared.engine.replica().member().uid, self.shared.engine.replica().state().members());
+        let node = self.shared.setup.node;
+        let is_hosted =
+            |seat: &&Seat| seat.node == node || locations::directory_of(&members, seat.node) == Some(own);
+        for (group, plan) in plans {
+            let seats = plan.as_ref().map_or(&[][..], |plan| &plan.seats);
+            let present =
+                self.seats.range((group, 0)..=(group, Key::MAX)).filter_map(|(_, key)| self.seat_of(*key));
+            for seat in present.filter(|seat| !seats.contains(seat)).collect::<Vec<_>>() {
+                self.raise_watermark(watermark)?;
+                if !self.keep_superseded(seat.since) {
+                    self.delete(group, seat.since)?;
+                }
+            }
+            let Some(plan) = &plan else { continue };
+            for &seat in seats.iter().filter(is_hosted) {
+                if self.seats.insert((group, seat.since)) {
+                    self.raise_watermark(watermark)?;
+                    self.create(plan, plan.label(group, seat), (restored, watermark.lost))?;
+                }
+            }
+            for key in
+                self.seats.range((group, 0)..=(group, Key::MAX)).map(|(_, key)| *key).collect::<Vec<_>>()
+            {
+                self.wake(key, |replica, _| replica.set_plan(plan.clone()));
+            }
+        }
+        if self.keeps_unlisted {
+            return Ok(());
+        }
+        for key in std::mem::take(&mut self.orphans) {
+            if !self.absent.contains_key(&key) {
+                self.delete_files(key, self.shared.setup.log.group(key).is_some())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a current revision of the catalog for the lost watermark. Any seat up to it may have had a replica here.
+    ///
+    /// The end of this node's own log at its start is no such bound: it may have applied entries that it had not stored.
+    pub(super) fn restore_watermark(&mut self, revision: u64) -> Result<(), LogError> {
+        if self.watermark.is_none() {
+            self.raise_watermark(Watermark { revision, lost: revision })?;
+        }
+        self.follow_catalog()
+    }
+
+    /// Staged before the change that it explains, so it is durable no later.
+    fn raise_watermark(&mut self, watermark: Watermark) -> Result<(), LogError> {
+        if self.watermark.replace(watermark) != Some(watermark) {
+            self.shared.setup.log.set_note(&watermark.encode())?;
+        }
+        Ok(())
+    }
+
+    fn seat_of(&self, key: Key) -> Option<Seat> {
+        let running = self.replicas.get(&key).map(|replica| replica.seat());
+        running.or_else(|| self.absent.get(&key).map(|absent| absent.seat))
+    }
+
+    /// Creates an empty replica, unless its seat may have had one: before the catalog was `restored`, or before replicas were `lost`.
+    fn create(&mut self, plan: &Plan, label: Label, (restored, lost): (u64, u64)) -> Result<(), LogError> {
+        let (Label { group, seat, .. }, setup) = (label.clone(), &self.shared.setup);
+        let founders = plan.founders.voters.first().into_iter().flatten();
+        let is_founder = founders.clone().any(|founder| *founder == seat);
+        let is_stored = setup.log.group(seat.since).is_some();
+        if is_stored || seat.since < restored || seat.since <= lost || plan.is_seeded && is_founder {
+            let illness = match is_stored || seat.since <= lost {
+                true => Illness::Damaged { cause: "it was lost with a part of the shared log".to_owned() },
+                false => Illness::NoReplica,
+            };
+            self.absent.insert(seat.since, Absent { is_stored, ..Absent::missing(&label, illness) });
+            return Ok(());
+        }
+        setup.log.create(seat.since, &label.encode())?;
+        match Replica::empty(setup, self.shared.now, &label) {
+            Ok(mut replica) => {
+                // Without a preference, the groups take turns in who leads first.
+                let turn = usize::try_from(group).unwrap_or(0).checked_rem(founders.clone().count());
+                let by_turn = founders.map(|founder| founder.node).nth(turn.unwrap_or(0));
+                if is_founder && plan.placement.preferred.or(by_turn) == Some(seat.node) {
+                    replica.found(self.shared.now);
+                }
+                self.replicas.insert(seat.since, replica);
+            }
+            Err(cause) => drop(
+                self.absent.insert(seat.since, Absent::stopped((group, plan.generation), seat, cause.into())),
+            ),
+        }
+        Ok(())
+    }
+
+    /// Creates the first replica of a group from a state, unless the group was removed in the meantime.
+    pub(super) fn plant(&mut self, Seed { label, machine, snapshot }: Seed) -> Result<(), LogError> {
+        self.follow_catalog()?;
+        let (key, last) = (label.seat.since, snapshot.0);
+        let is_awaited = self.absent.get(&key).is_some_and(|absent| absent.illness == Illness::NoReplica);
+        let Some(plan) = self.catalog.plan(label.group).filter(|_| is_awaited) else {
+            self.shared.delete_snapshot(key);
+            self.shared.dispose(key, machine);
+            return Ok(());
+        };
+        let setup = &self.shared.setup;
+        setup.log.create(key, &label.encode())?;
+        setup.log.purge(key, last.index, &extend(Vec::new(), &last))?;
+        self.absent.remove(&key);
+        self.replicas.insert(key, Replica::seeded(setup, self.shared.now, &label, machine, snapshot));
+        if plan.generation == label.generation {
+            self.wake(key, |replica, _| replica.set_plan(plan));
+        }
+        Ok(())
+    }
+
+    pub(super) fn delete(&mut self, group: GroupId, key: Key) -> Result<(), LogError> {
+        self.seats.remove(&(group, key));
+        if let Some(reception) = self.receptions.remove(&key) {
+            self.shared.dispose(key, reception);
+        }
+        if let Some(replica) = self.replicas.remove(&key) {
+            replica.end(&mut self.shared);
+        }
+        let is_stored = self.absent.remove(&key).is_none_or(|absent| absent.is_stored);
+        self.delete_files(key, is_stored)
+    }
+
+    pub(super) fn delete_files(&mut self, key: Key, is_stored: bool) -> Result<(), LogError> {
+        if is_stored {
+            let position = self.shared.setup.log.remove(key)?;
+            self.shared.unsynced.push_back((position, key, Synced::Removal));
+        } else {
+            self.shared.delete_snapshot(key);
+        }
+        Ok(())
+    }
+}

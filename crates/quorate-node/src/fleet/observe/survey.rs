@@ -1,0 +1,390 @@
+//! Asks other nodes about their replicas, and answers them. Each question has a pipe of its own.
+//!
+//! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. That
+//! keeps a large state from filling the buffers of a slow link.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use quorate_grpc::Pipe;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use crate::api::member::NodeId;
+use crate::cluster::peers::Purpose;
+use crate::fleet::catalog::Plan;
+use crate::fleet::catalog::locations::host_of;
+use crate::fleet::entry::Seat;
+use crate::fleet::error::GroupError;
+use crate::fleet::recovery::rebuild::Rebuilt;
+use crate::fleet::recovery::survivors::SeatReport;
+use crate::fleet::types::{FleetStatus, GroupId, GroupSnapshot, GroupStatus, Placement};
+use crate::fleet::{Fleet, WeakFleet};
+use crate::state::state_machine::StateMachine;
+
+/// Maximum time that a member has to tell its status.
+const STATUS_WITHIN: Duration = Duration::from_secs(1);
+/// Maximum wait for the next frame of a state. The first one waits for a quorum, and for the state to be written.
+const SILENCE_MAX: Duration = Duration::from_secs(50);
+/// Size of a piece of a state in bytes, and the maximum number of pieces in flight.
+pub(crate) const PIECE_BYTES: usize = 256 * 1024;
+const PIECES_MAX: usize = 4;
+/// Maximum questions that are answered at once, and maximum states among them. Each state is held in memory.
+const ANSWERS_MAX: usize = 64;
+pub(crate) const STATES_MAX: usize = 4;
+/// Maximum groups that a survey names.
+const NAMED_MAX: usize = 100;
+/// The pause of questions to a node that did not respond, as a multiple of the time that the failed question took.
+const BACKOFF_FACTOR: u32 = 10;
+
+/// The groups as all members see them. Its size does not depend on their number.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FleetSurvey {
+    /// Groups of the cluster.
+    pub groups: usize,
+    /// The status of each member that responded.
+    pub nodes: BTreeMap<NodeId, FleetStatus>,
+    /// Groups without a replica on any of these members. No status lists them as ill.
+    pub unseen_count: usize,
+    /// Up to 100 of them.
+    pub unseen: Vec<GroupId>,
+}
+
+/// One group, as its replicas see it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupSurvey {
+    /// Where the group should be.
+    pub placement: Placement,
+    /// Whether it has not arrived there yet.
+    pub is_moving: bool,
+    /// The status of each replica, or why there is none.
+    pub replicas: BTreeMap<NodeId, Result<GroupStatus, String>>,
+}
+
+/// A node of an earlier version ignores unknown fields, and ends the pipe after an unknown variant.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Question {
+    Status,
+    Replica(GroupId),
+    /// Only earlier versions ask for a stale state, and name no generation.
+    State {
+        group: GroupId,
+        is_stale: bool,
+        generation: Option<u64>,
+    },
+    Seat {
+        group: GroupId,
+        seat: Seat,
+    },
+    Rebuilt {
+        group: GroupId,
+        seat: Seat,
+    },
+    Remains {
+        group: GroupId,
+        seat: Seat,
+    },
+}
+
+/// What precedes the pieces of a state.
+#[derive(Serialize, Deserialize)]
+struct StateHead<T> {
+    #[serde(flatten)]
+    about: T,
+    size: usize,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Applied {
+    index: u64,
+}
+
+/// The nodes that did not respond, with the end of their pause. Without it, one dead node would cost a timeout for each of its groups.
+#[derive(Default)]
+pub(crate) struct Backoff(Mutex<BTreeMap<NodeId, (Instant, String)>>);
+
+/// Why a node gave no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Silence {
+    #[error(transparent)]
+    Refused(#[from] GroupError),
+    #[error("no response: {0}")]
+    Unreachable(String),
+}
+
+impl<S: StateMachine> Fleet<S> {
+    /// Asks all members for their [status](Self::status), to find the ill groups of the whole cluster. It needs no quorum, and
+    /// takes about a second at most.
+    pub async fn survey(&self) -> FleetSurvey {
+        let (fleet, members) = (&self.untyped(), self.engine().replica().state().members());
+        let asked = members.membership.nodes().map(|(&node, _)| async move {
+            Some((node, timeout(STATUS_WITHIN, fleet.status_on(node)).await.ok()?.ok()?))
+        });
+        let nodes: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+        let is_seen =
+            |seat: &Seat| host_of(&members, seat.node).is_some_and(|host| nodes.contains_key(&host));
+        let plans = &self.catalog().lock().plans.groups;
+        let unseen = plans.iter().filter(|(_, plan)| !plan.seats.iter().any(is_seen));
+        let unseen = unseen.map(|(id, _)| *id);
+        let (unseen_count, unseen) = (unseen.clone().count(), unseen.take(NAMED_MAX).collect());
+        FleetSurvey { groups: plans.len(), nodes, unseen_count, unseen }
+    }
+
+    /// Asks all replicas of one group for their status. It needs no quorum, and no replica on this node.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NotFound`] if this node's copy of the catalog has no such group.
+    pub async fn survey_group(&self, id: GroupId) -> Result<GroupSurvey, GroupError> {
+        let (fleet, plan) =
+            (&self.untyped(), self.catalog().plan(id).ok_or(GroupError::NotFound { group: id })?);
+        let nodes: BTreeSet<_> =
+            plan.seats.iter().map(|seat| fleet.host_of(seat.node).unwrap_or(seat.node)).collect();
+        let asked = nodes.into_iter().map(|node| async move {
+            let status = timeout(STATUS_WITHIN, fleet.replica_on(node, id)).await.unwrap_or_else(late);
+            (node, status.map_err(|error| error.to_string()))
+        });
+        let replicas = join_all(asked).await.into_iter().collect();
+        Ok(GroupSurvey { placement: plan.placement.clone(), is_moving: plan.is_moving, replicas })
+    }
+}
+
+impl Fleet<()> {
+    /// The member that has the data directory of a node now.
+    pub(crate) fn host_of(&self, node: NodeId) -> Option<NodeId> {
+        host_of(&self.engine().replica().state().members(), node)
+    }
+
+    /// The members that host a seat of a group.
+    pub(crate) fn hosts(&self, plan: &Plan) -> BTreeSet<NodeId> {
+        plan.seats.iter().filter_map(|seat| self.host_of(seat.node)).collect()
+    }
+
+    async fn status_on(&self, node: NodeId) -> Result<FleetStatus, Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.status().await?);
+        }
+        Ok(self.ask(node, Question::Status).await?.0)
+    }
+
+    pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.group(group).status().await?);
+        }
+        Ok(self.ask(node, Question::Replica(group)).await?.0)
+    }
+
+    pub(crate) async fn seat_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<SeatReport, Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.seat_here(group, seat).await?);
+        }
+        Ok(self.ask(node, Question::Seat { group, seat }).await?.0)
+    }
+
+    /// A snapshot of the state that a node builds from all that it stores for a seat.
+    pub(crate) async fn rebuilt_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<(Rebuilt, Bytes), Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.rebuilt_here(group, seat).await?);
+        }
+        self.fetch(node, Question::Rebuilt { group, seat }).await
+    }
+
+    /// The encoded [`Remains`](crate::fleet::recovery::merge::Remains) of a seat on a node.
+    pub(crate) async fn remains_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<Bytes, Silence> {
+        if node == self.engine().replica().id() {
+            return Ok(self.remains_here(group, seat).await?);
+        }
+        Ok(self.fetch::<()>(node, Question::Remains { group, seat }).await?.1)
+    }
+
+    /// The current state of one generation of a group, from the replica on a node.
+    pub(crate) async fn state_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        generation: u64,
+    ) -> Result<GroupSnapshot, Silence> {
+        let (is_stale, generation) = (false, Some(generation));
+        let (Applied { index }, state) = if node == self.engine().replica().id() {
+            self.state_here(group, is_stale, generation).await?
+        } else {
+            self.fetch(node, Question::State { group, is_stale, generation }).await?
+        };
+        Ok(GroupSnapshot { index, state })
+    }
+
+    async fn state_here(
+        &self,
+        id: GroupId,
+        is_stale: bool,
+        generation: Option<u64>,
+    ) -> Result<(Applied, Bytes), GroupError> {
+        let group = self.group(id);
+        let snapshot = if is_stale { group.snapshot_stale().await } else { group.snapshot().await }?;
+        // A read of a sealed group continues with the next group of that id.
+        if generation.is_some_and(|generation| self.plan_of(id, generation).is_none()) {
+            return Err(GroupError::NotFound { group: id });
+        }
+        Ok((Applied { index: snapshot.index }, snapshot.state))
+    }
+
+    /// Asks a question whose answer is followed by a state.
+    async fn fetch<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        question: Question,
+    ) -> Result<(T, Bytes), Silence> {
+        let (StateHead { about, size }, mut pipe) = self.ask(node, question).await?;
+        let mut state = Vec::new();
+        while state.len() < size {
+            state.extend_from_slice(&receive(&mut pipe).await?);
+            pipe.sender.send(Bytes::new());
+        }
+        Ok((about, state.into()))
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, node: NodeId, question: Question) -> Result<(T, Pipe), Silence> {
+        let member = self.engine().replica().state().members().membership.get_node(&node).cloned();
+        let member = member.ok_or_else(|| unreachable("the node is no member of the cluster"))?;
+        let mut pipe = self
+            .engine()
+            .peers()
+            .open_question(node, &member)
+            .await
+            .map_err(|error| unreachable(error.reason()))?;
+        send(&pipe, &question)?;
+        let answer: Result<T, GroupError> =
+            serde_json::from_slice(&receive(&mut pipe).await?).map_err(unreachable)?;
+        Ok((answer?, pipe))
+    }
+
+    /// Answers the questions of other nodes, until this one stops.
+    pub(crate) fn answer_members(&self) {
+        let (fleet, mut pipes) = (self.downgrade(), self.engine().peers().accept(Purpose::Question));
+        self.engine().replica().life().spawn(async move {
+            let (fleet, states) = (&fleet, &Semaphore::new(STATES_MAX));
+            let answered = stream::poll_fn(|cx| pipes.poll_recv(cx)).for_each_concurrent(
+                ANSWERS_MAX,
+                |(node, _, pipe)| async move {
+                    if let Err(error) = answer(fleet, states, pipe).await {
+                        tracing::debug!(node, %error, "a question about groups was not answered");
+                    }
+                },
+            );
+            answered.await;
+        });
+    }
+}
+
+impl Backoff {
+    pub(crate) fn is_paused(&self, node: NodeId) -> bool {
+        self.pause(node).is_some()
+    }
+
+    /// Awaits the answer of a node. During its pause, repeats its last failure instead.
+    pub(crate) async fn ask<T>(
+        &self,
+        node: NodeId,
+        answer: impl Future<Output = Result<T, Silence>>,
+    ) -> Result<T, Silence> {
+        if let Some(cause) = self.pause(node) {
+            return Err(Silence::Unreachable(cause));
+        }
+        let (began, answer) = (Instant::now(), answer.await);
+        if let Err(Silence::Unreachable(cause)) = &answer {
+            let pause = began.elapsed().min(SILENCE_MAX).saturating_mul(BACKOFF_FACTOR);
+            self.lock().insert(node, (Instant::now() + pause, cause.clone()));
+        }
+        answer
+    }
+
+    fn pause(&self, node: NodeId) -> Option<String> {
+        self.lock().get(&node).filter(|(end, _)| Instant::now() < *end).map(|(_, cause)| cause.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, String)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: Pipe) -> Result<(), Silence> {
+    let question = serde_json::from_slice(&receive(&mut pipe).await?).map_err(unreachable)?;
+    let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
+    let _place = match question {
+        Question::Status | Question::Replica(_) => None,
+        _ => Some(states.acquire().await),
+    };
+    match question {
+        Question::Status => send(&pipe, &fleet.status().await),
+        Question::Replica(group) => send(&pipe, &fleet.group(group).status().await),
+        Question::Seat { group, seat } => send(&pipe, &fleet.seat_here(group, seat).await),
+        Question::Rebuilt { group, seat } => send_state(pipe, fleet.rebuilt_here(group, seat).await).await,
+        Question::Remains { group, seat } => {
+            send_state(pipe, fleet.remains_here(group, seat).await.map(|bytes| ((), bytes))).await
+        }
+        Question::State { group, is_stale, generation } => {
+            send_state(pipe, fleet.state_here(group, is_stale, generation).await).await
+        }
+    }
+}
+
+async fn send_state<T: Serialize>(
+    mut pipe: Pipe,
+    state: Result<(T, Bytes), GroupError>,
+) -> Result<(), Silence> {
+    send(&pipe, &state.as_ref().map(|(about, state)| StateHead { about, size: state.len() }))?;
+    for (number, piece) in pieces(state?.1).enumerate() {
+        if number >= PIECES_MAX {
+            receive(&mut pipe).await?;
+        }
+        pipe.sender.send(piece);
+    }
+    Ok(())
+}
+
+pub(crate) fn pieces(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(PIECE_BYTES))))
+}
+
+fn send(pipe: &Pipe, value: &impl Serialize) -> Result<(), Silence> {
+    pipe.sender.send(serde_json::to_vec(value).map_err(unreachable)?.into());
+    Ok(())
+}
+
+async fn receive(pipe: &mut Pipe) -> Result<Bytes, Silence> {
+    let frame = timeout(SILENCE_MAX, pipe.receiver.next()).await;
+    frame.map_or_else(late, |frame| frame.ok_or_else(|| unreachable("the connection broke")))
+}
+
+fn late<T>(_: tokio::time::error::Elapsed) -> Result<T, Silence> {
+    Err(unreachable("the time is over"))
+}
+
+fn unreachable(cause: impl ToString) -> Silence {
+    Silence::Unreachable(cause.to_string())
+}

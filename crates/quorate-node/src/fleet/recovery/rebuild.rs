@@ -1,0 +1,289 @@
+//! Builds the state of a replica from its snapshot and all its entries in the shared log, for a recovery. The replica need not run.
+//!
+//! Entries that are not known to be committed count too: the lost leader may have acknowledged them. Nothing on the disk is changed.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::log::next_index;
+use quorate_log::LogError;
+use quorate_log::shared::StoredGroup;
+use serde::{Deserialize, Serialize};
+
+use super::merge::Remains;
+use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
+use crate::fleet::entry::{Head, Key, Kind, LogId, Members, Vote};
+use crate::fleet::replica_state::{Machine, NewState, Position};
+use crate::fleet::types::GroupId;
+use crate::state::command::decode;
+
+/// Maximum attempts to read a replica whose log is purged during the read.
+const ATTEMPTS_MAX: usize = 4;
+
+/// One replica on this node. All methods block.
+pub(crate) struct StoredReplica {
+    pub(crate) setup: Setup,
+    pub(crate) group: GroupId,
+    pub(crate) key: Key,
+    pub(crate) founders: Members,
+    /// Its state in memory, if it runs. That replaces a damaged snapshot, and damaged entries that it has applied.
+    pub(crate) running: Option<Arc<Machine>>,
+}
+
+/// How far a replica can be read.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LogEnd {
+    /// The last entry that follows the snapshot without a gap. `None` if there is no state to recover.
+    pub(crate) last: Option<LogId>,
+    /// The newest membership up to that entry.
+    pub(crate) members: Members,
+    /// The last entry whose id is known, also behind a gap or in a damaged snapshot.
+    pub(crate) stored_last: Option<LogId>,
+    /// The index after the last entry in its log, readable or not.
+    pub(crate) stored_end: u64,
+    /// Whether damage may have taken its last entries.
+    pub(crate) has_lost_records: bool,
+    /// Whether the replica is known to have stored nothing after `last`.
+    pub(crate) is_whole: bool,
+}
+
+/// What a rebuilt state holds.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Rebuilt {
+    pub(crate) last: Option<LogId>,
+    /// Whether it has all entries of the replica.
+    pub(crate) is_whole: bool,
+    /// Whether the removal of the group had begun.
+    pub(crate) is_sealed: bool,
+}
+
+/// Builds a state of a group from a snapshot and entries.
+pub(crate) struct Replay {
+    pub(crate) new_state: NewState,
+    pub(crate) group: GroupId,
+    pub(crate) founders: Members,
+}
+
+impl Replay {
+    /// Applies the entries below `end` to a snapshot, up to the first one that cannot be applied. `each_entry` visits a range of them.
+    pub(crate) fn run(
+        &self,
+        snapshot: Option<&[u8]>,
+        mut end: u64,
+        each_entry: impl Fn(Range<u64>, &mut dyn FnMut(&Bytes) -> bool) -> Result<(), String>,
+    ) -> Result<Machine, String> {
+        loop {
+            let machine = Machine::new(&self.new_state, self.group, self.founders.clone())?;
+            snapshot.map_or(Ok(()), |snapshot| machine.install(snapshot))?;
+            let (first, mut failure) = (next_index(machine.position().applied.as_ref()), None);
+            each_entry(first..end, &mut |entry| {
+                failure = machine.apply(std::slice::from_ref(entry), &mut Vec::new()).err();
+                failure.is_none()
+            })?;
+            let Some(cause) = failure else { return Ok(machine) };
+            // A panic leaves the state half changed. So build it again, and stop before this entry.
+            tracing::warn!(group = self.group, cause, "the recovered state ends before this entry");
+            end = next_index(machine.position().applied.as_ref());
+        }
+    }
+}
+
+impl Rebuilt {
+    /// Describes a state, and takes its snapshot. It is whole if it has reached the entry `goal`.
+    pub(crate) fn of(machine: &Machine, goal: Option<LogId>) -> Result<(Self, Bytes), String> {
+        let last = machine.position().applied;
+        let rebuilt = Self { last, is_whole: goal.is_some() && last == goal, is_sealed: machine.is_sealed() };
+        Ok((rebuilt, machine.freeze()?.snapshot()?.into()))
+    }
+}
+
+impl StoredReplica {
+    pub(crate) fn log_end(&self) -> Result<LogEnd, String> {
+        self.read_stable(|stored| Ok(self.best_start(stored)?.1))
+    }
+
+    /// A snapshot of the state after the last entry that can be read and applied.
+    pub(crate) fn rebuild(&self) -> Result<(Rebuilt, Bytes), String> {
+        self.read_stable(|stored| {
+            let (snapshot, log_end) = self.best_start(stored)?;
+            let end = next_index(log_end.last.as_ref());
+            let replay = Replay {
+                new_state: self.setup.new_state.clone(),
+                group: self.group,
+                founders: self.founders.clone(),
+            };
+            let machine = replay.run(snapshot.as_deref(), end, |indexes, visit| {
+                self.each_entry(indexes.start, indexes.end, visit)
+            })?;
+            Rebuilt::of(&machine, log_end.last.filter(|_| log_end.is_whole))
+        })
+    }
+
+    /// All that can be read, also behind damage.
+    pub(crate) fn remains(&self) -> Result<Remains, String> {
+        self.read_stable(|stored| {
+            let snapshots = self.stored_snapshot()?.into_iter().chain(self.running_snapshot()).collect();
+            let (mut entries, mut next) = (Vec::new(), stored.first);
+            while next < stored.end {
+                let count = entries.len();
+                self.each_entry(next, stored.end, |entry| {
+                    entries.push(entry.clone());
+                    true
+                })?;
+                // Continue behind the entry that cannot be read.
+                next = next.saturating_add(entries.len().saturating_sub(count) as u64).saturating_add(1);
+            }
+            let vote =
+                stored.vote.as_deref().and_then(|vote| decode::<Vote>(vote).ok()).map(|vote| vote.leader_id);
+            Ok(Remains {
+                snapshots,
+                purged: purged(stored),
+                entries,
+                vote,
+                committed: stored.committed,
+                has_lost_records: has_lost_records(stored),
+            })
+        })
+    }
+
+    /// Repeats a read if the running replica has purged entries during it. They would look like the end of the log.
+    fn read_stable<T>(&self, read: impl Fn(&StoredGroup) -> Result<T, String>) -> Result<T, String> {
+        let stored = || self.setup.log.group(self.key).unwrap_or_default();
+        for _ in 0..ATTEMPTS_MAX {
+            let before = stored();
+            let result = read(&before);
+            if stored().first == before.first {
+                return result;
+            }
+        }
+        Err("its log keeps changing; try again".to_owned())
+    }
+
+    /// The snapshot from which the most entries can be reached, and the end of these.
+    fn best_start(&self, stored: &StoredGroup) -> Result<(Option<Bytes>, LogEnd), String> {
+        let file = self.stored_snapshot()?;
+        let of_file = self.scan(stored, file.as_deref())?;
+        if let Some(snapshot) = (!of_file.is_whole).then(|| self.running_snapshot()).flatten() {
+            let of_memory = self.scan(stored, Some(&snapshot))?;
+            if of_memory.last > of_file.last {
+                return Ok((Some(snapshot), of_memory));
+            }
+        }
+        Ok((file, of_file))
+    }
+
+    fn stored_snapshot(&self) -> Result<Option<Bytes>, String> {
+        let file = self.readable(self.setup.snapshots.load(self.key))?.flatten();
+        Ok(file.filter(|snapshot| Position::of(snapshot).is_ok()))
+    }
+
+    fn running_snapshot(&self) -> Option<Bytes> {
+        Some(self.running.as_ref()?.freeze().ok()?.snapshot().ok()?.into())
+    }
+
+    /// Follows the log from a snapshot, or from its beginning.
+    fn scan(&self, stored: &StoredGroup, snapshot: Option<&[u8]>) -> Result<LogEnd, String> {
+        let position = snapshot.map(Position::of).transpose()?.map(|(position, _)| position);
+        let (mut last, mut members) =
+            position.map_or((None, self.founders.clone()), |position| (position.applied, position.members));
+        // A snapshot of the leader can be durable before the log is truncated. Entries that follow another entry in the place of its
+        // last one were never committed. If that entry is unreadable, only a successor from the same leader is known to fit.
+        let mut is_linked = true;
+        if let Some(covered) = last.filter(|last| (stored.first..stored.end).contains(&last.index)) {
+            let found = self.id_at(covered.index)?;
+            if found.is_some_and(|found| found != covered) {
+                return Ok(LogEnd {
+                    last,
+                    members,
+                    stored_last: last,
+                    stored_end: stored.end,
+                    has_lost_records: false,
+                    is_whole: true,
+                });
+            }
+            is_linked = found.is_some();
+        }
+        self.each_entry(next_index(last.as_ref()), stored.end, |entry| {
+            let Ok((Head { id, kind }, _)) = Head::of(entry) else { return false };
+            let fits = |last: LogId| id.leader_id == last.leader_id || is_linked && id > last;
+            if id.index != next_index(last.as_ref()) || !last.is_none_or(fits) {
+                return false;
+            }
+            if let Kind::Members(newer) = kind {
+                members = newer;
+            }
+            (last, is_linked) = (Some(id), true);
+            true
+        })?;
+        let mut stored_last = None;
+        for index in (next_index(last.as_ref()).max(stored.first)..stored.end).rev() {
+            stored_last = self.id_at(index)?;
+            if stored_last.is_some() {
+                break;
+            }
+        }
+        let is_whole = !has_lost_records(stored) && next_index(last.as_ref()) >= stored.end;
+        Ok(LogEnd {
+            last,
+            members,
+            stored_last: stored_last.max(last).max(purged(stored)),
+            stored_end: stored.end,
+            has_lost_records: has_lost_records(stored),
+            is_whole,
+        })
+    }
+
+    /// The id of an entry, if it can be read.
+    fn id_at(&self, index: u64) -> Result<Option<LogId>, String> {
+        let mut found = None;
+        self.each_entry(index, index.saturating_add(1), |entry| {
+            found = Head::of(entry).ok().map(|(head, _)| head.id);
+            true
+        })?;
+        Ok(found)
+    }
+
+    /// Visits the entries from `next` to before `end`, until one is absent or damaged, or `visit` returns false.
+    fn each_entry(
+        &self,
+        mut next: u64,
+        end: u64,
+        mut visit: impl FnMut(&Bytes) -> bool,
+    ) -> Result<(), String> {
+        let mut bytes_max = APPEND_BYTES_MAX;
+        while next < end {
+            match self.readable(self.setup.log.read(self.key, next..end, bytes_max))? {
+                // One damaged entry fails the whole batch. Read those before it one by one.
+                None if bytes_max > 0 => bytes_max = 0,
+                Some(entries) if !entries.is_empty() && entries.iter().all(&mut visit) => {
+                    next = next.saturating_add(entries.len() as u64);
+                }
+                _ => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` for damaged data. Other errors fail the recovery, because the next attempt may read more.
+    fn readable<T>(&self, read: Result<T, LogError>) -> Result<Option<T>, String> {
+        match read {
+            Ok(read) => Ok(Some(read)),
+            // A recovery deletes the survivors, so a sector that cannot be read right now is not given up.
+            Err(error) if error.is_damage() && !matches!(error, LogError::Io { .. }) => {
+                tracing::warn!(group = self.group, %error, "a part of a surviving replica cannot be read");
+                Ok(None)
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
+
+/// Damage to the shared log may have taken the last entries, or the whole replica. An empty vote marks the former.
+fn has_lost_records(stored: &StoredGroup) -> bool {
+    stored.label.is_empty() || stored.vote.as_ref().is_some_and(Bytes::is_empty)
+}
+
+fn purged(stored: &StoredGroup) -> Option<LogId> {
+    stored.purged.as_ref().and_then(|(_, id)| decode(id).ok())
+}

@@ -1,0 +1,464 @@
+//! Finds the groups that have lost their quorum permanently, and the newest state of each.
+//!
+//! A replica is lost if no member has its data directory, or if its data is damaged or gone. One whose node is down, or that has stopped
+//! until a restart, could return and continue the old group. So a group is recovered only if no election can ever succeed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use serde::{Deserialize, Serialize};
+
+use super::merge;
+use super::rebuild::{LogEnd, Rebuilt, Replay, StoredReplica};
+use crate::api::member::NodeId;
+use crate::fleet::Fleet;
+use crate::fleet::backup::restore::{Verdict, is_unfinished};
+use crate::fleet::backup::{SavedGroup, Writer};
+use crate::fleet::catalog::Plan;
+use crate::fleet::driver::Order;
+use crate::fleet::entry::{LogId, Seat, extend};
+use crate::fleet::error::GroupError;
+use crate::fleet::observe::survey::{Backoff, STATES_MAX, Silence};
+use crate::fleet::types::{GroupId, GroupStatus, Illness};
+use crate::fleet::wire::{Call, Outcome};
+use crate::state::command::decode;
+use crate::storage::group_backup_file::End;
+
+/// Maximum attempts to examine a group whose seats change.
+const ATTEMPTS_MAX: usize = 3;
+
+/// What the host of a seat reports about its replica.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SeatReport {
+    /// Whether the replica runs, or may run again.
+    may_vote: bool,
+    /// Whether it is known never to have had a state.
+    is_empty: bool,
+    /// Whether it still waits for the first state of its group, which `create_from` stores.
+    is_unplanted: bool,
+    log: LogEnd,
+}
+
+/// A replica of a group without a quorum.
+struct SurvivingReplica {
+    host: NodeId,
+    seat: Seat,
+    log: LogEnd,
+    /// Whether it is known never to have had a state, for example because its node has only taken the id of a lost one.
+    is_empty: bool,
+}
+
+impl SurvivingReplica {
+    /// Whether it has, or may have had, an entry after the one with this term and index.
+    fn may_exceed(&self, (term, index): (u64, u64)) -> bool {
+        let log = &self.log;
+        let has_unread = log.has_lost_records && !self.is_empty || log.stored_end > index.saturating_add(1);
+        log.stored_last.map(term_and_index) > Some((term, index)) || !log.is_whole && has_unread
+    }
+}
+
+fn term_and_index(id: LogId) -> (u64, u64) {
+    (id.leader_id.term, id.index)
+}
+
+/// The result for one group.
+enum Salvage {
+    /// It has a quorum, or may get one.
+    Intact,
+    Lost,
+    /// It waits for its first state.
+    Stateless,
+    /// With the snapshot of the rebuilt state.
+    State(Rebuilt, Bytes),
+}
+
+impl Fleet<()> {
+    /// Writes the newest state of each group that has lost its quorum. This node's catalog must be up to date.
+    pub(crate) async fn write_survivors(&self, writer: &mut Writer) -> Result<End, String> {
+        let (mut end, backoff) = (End::default(), &Backoff::default());
+        let salvaged =
+            stream::iter(self.plans_after(0)).map(|(group, plan): (GroupId, Arc<Plan>)| async move {
+                (group, self.salvage_group(group, &plan, backoff).await, plan)
+            });
+        let mut salvaged = salvaged.buffered(STATES_MAX);
+        while let Some((id, salvage, plan)) = salvaged.next().await {
+            match salvage.map_err(|cause| format!("the state of group {id} cannot be read: {cause}"))? {
+                Salvage::Intact => {}
+                Salvage::Lost => end.lost.push(id),
+                Salvage::Stateless => end.stateless.push(id),
+                Salvage::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
+                Salvage::State(Rebuilt { is_whole, .. }, snapshot) => {
+                    writer.write_rebuilt((id, plan.generation), plan.placement.clone(), &snapshot).await?;
+                    end.groups = end.groups.saturating_add(1);
+                    end.truncated.extend((!is_whole).then_some(id));
+                }
+            }
+        }
+        Ok(end)
+    }
+
+    async fn salvage_group(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> Result<Salvage, String> {
+        let Some(survivors) = self.survivors(group, plan, backoff).await? else {
+            let is_stateless = is_unfinished(plan) && self.is_unseeded(group, plan, backoff).await;
+            return Ok(if is_stateless { Salvage::Stateless } else { Salvage::Intact });
+        };
+        let mut best: Option<(Rebuilt, Bytes)> = None;
+        let reached = |best: &Option<(Rebuilt, Bytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
+        // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
+        for &SurvivingReplica { host, seat, ref log, .. } in &survivors {
+            if reached(&best) >= log.last {
+                break;
+            }
+            let rebuilt = self.rebuilt_on(host, group, seat).await;
+            let (mut rebuilt, snapshot) = rebuilt.map_err(|error| format!("node {host}: {error}"))?;
+            rebuilt.is_whole &= best.as_ref().is_none_or(|(newer, _)| newer.is_whole);
+            if best.is_none() || rebuilt.last > reached(&best) {
+                best = Some((rebuilt, snapshot));
+            }
+        }
+        // A replica that looks older may have newer entries behind its damage.
+        let mut damaged = survivors.iter().map(|survivor| &survivor.log).filter(|log| !log.is_whole);
+        if survivors.len() > 1 && damaged.any(|log| log.stored_last > reached(&best)) {
+            let merged = self.merged(group, plan, &survivors).await?;
+            if merged.0.last > reached(&best) {
+                best = Some(merged);
+            }
+        }
+        let Some((mut rebuilt, snapshot)) = best else { return Ok(Salvage::Lost) };
+        let last = rebuilt.last.map_or((0, 0), term_and_index);
+        rebuilt.is_whole &= !survivors.iter().any(|survivor| survivor.may_exceed(last));
+        Ok(Salvage::State(rebuilt, snapshot))
+    }
+
+    /// Builds a state from all that the survivors can read together.
+    async fn merged(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        survivors: &[SurvivingReplica],
+    ) -> Result<(Rebuilt, Bytes), String> {
+        let mut remains = Vec::new();
+        for &SurvivingReplica { host, seat, .. } in survivors {
+            let read = self.remains_on(host, group, seat).await;
+            remains.push(read.map_err(|error| format!("node {host}: {error}"))?);
+        }
+        let (setup, founders) = (self.client.setup.clone(), plan.founders.clone());
+        let merged = self.on_blocking_thread(group, move || {
+            let remains = remains.into_iter().map(|bytes| decode(&bytes)).collect::<Result<Vec<_>, _>>()?;
+            merge::rebuild(&Replay { new_state: setup.new_state, group, founders }, &remains)
+        });
+        merged.await.map_err(|error| error.to_string())
+    }
+
+    /// A state that a recovery has saved replaces its group if that still has no quorum.
+    ///
+    /// Fails if a survivor has a newer state. After the file was written, another survivor may have joined, or the group may have run.
+    pub(crate) async fn compare_survivors(&self, saved: &SavedGroup, plan: &Plan) -> Result<Verdict, String> {
+        let (group, backoff) = (saved.id, &Backoff::default());
+        let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Verdict::Keep) };
+        // The file of an earlier version has no term.
+        let newest = survivors.first().and_then(|survivor| survivor.log.last);
+        let saved = (saved.term.or(newest.map(|last| last.leader_id.term)).unwrap_or(0), saved.index);
+        if !survivors.iter().any(|survivor| survivor.may_exceed(saved)) {
+            return Ok(Verdict::Replace);
+        }
+        // The saved state also ends early if the next entry cannot be read or applied.
+        if let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
+            && rebuilt.last.map(term_and_index) > Some(saved)
+        {
+            return Err(
+                "a surviving replica is newer than this file; recover again, with another file".to_owned()
+            );
+        }
+        Ok(Verdict::Truncate)
+    }
+
+    /// Whether the replica that was to get the first state of a group is known to be empty, and no other one reports a state.
+    async fn is_unseeded(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> bool {
+        let mut reports = BTreeMap::new();
+        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
+            let report = backoff.ask(host, self.seat_on(host, group, seat)).await;
+            reports.extend(report.map(|report| (seat, report)));
+        }
+        reports.keys().any(|seat| is_initial_voter(plan, seat)) && are_stateless(plan, &reports)
+    }
+
+    /// Whether a replica that the catalog lists has a log that is at least as new as one that ends with `last`.
+    pub(crate) async fn is_covered(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        last: Option<LogId>,
+        backoff: &Backoff,
+    ) -> bool {
+        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
+            if backoff
+                .ask(host, self.seat_on(host, group, seat))
+                .await
+                .is_ok_and(|report| report.log.last >= last)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether no seat of a group has ever had a state. Fails if one that cannot be asked may have the only one.
+    pub(crate) async fn has_no_state(&self, group: GroupId, plan: &Plan) -> Result<bool, String> {
+        let (mut removed, mut reports) = (None, BTreeMap::new());
+        for &seat in &plan.seats {
+            let Some(host) = self.host_of(seat.node) else {
+                removed = Some(seat.node);
+                continue;
+            };
+            let report = self.seat_on(host, group, seat).await.map_err(|error| {
+                format!("node {host}: {error}; start it with this version, or remove it with `member remove --force`")
+            })?;
+            if report.log.last.is_some() && !report.is_empty {
+                return Ok(false);
+            }
+            reports.insert(seat, report);
+        }
+        if !are_stateless(plan, &reports) {
+            return Ok(false);
+        }
+        removed.map_or(Ok(true), |node| {
+            Err(format!(
+                "the group exists, and the removed node {node} may have its only state; if that disk is lost, use `group remove {group} --abandon`"
+            ))
+        })
+    }
+
+    /// If a group has lost its quorum permanently, returns its replicas, the newest first.
+    async fn survivors(
+        &self,
+        group: GroupId,
+        plan: &Plan,
+        backoff: &Backoff,
+    ) -> Result<Option<Vec<SurvivingReplica>>, String> {
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(plan) = self.plan_of(group, plan.generation) else { return Ok(None) };
+            let survivors = self.examine(group, &plan, backoff).await;
+            if matches!(survivors, Ok(None)) {
+                return survivors;
+            }
+            // A healthy group may have moved to seats that were not asked, and would look as if these were lost.
+            self.read_catalog().await.map_err(|error| error.to_string())?;
+            if self.plan_of(group, plan.generation).is_some_and(|now| now.seats == plan.seats) {
+                return survivors;
+            }
+        }
+        Err("it keeps moving; try again".to_owned())
+    }
+
+    async fn examine(
+        &self,
+        group: GroupId,
+        plan: &Arc<Plan>,
+        backoff: &Backoff,
+    ) -> Result<Option<Vec<SurvivingReplica>>, String> {
+        // This is cheap, settles almost all groups, and is understood by nodes of earlier versions.
+        let (mut responding, mut has_leader) = (BTreeSet::new(), false);
+        for host in self.hosts(plan) {
+            if let Ok(status) = backoff.ask(host, self.replica_on(host, group)).await {
+                responding.insert(host);
+                has_leader |= status.leader.is_some();
+            }
+        }
+        // A status names the leader for a lease after its quorum is gone.
+        if has_leader && self.has_quorum(group, plan.clone(), self.client.setup.options.lease).await {
+            return Ok(None);
+        }
+        let (mut reports, mut silent, mut survivors) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
+            match backoff.ask(host, self.seat_on(host, group, seat)).await {
+                Ok(report) => {
+                    let log = report.log.clone();
+                    survivors.push(SurvivingReplica { host, seat, log, is_empty: report.is_empty });
+                    reports.insert(seat, report);
+                }
+                Err(Silence::Refused(error)) => return Err(format!("node {host}: {error}")),
+                Err(error) if responding.contains(&host) => {
+                    return Err(format!(
+                        "node {host} does not report its log ({error}); if it runs an earlier version, upgrade it"
+                    ));
+                }
+                Err(error) => drop(silent.insert(seat, (host, error))),
+            }
+        }
+        if has_winner(&reports, |seat| silent.contains_key(seat)) {
+            return Ok(None);
+        }
+        survivors.sort_by_key(|survivor| Reverse((survivor.log.last, survivor.log.is_whole)));
+        // A member that is down may have the newest log, and a membership that no other replica knows.
+        let Some((host, error)) = silent.values().next() else { return Ok(Some(survivors)) };
+        let voters = match survivors.first().filter(|newest| newest.log.last.is_some()) {
+            Some(newest) => newest.log.members.voters.clone(),
+            None => vec![plan.seats_of(&plan.placement.voters)],
+        };
+        let may_vote =
+            |seat: &Seat| reports.get(seat).map_or(silent.contains_key(seat), |report| report.may_vote);
+        if is_quorum(&voters, may_vote) {
+            return Ok(None);
+        }
+        Err(format!("node {host}: {error}; start it, or remove it with `member remove --force`"))
+    }
+
+    /// Whether a quorum confirms a leader of this generation of a group in time.
+    pub(crate) async fn has_quorum(&self, group: GroupId, plan: Arc<Plan>, within: Duration) -> bool {
+        let (read, mut patience) = (Call::ReadIndex { by_lease: false }, self.client.patience(within));
+        matches!(self.client.call(group, plan, &read, &mut patience).await, Ok(Outcome::Index(_)))
+    }
+
+    /// Reports on a replica that this node hosts.
+    pub(crate) async fn seat_here(&self, group: GroupId, seat: Seat) -> Result<SeatReport, GroupError> {
+        let (plan, stored) = self.stored_replica(group, seat).await?;
+        let status = self.client.order(|caller| Order::GroupStatus(seat.since, caller)).await;
+        if self.client.orders.is_closed() {
+            return Err(self.client.stopped());
+        }
+        let restored = self.catalog().lock().plans.restored;
+        // `create_from` was interrupted. It may have left a snapshot, which no replica has ever used.
+        let is_unplanted = seat.since >= restored
+            && status.as_ref().is_some_and(|it| it.illness == Some(Illness::NoReplica));
+        let may_vote = match status.as_ref().map(|status| &status.illness) {
+            // `create_from` may be about to store the first state.
+            Some(Some(Illness::NoReplica)) => is_unfinished(&plan) && seat.since >= restored,
+            Some(Some(Illness::Damaged { .. })) => false,
+            Some(_) => true,
+            // The driver has not opened or created it yet.
+            None => seat.node == stored.setup.node || stored.setup.log.group(seat.since).is_some(),
+        };
+        let log = self.on_blocking_thread(group, move || stored.log_end()).await?;
+        // A replica that has stopped may have had more than can be read.
+        let is_sound = |status: GroupStatus| {
+            matches!(status.illness, Some(Illness::NoReplica | Illness::NoLeader) | None)
+        };
+        let is_empty =
+            is_unplanted || log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
+        Ok(SeatReport { may_vote, is_empty, is_unplanted, log })
+    }
+
+    /// Builds the state of a replica that this node hosts.
+    pub(crate) async fn rebuilt_here(
+        &self,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<(Rebuilt, Bytes), GroupError> {
+        let (_, stored) = self.stored_replica(group, seat).await?;
+        self.on_blocking_thread(group, move || stored.rebuild()).await
+    }
+
+    /// The encoded [`Remains`](merge::Remains) of a replica that this node hosts.
+    pub(crate) async fn remains_here(&self, group: GroupId, seat: Seat) -> Result<Bytes, GroupError> {
+        let (_, stored) = self.stored_replica(group, seat).await?;
+        self.on_blocking_thread(group, move || Ok(extend(Vec::new(), &stored.remains()?).into())).await
+    }
+
+    async fn stored_replica(
+        &self,
+        group: GroupId,
+        seat: Seat,
+    ) -> Result<(Arc<Plan>, StoredReplica), GroupError> {
+        let plan = self.client.fresh_plan(group, &self.client.patience(self.timeout)).await?;
+        if !plan.seats.contains(&seat) {
+            return Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() });
+        }
+        let (setup, key, founders) = (self.client.setup.clone(), seat.since, plan.founders.clone());
+        let running =
+            self.client.order(|reader| Order::Read { key, end: 0, reader }).await.and_then(Result::ok);
+        Ok((plan, StoredReplica { setup, group, key, founders, running }))
+    }
+
+    pub(crate) async fn on_blocking_thread<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce() -> Result<T, String> + Send + 'static,
+    ) -> Result<T, GroupError> {
+        let done = self.client.setup.site.blocking(work).await;
+        done.unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(|cause| GroupError::Failed { group, cause })
+    }
+}
+
+/// Whether none of these replicas has ever had a state.
+///
+/// A replica that damage has taken whole cannot tell. But it can have got a state only from the initial voter. So it had none if that
+/// voter still waits for its own. Otherwise, an interrupted recovery could not be completed after the loss of an empty learner.
+fn are_stateless(plan: &Plan, reports: &BTreeMap<Seat, SeatReport>) -> bool {
+    let is_unplanted = is_unfinished(plan)
+        && reports.iter().any(|(seat, report)| report.is_unplanted && is_initial_voter(plan, seat));
+    reports.values().all(|SeatReport { is_empty, log, .. }| {
+        *is_empty || is_unplanted && log.last.is_none() && log.stored_end == 0
+    })
+}
+
+fn is_initial_voter(plan: &Plan, seat: &Seat) -> bool {
+    plan.founders.voters.iter().any(|voters| voters.contains(seat))
+}
+
+/// Whether a replica can win an election if all that may vote return: a voter grants its vote unless its own log is newer (section
+/// 3.6.1). Where a log is not known to its end, the vote counts as granted.
+fn has_winner(reports: &BTreeMap<Seat, SeatReport>, is_silent: impl Fn(&Seat) -> bool) -> bool {
+    // A learner may have the newest log, but never campaigns. A former voter does while another replica still asks for its vote.
+    let campaigns = |seat: &Seat| {
+        reports.values().flat_map(|report| &report.log.members.voters).any(|voters| voters.contains(seat))
+    };
+    reports.iter().filter(|(seat, candidate)| candidate.may_vote && campaigns(seat)).any(|(_, candidate)| {
+        let grants = |voter: &SeatReport| {
+            voter.may_vote && (voter.log.last <= candidate.log.last || !candidate.log.is_whole)
+        };
+        is_quorum(&candidate.log.members.voters, |seat| reports.get(seat).map_or(is_silent(seat), grants))
+    })
+}
+
+/// In a joint configuration, the old and the new voters each need a majority.
+fn is_quorum(voters: &[BTreeSet<Seat>], counts: impl Fn(&Seat) -> bool) -> bool {
+    voters.iter().all(|voters| voters.iter().filter(|seat| counts(seat)).count() > voters.len() / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::entry::{LeaderId, Members};
+
+    fn seat(node: NodeId) -> Seat {
+        Seat { node, since: 1 }
+    }
+
+    /// Whether one of the replicas can be elected. Each has a node, a last index and the voters that it knows.
+    fn elects(replicas: &[(NodeId, u64, &[&[NodeId]])], silent: &[NodeId]) -> bool {
+        let report = |(node, index, voters): &(NodeId, u64, &[&[NodeId]])| {
+            let voters = voters.iter().map(|nodes| nodes.iter().copied().map(seat).collect()).collect();
+            let last = Some(LogId::new(LeaderId { term: 1, node_id: seat(1) }, *index));
+            let log = LogEnd {
+                last,
+                members: Members { voters, ..Members::default() },
+                stored_last: last,
+                stored_end: index + 1,
+                has_lost_records: false,
+                is_whole: true,
+            };
+            (seat(*node), SeatReport { may_vote: true, is_empty: false, is_unplanted: false, log })
+        };
+        let reports: BTreeMap<_, _> = replicas.iter().map(report).collect();
+        has_winner(&reports, |seat| silent.contains(&seat.node))
+    }
+
+    #[test]
+    fn a_quorum_may_return_only_if_a_replica_can_win_with_the_voters_that_it_knows() {
+        let (old, joint): (&[&[NodeId]], &[&[NodeId]]) = (&[&[1, 2, 3]], &[&[1, 2, 3], &[1, 4, 5]]);
+        assert!(elects(&[(2, 7, old), (3, 5, old)], &[]));
+        assert!(!elects(&[(2, 7, old), (4, 7, old), (5, 7, old)], &[]), "learners do not vote");
+        assert!(elects(&[(2, 7, old)], &[3]), "a member that is down may return");
+        assert!(!elects(&[(2, 8, joint), (3, 7, old)], &[]), "node 2 rejects the shorter log");
+        assert!(elects(&[(2, 8, joint), (3, 7, old), (4, 7, old)], &[5]));
+        let (moving, moved): (&[&[NodeId]], &[&[NodeId]]) = (&[&[2], &[3]], &[&[3]]);
+        assert!(!elects(&[(1, 8, moved), (3, 7, moving)], &[]), "only the learner knows the last membership");
+        assert!(elects(&[(2, 8, moved), (3, 7, moving)], &[]));
+    }
+}

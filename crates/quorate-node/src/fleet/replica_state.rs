@@ -1,0 +1,332 @@
+//! The state of one replica: the application's, and what is needed to apply each command once. All methods block.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use super::entry::{FORMAT, Head, Kind, LogId, Members, Placed, Proposal, extend, without_format};
+use super::types::{GroupId, GroupSnapshot};
+use super::wire::Outcome;
+use crate::state::application::{Application, WriteSnapshot};
+use crate::state::command::{Reply, decode, decode_first, unpanicked};
+use crate::state::replicated_metadata::At;
+
+/// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
+const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Interval between the calls of [`Machine::expire_responses`], and the number of them for which an idle session keeps its responses.
+pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_CHECKS_MAX: u8 = 10;
+
+/// The state of an application, behind an interface of bytes and with its type.
+pub(crate) type Typed = (Arc<dyn Application>, Arc<dyn Any + Send + Sync>);
+
+/// Creates the empty state of a group.
+pub(crate) type NewState = Arc<dyn Fn(GroupId) -> Typed + Send + Sync>;
+
+pub(crate) struct Machine {
+    application: Arc<dyn Application>,
+    pub(crate) typed: Arc<dyn Any + Send + Sync>,
+    /// Locked while the application's state changes.
+    position: Mutex<Position>,
+    /// A copy that can be read while a command is applied.
+    is_sealed: AtomicBool,
+    /// Notified after a change, for readers that found the state locked.
+    pub(crate) changed: Notify,
+}
+
+/// What a snapshot holds before the application's state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub(crate) applied: Option<LogId>,
+    /// The entry of the members; `None` for the founders.
+    pub(crate) members_at: Option<LogId>,
+    pub(crate) members: Members,
+    sessions: BTreeMap<u64, Session>,
+    is_sealed: bool,
+}
+
+/// The requests of one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Session {
+    start: u64,
+    floor: u64,
+    outcomes: BTreeMap<u64, Outcome>,
+    /// Calls of [`Machine::expire_responses`] since its last request.
+    #[serde(skip)]
+    idle_checks: u8,
+}
+
+/// A view of the state that later commands do not change.
+pub(crate) struct Frozen {
+    position: Position,
+    write: WriteSnapshot,
+}
+
+impl Machine {
+    pub(crate) fn new(new_state: &NewState, group: GroupId, founders: Members) -> Result<Self, String> {
+        let (application, typed) = unpanicked(|| new_state(group))
+            .map_err(|panic| format!("the function that creates its state panicked: {panic}"))?;
+        if application.wake_version().is_some() {
+            return Err("its state has a clock, which groups do not have; put the time into commands".into());
+        }
+        let sessions = BTreeMap::new();
+        let position =
+            Position { applied: None, members_at: None, members: founders, sessions, is_sealed: false };
+        Ok(Self {
+            application,
+            typed,
+            position: Mutex::new(position),
+            is_sealed: AtomicBool::new(false),
+            changed: Notify::new(),
+        })
+    }
+
+    pub(crate) fn position(&self) -> MutexGuard<'_, Position> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Places a state that was given to a new group.
+    pub(crate) fn begin(&self, last: LogId, founders: Members) {
+        let mut position = self.position();
+        (position.applied, position.members) = (Some(last), founders);
+    }
+
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.is_sealed.load(Ordering::Acquire)
+    }
+
+    /// Applies the next entries, and adds the outcomes that callers may wait for, with their indexes.
+    pub(crate) fn apply(&self, entries: &[Bytes], outcomes: &mut Vec<(u64, Outcome)>) -> Result<(), String> {
+        let mut position = self.position();
+        let applied = entries.iter().try_for_each(|entry| {
+            let index = quorate_core::log::next_index(position.applied.as_ref());
+            let outcome = self.apply_one(&mut position, index, entry);
+            let outcome = outcome.map_err(|cause| format!("cannot apply log entry {index}: {cause}"))?;
+            outcomes.extend(outcome.map(|outcome| (index, outcome)));
+            Ok(())
+        });
+        self.changed.notify_waiters();
+        applied
+    }
+
+    fn apply_one(
+        &self,
+        position: &mut Position,
+        index: u64,
+        entry: &[u8],
+    ) -> Result<Option<Outcome>, String> {
+        let (Head { id, kind }, proposal) = Head::of(entry)?;
+        if id.index != index {
+            return Err(format!("the log holds entry {id} in its place"));
+        }
+        let outcome = match kind {
+            Kind::Blank => None,
+            Kind::Members(members) => {
+                (position.members_at, position.members) = (Some(id), members);
+                None
+            }
+            Kind::Command { .. } => Some(self.apply_once(position, index, &decode(proposal)?)?),
+            Kind::Seal => {
+                position.is_sealed = true;
+                self.is_sealed.store(true, Ordering::Release);
+                Some(Outcome::Sealed)
+            }
+        };
+        position.applied = Some(id);
+        Ok(outcome)
+    }
+
+    fn apply_once(
+        &self,
+        position: &mut Position,
+        index: u64,
+        proposal: &Proposal,
+    ) -> Result<Outcome, String> {
+        let session = position.sessions.entry(proposal.node).or_default();
+        if proposal.start > session.start {
+            *session = Session { start: proposal.start, ..Session::default() };
+        }
+        if proposal.start < session.start || proposal.number < session.floor {
+            // Its caller is gone, and its outcome may be forgotten.
+            return Ok(Outcome::Lost);
+        }
+        (session.floor, session.idle_checks) = (session.floor.max(proposal.floor), 0);
+        while let Some(oldest) = session.outcomes.first_entry()
+            && *oldest.key() < session.floor
+        {
+            oldest.remove();
+        }
+        if let Some(outcome) = session.outcomes.get(&proposal.number) {
+            return Ok(outcome.clone());
+        }
+        if position.is_sealed {
+            return Ok(Outcome::Sealed);
+        }
+        let (version, reads) = (proposal.command.version, self.application.command_version());
+        if version > reads {
+            return Err(format!("its command has version {version}, and this program reads up to {reads}"));
+        }
+        let outcome = match self.application.apply(At { index, time: None }, &proposal.command, true)?.reply {
+            Reply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => Outcome::Response(response),
+            Reply::NoResponse(cause) => Outcome::NoResponse(cause),
+            _ => Outcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
+        };
+        session.outcomes.insert(proposal.number, outcome.clone());
+        Ok(outcome)
+    }
+
+    /// Drops the responses of sessions that were idle for [`IDLE_CHECKS_MAX`] calls of this. Does not block.
+    ///
+    /// The numbers of their requests stay, so a late copy still has no effect; only its outcome is unknown. So each replica may do this at
+    /// its own time, and the states stay equal, also beside replicas of earlier versions, which keep the responses.
+    pub(crate) fn expire_responses(&self) {
+        let Ok(mut position) = self.position.try_lock() else { return };
+        for session in position.sessions.values_mut() {
+            session.idle_checks = session.idle_checks.saturating_add(1);
+            if session.idle_checks > IDLE_CHECKS_MAX {
+                session.outcomes.values_mut().for_each(|outcome| *outcome = Outcome::Lost);
+            }
+        }
+    }
+
+    pub(crate) fn freeze(&self) -> Result<Frozen, String> {
+        let position = self.position();
+        let write = unpanicked(|| self.application.freeze())
+            .map_err(|panic| format!("the state machine panicked while it was frozen: {panic}"))?;
+        Ok(Frozen { position: position.clone(), write })
+    }
+
+    /// Replaces everything by a snapshot.
+    pub(crate) fn install(&self, snapshot: &[u8]) -> Result<(), String> {
+        let (installed, state) = Position::of(snapshot)?;
+        let mut position = self.position();
+        self.is_sealed.store(installed.is_sealed, Ordering::Release);
+        self.install_state(state)?;
+        *position = installed;
+        Ok(())
+    }
+
+    /// Waits until the state is not being changed. Returns whether it is whole. Does not block, and needs no type.
+    pub(crate) async fn is_whole(&self) -> bool {
+        loop {
+            let changed = self.changed.notified();
+            match self.application.check_whole() {
+                Err(TryLockError::WouldBlock) => changed.await,
+                checked => return checked.is_ok(),
+            }
+        }
+    }
+
+    /// Tells the application that its state continues at this index.
+    pub(crate) fn restored(&self, index: u64) {
+        self.application.restored(index);
+    }
+
+    /// Replaces the application's state.
+    pub(crate) fn install_state(&self, mut state: &[u8]) -> Result<(), String> {
+        let installed = self.application.install(&mut state);
+        self.changed.notify_waiters();
+        installed.map_err(|error| format!("the snapshot cannot be read: {error}"))
+    }
+}
+
+impl Position {
+    /// Splits a snapshot into its position and the application's state.
+    pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), String> {
+        let split = without_format(snapshot).and_then(decode_first);
+        split.map_err(|cause| format!("the snapshot cannot be read: {cause}"))
+    }
+
+    pub(crate) fn placed(&self) -> Placed {
+        Placed::new(self.members_at, self.members.membership())
+    }
+}
+
+impl Frozen {
+    pub(crate) fn applied(&self) -> Option<LogId> {
+        self.position.applied
+    }
+
+    /// The snapshot for the disk and for other replicas.
+    pub(crate) fn snapshot(self) -> Result<Vec<u8>, String> {
+        let head = extend(vec![FORMAT], &self.position);
+        self.write_after(head)
+    }
+
+    /// The snapshot for applications.
+    pub(crate) fn export(self) -> Result<GroupSnapshot, String> {
+        let index = self.applied().map_or(0, |applied| applied.index);
+        Ok(GroupSnapshot { index, state: self.write_after(Vec::new())?.into() })
+    }
+
+    fn write_after(mut self, mut bytes: Vec<u8>) -> Result<Vec<u8>, String> {
+        let written = unpanicked(|| (self.write)(&mut bytes).map_err(|error| error.to_string()));
+        written.unwrap_or_else(Err).map_err(|cause| format!("the snapshot cannot be written: {cause}"))?;
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::golden_tests::{add, id, machine, sum};
+
+    fn outcomes(machine: &Machine, entries: &[Bytes]) -> Vec<Outcome> {
+        let mut outcomes = Vec::new();
+        machine.apply(entries, &mut outcomes).unwrap();
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+    }
+
+    fn total(total: u8) -> Outcome {
+        Outcome::Response(vec![total].into())
+    }
+
+    #[test]
+    fn a_copy_repeats_the_response_also_after_a_snapshot_and_a_seal() {
+        let first = machine();
+        assert_eq!(outcomes(&first, &[add(0, (1, 1, 1), 5), add(1, (1, 2, 1), 1)]), [total(5), total(6)]);
+        let second = machine();
+        second.install(&first.freeze().unwrap().snapshot().unwrap()).unwrap();
+        let seal = Head { id: id(2), kind: Kind::Seal }.entry(&[]);
+        let later = outcomes(&second, &[seal, add(3, (1, 1, 1), 5), add(4, (1, 3, 1), 9)]);
+        assert_eq!((later, sum(&second)), (vec![Outcome::Sealed, total(5), Outcome::Sealed], 6));
+    }
+
+    #[test]
+    fn a_late_copy_whose_response_is_forgotten_has_no_effect() {
+        let machine = machine();
+        let entries = [add(0, (1, 1, 1), 5), add(1, (1, 2, 2), 1), add(2, (1, 1, 1), 5)];
+        assert_eq!(outcomes(&machine, &entries), [total(5), total(6), Outcome::Lost]);
+        assert_eq!(machine.position().sessions[&1].outcomes.len(), 1);
+        // The node has restarted, and counts from the beginning.
+        assert_eq!(
+            outcomes(&machine, &[add(3, (2, 1, 1), 1), add(4, (1, 2, 2), 1)]),
+            [total(7), Outcome::Lost]
+        );
+    }
+
+    #[test]
+    fn an_expired_response_is_dropped_and_its_command_is_not_applied_again() {
+        let machine = machine();
+        assert_eq!(outcomes(&machine, &[add(0, (1, 2, 1), 5)]), [total(5)]);
+        (0..IDLE_CHECKS_MAX).for_each(|_| machine.expire_responses());
+        assert_eq!(outcomes(&machine, &[add(1, (1, 2, 1), 5)]), [total(5)]);
+        (0..=IDLE_CHECKS_MAX).for_each(|_| machine.expire_responses());
+        // Request 1 was overtaken. A replica that has not expired anything applies it, so this one must too.
+        let later = outcomes(&machine, &[add(2, (1, 2, 1), 5), add(3, (1, 1, 1), 1)]);
+        assert_eq!(later, [Outcome::Lost, total(6)]);
+    }
+
+    #[test]
+    fn an_entry_out_of_its_place_is_not_applied() {
+        let error = machine().apply(&[add(1, (1, 1, 1), 5)], &mut Vec::new()).unwrap_err();
+        assert!(error.starts_with("cannot apply log entry 0"), "{error}");
+    }
+}

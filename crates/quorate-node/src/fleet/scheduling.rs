@@ -1,0 +1,215 @@
+//! How groups take turns: at the driver, at scarce resources, and at the threads for blocking work.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use quorate_core::Time;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::entry::Key;
+use quorate_host::Site;
+
+/// How long jobs wait behind a slow one before another thread starts.
+const PATIENCE: Duration = Duration::from_millis(2);
+
+/// Replicas in the order of their arrival, each at most once.
+#[derive(Debug, Default)]
+pub(crate) struct Line {
+    order: VecDeque<Key>,
+    present: BTreeSet<Key>,
+}
+
+impl Line {
+    pub(crate) fn push(&mut self, key: Key) {
+        if self.present.insert(key) {
+            self.order.push_back(key);
+        }
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<Key> {
+        self.order.pop_front().filter(|key| self.present.remove(key))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.order.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
+
+    /// Moves up to `count` replicas to the end of another line.
+    pub(crate) fn pass(&mut self, count: usize, to: &mut Self) {
+        std::iter::from_fn(|| self.pop()).take(count).for_each(|key| to.push(key));
+    }
+}
+
+/// A resource that a few replicas may use at once.
+pub(crate) struct Gate {
+    places: Arc<Semaphore>,
+    capacity: usize,
+    /// Places that stay empty at present.
+    withheld: usize,
+    waiting: Line,
+}
+
+impl Gate {
+    pub(crate) fn new(places: usize) -> Self {
+        let capacity = places.clamp(1, 1 << 16);
+        Self { places: Arc::new(Semaphore::new(capacity)), capacity, withheld: 0, waiting: Line::default() }
+    }
+
+    /// Admits a replica only while fewer than `limit` have a place. Those that have one keep it.
+    pub(crate) fn set_limit(&mut self, limit: usize) {
+        self.withheld = self.capacity.saturating_sub(limit.max(1));
+    }
+
+    fn free(&self) -> usize {
+        self.places.available_permits().saturating_sub(self.withheld)
+    }
+
+    /// A place, until the result is dropped. If none is free, the replica gets a turn later.
+    pub(crate) fn enter(&mut self, key: Key) -> Option<OwnedSemaphorePermit> {
+        let place = (self.free() > 0).then(|| self.places.clone().try_acquire_owned().ok()).flatten();
+        if place.is_none() {
+            self.waiting.push(key);
+        }
+        place
+    }
+
+    /// Puts a replica behind those that wait, also if a place is free.
+    pub(crate) fn queue(&mut self, key: Key) {
+        self.waiting.push(key);
+    }
+
+    /// Gives a turn to as many waiting replicas as there are free places.
+    pub(crate) fn call_next(&mut self, ready: &mut Line) {
+        self.waiting.pass(self.free(), ready);
+    }
+}
+
+/// A limit on what all replicas have in flight on a link. The last request may exceed it.
+pub(crate) struct Window {
+    in_flight: u64,
+    max: u64,
+    waiting: Line,
+}
+
+impl Window {
+    pub(crate) fn new(max: u64) -> Self {
+        Self { in_flight: 0, max, waiting: Line::default() }
+    }
+
+    /// Whether a replica may send. If not, it gets a turn when there is room.
+    pub(crate) fn has_room_for(&mut self, key: Key) -> bool {
+        let has_room = self.in_flight < self.max;
+        if !has_room {
+            self.waiting.push(key);
+        }
+        has_room
+    }
+
+    pub(crate) fn take(&mut self, amount: u64) {
+        self.in_flight += amount;
+    }
+
+    pub(crate) fn release(&mut self, amount: u64, ready: &mut Line) {
+        self.in_flight -= amount;
+        if self.in_flight <= self.max / 2 {
+            self.waiting.pass(usize::MAX, ready);
+        }
+    }
+}
+
+/// Threads for blocking jobs, with results of the type `T`.
+///
+/// Most jobs take microseconds, less than it takes to wake a thread. So one thread runs them in order, and another one starts only when
+/// that one is stuck. A replica has few jobs at a time, which limits the queue.
+pub(crate) struct Workers<T> {
+    queue: Arc<Mutex<Queue<T>>>,
+    threads_max: usize,
+    results: (mpsc::UnboundedSender<T>, mpsc::UnboundedReceiver<T>),
+    /// Jobs whose results were not taken yet.
+    unfinished: usize,
+    /// The number of jobs that had begun, and since when it is the same.
+    seen: (u64, Time),
+}
+
+struct Queue<T> {
+    jobs: VecDeque<Box<dyn FnOnce() -> T + Send>>,
+    begun: u64,
+    threads: usize,
+}
+
+impl<T: Send + 'static> Workers<T> {
+    pub(crate) fn new(threads_max: usize) -> Self {
+        Self {
+            queue: Arc::new(Mutex::new(Queue { jobs: VecDeque::new(), begun: 0, threads: 0 })),
+            threads_max: threads_max.max(1),
+            results: mpsc::unbounded_channel(),
+            unfinished: 0,
+            seen: (0, Time::ZERO),
+        }
+    }
+
+    /// Queues a job, which must not panic.
+    pub(crate) fn push(&mut self, job: impl FnOnce() -> T + Send + 'static) {
+        self.unfinished += 1;
+        lock(&self.queue).jobs.push_back(Box::new(job));
+    }
+
+    /// Starts a thread if one is needed. Returns when to call this again.
+    pub(crate) fn supervise(&mut self, site: &Site, now: Time) -> Option<Time> {
+        let mut queue = lock(&self.queue);
+        if queue.jobs.is_empty() || queue.threads >= self.threads_max {
+            return None;
+        }
+        if queue.begun != self.seen.0 {
+            self.seen = (queue.begun, now);
+        }
+        if queue.threads == 0 || now >= self.seen.1 + PATIENCE {
+            (queue.threads, self.seen.1) = (queue.threads + 1, now);
+            drop(queue);
+            let (queue, results) = (self.queue.clone(), self.results.0.clone());
+            // The work starts at the first poll, and goes on without its future.
+            drop(site.blocking(move || work(&queue, &results)).now_or_never());
+        }
+        Some(self.seen.1 + PATIENCE)
+    }
+
+    /// Adds up to `count` results to `results`.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, results: &mut Vec<T>, count: usize) {
+        if let Poll::Ready(taken) = self.results.1.poll_recv_many(cx, results, count) {
+            self.unfinished -= taken;
+        }
+    }
+
+    /// Drops the jobs that have not begun, and waits for the others.
+    pub(crate) async fn finish(&mut self) {
+        let dropped = std::mem::take(&mut lock(&self.queue).jobs).len();
+        for _ in dropped..self.unfinished {
+            self.results.1.recv().await;
+        }
+    }
+}
+
+fn work<T>(queue: &Mutex<Queue<T>>, results: &mpsc::UnboundedSender<T>) {
+    loop {
+        let mut queue = lock(queue);
+        let Some(job) = queue.jobs.pop_front() else {
+            queue.threads -= 1;
+            return;
+        };
+        queue.begun += 1;
+        drop(queue);
+        // The driver may have stopped.
+        let _ = results.send(job());
+    }
+}
+
+fn lock<T>(queue: &Mutex<Queue<T>>) -> MutexGuard<'_, Queue<T>> {
+    queue.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,66 @@
+//! The life of a node: the tasks that run until it stops, and why it stops.
+
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate::watch;
+use tokio::task::JoinHandle;
+
+use crate::api::error::StopReason;
+use crate::api::leadership_watch::stopping;
+
+/// Whether a node runs. All clones stop together.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Life {
+    stopped: watch::Sender<Option<StopReason>>,
+}
+
+impl Life {
+    /// Stops the node. Only the first reason counts.
+    pub(crate) fn stop(&self, reason: StopReason) {
+        self.stopped.send_if_modified(|stopped| {
+            let is_first = stopped.is_none();
+            stopped.get_or_insert(reason);
+            is_first
+        });
+    }
+
+    pub(crate) fn stop_reason(&self) -> Option<StopReason> {
+        self.stopped.borrow().clone()
+    }
+
+    /// Waits until the node is told to stop, and returns the reason.
+    pub(crate) async fn stopping(&self) -> StopReason {
+        stopping(&mut self.watch()).await
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<StopReason>> {
+        self.stopped.subscribe()
+    }
+
+    /// Runs a task in the background. It is dropped when the node stops, and goes on when its handle is dropped.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        let life = self.clone();
+        TokioRuntime::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = life.stopping() => {}
+                () = task => {}
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn tasks_end_with_the_first_reason_to_stop() {
+        let life = Life::default();
+        let task = life.spawn(std::future::pending());
+        life.stop(StopReason::Removed { index: 7 });
+        life.stop(StopReason::Shutdown);
+        task.await.unwrap();
+        assert_eq!(life.stopping().await, StopReason::Removed { index: 7 });
+    }
+}

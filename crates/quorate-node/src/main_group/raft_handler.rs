@@ -1,0 +1,145 @@
+//! Passes the Raft requests of peers from the transport to the library.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures_util::{Stream, StreamExt as _};
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::errors::{Fatal, RaftError};
+use quorate::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use quorate_grpc::PeerService;
+
+use crate::cluster::eligibility::{Fitness, Flaw};
+use crate::cluster::leadership::Leadership;
+use crate::cluster::local_member::Replica;
+use crate::repair::log_refill::Repairs;
+use crate::repair::state_refill::StateRepair;
+use crate::state::old_formats::StoredEntry;
+use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
+use crate::state::snapshots::SnapshotFile;
+use crate::storage::space::Space;
+
+/// Handlers for the Raft requests of peers.
+pub(crate) struct RaftRequests {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    fitness: Arc<Fitness>,
+    repair: Arc<Repairs>,
+    damage: Arc<StateRepair>,
+    space: Arc<Space>,
+}
+
+impl RaftRequests {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        fitness: Arc<Fitness>,
+        repair: Arc<Repairs>,
+        damage: Arc<StateRepair>,
+        space: Arc<Space>,
+    ) -> Self {
+        Self { replica, leadership, fitness, repair, damage, space }
+    }
+
+    /// The response of a node that must not vote.
+    fn abstain(&self) -> VoteResponse<NodeConfig> {
+        let vote = self.replica.raft().server_metrics().borrow_watched().vote;
+        VoteResponse::new(vote, None, false)
+    }
+}
+
+impl PeerService<NodeConfig> for RaftRequests {
+    type SnapshotData = SnapshotFile;
+
+    fn decode_entry(bytes: &[u8]) -> Option<StoredEntry> {
+        StoredEntry::sealed(&bytes::Bytes::copy_from_slice(bytes))
+    }
+
+    async fn append_entries(
+        &self,
+        rpc: AppendEntriesRequest<NodeConfig>,
+    ) -> Result<AppendEntriesResponse<NodeConfig>, Fatal<NodeConfig>> {
+        self.leadership.heard(&rpc.vote);
+        let _arriving = self.space.arrive(&rpc).await;
+        self.replica.raft().append_entries(rpc).await.map_err(RaftError::unwrap_fatal)
+    }
+
+    fn stream_append<I>(
+        &self,
+        input: I,
+    ) -> impl Stream<Item = Result<StreamAppendResult<NodeConfig>, Fatal<NodeConfig>>> + Send + 'static
+    where
+        I: Stream<Item = AppendEntriesRequest<NodeConfig>> + Send + 'static,
+    {
+        let (space, arriving) = (self.space.clone(), Arc::new(Mutex::new(VecDeque::new())));
+        let (answered, leadership) = (arriving.clone(), self.leadership.clone());
+        let input = input.then(move |request| {
+            leadership.heard(&request.vote);
+            let (space, arriving) = (space.clone(), arriving.clone());
+            async move {
+                let arrived = space.arrive(&request).await;
+                arriving.lock().unwrap_or_else(PoisonError::into_inner).push_back(arrived);
+                request
+            }
+        });
+        // Each request has one response, in order.
+        self.replica.raft().stream_append(input).inspect(move |_| {
+            drop(answered.lock().unwrap_or_else(PoisonError::into_inner).pop_front());
+        })
+    }
+
+    async fn vote(
+        &self,
+        rpc: VoteRequest<NodeConfig>,
+    ) -> Result<VoteResponse<NodeConfig>, Fatal<NodeConfig>> {
+        if self.repair.is_running() {
+            return Ok(self.abstain());
+        }
+        self.replica.raft().vote(rpc).await.map_err(RaftError::unwrap_fatal)
+    }
+
+    async fn pre_vote(
+        &self,
+        rpc: VoteRequest<NodeConfig>,
+    ) -> Result<VoteResponse<NodeConfig>, Fatal<NodeConfig>> {
+        if self.repair.is_running() {
+            return Ok(self.abstain());
+        }
+        self.replica.raft().pre_vote(rpc).await.map_err(RaftError::unwrap_fatal)
+    }
+
+    async fn handle_transfer_leader(
+        &self,
+        req: TransferLeaderRequest<NodeConfig>,
+    ) -> Result<TransferLeaderResponse<NodeConfig>, Fatal<NodeConfig>> {
+        // The leader then tries another voter. A campaign of this node would end its term.
+        let own = self.fitness.own();
+        let is_leaving =
+            req.to_node_id() == self.replica.raft().node_id() && (own.has(Flaw::Stopping) || !own.stores());
+        if self.repair.is_running() || is_leaving {
+            let expected = req.last_log_id().cloned();
+            return Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }));
+        }
+        self.replica.raft().handle_transfer_leader(req).await
+    }
+
+    async fn install_full_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: SnapshotOf<SnapshotFile>,
+    ) -> Result<SnapshotResponse<NodeConfig>, Fatal<NodeConfig>> {
+        // Its sender does not act as a leader: this node has asked for it.
+        if !vote.is_committed() {
+            self.damage.receive_state(snapshot.snapshot);
+            return Ok(SnapshotResponse::new(vote));
+        }
+        self.leadership.heard(&vote);
+        if !self.repair.wait_for_copies(&vote, &snapshot.meta).await {
+            return Err(Fatal::Stopped);
+        }
+        self.replica.raft().install_full_snapshot(vote, snapshot).await
+    }
+}

@@ -1,0 +1,296 @@
+//! Starts a node: opens its site and its group, in order, and lets it enter its cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::storage::RaftLogStorage as _;
+use quorate::watch;
+use quorate::{Config, SnapshotPolicy, StepDownPolicy};
+use quorate_grpc::{Transport, TransportOptions};
+use tokio::time::Instant;
+
+use crate::api::builder::{Builder, Fresh, millis};
+use crate::api::error::{BootstrapError, StartError, StopReason};
+use crate::api::member::Member;
+use crate::cluster::local_member::Replica;
+use crate::cluster::members::fleet_hooks::FleetRole;
+use crate::cluster::roster::{NodeRoster, Reports};
+use crate::lifecycle::Life;
+use crate::main_group::{Group, Parts};
+use crate::network::certificates::Certificates;
+use crate::network::listen::listen;
+use crate::network::security::Security;
+use crate::observe::{recorder, survey};
+use crate::repair::quarantine::Repair;
+use crate::state::apply::{Machine, Raft};
+use crate::state::entry::Entry;
+use crate::state::on_disk::Machines;
+use crate::state::raft_types::NodeConfig;
+use crate::storage::folders::FOLDERS;
+use crate::storage::identity::Identity;
+use crate::storage::incarnations::Starts;
+use crate::storage::open::Storage;
+use crate::storage::skip::skip;
+use crate::storage::time_file::TimeRecord;
+use crate::storage::{join_file, log_only};
+use quorate_host::probe::Probes;
+use quorate_host::{Site, file_system};
+
+/// Maximum number of entries in one append request.
+const PAYLOAD_ENTRIES_MAX: u64 = 1024;
+
+/// Maximum number of connections from other nodes. Each node has two, and the leader four. The limit leaves file descriptors for the next
+/// segment of the log, even if the process may have only 1024.
+const PEER_CONNECTIONS_MAX: usize = 256;
+/// Interval between checks whether another process has released the data directory.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A running node.
+pub(crate) struct Running {
+    pub(crate) group: Arc<Group>,
+    /// The node stops when this is dropped.
+    pub(crate) handles: watch::Sender<()>,
+    pub(crate) down: watch::Receiver<bool>,
+}
+
+/// Starts a node with the options of its builder. Returns when it has entered its cluster, and stops it if that fails.
+pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Running, StartError> {
+    let identity = Arc::new(when_free(&options, open_identity).await?);
+    let (options, machines) = as_before(options, machines, &identity).await?;
+    let (is_fresh, is_founder) = (identity.cluster_id().is_none(), identity.is_founder());
+    let mut running = open(&options, machines, identity).await?;
+    running.group.start_work();
+    running.group.replica().life().spawn(recorder::record(running.group.clone()));
+    let entered = enter(&running.group, &options, is_fresh, is_founder).await;
+    if entered.is_err() {
+        running.group.replica().life().stop(StopReason::Shutdown);
+        // An error means that the node's task has ended, and so has the node.
+        let _ = running.down.wait_for(|down| *down).await;
+    }
+    entered.map(|()| running)
+}
+
+/// Opens a group that serves other nodes, and does nothing else in the background yet.
+pub(crate) async fn open(
+    options: &Builder,
+    machines: Machines,
+    identity: Arc<Identity>,
+) -> Result<Running, StartError> {
+    let security = Security::open(options)?;
+    let (listener, peer_addr) = listen(options, &security).await?;
+    let member = Member {
+        uid: identity.uid(),
+        peer_addr,
+        client_addr: options.client_addr.clone(),
+        command_version: Some(machines.command_version()),
+    };
+    let mut storage =
+        when_free(options, |options| Storage::open(options, identity.clone(), machines.clone())).await?;
+    skip(&options.skipped, &identity, &mut storage).await?;
+    let Storage { shared, mut log, snapshots, space, .. } = storage;
+    shared.set_may_block(options.state_may_block);
+
+    let (life, reports) = (Life::default(), Arc::new(Reports::default()));
+    let starts = Arc::new(Starts::open(&options.data_dir));
+    let is_joining = !options.members.is_empty();
+    let roster = NodeRoster::new(
+        identity.clone(),
+        shared.clone(),
+        starts.clone(),
+        reports.clone(),
+        life.clone(),
+        is_joining,
+    );
+    let transport = transport(options, &member, &identity, roster, &security);
+    let certificates = Arc::new(Certificates::new(options, &security, transport.clone()));
+    let (repair, probes) = (Arc::new(Repair::of(&options.data_dir)), probe(options).await?);
+
+    let clock = time_record(options).await;
+    let reader = log.get_log_reader().await;
+    let raft = Raft::build(
+        options.id,
+        Arc::new(Config { enable_elect: !repair.is_running(), ..library_config(options, &machines) }),
+        transport.network::<NodeConfig, _>(options.id, snapshots.clone()).with_entry_bytes(Entry::bytes),
+        log,
+        Machine::new(shared.clone(), snapshots.clone()),
+    );
+    let raft = raft.await.map_err(|error| shared.start_error(&error))?;
+    starts.begin(raft.metrics().borrow_watched().current_term);
+    let replica = Replica::new(
+        member,
+        identity,
+        raft,
+        shared,
+        options.timeouts,
+        life,
+        FleetRole::new(options.has_groups),
+    );
+    let parts = Parts {
+        replica,
+        log: reader,
+        snapshots,
+        space,
+        repair,
+        probes,
+        transport,
+        reports,
+        certificates,
+        clock,
+    };
+    let (group, (handles, last_handle)) = (Group::new(parts, options), watch::channel(()));
+    let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
+    Ok(Running { group, handles, down })
+}
+
+async fn time_record(options: &Builder) -> Option<TimeRecord> {
+    let dir = options.data_dir.clone();
+    Site::default().blocking(move || TimeRecord::read(&dir)).await.unwrap_or_default()
+}
+
+/// The options and the state machine of this start: a node that was log-only stays so.
+async fn as_before(
+    options: Builder,
+    machines: Machines,
+    identity: &Identity,
+) -> Result<(Builder, Machines), StartError> {
+    Ok(match log_only::settle(&options, identity.cluster_id().is_none()).await? {
+        true => {
+            log_only::show_empty_state(&options, &machines).await?;
+            (options.log_only(), machines.log_only())
+        }
+        false => (options, machines),
+    })
+}
+
+/// Begins to watch the disks. They hang after the time at which the library lets a leader step down.
+async fn probe(options: &Builder) -> Result<Probes, StartError> {
+    let (dir, stall_max) = (options.data_dir.clone(), options.timeouts.election_max.saturating_mul(2));
+    let started = Site::default().blocking(move || Probes::start(&dir, &FOLDERS, stall_max)).await;
+    started.and_then(|started| started).map_err(|error| StartError::io("watch", &options.data_dir, &error))
+}
+
+/// Sets up the connections to other nodes.
+fn transport(
+    options: &Builder,
+    member: &Member,
+    identity: &Identity,
+    roster: NodeRoster,
+    security: &Security,
+) -> Transport {
+    let usual = TransportOptions::default();
+    let keep_alive_interval = options.site.paced(usual.keep_alive_interval);
+    Transport::with_connector(
+        quorate_grpc::Identity {
+            node_id: options.id.to_string(),
+            uid: member.uid.0,
+            incarnation: identity.incarnation(),
+            address: member.peer_addr.clone(),
+        },
+        Arc::new(roster),
+        TransportOptions { connections_max: PEER_CONNECTIONS_MAX, keep_alive_interval, ..usual },
+        security.connector(),
+    )
+}
+
+/// Opens a part of the data directory. Waits while another process uses it: a node that was told to stop first hands
+/// leadership over and finishes its writes, and its successor may start at once.
+pub(crate) async fn when_free<T, F>(options: &Builder, open: impl Fn(Builder) -> F) -> Result<T, StartError>
+where
+    F: Future<Output = Result<T, StartError>>,
+{
+    let deadline = Instant::now() + options.bind_timeout;
+    let mut warned = false;
+    loop {
+        match open(options.clone()).await {
+            Err(error @ StartError::DataDirLocked { .. }) if Instant::now() < deadline => {
+                if !std::mem::replace(&mut warned, true) {
+                    let seconds = options.bind_timeout.as_secs_f32();
+                    tracing::warn!(%error, "waiting up to {seconds} s for that process to end");
+                }
+                tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+            }
+            opened => return opened,
+        }
+    }
+}
+
+pub(crate) async fn open_identity(options: Builder) -> Result<Identity, StartError> {
+    let (dir, id) = (options.data_dir.clone(), options.id);
+    let (format, votes) = (options.fresh != Fresh::Refuse, options.votes);
+    let opened = Site::default()
+        .blocking(move || {
+            let identity = Identity::open(&dir, id, format)?;
+            // Before the node listens: from then on, it can get a cluster at any moment.
+            if identity.cluster_id().is_none() {
+                join_file::set_joining(&dir, votes).map_err(|error| StartError::io("write", &dir, &error))?;
+            }
+            file_system::warn_of(&dir);
+            Ok(identity)
+        })
+        .await;
+    opened.unwrap_or_else(|error| {
+        Err(StartError::Io { action: "open", path: options.data_dir, cause: error.to_string() })
+    })
+}
+
+/// Bootstraps, joins or resumes a cluster, as the builder says.
+async fn enter(
+    group: &Arc<Group>,
+    options: &Builder,
+    is_fresh: bool,
+    is_founder: bool,
+) -> Result<(), StartError> {
+    let joining = group.joining();
+    match &options.fresh {
+        Fresh::Bootstrap if is_fresh => match joining.bootstrap(Duration::MAX).await {
+            // All nodes can be started with the same options: one of them bootstraps the cluster, and the
+            // others join it.
+            Err(BootstrapError::OthersHaveCluster { .. }) => {
+                joining.join(&options.members, Duration::MAX).await?
+            }
+            // A member has added this node since.
+            Err(BootstrapError::AlreadyInitialized { .. }) => {}
+            founded => founded?,
+        },
+        Fresh::Join if is_fresh => joining.join(&options.members, Duration::MAX).await?,
+        _ if is_founder && !group.repair().is_running() => joining.complete_bootstrap().await?,
+        _ => {}
+    }
+    group.start_work_of_member(options.attributes.clone());
+    if options.votes && group.replica().cluster_id().is_some() && joining.is_joining().await {
+        // A node that restarts serves at once. A new node counts only when it votes.
+        let within = if is_fresh { options.timeouts.join } else { Duration::ZERO };
+        if options.has_groups {
+            joining.defer_promotion(within);
+        } else {
+            joining.vote_when_ready(within).await;
+        }
+    }
+    Ok(())
+}
+
+fn library_config(options: &Builder, machines: &Machines) -> Config {
+    let snapshot_keep = match machines {
+        Machines::Memory(_) => options.snapshot_keep,
+        // Snapshots of a state on disk are cheap and frequent. So `SpaceKeeper` alone limits the log, by its size.
+        Machines::Disk(_) => u64::MAX,
+    };
+    Config {
+        cluster_name: "quorate".to_owned(),
+        heartbeat_interval: millis(options.timeouts.heartbeat),
+        election_timeout_min: millis(options.timeouts.election_min),
+        election_timeout_max: millis(options.timeouts.election_max),
+        enable_pre_vote: Some(true),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_every),
+        max_in_snapshot_log_to_keep: snapshot_keep,
+        replication_lag_threshold: options.limits.learner_lag,
+        max_payload_entries: PAYLOAD_ENTRIES_MAX,
+        // `Proposals` limits the proposals. If one waited in the library's channel, its outcome would be unknown
+        // after a timeout.
+        api_channel_size: Some(u64::MAX),
+        // For a leader that only new voters can succeed. They refuse it as soon as they have applied its removal.
+        removed_leader_step_down: StepDownPolicy::After(0),
+        ..Config::default()
+    }
+}

@@ -1,0 +1,68 @@
+//! Follows the feed of a node's state, also when that state is replaced.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::lifecycle::Life;
+use crate::state::feed::FeedError;
+use crate::state::replicated::Shared;
+
+/// Returns the next events of the present state after an index and up to another, and the index up to which they are complete.
+pub(crate) type Batches<E> = Box<dyn Fn(u64, u64) -> Result<(Vec<(u64, E)>, u64), FeedError> + Send + Sync>;
+
+/// The events of a [`Feed`](crate::Feed) in the order of the log, from [`Node::subscribe`](crate::Node::subscribe).
+pub struct Subscription<E> {
+    batches: Batches<E>,
+    state: Arc<Shared>,
+    life: Life,
+    after: u64,
+}
+
+impl<E> Subscription<E> {
+    pub(crate) fn new(batches: Batches<E>, state: Arc<Shared>, life: Life, after: u64) -> Self {
+        Self { batches, state, life, after }
+    }
+
+    /// Waits for the next events, with their indexes. Never returns an empty list, or only a part of the events of an index.
+    /// Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`FeedError`], which says how to continue.
+    pub async fn next(&mut self) -> Result<Vec<(u64, E)>, FeedError> {
+        if !self.state.application.holds_state() {
+            return Err(FeedError::LogOnly);
+        }
+        loop {
+            // Later events may belong to a command that is still running, or to a transaction that will fail.
+            let applied = self.state.applied().unwrap_or(0);
+            let batch = (self.batches)(self.after, applied);
+            // After the batch, which may come from a state that has just replaced the other.
+            let loaded = self.state.loaded();
+            if self.after < loaded {
+                return Err(FeedError::Missed { after: self.after, oldest: loaded });
+            }
+            let (events, reached) = batch?;
+            self.after = reached;
+            if !events.is_empty() {
+                return Ok(events);
+            }
+            tokio::select! {
+                biased;
+                () = self.state.wait_applied_index(reached.saturating_add(1)) => {}
+                _ = self.life.stopping() => return Err(FeedError::Stopped),
+            }
+        }
+    }
+
+    /// The index up to which all events have been returned. A subscription after it continues this one, on any member.
+    pub fn position(&self) -> u64 {
+        self.after
+    }
+}
+
+impl<E> fmt::Debug for Subscription<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").field("position", &self.after).finish_non_exhaustive()
+    }
+}

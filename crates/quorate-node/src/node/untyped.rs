@@ -1,0 +1,188 @@
+//! The operations of a node that its handles call.
+//!
+//! Each future is boxed here. Otherwise every crate that awaits one would compile it again, with everything in it.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate::sessions::RequestId;
+
+use crate::api::builder::Builder;
+use crate::api::error::{BootstrapError, JoinError, MembershipError, ProposeError, ReadError, StartError};
+use crate::api::history::History;
+use crate::api::leadership_watch::Leader;
+use crate::api::member::{Member, NodeId};
+use crate::api::membership_change::Change;
+use crate::api::status::Members;
+use crate::main_group::Group;
+use crate::node::start::{Running, start};
+use crate::observe::ready::{NotReady, ready};
+use crate::requests::proposals::Checked;
+use crate::state::command::Command;
+use crate::state::on_disk::Machines;
+use crate::storage::backup_file::{Backup, BackupError};
+
+/// A running node without the types of its application.
+#[derive(Clone)]
+pub(crate) struct Engine(pub(super) Arc<Group>);
+
+impl Deref for Engine {
+    type Target = Arc<Group>;
+
+    fn deref(&self) -> &Arc<Group> {
+        &self.0
+    }
+}
+
+impl Engine {
+    pub(crate) fn start(
+        options: Builder,
+        machines: Machines,
+    ) -> BoxFuture<'static, Result<Running, StartError>> {
+        Box::pin(start(options, machines))
+    }
+
+    /// Whether the node has a state and knows no member, as only a survivor has that [rejoins](crate::fleet::rejoin).
+    pub(crate) fn is_rejoining(&self) -> bool {
+        let position = self.replica().state().position();
+        position.applied.is_some() && position.members.membership.nodes().next().is_none()
+    }
+
+    pub(crate) fn history(&self, span: Duration) -> BoxFuture<'_, History> {
+        // Ten minutes of a busy member take longer to tell than a few seconds.
+        let within = (span / 20).clamp(Duration::from_millis(500), Duration::from_secs(2));
+        Box::pin(self.0.records().gather(span, within))
+    }
+
+    pub(crate) fn propose(
+        &self,
+        command: Command,
+        id: Option<RequestId>,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
+        Box::pin(self.0.proposals().propose(command, id, within))
+    }
+
+    pub(crate) fn propose_many(
+        &self,
+        commands: Vec<(Option<RequestId>, Checked)>,
+        within: Duration,
+    ) -> BoxFuture<'_, Vec<Result<Bytes, ProposeError>>> {
+        Box::pin(self.0.proposals().propose_many(commands, within))
+    }
+
+    pub(crate) fn propose_as<'a>(
+        &'a self,
+        leader: &'a Leader,
+        command: Command,
+        within: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, ProposeError>> {
+        Box::pin(self.0.proposals().propose_as(leader, command, within))
+    }
+
+    pub(crate) fn set_annex(
+        &self,
+        replaced: u64,
+        bytes: Bytes,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<bool, ProposeError>> {
+        Box::pin(self.0.proposals().set_annex(replaced, bytes, within))
+    }
+
+    pub(crate) fn wait_linearizable(&self, within: Duration) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(self.0.reads().wait_linearizable(within))
+    }
+
+    pub(crate) fn fetch_members(&self, within: Duration) -> BoxFuture<'_, Result<Members, ReadError>> {
+        Box::pin(async move { Ok(self.0.members().list(within).await?) })
+    }
+
+    pub(crate) fn bootstrap(&self, within: Duration) -> BoxFuture<'_, Result<(), BootstrapError>> {
+        Box::pin(self.0.joining().bootstrap(within))
+    }
+
+    pub(crate) fn join<'a>(
+        &'a self,
+        members: &'a [String],
+        within: Duration,
+    ) -> BoxFuture<'a, Result<(), JoinError>> {
+        Box::pin(self.0.joining().join(members, within))
+    }
+
+    pub(crate) fn vote_when_ready(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.joining().vote_when_ready(within))
+    }
+
+    pub(crate) fn change(
+        &self,
+        change: Change,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.0.members().change(change, within))
+    }
+
+    pub(crate) fn change_when_drained(
+        &self,
+        change: Change,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.0.members().change_when_drained(change, within))
+    }
+
+    pub(crate) fn transfer_leader(
+        &self,
+        to: NodeId,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.0.members().transfer_leader(to, within))
+    }
+
+    pub(crate) fn change_when_ready(
+        &self,
+        change: Change,
+        patience: Duration,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.0.members().change_when_ready(change, patience, within))
+    }
+
+    pub(crate) fn replace(
+        &self,
+        old: NodeId,
+        new: NodeId,
+        member: Option<Member>,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.0.members().replace(old, new, member, within))
+    }
+
+    pub(crate) fn snapshot(&self, within: Duration) -> BoxFuture<'_, Result<u64, ReadError>> {
+        Box::pin(self.0.backups().snapshot(within))
+    }
+
+    pub(crate) fn backup(&self, within: Duration) -> BoxFuture<'_, Result<Backup, BackupError>> {
+        Box::pin(self.0.backups().backup(within))
+    }
+
+    pub(crate) fn ask_voters(&self, question: Bytes, within: Duration) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.0.questions().ask_voters(question, within))
+    }
+
+    pub(crate) fn ready(&self, within: Duration) -> BoxFuture<'_, Result<(), NotReady>> {
+        Box::pin(ready(&self.0, within))
+    }
+
+    pub(crate) fn step_down(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.0.hand_over().step_down())
+    }
+
+    pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            self.0.hand_over().prepare_stop().await;
+            self.0.time().prepare_stop().await;
+        })
+    }
+}

@@ -1,0 +1,185 @@
+//! Ends the [repair](crate::repair::quarantine) of a damaged log once this node has everything again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::watch;
+use tokio::time::timeout;
+
+use crate::api::leadership_watch::Leader;
+use crate::api::member::NodeId;
+use crate::api::status::Members;
+use crate::cluster::leadership::Leadership;
+use crate::cluster::local_member::Replica;
+use crate::cluster::members::Changes;
+use crate::cluster::purge_watermark::Copies;
+use crate::repair::quarantine::Repair;
+use crate::state::raft_types::{SnapshotMetaOf, StoredMembership, Vote};
+use crate::state::replicated::Shared;
+
+/// Pause between two attempts to find out what the leader has.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The repair of this node, if it needs one.
+pub(crate) struct Repairs {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    members: Arc<Changes>,
+    copies: Arc<Copies>,
+    repair: Arc<Repair>,
+}
+
+impl Repairs {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        members: Arc<Changes>,
+        copies: Arc<Copies>,
+        repair: Arc<Repair>,
+    ) -> Self {
+        Self { replica, leadership, members, copies, repair }
+    }
+
+    /// Whether this node must not vote, because it may lack entries that it has acknowledged.
+    pub(crate) fn is_running(&self) -> bool {
+        self.repair.is_running()
+    }
+
+    /// Waits until this node has again everything that it may have acknowledged, and then lets it vote.
+    pub(crate) async fn finish(&self) {
+        let mut leader = self.leadership.watch();
+        while self.repair.is_running() {
+            leader.mark_unchanged();
+            let members = self.members.list(self.replica.timeouts().request).await;
+            let Some(last) = members.ok().as_ref().and_then(last_log) else {
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            };
+            tracing::info!(last, "fetching the log from the leader again, up to this index");
+            if !applies(self.replica.state(), last, &mut leader).await {
+                continue;
+            }
+            let repair = self.repair.clone();
+            match self.replica.change_directory(move || repair.finish()).await {
+                Ok(()) => tracing::warn!("the damaged data is repaired; this node votes again"),
+                Err(error) => tracing::warn!(%error, "cannot remove the damaged data; trying again"),
+            }
+        }
+        self.replica.raft().runtime_config().elect(true);
+    }
+
+    /// Waits until this node may acknowledge a snapshot that the leader with this vote has sent. Returns false if it stops before.
+    ///
+    /// Only a damaged log-only node has to wait. It stores no state, so its acknowledgement must not be what an entry depends on:
+    /// the other node of that quorum may be lost next. Once voters with a state hold the entries that are a quorum without this
+    /// node, each election has a voter that holds them.
+    pub(crate) async fn wait_for_copies(&self, vote: &Vote, meta: &SnapshotMetaOf) -> bool {
+        // The library rejects the snapshot of a former leader.
+        let is_outdated = || self.replica.raft().server_metrics().borrow_watched().vote > *vote;
+        while self.replica.is_log_only() && self.repair.is_running() && !is_outdated() {
+            if self.copies.are_enough(vote, meta).await {
+                break;
+            }
+            if timeout(PAUSE, self.replica.life().stopping()).await.is_ok() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Keeps the ids of the other voters on the disk, for the day when the log is damaged.
+    pub(crate) async fn keep_voters(&self) {
+        let mut server = self.replica.raft().server_metrics();
+        let mut noted = None;
+        loop {
+            let membership = server.borrow_and_update().membership_config.clone();
+            // A new node has not received the members yet. An empty file would say that it is the only voter.
+            let is_known = membership.voter_ids().next().is_some();
+            // The settings that say which voters are log-only come before the membership in the log.
+            let entry = membership.log_id().map(|entry| entry.index);
+            let awaited = entry.filter(|entry| self.replica.state().applied() < Some(*entry));
+            let voters = self.other_voters(&membership);
+            if is_known && !self.repair.is_running() && noted.as_ref() != Some(&voters) {
+                self.note_voters(voters.clone()).await;
+                noted = Some(voters);
+            }
+            tokio::select! {
+                biased;
+                () = self.replica.state().wait_applied_index(awaited.unwrap_or(0)), if awaited.is_some() => {}
+                changed = server.changed() => if changed.is_err() {
+                    return;
+                },
+            }
+        }
+    }
+
+    /// The other voters, and whether each is log-only.
+    fn other_voters(&self, membership: &StoredMembership) -> Vec<(NodeId, bool)> {
+        let settings = &self.replica.state().members().settings;
+        let others = membership.voter_ids().filter(|id| *id != self.replica.id());
+        others.map(|id| (id, settings.of(id).log_only)).collect()
+    }
+
+    async fn note_voters(&self, voters: Vec<(NodeId, bool)>) {
+        let repair = self.repair.clone();
+        if let Err(error) = self.replica.change_directory(move || repair.note_voters(&voters)).await {
+            tracing::warn!(%error, "cannot store the ids of the other voters");
+        }
+    }
+}
+
+/// Waits until the entry at this index is applied. Returns false if the leader changes before that: the log of the next
+/// one may end earlier, and then the entry would never come.
+async fn applies(shared: &Shared, last: u64, leader: &mut watch::Receiver<Option<Leader>>) -> bool {
+    tokio::select! {
+        biased;
+        () = shared.wait_applied_index(last) => true,
+        _ = leader.changed() => false,
+    }
+}
+
+/// The last entry in the log of the leader that sent this; `None` if it does not know the progress of any member yet.
+fn last_log(members: &Members) -> Option<u64> {
+    let known = members.members.iter().filter_map(|member| Some(member.matched?.saturating_add(member.lag?)));
+    known.max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::repair::quarantine::others;
+    use crate::state::application::State;
+    use crate::test_group::{Rig, brings, builder, dir, run};
+
+    fn leader(term: u64) -> Option<Leader> {
+        Some(Leader { term, id: 1, member: None, here: false })
+    }
+
+    /// The entry was only in the log of the first leader.
+    #[tokio::test]
+    async fn a_repair_does_not_wait_for_an_entry_that_the_next_leader_lacks() {
+        let shared: Arc<Shared> = Shared::new(State::new(0u64));
+        let leaders = watch::Sender::new(leader(1));
+        let mut known = leaders.subscribe();
+        leaders.send_replace(leader(2));
+        assert!(!applies(&shared, 5, &mut known).await);
+    }
+
+    #[test]
+    fn a_node_that_knows_other_voters_repairs_itself() {
+        run(async |_| {
+            let [leader, second, _third] = Rig::voters().await;
+            brings(second.repair.keep_voters(), || {
+                others(&dir(2)).is_some_and(|others| others.lines().count() == 2)
+            })
+            .await;
+            second.close().await;
+            leader.add(1).await;
+            quorate_host::fs::remove_dir_all(dir(2).join("log")).unwrap();
+            let second = Rig::open(builder(2)).await;
+            brings(second.repair.finish(), || !second.repair.is_running()).await;
+            assert_eq!(second.replica.state().applied(), leader.replica.state().applied());
+        });
+    }
+}

@@ -1,0 +1,243 @@
+//! Replaces a [damaged](crate::repair::damage) state on disk by that of another member, while the node runs.
+//!
+//! The node keeps its log and goes on voting. So the cluster loses nothing if several members are damaged at once, or if the
+//! transfer never ends. Any member with an intact state can send it, as a leader sends a snapshot.
+//!
+//! Readers must never see a state go back. So the node applies nothing during the transfer, and the sender first applies as
+//! much as the node has. Afterwards, the node applies the rest from its own log.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate::network::RPCOption;
+use quorate::{RaftNetworkFactory as _, RaftNetworkV2 as _};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::api::error::ReadError;
+use crate::api::member::{Member, NodeId};
+use crate::cluster::backups::Backups;
+use crate::cluster::local_member::Replica;
+use crate::cluster::peers::{Peers, UNEXPECTED_RESPONSE};
+use crate::requests::reads::Reads;
+use crate::state::apply::LogReader;
+use crate::state::on_disk::Prepared;
+use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
+use crate::state::snapshots::{SnapshotFile, Snapshots};
+use quorate_host::Site;
+
+/// Interval between checks for damage, and for a member that can help.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Pause after a transfer that failed. It doubles with each one, because the sender reads its whole state each time.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Maximum pause after such a transfer.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Maximum duration of a transfer. One that makes no progress ends much earlier.
+const TRANSFER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Fetches a state for this node, and sends its state to others.
+pub(crate) struct StateRepair {
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    reads: Arc<Reads>,
+    backups: Arc<Backups>,
+    snapshots: Arc<Snapshots>,
+    log: LogReader,
+    /// Takes the state that this node has asked for.
+    expected: Mutex<Option<oneshot::Sender<SnapshotFile>>>,
+}
+
+impl StateRepair {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        peers: Arc<Peers>,
+        reads: Arc<Reads>,
+        backups: Arc<Backups>,
+        snapshots: Arc<Snapshots>,
+        log: LogReader,
+    ) -> Self {
+        Self { replica, peers, reads, backups, snapshots, log, expected: Mutex::default() }
+    }
+
+    /// Replaces the state whenever it is damaged. Never returns, unless the node has to stop.
+    pub(crate) async fn keep_state_intact(&self) {
+        loop {
+            let cause = self.until_damaged(true).await;
+            tracing::error!(cause, "the state is damaged; fetching it from another member, if one has it");
+            let mut pause = PAUSE_MIN;
+            while self.replica.state().damage().is_some() {
+                let helpers = self.helpers().await;
+                for (id, member) in &helpers {
+                    if let Err(cause) = self.replace_state(*id, member).await {
+                        return self.replica.life().stop(self.replica.cause_of_stop(&cause));
+                    }
+                }
+                if helpers.is_empty() {
+                    sleep(Site::default().paced(CHECK_INTERVAL)).await;
+                } else if timeout(pause, self.until_damaged(false)).await.is_err() {
+                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
+                }
+            }
+            tracing::warn!("the damaged state is replaced");
+        }
+    }
+
+    /// Waits until the state is damaged, or until it is not. Returns the cause.
+    async fn until_damaged(&self, is_damaged: bool) -> Option<String> {
+        loop {
+            let damage = self.replica.state().damage();
+            if damage.is_some() == is_damaged {
+                return damage.and_then(|damage| damage.cause().map(str::to_owned));
+            }
+            sleep(Site::default().paced(CHECK_INTERVAL)).await;
+        }
+    }
+
+    /// The members that can send their state now, the leader last.
+    async fn helpers(&self) -> Vec<(NodeId, Member)> {
+        // A leader that can still apply commands must not make the whole cluster wait for a transfer.
+        if self.replica.raft().is_leader() && !self.replica.state().is_halted() {
+            return Vec::new();
+        }
+        // A node that lags may be receiving a snapshot from the leader, which replaces the state too.
+        let within = self.replica.timeouts().election_max;
+        let Ok(committed) = self.reads.index(within).await else { return Vec::new() };
+        if timeout(within, self.until_passed(committed.index)).await.is_err() {
+            return Vec::new();
+        }
+        let metrics = self.replica.metrics();
+        let mut helpers = Vec::new();
+        for (id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != self.replica.id()) {
+            if self.peers.holds_state((*id, member), within).await {
+                helpers.push((*id, member.clone()));
+            }
+        }
+        helpers.sort_by_key(|(id, _)| Some(*id) == metrics.current_leader);
+        helpers
+    }
+
+    /// Waits until the library has passed the entry at this index to the state machine, which need not have applied it.
+    async fn until_passed(&self, index: u64) {
+        let wait = self.replica.raft().wait(Some(TRANSFER_MAX));
+        // After an error, the state machine rejects a state that is ahead.
+        drop(wait.applied_index_at_least(Some(index), "the entry is committed here").await);
+    }
+
+    /// Tries to replace the state by that of a member, unless it is intact by now.
+    ///
+    /// # Errors
+    ///
+    /// Why the node cannot go on.
+    async fn replace_state(&self, id: NodeId, member: &Member) -> Result<(), String> {
+        let paused =
+            self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.pause() })).await;
+        let Some(applied) = paused.map_err(|error| error.to_string())? else { return Ok(()) };
+        let fetched = tokio::select! {
+            biased;
+            fetched = self.fetch_state(id, member, applied) => fetched,
+            _ = self.until_damaged(false) => Err("the leader has sent a snapshot".to_owned()),
+        };
+        let state =
+            fetched.inspect_err(|cause| tracing::warn!(from = id, cause, "cannot fetch the state")).ok();
+        let log = self.log.clone();
+        let resumed =
+            self.replica.raft().with_state_machine(|machine| Box::pin(machine.resume(state, log))).await;
+        resumed.map_err(|error| error.to_string())?.map_err(|error| format!("cannot apply the log: {error}"))
+    }
+
+    /// Receives the state of a member that has applied this index, and waits until the log of this node reaches it.
+    async fn fetch_state(
+        &self,
+        id: NodeId,
+        member: &Member,
+        applied: u64,
+    ) -> Result<Box<Prepared<NodeConfig>>, String> {
+        let (expected, mut received) = oneshot::channel();
+        *self.expected.lock().unwrap_or_else(PoisonError::into_inner) = Some(expected);
+        let sent = self.peers.send_state((id, member), self.replica.id(), applied, TRANSFER_MAX).await;
+        sent.map_err(|miss| miss.to_string())?;
+        let Ok(SnapshotFile::Prepared(state)) = received.try_recv() else {
+            return Err(UNEXPECTED_RESPONSE.to_owned());
+        };
+        self.until_passed(state.position().applied.map_or(0, |last| last.index)).await;
+        Ok(state)
+    }
+
+    /// Passes on a state that a member has sent on request. Removes it if it is not expected any more.
+    pub(crate) fn receive_state(&self, state: SnapshotFile) {
+        let expected = self.expected.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(expected) = expected {
+            drop(expected.send(state));
+        }
+    }
+
+    /// Checks that this node has a state that it can send.
+    pub(crate) fn holds_state(&self) -> Result<(), String> {
+        match self.replica.is_log_only() || self.replica.state().damage().is_some() {
+            true => Err("it has no intact state".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    /// Sends the state to a member whose own is damaged, after this index is applied here.
+    pub(crate) async fn send_state(&self, to: NodeId, applied: u64) -> Result<(), String> {
+        self.holds_state()?;
+        let member = self.replica.metrics().membership_config.get_node(&to).cloned();
+        let member = member.ok_or_else(|| format!("it does not know node {to}"))?;
+        let within = self.replica.timeouts().election_max;
+        let caught_up = timeout(within, self.replica.state().wait_applied_index(applied)).await;
+        caught_up.map_err(|_| format!("it has not applied entry {applied}"))?;
+        let snapshot = self.snapshot_from(applied).await?;
+        tracing::info!(to, "sending the state to a member whose own is damaged");
+        let mut network =
+            self.peers.transport().network::<NodeConfig, _>(self.replica.id(), self.snapshots.clone());
+        let mut network = network.new_client(to, &member).await;
+        // No leader has this vote, so the receiver does not pass the snapshot to its library.
+        let sent = network.full_snapshot(Vote::new(0, 0), snapshot, pending(), RPCOption::new(within)).await;
+        sent.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// A snapshot that covers this index, which is applied here.
+    async fn snapshot_from(&self, index: u64) -> Result<SnapshotOf<SnapshotFile>, String> {
+        if self.replica.state().on_disk.is_some() {
+            let view =
+                self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.view_to_send() }));
+            return view.await.map_err(|error| error.to_string());
+        }
+        loop {
+            let newest = self.replica.raft().get_snapshot().await.map_err(|error| error.to_string())?;
+            let covers =
+                |newest: &SnapshotOf<_>| newest.meta.last_log_id.is_some_and(|last| last.index >= index);
+            if let Some(newest) = newest.filter(covers) {
+                return Ok(newest);
+            }
+            match self.backups.snapshot(self.replica.timeouts().request).await {
+                // A large state takes longer.
+                Err(ReadError::SnapshotUnfinished { .. }) if self.snapshots.is_building() => {}
+                taken => drop(taken.map_err(|error| error.to_string())?),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::DiskStateMachine as _;
+    use crate::state::on_disk::{Machines, Opener};
+    use crate::test_group::{LONG, Rig, Sum, brings, builder, run};
+
+    #[test]
+    fn a_damaged_state_is_replaced_by_that_of_another_member() {
+        run(async |_| {
+            let ([leader], sums) = (Rig::voters().await, Opener::new(Sum::open));
+            let second = Rig::with(builder(2), Machines::Disk(sums.clone())).await.joined().await;
+            leader.add(7).await;
+            second.reads.catch_up(LONG).await.unwrap();
+            let state = second.replica.state();
+            state.on_disk.as_ref().unwrap().damage().found("a rotten page".to_owned());
+            brings(second.damage.keep_state_intact(), || state.damage().is_none()).await;
+            assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);
+        });
+    }
+}

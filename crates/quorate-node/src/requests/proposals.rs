@@ -1,0 +1,420 @@
+//! Proposals. This is the caller's side: it sends each command to the present leader until its result is known.
+//!
+//! All copies of a command have the same request id, so only the first one is applied, and each is answered with the same
+//! response.
+//!
+//! Remote clients of the server bring their own ids, because they may ask several nodes.
+
+mod append;
+mod append_many;
+mod forward;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::sessions;
+use quorate::sessions::RequestId;
+use tokio::time::timeout;
+
+use self::append::LeaderId;
+pub(crate) use self::append_many::Checked;
+use self::forward::Batches;
+use crate::api::builder::Limits;
+use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
+use crate::api::leadership_watch::Leader;
+use crate::api::metrics::Meter;
+use crate::cluster::leadership::{Asked, Attempts, Leadership};
+use crate::cluster::local_member::Replica;
+use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Elsewhere, Outcomes, Peers, Proposed};
+use crate::cluster::time::ClusterTime;
+use crate::requests::admission::{Admitted, InFlight};
+use crate::requests::reads::Reads;
+use crate::requests::window::Window;
+use crate::state::command::{Command, Request as Once};
+use crate::state::replicated_metadata::Annex;
+use crate::storage::space::Space;
+use quorate_host::Site;
+
+/// A command until its caller has the result.
+struct Proposal<'a> {
+    command: Command,
+    caller: Caller<'a>,
+    result: Option<Proposed>,
+    _place: Admitted,
+}
+
+/// Who gave the request its id.
+enum Caller<'a> {
+    /// This node.
+    Local(sessions::Request<'a>),
+    /// A remote client, which may have sent the request to other nodes too.
+    Remote { is_in_doubt: bool },
+}
+
+/// The proposals through this node, and on a leader those in its log.
+pub(crate) struct Proposals {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    reads: Arc<Reads>,
+    time: Arc<ClusterTime>,
+    space: Arc<Space>,
+    batches: Batches,
+    command_bytes_max: usize,
+    /// The proposals of local callers, until they are answered.
+    in_flight: Arc<InFlight>,
+    /// All proposals in this leader's log, until they are applied. Those of callers that gave up count too.
+    proposed: Arc<InFlight>,
+    window: Arc<Window>,
+    /// Small commands pass large ones, but thousands of them would fill the log too.
+    small_window: Arc<Window>,
+    /// The sessions of local callers.
+    sessions: sessions::Client,
+    meter: Meter,
+}
+
+impl Proposals {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        reads: Arc<Reads>,
+        time: Arc<ClusterTime>,
+        space: Arc<Space>,
+        limits: Limits,
+    ) -> Self {
+        Self {
+            window: Window::new(replica.timeouts().election_min / 2),
+            small_window: Window::new(replica.timeouts().election_min / 2),
+            replica,
+            leadership,
+            reads,
+            time,
+            space,
+            batches: Batches::new(peers),
+            command_bytes_max: limits.command_bytes,
+            in_flight: InFlight::new(limits.in_flight, limits.in_flight_bytes),
+            proposed: InFlight::new(limits.in_flight, limits.in_flight_bytes),
+            sessions: sessions::Client::new(Site::default().random()),
+            meter: Meter::default(),
+        }
+    }
+
+    pub(crate) fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
+    /// Number and bytes of the proposals of local callers that are not answered yet.
+    pub(crate) fn in_flight(&self) -> (usize, usize) {
+        self.in_flight.usage()
+    }
+
+    /// The limits of these two numbers.
+    pub(crate) fn in_flight_max(&self) -> (usize, usize) {
+        self.in_flight.limits()
+    }
+
+    /// Ends the tasks that forward proposals, once they have sent what is queued.
+    pub(crate) fn close(&self) {
+        self.batches.clear();
+    }
+
+    /// Proposes a command, and returns the encoded response. `id` is given by remote clients.
+    pub(crate) async fn propose(
+        &self,
+        command: Command,
+        id: Option<RequestId>,
+        within: Duration,
+    ) -> Proposed {
+        let mut attempts = Attempts::new(Asked::Proposal, within);
+        let mut proposal = self.begin(command, id)?;
+        // A leader writes to its own log. Any other node sends the command to the leader.
+        if proposal.result.is_none()
+            && self.replica.raft().is_leader()
+            && let Ok(result) = self.propose_here(proposal.command.clone(), None, within).await
+        {
+            proposal.settle(result);
+        }
+        self.finish(&mut attempts, proposal).await
+    }
+
+    /// Proposes a command that is applied only if this node writes it to the log as the given leader.
+    pub(crate) async fn propose_as(&self, leader: &Leader, command: Command, within: Duration) -> Proposed {
+        let mut attempts = Attempts::new(Asked::Proposal, within);
+        let mut proposal = self.begin(command, None)?;
+        if let Some(request) = &mut proposal.command.request {
+            request.leader = Some(leader.token());
+        }
+        let leader = LeaderId { term: leader.term, node_id: leader.id };
+        match self.propose_here(proposal.command.clone(), Some(leader), within).await {
+            Ok(result) => proposal.settle(result),
+            Err(_) => proposal.settle(Err(NotAccepted::NotLeader { term: leader.term }.into())),
+        }
+        // The next leader knows whether the command was applied.
+        self.finish(&mut attempts, proposal).await
+    }
+
+    /// Replaces the annex if it has this revision. Returns whether it has this content then.
+    pub(crate) async fn set_annex(
+        &self,
+        replaced: u64,
+        bytes: Bytes,
+        within: Duration,
+    ) -> Result<bool, ProposeError> {
+        if bytes.len() > Annex::BYTES_MAX {
+            return Err(ProposeError::TooLarge { size: bytes.len(), max: Annex::BYTES_MAX });
+        }
+        if self.replica.state().annex().revision == 0 {
+            self.time.check_readers(within).await?;
+        }
+        Ok(*self.propose(Command::set_annex(replaced, &bytes), None, within).await? == [1])
+    }
+
+    /// Proposes several commands. Returns the encoded response to each, in order.
+    pub(crate) async fn propose_many(
+        &self,
+        commands: Vec<(Option<RequestId>, Checked)>,
+        within: Duration,
+    ) -> Vec<Proposed> {
+        let mut attempts = Attempts::new(Asked::Proposal, within);
+        let begin = |(id, command): (_, Checked)| command.and_then(|command| self.begin(command, id));
+        let mut proposals: Vec<Result<Proposal<'_>, ProposeError>> =
+            commands.into_iter().map(begin).collect();
+        let is_open = |proposal: &&mut Proposal<'_>| proposal.result.is_none();
+        let mut open: Vec<&mut Proposal<'_>> = proposals.iter_mut().flatten().filter(is_open).collect();
+        // One part after the other. If two parts were in flight, the second could enter the log first.
+        while !open.is_empty() {
+            let rest = open.split_off(part_len(open.iter().map(|proposal| proposal.command.payload.len())));
+            self.settle(&mut attempts, open).await;
+            open = rest;
+        }
+        let waited = attempts.elapsed();
+        proposals.into_iter().map(|proposal| self.end(proposal?, waited)).collect()
+    }
+
+    /// Admits a command of a caller, and gives it a request id.
+    fn begin(&self, command: Command, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
+        let place = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
+        let place = place.inspect_err(|_| self.meter.count_failure())?;
+        let (id, caller) = match id {
+            Some(id) => (id, Caller::Remote { is_in_doubt: false }),
+            None => {
+                let request = self.sessions.begin(self.replica.state().applied().unwrap_or(0));
+                (request.id(), Caller::Local(request))
+            }
+        };
+        let place = place.traced(tracing::debug_span!("propose", request = %id));
+        let command = command.with_request(Once { id, leader: None });
+        let result = self.known_result(&command);
+        Ok(Proposal { command, caller, result, _place: place })
+    }
+
+    async fn finish(&self, attempts: &mut Attempts, mut proposal: Proposal<'_>) -> Proposed {
+        if proposal.result.is_none() {
+            self.settle(attempts, vec![&mut proposal]).await;
+        }
+        self.end(proposal, attempts.elapsed())
+    }
+
+    /// The result of a proposal that is settled or has failed.
+    fn end(&self, proposal: Proposal<'_>, waited: Duration) -> Proposed {
+        let result = proposal.into_result();
+        self.meter.record(waited, &result);
+        result
+    }
+
+    /// Proposes commands that fit into one message, until each has a result or the time is over.
+    async fn settle(&self, attempts: &mut Attempts, mut open: Vec<&mut Proposal<'_>>) {
+        while !open.is_empty() {
+            self.look_up(attempts, &mut open).await;
+            if let Err(unanswered) = self.attempt(attempts, &mut open).await {
+                open.iter_mut().for_each(|proposal| proposal.fail(&unanswered, attempts.elapsed()));
+            }
+            open.retain(|proposal| proposal.result.is_none());
+        }
+    }
+
+    /// Looks for the results of commands that may have been applied.
+    ///
+    /// This spares most of the repeated log entries. It also protects the cluster from a command at which the state machine
+    /// panics: this node does not propose it again before it has applied the first copy itself.
+    async fn look_up(&self, attempts: &Attempts, open: &mut Vec<&mut Proposal<'_>>) {
+        if !open.iter().any(|proposal| proposal.is_in_doubt()) {
+            return;
+        }
+        let Ok(entry) = self.reads.index(attempts.remaining()).await else { return };
+        // If this node lags, it is as well to propose them again.
+        let patience = attempts.remaining().min(self.replica.timeouts().election_max.saturating_mul(2));
+        if timeout(patience, self.replica.state().wait_applied(&entry)).await.is_err() {
+            return;
+        }
+        for proposal in open.iter_mut() {
+            if let Some(reply) = self.replica.state().reply_to(&proposal.command) {
+                proposal.settle(reply.into_result());
+            }
+        }
+        open.retain(|proposal| proposal.result.is_none());
+    }
+
+    async fn attempt(
+        &self,
+        attempts: &mut Attempts,
+        open: &mut [&mut Proposal<'_>],
+    ) -> Result<(), Unanswered> {
+        if open.is_empty() {
+            return Ok(());
+        }
+        attempts.check()?;
+        let commands: Vec<Command> = open.iter().map(|proposal| proposal.command.clone()).collect();
+        let commands = &commands;
+        let here = |within| async move {
+            united(self.propose_many_here(commands.iter().cloned().map(Ok).collect(), within).await?)
+        };
+        let there = |id, member, within| async move {
+            Ok(united(self.batches.propose((id, &member), commands.clone(), within).await?)?)
+        };
+        let outcomes = self.leadership.ask(attempts, here, there).await;
+        if attempts.take_doubt() {
+            open.iter_mut().for_each(|proposal| proposal.unanswered());
+        }
+        for (proposal, outcome) in open.iter_mut().zip(outcomes?) {
+            let Ok(mut result) = outcome else { continue };
+            // The caller has waited for all attempts.
+            match &mut result {
+                Err(ProposeError::NotAccepted(reason)) => reason.waited(attempts.elapsed()),
+                Err(ProposeError::OutcomeUnknown(reason)) => reason.waited(attempts.elapsed()),
+                _ => {}
+            }
+            proposal.settle(result);
+        }
+        if open.iter().any(|proposal| proposal.result.is_none()) {
+            self.leadership.pause(attempts).await
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl Proposal<'_> {
+    /// Notes that a copy of the command may be in the log of a leader.
+    fn unanswered(&mut self) {
+        match &mut self.caller {
+            Caller::Local(request) => request.unanswered(),
+            Caller::Remote { is_in_doubt } => *is_in_doubt = true,
+        }
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        match &self.caller {
+            Caller::Local(request) => request.is_in_doubt(),
+            Caller::Remote { is_in_doubt } => *is_in_doubt,
+        }
+    }
+
+    /// Takes the answer of a leader to one copy of the command. It is the result, unless it leaves the outcome open.
+    fn settle(&mut self, answer: Proposed) {
+        let is_in_doubt = self.is_in_doubt();
+        self.result = match (answer, &mut self.caller) {
+            (Err(ProposeError::OutcomeUnknown(_)), _) => {
+                self.unanswered();
+                None
+            }
+            (Err(ProposeError::Expired { index }), Caller::Local(request)) => {
+                if request.expired(index) {
+                    self.command.request.iter_mut().for_each(|once| once.id = request.id());
+                    None
+                } else {
+                    Some(Err(OutcomeUnknown::Expired.into()))
+                }
+            }
+            // An earlier copy may have been applied. The client knows only of those that it has sent itself.
+            (Err(ProposeError::Expired { .. }), Caller::Remote { is_in_doubt: true }) => {
+                Some(Err(OutcomeUnknown::Expired.into()))
+            }
+            // The state machine decided this, for all copies.
+            (
+                result @ Err(ProposeError::NotAccepted(NotAccepted::NotLeader { .. } | NotAccepted::Reused)),
+                _,
+            ) => Some(result),
+            // This copy was refused, but another one may be in the log.
+            (Err(refusal), _) if refusal.is_refusal() && is_in_doubt => None,
+            (result, _) => Some(result),
+        };
+    }
+
+    /// Gives up.
+    fn fail(&mut self, unanswered: &Unanswered, waited: Duration) {
+        let error = match unanswered {
+            Unanswered::Stopped(reason) if self.is_in_doubt() => {
+                OutcomeUnknown::Stopped(reason.clone()).into()
+            }
+            _ if self.is_in_doubt() => OutcomeUnknown::Timeout { waited }.into(),
+            _ => unanswered.clone().into(),
+        };
+        self.result = Some(Err(error));
+    }
+
+    fn into_result(self) -> Proposed {
+        // Each proposal is settled, or has failed.
+        self.result.unwrap_or_else(|| Err(OutcomeUnknown::LeaderChanged.into()))
+    }
+}
+
+/// Fails if all commands belong elsewhere. The caller then sends all of them to the next leader.
+fn united(mut outcomes: Outcomes) -> Result<Outcomes, Elsewhere> {
+    if outcomes.iter().all(Result::is_err)
+        && let Some(Err(elsewhere)) = outcomes.pop()
+    {
+        return Err(elsewhere);
+    }
+    Ok(outcomes)
+}
+
+/// Number of commands with these sizes that fit into one message. At least one, whatever its size.
+fn part_len(sizes: impl Iterator<Item = usize>) -> usize {
+    let mut bytes = 0_usize;
+    let fits = |size: &usize| {
+        bytes = bytes.saturating_add(*size);
+        bytes <= BATCH_BYTES_MAX
+    };
+    sizes.take(BATCH_MAX).take_while(fits).count().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn commands_that_belong_elsewhere_are_answered_together() {
+        let elsewhere = Elsewhere { leader: None, cause: "not here".to_owned() };
+        assert_eq!(united(vec![Err(elsewhere.clone()); 2]), Err(elsewhere.clone()));
+        let (done, elsewhere) = (Ok(Ok(Bytes::from_static(b"done"))), Err(elsewhere));
+        for mixed in [vec![elsewhere.clone(), done.clone()], vec![done, elsewhere], Vec::new()] {
+            assert_eq!(united(mixed.clone()), Ok(mixed));
+        }
+    }
+
+    /// The client has sent the request once, and would send it again with another id.
+    #[test]
+    fn a_request_that_expired_after_this_node_proposed_it_twice_has_an_unknown_outcome() {
+        for (is_in_doubt, expected) in
+            [(false, ProposeError::Expired { index: 7 }), (true, OutcomeUnknown::Expired.into())]
+        {
+            let place = InFlight::new(1, 1).admit(&Command::new(Bytes::new())).unwrap();
+            let (command, caller) = (Command::new(Bytes::new()), Caller::Remote { is_in_doubt });
+            let mut proposal = Proposal { command, caller, result: None, _place: place };
+            proposal.settle(Err(ProposeError::Expired { index: 7 }));
+            assert_eq!(proposal.into_result(), Err(expected));
+        }
+    }
+
+    #[test]
+    fn a_part_is_limited_in_commands_and_bytes() {
+        let part = |sizes: &[usize]| part_len(sizes.iter().copied());
+        assert_eq!(part(&[1; BATCH_MAX + 1]), BATCH_MAX);
+        assert_eq!(part(&[BATCH_BYTES_MAX / 2; 3]), 2);
+        assert_eq!(part(&[BATCH_BYTES_MAX + 1, 1]), 1);
+    }
+}

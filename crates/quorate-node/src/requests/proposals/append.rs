@@ -1,0 +1,279 @@
+//! The leader's side of proposals: writes commands to the log, and waits until they are applied.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::errors::ClientWriteError;
+use quorate::vote::leader_id_adv;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tracing::debug_span;
+
+use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError};
+use crate::api::member::{Member, NodeId};
+use crate::cluster::leadership::forward_to;
+use crate::cluster::peers::{Elsewhere, Proposed};
+use crate::requests::admission::{Admitted, RETRY_AFTER, Responder};
+use crate::requests::proposals::Proposals;
+use crate::requests::window::{Window, WindowSlot};
+use crate::state::command::{Command, Reply};
+use crate::state::raft_types::NodeConfig;
+use crate::state::replicated_metadata::SMALL_BYTES_MAX;
+
+pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
+
+/// Minimum size of a command that takes a slow link noticeable time, in bytes.
+const LARGE_BYTES: usize = 16 * 1024;
+
+/// Maximum size of a command that waits for no window, such as the renewal of a lease, in bytes.
+const TINY_BYTES_MAX: usize = 256;
+
+/// The result of a command in the log.
+pub(crate) type Written = Result<Reply, ClientWriteError<NodeConfig>>;
+
+impl Proposals {
+    /// Checks a command of a peer again, because an entry that cannot be read would stop every member.
+    pub(crate) fn check_of_peer(&self, command: &Command) -> Result<(), ProposeError> {
+        self.check_size(command)?;
+        self.check_readers(command.version, [])?;
+        if command.annex().is_some() {
+            return Ok(());
+        }
+        self.replica.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
+    }
+
+    /// Writes an entry that wakes the state, if this node leads, and waits until it is applied.
+    pub(crate) async fn wake(&self, within: Duration) -> Result<(), String> {
+        let wake = Command::wake(self.replica.state().application.wake_version().unwrap_or_default());
+        let applied = self.propose_here(wake, None, within).await.map_err(|elsewhere| elsewhere.cause)?;
+        applied.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Whether a command is accepted while the disk is full. Timers end leases, and a revoked token must not stay valid.
+    pub(crate) fn may_use_reserved_space(&self, command: &Command) -> bool {
+        command.is_wake()
+            || command.annex().is_some()
+            || self.replica.state().application.frees_space(command)
+    }
+
+    /// Writes a command to the log of this node, and waits until it is applied. Fails if this node does not lead, or
+    /// does not lead as `leader`, if that is given.
+    pub(crate) async fn propose_here(
+        &self,
+        mut command: Command,
+        leader: Option<LeaderId>,
+        within: Duration,
+    ) -> Result<Proposed, Elsewhere> {
+        if self.is_repeated(&command) {
+            return Ok(self.result_of_first(&command, within).await);
+        }
+        let mut place = match self.admit_here(&command)? {
+            Ok(place) => place,
+            Err(error) => return Ok(Err(error)),
+        };
+        let started = Instant::now();
+        match self.enter_window(command.payload.len(), within).await? {
+            Ok(slot) => place.hold(slot),
+            Err(error) => return Ok(Err(error)),
+        }
+        let (responder, answered) = Responder::new(place);
+        let frees_space = || self.may_use_reserved_space(&command);
+        if let Err(full) = self
+            .space
+            .admit(|| self.proposed_bytes(), frees_space, within.saturating_sub(started.elapsed()))
+            .await
+            && self.replica.raft().is_leader()
+        {
+            return Ok(Err(full.into()));
+        }
+        if command.stamp().is_some() {
+            match Box::pin(self.time.stamp(within.saturating_sub(started.elapsed()))).await? {
+                Ok(time) => command.set_stamp(time),
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+        let proposed = match leader {
+            None => self.replica.raft().client_write_ff(command, Some(responder)).await,
+            Some(leader) => self.replica.raft().write(command).responder(responder).with_leader(leader).await,
+        };
+        proposed.map_err(|stopped| self.leadership.elsewhere(stopped.to_string()))?;
+        let written = async { Ok(answered.await?.map(|written| written.data)) };
+        self.applied(written, started, within).await
+    }
+
+    /// Waits until the log has room for commands of this size, unless that is tiny.
+    pub(crate) async fn enter_window(
+        &self,
+        bytes: usize,
+        within: Duration,
+    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
+        if bytes <= TINY_BYTES_MAX {
+            return Ok(Ok(None));
+        }
+        let window = if bytes <= SMALL_BYTES_MAX { &self.small_window } else { &self.window };
+        if let Some(slot) = window.try_enter(bytes) {
+            return Ok(Ok(Some(slot)));
+        }
+        Box::pin(self.wait_for_window(window, bytes, within)).await
+    }
+
+    async fn wait_for_window(
+        &self,
+        window: &Arc<Window>,
+        bytes: usize,
+        within: Duration,
+    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
+        // A leader that is cut off empties its window only when it meets the next one.
+        let deposed = self.leadership.until(|leader| !leader.here);
+        tokio::select! {
+            biased;
+            slot = timeout(within, window.enter(bytes)) => {
+                Ok(slot.map(Some).map_err(|_| ProposeError::Overloaded { retry_after: RETRY_AFTER }))
+            }
+            () = deposed => Err(self.leadership.elsewhere("this node does not lead")),
+        }
+    }
+
+    /// Whether this leader has written a copy of the command to its log, which is not applied yet, or a large one was
+    /// applied.
+    ///
+    /// Callers that waited for a while propose their command again, often through another node. On a slow link, each copy
+    /// in the log would delay all commands behind it, whose callers then do the same.
+    pub(crate) fn is_repeated(&self, command: &Command) -> bool {
+        let Some(request) = &command.request else { return false };
+        self.proposed.contains(&request.id) && self.replica.raft().is_leader()
+            || self.known_result(command).is_some()
+    }
+
+    /// The result of a large or urgent command that was applied before. It is cheaper to write any other one again.
+    pub(crate) fn known_result(&self, command: &Command) -> Option<Proposed> {
+        if command.payload.len() < LARGE_BYTES && !command.is_urgent() {
+            return None;
+        }
+        Some(self.replica.state().reply_to(command)?.into_result())
+    }
+
+    /// Waits for the result of the first copy of a command.
+    pub(crate) async fn result_of_first(&self, command: &Command, within: Duration) -> Proposed {
+        if let Some(request) = &command.request
+            && timeout(within, self.proposed.end_of(&request.id)).await.is_err()
+        {
+            return Err(OutcomeUnknown::Timeout { waited: within }.into());
+        }
+        let reply = self.replica.state().reply_to(command);
+        reply.map_or(Err(OutcomeUnknown::LeaderChanged.into()), |reply| reply.into_result())
+    }
+
+    /// Admits a command to the log of this node, if every member can read it.
+    pub(crate) fn admit_here(&self, command: &Command) -> Result<Result<Admitted, ProposeError>, Elsewhere> {
+        if self.replica.state().is_halted() {
+            return Err(self.leadership.elsewhere("its state is damaged, and it applies no commands"));
+        }
+        if command.version > 0 {
+            let server = self.replica.raft().server_metrics().borrow_watched().clone();
+            // Only the leader knows which command version each member reads.
+            if !server.state.is_leader() {
+                return Err(self.leadership.elsewhere("this node does not lead"));
+            }
+            if let Err(error) = self.check_readers(command.version, server.membership_config.nodes()) {
+                return Ok(Err(error));
+            }
+        }
+        if let Some(node) = self.leaving_target(command) {
+            let cause =
+                format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
+            return Ok(Err(NotAccepted::Invalid { cause }.into()));
+        }
+        if let Some(cause) = self.objection(command) {
+            return Ok(Err(NotAccepted::Invalid { cause }.into()));
+        }
+        let place = self.proposed.admit(command);
+        Ok(match &command.request {
+            Some(request) => {
+                let span = debug_span!(parent: None, "replicate", request = %request.id);
+                place.map(|place| place.traced(span).for_request(request.id))
+            }
+            None => place,
+        })
+    }
+
+    /// Why a command would replace a group of a fleet without the replica of a member. That member's join may not be applied yet.
+    fn objection(&self, command: &Command) -> Option<String> {
+        let placements = self.replica.placements()?;
+        let published = self.replica.raft().server_metrics().borrow_watched().membership_config.clone();
+        placements.objection(command, &self.replica.state().members(), &published)
+    }
+
+    /// A node on which a command would place a group of a fleet, although it is being removed.
+    ///
+    /// The removal has checked that the node holds no replica. A group that is created there before the removal is committed would have
+    /// no quorum from its start.
+    fn leaving_target(&self, command: &Command) -> Option<NodeId> {
+        let targets = self.replica.placements()?.targets_of(command);
+        // The log may hold a removal that is not applied yet, also one of an earlier leader. Metrics are published with a delay.
+        let (applied, published) = (
+            self.replica.state().members(),
+            self.replica.raft().server_metrics().borrow_watched().membership_config.clone(),
+        );
+        let newest =
+            if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
+        let configs = newest.get_joint_config();
+        let leaves = |node: &NodeId| {
+            configs
+                .first()
+                .zip(configs.last())
+                .is_some_and(|(old, new)| old.contains(node) && !new.contains(node))
+        };
+        targets.into_iter().find(|node| {
+            newest.get_node(node).is_none() || leaves(node) || self.replica.fleet().is_draining(*node)
+        })
+    }
+
+    /// The bytes of all proposals in the log of this node that are not applied yet.
+    pub(crate) fn proposed_bytes(&self) -> u64 {
+        self.proposed.usage().1 as u64
+    }
+
+    /// Waits until a command that was proposed at `started` is applied.
+    pub(crate) async fn applied(
+        &self,
+        written: impl Future<Output = Result<Written, oneshot::error::RecvError>>,
+        started: Instant,
+        within: Duration,
+    ) -> Result<Proposed, Elsewhere> {
+        let stopped = |cause: String| OutcomeUnknown::Stopped(self.replica.cause_of_stop(&cause));
+        let unknown = match timeout(within.saturating_sub(started.elapsed()), written).await {
+            Ok(Ok(Ok(reply))) => return Ok(reply.into_result()),
+            Ok(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) => return Err(forward_to(forward)),
+            Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) => OutcomeUnknown::LeaderChanged,
+            Ok(Ok(Err(error))) => stopped(error.to_string()),
+            Ok(Err(_)) => stopped("the node is stopping".to_owned()),
+            Err(_) => OutcomeUnknown::Timeout { waited: within },
+        };
+        Ok(Err(unknown.into()))
+    }
+
+    pub(crate) fn check_size(&self, command: &Command) -> Result<(), ProposeError> {
+        let (size, max) = (command.payload.len(), self.command_bytes_max);
+        if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
+    }
+
+    /// Rejects a command that this node or one of these members cannot read.
+    fn check_readers<'a>(
+        &self,
+        version: u32,
+        members: impl IntoIterator<Item = (&'a NodeId, &'a Member)>,
+    ) -> Result<(), ProposeError> {
+        let own = self.replica.id();
+        let others = members.into_iter().filter(|(id, _)| **id != own);
+        let readers = others.filter_map(|(id, member)| Some((*id, member.command_version?)));
+        match readers
+            .chain([(own, self.replica.state().application.command_version())])
+            .min_by_key(|(_, reads)| *reads)
+        {
+            Some((member, reads)) if reads < version => Err(ProposeError::TooNew { version, member, reads }),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Forwards proposals to the leader in batches: proposals that arrive while requests are in flight are sent together.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+use tracing::{Span, debug_span};
+
+use crate::api::member::{Member, NodeId};
+use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Miss, Outcomes, Peers};
+use crate::state::command::Command;
+use crate::state::raft_types::NodeConfig;
+use crate::state::replicated_metadata::SMALL_BYTES_MAX;
+
+/// Maximum requests in flight to one leader. Further proposals wait for the next batch.
+const CALLS_MAX: usize = 2;
+/// Maximum number of queued calls for one leader. Further callers wait.
+const QUEUE_MAX: usize = 4096;
+/// Maximum number of queues.
+const LANES_MAX: usize = 16;
+/// Maximum wait after a caller's deadline for its request to end. Only the transport knows whether it had a connection by then.
+const END_WITHIN: Duration = Duration::from_millis(10);
+
+/// One queue per leader, so that a leader that hangs delays only its own proposals, and per [`Priority`].
+pub(super) struct Batches {
+    peers: Arc<Peers>,
+    batches: Mutex<BTreeMap<(NodeId, Priority), (Member, mpsc::Sender<Waiting>)>>,
+}
+
+/// The leader lets small commands pass large ones. In one queue, they would wait here behind the requests that it holds back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    Urgent,
+    Small,
+    Large,
+}
+
+/// The queued commands of one caller. They are sent in one request.
+#[derive(Debug)]
+struct Waiting {
+    commands: Offer,
+    number: usize,
+    bytes: usize,
+    deadline: Instant,
+    reply: oneshot::Sender<Result<Outcomes, Miss>>,
+}
+
+/// Commands on their way out.
+struct Departing {
+    commands: Vec<Command>,
+    deadline: Instant,
+    reply: oneshot::Sender<Result<Outcomes, Miss>>,
+}
+
+impl Batches {
+    pub(super) fn new(peers: Arc<Peers>) -> Self {
+        Self { peers, batches: Mutex::default() }
+    }
+
+    /// Sends the commands of one caller to a leader, batched with those of others. Returns one outcome for each.
+    pub(super) async fn propose(
+        &self,
+        leader: (NodeId, &Member),
+        commands: Vec<Command>,
+        within: Duration,
+    ) -> Result<Outcomes, Miss> {
+        let (reply, answer) = oneshot::channel();
+        let number = commands.len();
+        let bytes = commands.iter().map(|command| command.payload.len()).sum();
+        let priority = match bytes {
+            _ if commands.iter().all(Command::is_urgent) => Priority::Urgent,
+            0..=SMALL_BYTES_MAX => Priority::Small,
+            _ => Priority::Large,
+        };
+        let lane = self.to(leader, priority);
+        let offer = Offer::new(commands);
+        let deadline = Instant::now() + within;
+        let waiting = Waiting { commands: offer.clone(), number, bytes, deadline, reply };
+        let mut proposed = pin!(async {
+            lane.send(waiting).await.map_err(|_| Miss::Undelivered("the node is stopping".to_owned()))?;
+            answer.await.map_err(|_| Miss::Unanswered("the node is stopping".to_owned()))?
+        });
+        let _withdrawn = Withdrawn(&offer);
+        match timeout(within, &mut proposed).await {
+            Ok(answer) => answer,
+            Err(_) if offer.take().is_some() => {
+                Err(Miss::Undelivered("other proposals were not answered".to_owned()))
+            }
+            Err(_) => timeout(END_WITHIN, proposed)
+                .await
+                .unwrap_or_else(|_| Err(Miss::Unanswered("no answer in time".to_owned()))),
+        }
+    }
+
+    /// Removes all queues. Proposals that are queued already are still sent.
+    pub(super) fn clear(&self) {
+        self.batches.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<Waiting> {
+        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, lane)) = batches.get(&(id, priority))
+            && known == member
+        {
+            return lane.clone();
+        }
+        if batches.len() >= LANES_MAX {
+            batches.clear();
+        }
+        let (lane, queue) = mpsc::channel(QUEUE_MAX);
+        TokioRuntime::spawn(run(self.peers.clone(), id, member.clone(), queue));
+        batches.insert((id, priority), (member.clone(), lane.clone()));
+        lane
+    }
+}
+
+/// Sends queued proposals in batches until all senders are dropped.
+async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Receiver<Waiting>) {
+    let calls = Arc::new(Semaphore::new(CALLS_MAX));
+    let mut left_over = None;
+    // Acquire a permit first: while there is none, proposals gather for the next batch.
+    while let Ok(place) = calls.clone().acquire_owned().await {
+        let first = match left_over.take() {
+            Some(first) => first,
+            None => match queue.recv().await {
+                Some(first) => first,
+                None => return,
+            },
+        };
+        let (mut number, mut bytes) = (first.number, first.bytes);
+        let mut batch: Vec<Departing> = first.depart().into_iter().collect();
+        // On a slow link, nobody should wait long for the commands of others.
+        let bytes_max = peers.transport().call_size::<NodeConfig>(&id, &member).min(BATCH_BYTES_MAX);
+        while number < BATCH_MAX && bytes < bytes_max {
+            let Ok(next) = queue.try_recv() else { break };
+            number = number.saturating_add(next.number);
+            if number > BATCH_MAX {
+                left_over = Some(next);
+                break;
+            }
+            bytes = bytes.saturating_add(next.bytes);
+            batch.extend(next.depart());
+        }
+        let (peers, member) = (peers.clone(), member.clone());
+        TokioRuntime::spawn(async move {
+            deliver(&peers, id, &member, batch).await;
+            drop(place);
+        });
+    }
+}
+
+async fn deliver(peers: &Peers, id: NodeId, member: &Member, mut batch: Vec<Departing>) {
+    let Some(deadline) = batch.iter().map(|departing| departing.deadline).max() else { return };
+    let within = deadline.saturating_duration_since(Instant::now());
+    let numbers: Vec<usize> = batch.iter().map(|departing| departing.commands.len()).collect();
+    let commands: Vec<Command> =
+        batch.iter_mut().flat_map(|departing| std::mem::take(&mut departing.commands)).collect();
+    let requests = commands.iter().filter_map(|command| command.request.as_ref());
+    let spans =
+        requests.map(|request| debug_span!(parent: None, "forward", request = %request.id, leader = id));
+    let _spans: Vec<Span> = spans.filter(|span| !span.is_disabled()).collect();
+    let mut answered = peers.propose((id, member), commands, within).await.map(Vec::into_iter);
+    for (departing, number) in batch.into_iter().zip(numbers) {
+        let own =
+            answered.as_mut().map(|answers| answers.take(number).collect()).map_err(|error| error.clone());
+        // Ignore callers that gave up.
+        let _ = departing.reply.send(own);
+    }
+}
+
+impl Waiting {
+    /// Takes the commands to send them. `None` if their caller has given up.
+    fn depart(self) -> Option<Departing> {
+        let Self { commands, deadline, reply, .. } = self;
+        Some(Departing { commands: commands.take()?, deadline, reply })
+    }
+}
+
+/// Commands that are taken once: by the task that sends them, or by their caller when it gives up. So commands that
+/// were given up first are certainly never sent, and do not use memory until the queue reaches them.
+#[derive(Debug, Clone)]
+struct Offer(Arc<Mutex<Option<Vec<Command>>>>);
+
+impl Offer {
+    fn new(commands: Vec<Command>) -> Self {
+        Self(Arc::new(Mutex::new(Some(commands))))
+    }
+
+    fn take(&self) -> Option<Vec<Command>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+/// Takes an offer back when its caller is dropped.
+struct Withdrawn<'a>(&'a Offer);
+
+impl Drop for Withdrawn<'_> {
+    fn drop(&mut self) {
+        self.0.take();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_are_either_sent_or_given_up() {
+        let offer = Offer::new(vec![Command::new("a".into())]);
+        let (reply, _answer) = oneshot::channel();
+        let (commands, deadline) = (offer.clone(), Instant::now());
+        let waiting = Waiting { commands, number: 1, bytes: 1, deadline, reply };
+        drop(Withdrawn(&offer));
+        assert!(waiting.depart().is_none());
+    }
+}

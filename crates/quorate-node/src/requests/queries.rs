@@ -1,0 +1,62 @@
+//! Questions of the application on a log-only node, which members with a state answer.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::api::member::NodeId;
+use crate::cluster::leadership::Leadership;
+use crate::cluster::local_member::Replica;
+use crate::cluster::peers::Peers;
+use crate::repair::quarantine::Repair;
+
+/// How the application answers.
+type Answer = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
+
+/// Asks and answers the questions of the application.
+pub(crate) struct Questions {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    repair: Arc<Repair>,
+    answer: Mutex<Option<Answer>>,
+}
+
+impl Questions {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        repair: Arc<Repair>,
+    ) -> Self {
+        Self { replica, leadership, peers, repair, answer: Mutex::default() }
+    }
+
+    pub(crate) fn answer_with(&self, answer: Answer) {
+        *self.answer.lock().unwrap_or_else(PoisonError::into_inner) = Some(answer);
+    }
+
+    /// Asks the voters with a state one by one, the leader first, until one answers. Each has `within` for that.
+    pub(crate) async fn ask_voters(&self, question: Bytes, within: Duration) -> Option<Bytes> {
+        let (members, leader) =
+            (self.replica.state().members(), self.leadership.confirmed(&self.replica.metrics()));
+        let has_state = |id: &NodeId| *id != self.replica.id() && !members.settings.of(*id).log_only;
+        let mut voters: Vec<NodeId> = members.membership.voter_ids().filter(has_state).collect();
+        voters.sort_by_key(|id| Some(*id) != leader);
+        for id in voters {
+            let Some(member) = members.membership.get_node(&id) else { continue };
+            if let Ok(answer) = self.peers.ask_application((id, member), question.clone(), within).await {
+                return Some(answer);
+            }
+        }
+        None
+    }
+
+    /// The application's answer. `None` if it gives none, or the state of this node is incomplete.
+    pub(crate) fn answer(&self, question: &[u8]) -> Option<Bytes> {
+        // Code of the application never runs under a lock.
+        let answer = self.answer.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Arc::clone)?;
+        (!self.replica.is_log_only() && !self.repair.is_running()).then(|| answer(question).into())
+    }
+}

@@ -1,0 +1,163 @@
+//! Linearizable reads: concurrent readers share one request to the leader.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate::ReadPolicy;
+use quorate::errors::{LinearizableReadError, RaftError};
+use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
+
+use crate::api::error::{NotAccepted, ReadError, Unanswered};
+use crate::api::metrics::Meter;
+use crate::cluster::leadership::{Asked, Attempts, LOST_QUORUM, Leadership, UNCONFIRMED, forward_to};
+use crate::cluster::local_member::Replica;
+use crate::cluster::peers::{Elsewhere, Peers};
+use crate::state::raft_types::LogId;
+
+/// Extra time that a reader waits for its round, because the error of the round says more than a timeout.
+const GRACE: Duration = Duration::from_millis(50);
+
+type Round = Arc<OnceCell<Result<LogId, Unanswered>>>;
+
+/// The linearizable reads through this node.
+pub(crate) struct Reads {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    rounds: Rounds,
+    meter: Meter,
+}
+
+impl Reads {
+    pub(crate) fn new(replica: Arc<Replica>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
+        Self { replica, leadership, peers, rounds: Rounds::default(), meter: Meter::default() }
+    }
+
+    pub(crate) fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
+    /// Waits until every command acknowledged before this call is applied here.
+    pub(crate) async fn wait_linearizable(&self, within: Duration) -> Result<(), ReadError> {
+        if self.replica.is_log_only() {
+            return Err(ReadError::LogOnly);
+        }
+        let begun = Instant::now();
+        let result = self.catch_up(within).await;
+        self.meter.record(begun.elapsed(), &result);
+        result
+    }
+
+    /// The same on any node, without counting it as a read.
+    pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
+        let deadline = Instant::now() + within.min(Duration::from_secs(86_400));
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        let wanted = loop {
+            match timeout(remaining() + GRACE, self.index(remaining())).await {
+                Ok(Ok(wanted)) => break wanted,
+                // Another reader of the round may have sent the request with a shorter timeout.
+                Ok(Err(Unanswered::NotAccepted(
+                    NotAccepted::NoLeader { .. } | NotAccepted::LeaderUnreachable { .. },
+                ))) if remaining() > Duration::ZERO => {}
+                Ok(Err(unanswered)) => return Err(unanswered.into()),
+                Err(_) => return Err(NotAccepted::NoLeader { waited: within }.into()),
+            }
+        };
+        let applied = async {
+            if self.replica.state().applied() < Some(wanted.index) {
+                // A follower applies new entries at once only if the library knows of a read that waits for them.
+                let read = Linearizer::new(self.replica.id(), ReadLogId::from_log_id(wanted), None);
+                let _ = read.await_ready(self.replica.raft()).await;
+            }
+            self.replica.state().wait_applied(&wanted).await;
+        };
+        tokio::select! {
+            biased;
+            () = applied => Ok(()),
+            reason = self.replica.life().stopping() => Err(ReadError::Stopped(reason)),
+            () = tokio::time::sleep(remaining()) => {
+                Err(ReadError::Lagging { wanted: wanted.index, applied: self.replica.state().applied(), waited: within })
+            }
+        }
+    }
+
+    /// The entry that must be applied before a read that begins now.
+    pub(crate) async fn index(&self, within: Duration) -> Result<LogId, Unanswered> {
+        let round = self.rounds.join();
+        // If the reader that sends the request is dropped, another reader of the round sends it again.
+        let asked = round.get_or_init(|| async {
+            let _turn = self.rounds.asking.lock().await;
+            self.rounds.close(&round);
+            let mut attempts = Attempts::new(Asked::Question, within);
+            // The leader needs no other node to find itself.
+            if self.replica.raft().is_leader()
+                && let Ok(entry) = self.index_here(within).await
+            {
+                return Ok(entry);
+            }
+            let there =
+                |id, member, within| async move { self.peers.read_index((id, &member), within).await };
+            self.leadership.ask(&mut attempts, |within| self.index_here(within), there).await
+        });
+        asked.await.clone()
+    }
+
+    /// The same, if this node leads.
+    pub(crate) async fn index_here(&self, within: Duration) -> Result<LogId, Elsewhere> {
+        let Ok(confirmed) = timeout(within, self.replica.raft().get_read_log_id(ReadPolicy::ReadIndex)).await
+        else {
+            return Err(self.leadership.elsewhere(UNCONFIRMED));
+        };
+        match confirmed {
+            Ok((read, _applied)) => Ok(*read.log_id()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                Err(forward_to(forward))
+            }
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                Err(self.leadership.elsewhere(LOST_QUORUM))
+            }
+            Err(error) => Err(self.leadership.elsewhere(error.to_string())),
+        }
+    }
+}
+
+/// Groups readers into rounds. Each round sends one request to the leader, after all of its readers have joined.
+#[derive(Debug, Default)]
+struct Rounds {
+    /// The round that new readers join. It has not sent its request yet.
+    gathering: Mutex<Round>,
+    /// Held by the round whose request is in flight.
+    asking: tokio::sync::Mutex<()>,
+}
+
+impl Rounds {
+    fn join(&self) -> Round {
+        self.gathering.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn close(&self, round: &Round) {
+        let mut gathering = self.gathering.lock().unwrap_or_else(PoisonError::into_inner);
+        if Arc::ptr_eq(&gathering, round) {
+            *gathering = Round::default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_that_has_sent_its_request_accepts_no_readers() {
+        let rounds = Rounds::default();
+        let (first, second) = (rounds.join(), rounds.join());
+        assert!(Arc::ptr_eq(&first, &second), "those who come before it asks share a round");
+        rounds.close(&first);
+        let third = rounds.join();
+        assert!(!Arc::ptr_eq(&first, &third), "who comes later must not be given an older answer");
+        rounds.close(&second);
+        assert!(Arc::ptr_eq(&third, &rounds.join()), "a round is closed once");
+    }
+}

@@ -1,0 +1,279 @@
+//! The rows in which a state on disk holds what belongs to the node: its position in the log, the members, and the sessions.
+//!
+//! Each batch of commands adds a row with the position after it, and with the sessions that it changed. So a small command
+//! writes little, however many sessions there are. When most sessions in the rows are outdated, a batch also moves the others
+//! of the oldest rows into its own, and deletes those rows.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+
+use quorate::sessions::Sessions;
+
+use crate::api::member::Uid;
+use crate::state::command::{Answer, decode, encode, invalid};
+use crate::state::disk_state_machine::{Failed, Notes};
+use crate::state::raft_types::{NodeTypes, Position};
+use crate::state::replicated_metadata::Extras;
+use crate::state::settings::Settings;
+
+/// The newest format version of a row.
+pub(crate) const NOTE_FORMAT: u32 = 3;
+
+/// The format version of a row with settings of the cluster, but without extras.
+const NOTE_FORMAT_SETTINGS: u32 = 2;
+
+/// The format version of a row without settings of the cluster.
+const NOTE_FORMAT_PLAIN: u32 = 1;
+
+/// The client and the number of a session.
+pub(crate) type SessionKey = (u64, u32);
+
+/// What the rows hold.
+pub(crate) struct Noted<C: NodeTypes> {
+    pub(crate) position: Position<C>,
+    pub(crate) sessions: Sessions<Answer>,
+    pub(crate) rows: Rows,
+}
+
+/// The rows in the engine, without their content.
+#[derive(Debug)]
+pub(crate) struct Rows {
+    /// The data directory to which the state belongs.
+    owner: Uid,
+    /// From the oldest to the newest.
+    rows: VecDeque<Row>,
+    /// The weight of all rows.
+    weight: usize,
+}
+
+#[derive(Debug)]
+struct Row {
+    /// The index after the last entry of the batch.
+    end: u64,
+    sessions: BTreeSet<SessionKey>,
+}
+
+impl Row {
+    fn weight(&self) -> usize {
+        self.sessions.len().saturating_add(1)
+    }
+}
+
+impl Rows {
+    pub(crate) fn new(owner: Uid) -> Self {
+        Self { owner, rows: VecDeque::new(), weight: 0 }
+    }
+
+    pub(crate) fn owner(&self) -> Uid {
+        self.owner
+    }
+
+    /// The notes of a batch that ends at `position` and has changed these sessions of the table.
+    pub(crate) fn add<C: NodeTypes>(
+        &mut self,
+        position: &Position<C>,
+        table: &Sessions<Answer>,
+        mut sessions: BTreeSet<SessionKey>,
+    ) -> Result<Notes, Failed> {
+        let end = position.applied.as_ref().map_or(0, |applied| applied.index.saturating_add(1));
+        let weight_max = table.len().saturating_add(1).saturating_mul(2);
+        let mut notes = Notes::new();
+        while self.weight.saturating_add(sessions.len()) >= weight_max
+            && let Some(oldest) = self.rows.pop_front()
+        {
+            self.weight = self.weight.saturating_sub(oldest.weight());
+            let is_latest = |(client, session): &SessionKey| {
+                table.applied_at(*client, *session).is_some_and(|index| index < oldest.end)
+            };
+            notes.push((key(oldest.end), None));
+            sessions.extend(oldest.sessions.into_iter().filter(is_latest));
+        }
+        notes
+            .push((key(end), Some(encode_row(self.owner, position, &table.part(sessions.iter().copied()))?)));
+        let row = Row { end, sessions };
+        self.weight = self.weight.saturating_add(row.weight());
+        self.rows.push_back(row);
+        Ok(notes)
+    }
+
+    /// Reads all rows of a state. It belongs to the data directory `owner`.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidData` if rows are missing or damaged.
+    pub(crate) fn read<C: NodeTypes>(mut notes: Vec<(Vec<u8>, Vec<u8>)>, owner: Uid) -> io::Result<Noted<C>> {
+        notes.sort_unstable();
+        let mut noted: Option<Noted<C>> = None;
+        for (key, value) in notes {
+            let end =
+                key.try_into().map(u64::from_be_bytes).map_err(|_| invalid("a note has a wrong key"))?;
+            let (found, position, sessions) = decode_row::<C>(&value)?;
+            if found != owner {
+                return Err(io::Error::other(format!(
+                    "the state belongs to the data directory {found}, not to {owner}; put it back there, or remove it"
+                )));
+            }
+            let row = Row { end, sessions: sessions.keys().collect() };
+            let noted = match &mut noted {
+                Some(noted) => {
+                    noted.sessions.absorb(sessions);
+                    noted.position = position;
+                    noted
+                }
+                None => noted.insert(Noted { position, sessions, rows: Self::new(owner) }),
+            };
+            noted.rows.weight = noted.rows.weight.saturating_add(row.weight());
+            noted.rows.rows.push_back(row);
+        }
+        noted.ok_or_else(|| invalid("the state has lost its notes"))
+    }
+}
+
+/// Sorts like the indexes.
+fn key(end: u64) -> Vec<u8> {
+    end.to_be_bytes().to_vec()
+}
+
+/// Encodes a row: the format version, and then like the header of a snapshot, with the owner first.
+pub(crate) fn encode_row<C: NodeTypes>(
+    owner: Uid,
+    position: &Position<C>,
+    sessions: &Sessions<Answer>,
+) -> Result<Vec<u8>, String> {
+    let (settings, extras) = (&position.members.settings, &position.extras);
+    let (format, row) = if *extras != Extras::default() {
+        (NOTE_FORMAT, encode(&(owner, position, settings, extras, sessions))?)
+    } else if settings.is_default() {
+        (NOTE_FORMAT_PLAIN, encode(&(owner, position, sessions))?)
+    } else {
+        (NOTE_FORMAT_SETTINGS, encode(&(owner, position, settings, sessions))?)
+    };
+    Ok([&format.to_le_bytes()[..], &row].concat())
+}
+
+pub(crate) fn decode_row<C: NodeTypes>(row: &[u8]) -> io::Result<(Uid, Position<C>, Sessions<Answer>)> {
+    let (format, row) = row.split_first_chunk().ok_or_else(|| invalid("a note is too short"))?;
+    let format = u32::from_le_bytes(*format);
+    let decoded = match format {
+        NOTE_FORMAT_PLAIN => decode(row),
+        NOTE_FORMAT => decode::<(Uid, Position<C>, Settings, Extras, Sessions<Answer>)>(row).map(
+            |(owner, position, settings, extras, sessions)| {
+                (owner, position.with_settings(settings).with_extras(extras), sessions)
+            },
+        ),
+        NOTE_FORMAT_SETTINGS => decode::<(Uid, Position<C>, Settings, Sessions<Answer>)>(row)
+            .map(|(owner, position, settings, sessions)| (owner, position.with_settings(settings), sessions)),
+        _ => {
+            return Err(io::Error::other(format!(
+                "the notes have format {format}, this version reads up to {NOTE_FORMAT}; run the version that wrote them, or a \
+                 newer one"
+            )));
+        }
+    };
+    decoded.map_err(|cause| invalid(format!("a note cannot be read: {cause}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use quorate::sessions::{Lookup, RequestId};
+    use quorate_log::golden;
+
+    use super::*;
+    use crate::api::attributes::Attributes;
+    use crate::golden_tests;
+    use crate::state::command::Reply;
+    use crate::state::raft_types::{LogId, NodeConfig};
+
+    const OWNER: Uid = Uid(7);
+
+    fn position(index: u64) -> Position {
+        let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
+        Position { applied: Some(LogId::<NodeConfig> { leader_id, index }), ..Position::default() }
+    }
+
+    fn store(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, notes: Notes) {
+        for (key, value) in notes {
+            match value {
+                Some(value) => stored.insert(key, value),
+                None => stored.remove(&key),
+            };
+        }
+    }
+
+    fn read(stored: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<Noted<NodeConfig>> {
+        Rows::read(stored.clone().into_iter().collect(), OWNER)
+    }
+
+    /// Applies the request of a session at this index.
+    fn request(table: &mut Sessions<Answer>, session: u32, index: u64) -> SessionKey {
+        let id = RequestId { client: 9, session, number: index, after: index - 1 };
+        let Lookup::New(new) = table.look_up(index, id) else { panic!("{index}") };
+        new.applied(Reply::Response(vec![index as u8; 3].into()).into(), 40);
+        (9, session)
+    }
+
+    #[test]
+    fn the_rows_hold_the_whole_table_and_not_much_more() {
+        let (mut rows, mut table) = (Rows::new(OWNER), Sessions::with_limits(50, 10_000));
+        let (mut stored, mut index) = (BTreeMap::new(), 0);
+        for batch in 0..2_000_u64 {
+            // Some sessions are used often, others rarely. At the end, they are all idle.
+            let size = if batch < 1_800 { batch * 7 % 5 } else { 0 };
+            let changed = (0..size).map(|number| {
+                index += 1;
+                let session = if number == 0 { batch * 13 % 90 } else { number };
+                request(&mut table, session as u32, index)
+            });
+            let changed = changed.collect();
+            index += 1;
+            store(&mut stored, rows.add(&position(index), &table, changed).unwrap());
+            let noted = read(&stored).unwrap();
+            assert_eq!((noted.position, &noted.sessions), (position(index), &table), "{batch}");
+            assert_eq!((noted.rows.weight, noted.rows.rows.len()), (rows.weight, rows.rows.len()));
+            assert!(rows.weight <= 2 * (table.len() + 1) + 5, "{} for {}", rows.weight, table.len());
+            if batch % 100 == 0 {
+                rows = noted.rows;
+            }
+        }
+    }
+
+    #[test]
+    fn lost_damaged_and_foreign_notes_are_not_taken_for_an_empty_state() {
+        let lost = read(&BTreeMap::new()).err().unwrap();
+        assert_eq!(lost.kind(), io::ErrorKind::InvalidData);
+        let mut stored = BTreeMap::new();
+        let notes = Rows::new(Uid(8)).add(&position(5), &Sessions::default(), BTreeSet::new()).unwrap();
+        store(&mut stored, notes);
+        let foreign = read(&stored).err().unwrap();
+        assert!(foreign.kind() != io::ErrorKind::InvalidData && foreign.to_string().contains("belongs to"));
+        for value in stored.values_mut() {
+            value.pop();
+        }
+        assert_eq!(read(&stored).err().unwrap().kind(), io::ErrorKind::InvalidData);
+        stored.values_mut().for_each(|value| value[0] = 9);
+        let newer = read(&stored).err().unwrap();
+        assert!(newer.kind() != io::ErrorKind::InvalidData && newer.to_string().contains("format 9"));
+    }
+
+    #[test]
+    fn the_notes_of_every_version_are_read() {
+        let (mut rows, mut table) = (Rows::new(OWNER), Sessions::default());
+        let session = request(&mut table, 3, 6);
+        let zone = Attributes { zone: "b".to_owned(), ..Attributes::default() };
+        let set = position(6).with_settings(Settings::default().with(2, zone));
+        let timed = set.clone().with_extras(golden_tests::used_extras());
+        for (format, position) in
+            [(NOTE_FORMAT_PLAIN, position(6)), (NOTE_FORMAT_SETTINGS, set), (NOTE_FORMAT, timed)]
+        {
+            let notes = rows.add(&position, &table, [session].into()).unwrap();
+            let note = notes.into_iter().find_map(|(_, value)| value).unwrap();
+            let folder = golden_tests::folder(&format!("note-{format}"));
+            golden::check(&folder, &[("note".to_owned(), note)].into()).unwrap();
+            let golden = golden::read(&folder).unwrap();
+            let (owner, found, sessions) = decode_row::<NodeConfig>(&golden["note"]).unwrap();
+            assert_eq!((owner, found, &sessions), (OWNER, position, &table));
+        }
+    }
+}

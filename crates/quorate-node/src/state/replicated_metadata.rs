@@ -1,0 +1,158 @@
+//! What members hold alike beside the application's state: the newest time, and the annex.
+//!
+//! Both come with envelopes of their own, which earlier versions cannot read. Snapshots and notes hold them only once they are used.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::api::time::Time;
+use crate::state::command::{Command, ENVELOPE_STAMPED, Reply, STAMP_BYTES};
+
+/// The envelope of an entry that wakes the state. Its payload is only the stamp.
+const ENVELOPE_WAKE: u8 = 5;
+/// The envelope of a new annex. Its payload is the revision that it replaces, in eight bytes, and then its content.
+const ENVELOPE_ANNEX: u8 = 6;
+
+/// Maximum size of commands that never wait for room in the leader's log, in bytes.
+pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
+
+/// The newest stamp and the annex, as of an entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Extras {
+    pub(crate) time: Option<Time>,
+    pub(crate) annex: Annex,
+}
+
+/// A few bytes that are replicated beside a state which knows nothing of them; see [`Node::annex`](crate::Node::annex).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Annex {
+    /// The log index of the last change; 0 before the first.
+    pub revision: u64,
+    /// The content.
+    pub bytes: Bytes,
+}
+
+/// Where in the log a command is applied, and when.
+#[derive(Debug, Clone, Copy)]
+pub struct At {
+    pub(crate) index: u64,
+    /// The newest stamp up to this entry.
+    pub(crate) time: Option<Time>,
+}
+
+impl Annex {
+    /// Maximum size of the content, in bytes. A state on disk stores it with each transaction.
+    pub const BYTES_MAX: usize = 16 * 1024;
+}
+
+impl Extras {
+    /// Where and when a command is applied that follows. Stamps may enter the log out of order, but the time never goes back.
+    pub(crate) fn at(&self, index: u64, command: &Command) -> At {
+        At { index, time: self.time.max(command.stamp()) }
+    }
+
+    /// Moves past a command.
+    pub(crate) fn advance(&mut self, index: u64, command: &Command) {
+        self.time = self.at(index, command).time;
+        if let Some((replaced, bytes)) = command.annex()
+            && replaced == self.annex.revision
+        {
+            self.annex = Annex { revision: index, bytes: Bytes::copy_from_slice(bytes) };
+        }
+    }
+
+    /// The reply to a new annex that follows: whether the annex has its content afterwards. So a second copy gets the same reply.
+    pub(crate) fn reply_to(&self, command: &Command) -> Option<Reply> {
+        let (replaced, bytes) = command.annex()?;
+        let is_set = replaced == self.annex.revision || bytes == self.annex.bytes;
+        Some(Reply::Response(vec![u8::from(is_set)].into()))
+    }
+}
+
+impl Command {
+    /// The same command of an application, with room for a stamp.
+    pub(crate) fn with_room_for_stamp(self) -> Self {
+        let payload = [&[0; STAMP_BYTES], &self.payload[..]].concat().into();
+        Self { envelope: ENVELOPE_STAMPED, payload, ..self }
+    }
+
+    /// An entry that wakes states with this command version, with room for a stamp.
+    pub(crate) fn wake(version: u32) -> Self {
+        Self { envelope: ENVELOPE_WAKE, version, ..Self::new(Bytes::from_static(&[0; STAMP_BYTES])) }
+    }
+
+    /// Replaces the annex, if it has this revision.
+    pub(crate) fn set_annex(replaced: u64, bytes: &[u8]) -> Self {
+        Self { envelope: ENVELOPE_ANNEX, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
+    }
+
+    /// Whether the command is small and depends on the time, as the renewal of a lease does. It passes other commands that wait.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some()
+    }
+
+    pub(crate) fn is_wake(&self) -> bool {
+        self.envelope == ENVELOPE_WAKE
+    }
+
+    /// `None` if the command has no room for one.
+    pub(crate) fn stamp(&self) -> Option<Time> {
+        let has_room = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE);
+        let stamp = self.payload.first_chunk().filter(|_| has_room)?;
+        Some(Time::from_millis(u64::from_le_bytes(*stamp)))
+    }
+
+    /// Sets the stamp, if the command has room for one.
+    pub(crate) fn set_stamp(&mut self, time: Time) {
+        if let Some(rest) = self.stamp().and(self.payload.get(STAMP_BYTES..)) {
+            self.payload = [&time.as_millis().to_le_bytes(), rest].concat().into();
+        }
+    }
+
+    /// The revision that a new annex replaces, and its content.
+    pub(crate) fn annex(&self) -> Option<(u64, &[u8])> {
+        let (replaced, bytes) =
+            self.payload.split_first_chunk().filter(|_| self.envelope == ENVELOPE_ANNEX)?;
+        (bytes.len() <= Annex::BYTES_MAX).then_some((u64::from_le_bytes(*replaced), bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::command::encode;
+
+    fn stamped(millis: u64) -> Command {
+        let mut command = Command::new(encode(&7_u64).unwrap()).with_room_for_stamp();
+        command.set_stamp(Time::from_millis(millis));
+        command
+    }
+
+    #[test]
+    fn the_time_is_the_newest_stamp() {
+        let mut extras = Extras::default();
+        let mut plain = Command::new(encode(&u64::MAX).unwrap());
+        plain.set_stamp(Time::from_millis(99));
+        let times = [plain.clone(), stamped(20), stamped(10), plain, stamped(30)].map(|command| {
+            extras.advance(1, &command);
+            extras.time.map(Time::as_millis)
+        });
+        assert_eq!(times, [None, Some(20), Some(20), Some(20), Some(30)]);
+        assert_eq!(stamped(20).decode(), Ok(7_u64));
+    }
+
+    #[test]
+    fn the_annex_is_replaced_only_at_its_revision() {
+        let mut extras = Extras::default();
+        let changes: [(u64, u64, &[u8]); 4] = [(5, 0, b"a"), (6, 0, b"a"), (7, 0, b"b"), (8, 5, b"c")];
+        let results = changes.map(|(index, replaced, bytes)| {
+            let command = Command::set_annex(replaced, bytes);
+            let reply = extras.reply_to(&command).unwrap().into_result().unwrap();
+            extras.advance(index, &command);
+            (reply[0], extras.annex.revision)
+        });
+        assert_eq!(results, [(1, 5), (1, 5), (0, 5), (1, 8)]);
+        assert_eq!(Command::set_annex(8, &[0; Annex::BYTES_MAX + 1]).annex(), None);
+    }
+}

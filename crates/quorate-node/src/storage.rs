@@ -1,0 +1,35 @@
+//! The data directory: identity, log and snapshots, their repair, and backup files.
+//!
+//! | name | holds |
+//! |---|---|
+//! | `identity`, `lock` | who the node is; locked while a process uses the directory |
+//! | `log/`, `snapshots/`, `state/` | the log, snapshot files, and a state on disk. Each may be on a disk of its own |
+//! | `groups/`, `fleet` | the shared log and the snapshots of a fleet's replicas; how often that log was opened |
+//! | `parts`, `log/owner` | what the last start found, and to which directory the log belongs |
+//! | `vote` | a copy of the vote in the log |
+//! | `voters`, `starts` | the other voters; the latest start of each other member |
+//! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
+//! | `log-only` | exists if the node holds no state |
+//! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
+//! | `repair`, `retired` | why a repair runs; why the directory must not be started again |
+//! | `change`, `recovered` | a decided change of the directory; the result of a recovery |
+//!
+//! Of these small files, only `identity` is binary. Versions that do not know one of the others ignore it.
+
+pub(crate) mod backup_file;
+pub(crate) mod disk_state_check;
+pub(crate) mod folders;
+pub(crate) mod group_backup_file;
+pub(crate) mod groups_folder;
+pub(crate) mod identity;
+pub(crate) mod incarnations;
+pub(crate) mod join_file;
+pub(crate) mod log;
+pub(crate) mod log_only;
+pub(crate) mod open;
+pub(crate) mod replace;
+pub(crate) mod skip;
+pub(crate) mod space;
+pub(crate) mod state_folders;
+pub(crate) mod time_file;
+pub(crate) mod vote_copy;

@@ -1,0 +1,425 @@
+//! Backups: one snapshot in a file of its own.
+//!
+//! A backup is a snapshot file of `quorate-log`, whose metadata name the cluster, as JSON. So a snapshot that is copied
+//! from a data directory can be restored too.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_log::{LogError, SnapshotExport, SnapshotReader, StoredFile as _, snapshot_head};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::api::error::{ReadError, StartError, is_lack_of_space};
+use crate::api::member::{ClusterId, NodeId};
+use crate::api::time::Time;
+use crate::atomic_files::{sync_parent, unfinished_name};
+use crate::state::header::read_header;
+use crate::state::raft_types::{NodeConfig, Position};
+use crate::state::stream::Stream;
+use crate::state::transfers::Written;
+use crate::storage::group_backup_file::{Verified, has_groups, verify};
+use crate::storage::time_file::TimeRecord;
+use quorate_host::SiteDirectory;
+use quorate_host::fs::{self, File, OpenOptions};
+use quorate_host::locked::Locked;
+
+/// Size of the data after which a backup is synced, in bytes. A log on the same disk would wait for more.
+const SYNC_EVERY: usize = 4 * 1024 * 1024;
+
+/// Number of bytes that are copied to a file at a time.
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// What a backup holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupInfo {
+    /// The cluster. `None` for a snapshot that was copied from a data directory.
+    pub cluster_id: Option<ClusterId>,
+    /// The log index up to which the backup holds all commands.
+    pub index: u64,
+    /// The members of the cluster at that index, and their addresses.
+    pub members: BTreeMap<NodeId, String>,
+    /// The size of the file in bytes.
+    pub bytes: u64,
+}
+
+/// A backup of many groups that may lack some of them, from [`BackupFile::finish_partial`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PartialBackup {
+    /// The file. If groups are missing, its name ends with [`SUFFIX`](Self::SUFFIX).
+    pub file: PathBuf,
+    /// What it holds.
+    pub info: BackupInfo,
+    /// All groups that it lacks, in ascending order. If there is none, the file is an ordinary backup.
+    pub missing: Vec<u64>,
+    /// Why groups are missing, as in [`BackupError::Incomplete`].
+    pub cause: Option<String>,
+}
+
+impl PartialBackup {
+    /// What is appended to the name of a backup that lacks groups. So it never replaces a complete one.
+    pub const SUFFIX: &str = ".partial";
+}
+
+/// The metadata of a backup file.
+#[derive(Debug, Serialize, Deserialize)]
+struct Meta {
+    cluster_id: ClusterId,
+    /// The cluster's time when the backup was taken, and the date then. They differ after wrong clocks were corrected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    time_and_date: Option<(Time, Time)>,
+}
+
+/// Why a backup was not taken, or cannot be restored.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The node cannot take a backup now.
+    #[error("cannot take a backup: {0}")]
+    NotTaken(ReadError),
+    /// The file is damaged, incomplete, or not a backup of this application.
+    #[error("{} cannot be restored: {cause}; give another backup", file.display())]
+    Damaged {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong with it.
+        cause: String,
+    },
+    /// Another process is writing this backup.
+    #[error("{} is being written by another process; wait for it, or give another name", file.display())]
+    InUse {
+        /// The unfinished file.
+        file: PathBuf,
+    },
+    /// The file cannot be read or written, or the data directory cannot be created.
+    #[error(transparent)]
+    Io(StartError),
+    /// The node cannot read its own state, for example because a value on its disk is damaged.
+    #[error(
+        "cannot take a backup: this node cannot read its state ({cause}); take it on another member, and see the alarms of this one"
+    )]
+    Unreadable {
+        /// The error of the state.
+        cause: String,
+    },
+    /// The node belongs to a [fleet](crate::fleet). Its own state only lists the groups.
+    #[error("cannot take a backup: this node's own state holds no data of its groups; use Fleet::backup")]
+    HasGroups,
+    /// A backup of many groups lacks some of them, or was given up.
+    #[error("the backup is incomplete: {cause}")]
+    Incomplete {
+        /// Which groups are missing, and why.
+        cause: String,
+    },
+    /// A part of a backup of many groups was not restored. Others may have been; restore the same file again.
+    #[error("{what} was not restored: {cause}")]
+    NotRestored {
+        /// The group, or the annex.
+        what: String,
+        /// Why.
+        cause: String,
+    },
+}
+
+/// A backup as a stream of bytes, from [`Node::backup`](crate::Node::backup). Reads them from the disk as they are needed.
+///
+/// Write all of them to a [`BackupFile`], on this machine or another one. If the state is on a disk without space for a copy, reading
+/// fails once the node has stopped, or after a pause of 10 s while that disk is full.
+#[derive(Debug)]
+pub struct Backup {
+    source: Source,
+    info: BackupInfo,
+}
+
+#[derive(Debug)]
+enum Source {
+    File(SnapshotExport<SiteDirectory>),
+    /// The beginning of the file, its data, and how much of that was read.
+    Stream(io::Cursor<Vec<u8>>, Arc<Stream>, u64),
+}
+
+impl Backup {
+    pub(crate) fn of(
+        written: &Written<NodeConfig, SiteDirectory>,
+        cluster_id: ClusterId,
+        time_and_date: Option<(Time, Time)>,
+    ) -> Result<Self, BackupError> {
+        let unusable = |error: io::Error| StartError::Storage { cause: error.to_string() };
+        let meta = serde_json::to_vec(&Meta { cluster_id, time_and_date })
+            .map_err(|error| unusable(error.into()))?;
+        let (bytes, source) = match written {
+            Written::File(stored) => {
+                let export = stored.export(&meta).map_err(unusable)?;
+                (export.file_len(), Source::File(export))
+            }
+            Written::Stream(_, stream) => {
+                let head = snapshot_head(&meta, stream.length(), stream.checksum());
+                let head = head.map_err(|error| unusable(error.into()))?;
+                let bytes = stream.length().saturating_add(head.len() as u64);
+                (bytes, Source::Stream(io::Cursor::new(head), stream.clone(), 0))
+            }
+        };
+        Ok(Self { source, info: BackupInfo::of(written.position(), Some(cluster_id), bytes) })
+    }
+
+    /// What the backup holds.
+    pub fn info(&self) -> &BackupInfo {
+        &self.info
+    }
+
+    /// Writes the backup to a [`BackupFile`], and returns what it holds. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`BackupFile`], and [`BackupError::Unreadable`].
+    pub fn write_to(mut self, file: impl AsRef<Path>) -> Result<BackupInfo, BackupError> {
+        let mut to = BackupFile::create(file.as_ref())?;
+        let mut piece = vec![0; PIECE_BYTES];
+        loop {
+            let read = self.read(&mut piece).map_err(|error| BackupError::unreadable(&error))?;
+            let Some(bytes @ [_, ..]) = piece.get(..read) else { return to.finish() };
+            to.write_all(bytes).map_err(|error| BackupError::io("write", file.as_ref(), &error))?;
+        }
+    }
+}
+
+impl Read for Backup {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &mut self.source {
+            Source::File(export) => export.read(buffer),
+            Source::Stream(head, stream, offset) => match head.read(buffer)? {
+                0 => stream
+                    .read_at(buffer, *offset)
+                    .inspect(|read| *offset = offset.saturating_add(*read as u64)),
+                read => Ok(read),
+            },
+        }
+    }
+}
+
+impl BackupInfo {
+    pub(crate) fn of(position: &Position, cluster_id: Option<ClusterId>, bytes: u64) -> Self {
+        let members = position.members.membership.nodes().map(|(id, member)| (*id, member.peer_addr.clone()));
+        let index = position.applied.map_or(0, |applied| applied.index);
+        Self { cluster_id, index, members: members.collect(), bytes }
+    }
+
+    /// Reads and verifies a backup. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Damaged`] or [`BackupError::Io`]. [`BackupError::Incomplete`] for a [partial backup](PartialBackup).
+    pub fn read(file: impl AsRef<Path>) -> Result<Self, BackupError> {
+        Self::of_file(file.as_ref(), open_file(file.as_ref())?)
+    }
+
+    /// Verifies a backup of one state, or of many groups.
+    fn of_file(path: &Path, file: File) -> Result<Self, BackupError> {
+        if !has_groups(&file) {
+            return Ok(describe(path, file)?.2);
+        }
+        let Verified { info, cause, .. } = verify(path, file)?;
+        cause.map_or(Ok(info), |cause| Err(BackupError::Incomplete { cause }))
+    }
+}
+
+type Opened = (SnapshotReader<SiteDirectory>, Position, BackupInfo);
+
+/// Verifies a backup. Returns its content after the header of this crate, the log position of the content, and a
+/// description.
+pub(crate) fn open(file: &Path) -> Result<Opened, BackupError> {
+    let opened = open_file(file)?;
+    if has_groups(&opened) {
+        let cause =
+            "it holds many groups, which only their application restores, into a running cluster".to_owned();
+        return Err(BackupError::Damaged { file: file.to_owned(), cause });
+    }
+    describe(file, opened)
+}
+
+/// Lets the time in a new data directory continue from that of a backup. Without this, it would jump to the date, and end leases early
+/// if it was behind. Blocks.
+pub(crate) fn restore_time(meta: &[u8], dir: &Path) -> io::Result<()> {
+    let meta = serde_json::from_slice::<Meta>(meta).ok();
+    meta.and_then(|meta| meta.time_and_date)
+        .map_or(Ok(()), |(time, date)| TimeRecord::of_backup(time, date).write(dir))
+}
+
+pub(crate) fn open_file(file: &Path) -> Result<File, BackupError> {
+    File::open(file).map_err(|error| BackupError::io("read", file, &error.kind().into()))
+}
+
+/// Describes a backup that was verified.
+fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
+    let verified = SnapshotReader::verified(opened, file.display().to_string());
+    let damaged = |cause: String| BackupError::Damaged { file: file.to_owned(), cause };
+    let mut reader = verified.map_err(|error| match error {
+        LogError::SnapshotCorrupt { what, .. } => damaged(what),
+        LogError::FormatTooNew { found, max, .. } => {
+            BackupError::Io(StartError::FormatTooNew { file: file.to_owned(), found, max })
+        }
+        LogError::Io { kind, .. } => BackupError::io("read", file, &kind.into()),
+        error => damaged(error.to_string()),
+    })?;
+    let meta: Option<Meta> = match reader.meta() {
+        [] => None,
+        meta => Some(serde_json::from_slice(meta).map_err(|error| damaged(error.to_string()))?),
+    };
+    let position: Position = read_header(&mut reader).map_err(|error| damaged(error.to_string()))?;
+    reader.rewind();
+    let bytes = fs::metadata(file).map_err(|error| BackupError::io("read", file, &error))?.len;
+    let info = BackupInfo::of(&position, meta.map(|meta| meta.cluster_id), bytes);
+    Ok((reader, position, info))
+}
+
+/// Writes a backup to a file, which appears once it is complete, verified and durable. All methods block.
+///
+/// Until then, the file has the suffix `.unfinished`. Dropping this removes it. A process that was killed leaves it
+/// behind; the next backup with the same name replaces it.
+#[derive(Debug)]
+pub struct BackupFile {
+    path: PathBuf,
+    unfinished: PathBuf,
+    file: Locked,
+    /// Size of the data that was written since the last sync.
+    unsynced: usize,
+    is_complete: bool,
+}
+
+impl BackupFile {
+    /// Creates the unfinished file. If `path` is a link to a file, that file will be replaced, and not the link.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::InUse`], or [`BackupError::Io`], also if `path` is a directory, a device or a pipe.
+    pub fn create(path: impl Into<PathBuf>) -> Result<Self, BackupError> {
+        let path = path.into();
+        let path = target(&path).map_err(|error| BackupError::io("write", &path, &error))?;
+        let unfinished = unfinished_name(&path).ok_or_else(|| {
+            BackupError::io("write", &path, &io::Error::other("it is not the name of a file"))
+        })?;
+        let io = |error: io::Error| BackupError::io("write", &unfinished, &error);
+        loop {
+            let opened = OpenOptions::new().create(true).read(true).write(true).mode(0o600).open(&unfinished);
+            let Ok(file) = opened.and_then(Locked::try_new).map_err(io)? else {
+                return Err(BackupError::InUse { file: unfinished });
+            };
+            // The previous owner of the lock may have renamed or removed the file since it was opened.
+            if file.has_name(&unfinished).map_err(io)? {
+                file.set_len(0).map_err(io)?;
+                return Ok(Self { path, unfinished, file, unsynced: 0, is_complete: false });
+            }
+        }
+    }
+
+    /// Makes the file durable, verifies it, and gives it its name. Replaces an older file of that name.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Damaged`] if bytes are missing or wrong, or [`BackupError::Io`]. An older file is unchanged.
+    pub fn finish(self) -> Result<BackupInfo, BackupError> {
+        let info = BackupInfo::of_file(&self.unfinished, self.synced()?)?;
+        let path = self.path.clone();
+        self.rename(&path).map(|()| info)
+    }
+
+    /// As [`finish`](Self::finish), but accepts a [partial backup](crate::fleet::Fleet::partial_backup). If groups are missing, the name
+    /// gets [a suffix](PartialBackup::SUFFIX), and the file with the plain name is unchanged.
+    ///
+    /// # Errors
+    ///
+    /// As for [`finish`](Self::finish), also if this is no backup of many groups.
+    pub fn finish_partial(self) -> Result<PartialBackup, BackupError> {
+        let Verified { info, missing, cause, .. } = verify(&self.unfinished, self.synced()?)?;
+        let mut file = self.path.clone();
+        if !missing.is_empty() {
+            file.as_mut_os_string().push(PartialBackup::SUFFIX);
+            file = target(&file).map_err(|error| BackupError::io("write", &file, &error))?;
+        }
+        self.rename(&file).map(|()| PartialBackup { file, info, missing, cause })
+    }
+
+    /// Makes the file durable, and returns it for reading. On a network share (SMB), a locked file can only be read where it was opened.
+    fn synced(&self) -> Result<File, BackupError> {
+        self.file.sync_all().map_err(|error| BackupError::io("write", &self.path, &error))?;
+        Ok(File::clone(&self.file))
+    }
+
+    fn rename(mut self, path: &Path) -> Result<(), BackupError> {
+        let io = |error: io::Error| BackupError::io("write", path, &error);
+        fs::rename(&self.unfinished, path).map_err(io)?;
+        self.is_complete = true;
+        sync_parent(path).map_err(io)
+    }
+}
+
+/// The file that a name refers to. Renaming a backup to the name itself would replace a link, or even a device.
+fn target(path: &Path) -> io::Result<PathBuf> {
+    match fs::metadata(path) {
+        Ok(found) if found.is_file => fs::canonicalize(path),
+        Ok(_) => Err(io::Error::other("it exists, and is not a regular file")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(path.to_owned()),
+        Err(error) => Err(error),
+    }
+}
+
+impl Write for BackupFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.unsynced = self.unsynced.saturating_add(written);
+        if self.unsynced >= SYNC_EVERY {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Drop for BackupFile {
+    fn drop(&mut self) {
+        // After `finish`, the unfinished file is that of another backup, if there is one.
+        if !self.is_complete
+            && let Err(error) = fs::remove_file(&self.unfinished)
+        {
+            tracing::warn!(file = %self.unfinished.display(), %error, "cannot remove an unfinished backup");
+        }
+    }
+}
+
+impl BackupError {
+    /// Wraps an error of the file system, and adds what to do about it.
+    pub fn io(action: &'static str, path: &Path, error: &io::Error) -> Self {
+        // The advice for a start is about the data directory, and the user of the node.
+        let way_out = match error.kind() {
+            _ if is_lack_of_space(error) => return Self::Io(StartError::NoSpace { path: path.to_owned() }),
+            io::ErrorKind::ReadOnlyFilesystem => "; mount it for writing, or give another path",
+            io::ErrorKind::PermissionDenied => "; check its permissions, or give another path",
+            io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => "; give another path",
+            _ => "",
+        };
+        Self::Io(StartError::Io { action, path: path.to_owned(), cause: format!("{error}{way_out}") })
+    }
+
+    pub(crate) fn unreadable(error: &io::Error) -> Self {
+        Self::Unreadable { cause: error.to_string() }
+    }
+}
+
+impl From<ReadError> for BackupError {
+    fn from(error: ReadError) -> Self {
+        Self::NotTaken(error)
+    }
+}
+
+impl From<StartError> for BackupError {
+    fn from(error: StartError) -> Self {
+        Self::Io(error)
+    }
+}

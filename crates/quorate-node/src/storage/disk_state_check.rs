@@ -1,0 +1,226 @@
+//! A check for tests of an application: can its state on disk be replicated?
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::LogId;
+use quorate::entry::RaftEntry as _;
+use quorate::sessions::Sessions;
+use quorate::vote::leader_id_adv::LeaderId;
+
+use crate::api::member::Uid;
+use crate::state::check::{digest, time_of};
+use crate::state::command::{Command, Reply};
+use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::old_formats::StoredEntry;
+use crate::state::on_disk::{Engines, OnDisk, Opener, Place, Prepared};
+use crate::state::raft_types::{EntryPayload, NodeConfig, Position};
+use crate::state::replicated::Shared;
+use crate::storage::state_folders::StateFolders;
+
+/// Checks that a state on disk can be replicated. For the tests of an application.
+///
+/// Runs `commands` on two copies of the state, in a temporary folder, and compares their responses. After 1, 2, 4, 8, …
+/// commands, a batch fails in one of the copies, its process seems to be killed, and it is sent to another member. Both must
+/// be equal after that. So pass commands that use every part of the state. If the state uses time, a second passes between two
+/// commands, and it is woken when it asks for that.
+///
+/// ```
+/// # use quorate_node::{DiskStateMachine, Failed};
+/// # fn test<Bank: DiskStateMachine<Command = (String, i64)>>(open_bank: fn(&std::path::Path) -> Result<Bank, Failed>) {
+/// let commands = [("ann", 5), ("bob", 7), ("ann", -2)].map(|(name, cents)| (name.to_owned(), cents));
+/// quorate_node::check_disk_state_machine(open_bank, commands).unwrap();
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// The problem, and the command after which it was found.
+pub fn check_disk_state_machine<S: DiskStateMachine>(
+    open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
+    commands: impl IntoIterator<Item = S::Command>,
+) -> Result<(), String> {
+    let open = Arc::new(open);
+    // Each copy has an opener of its own, which closes the state when it is dropped.
+    let engines = move || -> Arc<dyn Engines> {
+        let open = open.clone();
+        Opener::new(move |folder: &Path| open(folder))
+    };
+    let commands = commands.into_iter().map(|command| Command::of::<Disk<S>>(&command, S::USES_TIME));
+    check(&engines, commands, digest::<Disk<S>>)
+}
+
+fn check(
+    engines: &dyn Fn() -> Arc<dyn Engines>,
+    commands: impl Iterator<Item = Result<Command, String>>,
+    digest: impl Fn(Reply) -> Result<u64, String>,
+) -> Result<(), String> {
+    let folder = Temporary::new().map_err(|error| format!("cannot create a temporary folder: {error}"))?;
+    let opened = |name: &str| Copy::open(folder.0.join(name), engines()).map_err(|error| error.to_string());
+    let (plain, mut moved, mut log) = (opened("plain")?, opened("0")?, Vec::new());
+    for (index, command) in (1_u64..).zip(commands) {
+        let (failed, time) = (|cause: String| format!("command {index}: {cause}"), time_of(index));
+        let due = plain.on_disk.next_wake().map_err(|error| failed(error.to_string()))?;
+        let wake = due.filter(|due| *due <= time).map(|_| Command::wake(0));
+        let first = log.len();
+        for mut command in wake.into_iter().chain([command.map_err(failed)?]) {
+            command.set_stamp(time);
+            let log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, log.len() as u64 + 1);
+            log.push((StoredEntry::new_normal(log_id, command), true));
+        }
+        let next = log.get(first..).unwrap_or_default();
+        let is_checked = index.is_power_of_two();
+        if is_checked {
+            moved.check_failure(next).map_err(failed)?;
+        }
+        let view = is_checked.then(|| (moved.snapshot(), moved.shared.freeze()));
+        let replies = [&plain, &moved].map(|copy| copy.apply(next).map_err(|error| error.to_string()));
+        let [left, right] = replies.map(|reply| digest(reply?));
+        if left.map_err(failed)? != right.map_err(failed)? {
+            return Err(failed("its responses differ between two copies of the state".to_owned()));
+        }
+        let Some((before, view)) = view else { continue };
+        let mut shown = Vec::new();
+        let written = view.write(&mut shown).and_then(|()| Ok(before? == shown));
+        if !written.map_err(|error| failed(error.to_string()))? {
+            return Err(failed("it changes a view that was taken before".to_owned()));
+        }
+        let killed = Copy::after_kill(&moved, folder.0.join(index.to_string()), engines(), &log);
+        let killed = killed.map_err(|error| failed(format!("the state after a kill: {error}")))?;
+        plain.compare(&killed, "after a kill").map_err(failed)?;
+        let received = Copy::received(&killed, folder.0.join(format!("{index}-sent")), engines());
+        moved = received.map_err(|error| failed(format!("the snapshot: {error}")))?;
+        plain.compare(&moved, "after it was read from a snapshot").map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// One of the copies.
+struct Copy {
+    dir: PathBuf,
+    on_disk: Arc<OnDisk>,
+    shared: Arc<Shared>,
+}
+
+impl Copy {
+    fn open(dir: PathBuf, engines: Arc<dyn Engines>) -> io::Result<Self> {
+        Self::of(dir, engines, |place| match place.open()? {
+            Some(state) => Ok(state),
+            None => place.create(Position::default(), Sessions::default(), |_| Ok(())),
+        })
+    }
+
+    fn of(
+        dir: PathBuf,
+        engines: Arc<dyn Engines>,
+        open: impl FnOnce(&Place) -> io::Result<Prepared<NodeConfig>>,
+    ) -> io::Result<Self> {
+        let place = Place { engines, folders: Arc::new(StateFolders::of(&dir)), owner: Uid(1) };
+        let state = open(&place)?;
+        state.keep()?;
+        let (on_disk, shared) = Shared::on_disk(place, state);
+        Ok(Self { dir, on_disk, shared })
+    }
+
+    /// The copy of a state that is open, as a killed process would leave it. What it has lost is applied again.
+    fn after_kill(
+        present: &Self,
+        dir: PathBuf,
+        engines: Arc<dyn Engines>,
+        log: &[(StoredEntry, bool)],
+    ) -> io::Result<Self> {
+        copy_all(&present.dir, &dir)?;
+        let copy = Self::open(dir, engines)?;
+        let applied =
+            copy.shared.applied().map_or(0, |applied| usize::try_from(applied).unwrap_or(usize::MAX));
+        copy.shared.apply_batch(&copy.on_disk, log.get(applied..).unwrap_or_default(), Duration::MAX)?;
+        Ok(copy)
+    }
+
+    /// A copy that was read from a snapshot.
+    fn received(present: &Self, dir: PathBuf, engines: Arc<dyn Engines>) -> io::Result<Self> {
+        let snapshot = present.snapshot()?;
+        Self::of(dir, engines, |place| place.read(&mut snapshot.as_slice()))
+    }
+
+    fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<Reply> {
+        let replies = self.shared.apply_batch(&self.on_disk, entry, Duration::MAX)?;
+        Ok(replies.into_iter().next_back().unwrap_or(Reply::EMPTY))
+    }
+
+    fn snapshot(&self) -> io::Result<Vec<u8>> {
+        let mut snapshot = Vec::new();
+        self.shared.freeze().write(&mut snapshot).map(|()| snapshot)
+    }
+
+    /// Lets a batch fail after its command was applied.
+    fn check_failure(&self, entry: &[(StoredEntry, bool)]) -> Result<(), String> {
+        let text = |error: io::Error| error.to_string();
+        let before = self.snapshot().map_err(text)?;
+        let applied = self.on_disk.apply(|apply, _| {
+            for (entry, is_awaited) in entry {
+                if let EntryPayload::Normal(command) = &entry.payload {
+                    apply(
+                        self.shared.position().extras.at(entry.log_id.index, command),
+                        command,
+                        *is_awaited,
+                    )?;
+                }
+            }
+            Err("this batch fails on purpose".into())
+        });
+        if applied.is_ok() || self.snapshot().map_err(text)? != before {
+            return Err("`apply` stores a part of a batch that failed; roll the transaction back".to_owned());
+        }
+        Ok(())
+    }
+
+    fn compare(&self, other: &Self, when: &str) -> Result<(), String> {
+        let [this, other] = [self, other].map(|copy| copy.snapshot().map_err(|error| error.to_string()));
+        match this? == other? {
+            true => Ok(()),
+            false => Err(format!("the snapshot of the state differs {when}")),
+        }
+    }
+}
+
+fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_all(&entry.path(), &target)?;
+        } else {
+            fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
+}
+
+/// A folder that is removed at the end.
+pub(crate) struct Temporary(PathBuf);
+
+impl Temporary {
+    #[cfg(feature = "testing")]
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn new() -> io::Result<Self> {
+        let folder = std::env::temp_dir().join(format!("quorate-check-{:032x}", rand::random::<u128>()));
+        fs::create_dir(&folder)?;
+        Ok(Self(folder))
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.0) {
+            tracing::warn!(folder = %self.0.display(), %error, "cannot remove a temporary folder");
+        }
+    }
+}

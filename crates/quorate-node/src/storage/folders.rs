@@ -1,0 +1,266 @@
+//! The folders of a data directory, `log` and `snapshots`. Each may be on a disk of its own, behind a mount or a link.
+//!
+//! The log holds the vote. A node that starts without its log, because a disk is not mounted yet, could vote twice in a
+//! term, or elect a leader that lacks acknowledged entries. So an empty folder, or a link without a target, is never used:
+//! the start fails, and changes nothing. The disk may come back. Only if there is no folder at all, nothing can be mounted
+//! there, and the node is [repaired](crate::repair::quarantine). The folder `state` holds no vote, so an empty one is filled again if
+//! another voter has a state.
+//!
+//! An identity that belongs to a cluster proves that there was a log, because the log is created first. Two small files
+//! show more. `log/owner` names the data directory to which the log belongs, and its last start with this log. `parts` says
+//! what that start found. So a node also detects the log of another node, and an older copy of its own.
+//!
+//! Versions without these files leave them as they are, and count their own starts in the identity only. After such a
+//! start, the files are outdated. They are then written again, without a comparison.
+
+use std::io;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::api::error::StartError;
+use crate::api::member::{NodeId, Uid};
+use crate::atomic_files::{read_small, remove_file, replace_file, sync};
+use crate::repair::quarantine;
+use crate::storage::groups_folder::OPENINGS_FILE;
+use crate::storage::state_folders::{self, STATE};
+use quorate_host::fs;
+use quorate_host::probe::Folder;
+
+/// The folder of the log.
+pub(crate) const LOG: &str = "log";
+/// The folder of the snapshots.
+pub(crate) const SNAPSHOTS: &str = "snapshots";
+/// The folder of the [replicas of a fleet](crate::storage::groups_folder).
+pub(crate) const GROUPS: &str = "groups";
+
+/// The folders of a data directory. The directory itself has a copy of the vote.
+pub(crate) const FOLDERS: [Folder; 5] = [
+    Folder { path: "", name: "the data directory", is_for_votes: true },
+    Folder { path: LOG, name: "the log", is_for_votes: true },
+    Folder { path: SNAPSHOTS, name: "the snapshots", is_for_votes: false },
+    Folder { path: STATE, name: "the state", is_for_votes: false },
+    Folder { path: GROUPS, name: "the groups", is_for_votes: false },
+];
+
+/// The file in the log's folder that names its owner.
+const OWNER_FILE: &str = "owner";
+/// The file that says what the last start found.
+const FOUND_FILE: &str = "parts";
+/// The folder that some file systems have in their root.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// A data directory, and one of its starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) node: NodeId,
+    pub(crate) directory: Uid,
+    pub(crate) start: u64,
+}
+
+/// What a start found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Found {
+    /// The last start of any kind.
+    start: u64,
+    /// The last start whose number is in the log's folder.
+    log: u64,
+    /// Whether there was a snapshot.
+    snapshots: bool,
+    /// Whether there was a state on disk.
+    #[serde(default)]
+    state: bool,
+    /// Whether any start so far has had the folder of the groups.
+    #[serde(default)]
+    groups: bool,
+}
+
+/// Checks that the folders of a directory are there, and are its own. Changes nothing. `last` is the last start that the
+/// identity counted, and `is_member` tells whether the directory belongs to a cluster.
+///
+/// Returns the folders that do not exist at all. A disk that is not mounted leaves a folder or a link, so these were removed.
+pub(crate) fn check(dir: &Path, last: &Owner, is_member: bool) -> Result<Vec<&'static str>, StartError> {
+    let found = read::<Found>(&dir.join(FOUND_FILE))?.filter(|found| found.start >= last.start);
+    if !is_member && found.is_none() {
+        return Ok(Vec::new());
+    }
+    let mut removed = Vec::new();
+    for part in [LOG, SNAPSHOTS] {
+        if !exists(&dir.join(part))? {
+            removed.push(part);
+        }
+    }
+    if !removed.contains(&LOG) {
+        check_log(&dir.join(LOG), last, found.as_ref())?;
+    }
+    let state = dir.join(STATE);
+    let had_state = found.as_ref().is_some_and(|found| found.state) && !quarantine::is_running(dir);
+    if had_state
+        && exists(&state)?
+        && !state_folders::exists(dir).map_err(|error| StartError::io("read", &state, &error))?
+    {
+        if !quarantine::others_hold_state(dir) {
+            return Err(missing(&state, "holds no state, and there was one"));
+        }
+        tracing::warn!(dir = %state.display(), "the folder of the state is empty; filling it again");
+    }
+    if found.is_some_and(|found| found.snapshots) && !removed.contains(&SNAPSHOTS) && !holds_snapshot(dir)? {
+        return Err(missing(&dir.join(SNAPSHOTS), "holds no snapshot, and there was one"));
+    }
+    Ok(removed)
+}
+
+fn check_log(log: &Path, last: &Owner, found: Option<&Found>) -> Result<(), StartError> {
+    if !holds(log, |name| name.starts_with("vote.") || name.ends_with(".seg"))? {
+        return Err(missing(log, "holds no log"));
+    }
+    let owner_file = log.join(OWNER_FILE);
+    match read::<Owner>(&owner_file)? {
+        Some(Owner { node, directory, .. }) if directory != last.directory => {
+            Err(missing(log, format!("belongs to node {node} (data directory {directory})")))
+        }
+        Some(Owner { start, .. }) if found.is_some_and(|found| start < found.log) => {
+            Err(missing(log, format!("is an older copy, from start {start} of {}", last.start)))
+        }
+        None if found.is_some() && !fs::exists(&owner_file) => {
+            Err(missing(log, format!("is another one: it has no file {OWNER_FILE}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The error for a folder without which a node cannot start.
+pub(crate) fn missing(part: &Path, cause: impl Into<String>) -> StartError {
+    StartError::PartMissing { part: part.to_owned(), cause: cause.into() }
+}
+
+/// Whether the last start of a directory had its state on disk.
+pub(crate) fn had_state(dir: &Path) -> bool {
+    matches!(read(&dir.join(FOUND_FILE)), Ok(Some(Found { state: true, .. })))
+}
+
+/// The last start that has marked the log. `None` if it is unknown, or an older version was started since.
+pub(crate) fn last_marked(dir: &Path, last: &Owner) -> Option<u64> {
+    let found = read::<Found>(&dir.join(FOUND_FILE)).ok()??;
+    (found.start >= last.start).then_some(found.log)
+}
+
+/// Notes the next start, if the files are up to date, and returns its number. Call this before the identity counts it.
+///
+/// The number is greater than that of any earlier start, also if the identity was restored from an older copy.
+pub(crate) fn note_start(dir: &Path, last: &Owner) -> u64 {
+    let found = read::<Found>(&dir.join(FOUND_FILE)).ok().flatten();
+    let Some(found) = found.filter(|found| found.start >= last.start) else {
+        return last.start.saturating_add(1);
+    };
+    let start = found.start.saturating_add(1);
+    if let Err(error) = write(dir, FOUND_FILE, &Found { start, ..found }) {
+        tracing::warn!(dir = %dir.display(), %error, "cannot note the start of the node");
+    }
+    start
+}
+
+/// Marks the folders, which are open, as those of the present start.
+pub(crate) fn mark(dir: &Path, owner: &Owner) -> io::Result<()> {
+    mark_log(&dir.join(LOG), owner)?;
+    let state = state_folders::exists(dir)?;
+    // A state on disk replaces the snapshots.
+    let snapshots = !state && holds_snapshot(dir).map_err(io::Error::other)?;
+    let groups = had_groups(dir).map_err(io::Error::other)? || fs::exists(dir.join(OPENINGS_FILE));
+    write(dir, FOUND_FILE, &Found { start: owner.start, log: owner.start, snapshots, state, groups })
+}
+
+/// Whether a directory is known to have had the folder of the groups.
+pub(crate) fn had_groups(dir: &Path) -> Result<bool, StartError> {
+    Ok(read::<Found>(&dir.join(FOUND_FILE))?.is_some_and(|found| found.groups))
+}
+
+/// The number of the last start; 0 if it is unknown.
+pub(crate) fn last_start(dir: &Path) -> Result<u64, StartError> {
+    Ok(read::<Found>(&dir.join(FOUND_FILE))?.map_or(0, |found| found.start))
+}
+
+/// Notes that there is a folder of the groups, whose log is durable.
+pub(crate) fn note_groups(dir: &Path) -> io::Result<()> {
+    let found = read::<Found>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?.filter(|found| !found.groups);
+    found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &Found { groups: true, ..found }))
+}
+
+/// Notes that there is no snapshot any more.
+pub(crate) fn forget_snapshots(dir: &Path) -> io::Result<()> {
+    let found = read::<Found>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?;
+    found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &Found { snapshots: false, ..found }))
+}
+
+/// Removes all snapshots.
+pub(crate) fn remove_snapshots(dir: &Path) -> io::Result<()> {
+    let snapshots = dir.join(SNAPSHOTS);
+    for fs::Entry { path, .. } in fs::list(&snapshots)? {
+        if path.extension().is_some_and(|extension| extension == "snap") {
+            remove_file(&path)?;
+        }
+    }
+    sync(&snapshots)
+}
+
+/// Removes what the last start found.
+pub(crate) fn forget(dir: &Path) -> io::Result<()> {
+    remove_file(&dir.join(FOUND_FILE))
+}
+
+/// Writes the owner of a log to its folder.
+pub(crate) fn mark_log(log: &Path, owner: &Owner) -> io::Result<()> {
+    write(log, OWNER_FILE, owner)
+}
+
+/// The part of a directory that holds data although there is no identity.
+pub(crate) fn orphaned(dir: &Path) -> Option<&'static str> {
+    let has_data = |part: &&str| holds(&dir.join(part), |name| name != LOST_AND_FOUND).unwrap_or(false);
+    let was_used = || fs::exists(dir.join(FOUND_FILE)).then_some(FOUND_FILE);
+    [LOG, SNAPSHOTS, GROUPS].into_iter().find(has_data).or_else(was_used)
+}
+
+/// Whether a directory has a snapshot, intact or not.
+pub(crate) fn holds_snapshot(dir: &Path) -> Result<bool, StartError> {
+    holds(&dir.join(SNAPSHOTS), |name| name.ends_with(".snap"))
+}
+
+/// Whether there is a folder with this name. It is an error if there is something else.
+fn exists(folder: &Path) -> Result<bool, StartError> {
+    let cause = match (fs::metadata(folder), fs::read_link(folder)) {
+        (Ok(metadata), _) if metadata.is_dir => return Ok(true),
+        (Ok(_), _) => "is not a directory".to_owned(),
+        (Err(error), Ok(target)) if error.kind() == io::ErrorKind::NotFound => {
+            format!("is a link to {}, which does not exist", target.display())
+        }
+        (Err(error), _) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        (Err(error), _) => return Err(StartError::io("open", folder, &error)),
+    };
+    Err(missing(folder, cause))
+}
+
+/// Whether a folder has an entry with such a name.
+fn holds(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<bool, StartError> {
+    let entries = fs::list(folder).map_err(|error| StartError::io("read", folder, &error))?;
+    Ok(entries
+        .iter()
+        .any(|entry| entry.path.file_name().and_then(|name| name.to_str()).is_none_or(&is_wanted)))
+}
+
+/// Reads a small file. `None` if it does not exist or is damaged: then nothing can be compared.
+fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, StartError> {
+    let bytes = match read_small(file) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(StartError::io("read", file, &error)),
+    };
+    let value = serde_json::from_slice(&bytes);
+    Ok(value
+        .inspect_err(|error| tracing::warn!(file = %file.display(), %error, "ignoring a damaged file"))
+        .ok())
+}
+
+fn write<T: Serialize>(dir: &Path, name: &str, value: &T) -> io::Result<()> {
+    replace_file(dir, name, &serde_json::to_vec(value).map_err(io::Error::other)?)
+}

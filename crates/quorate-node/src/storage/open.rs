@@ -1,0 +1,268 @@
+//! Opens the log, the snapshots and the state of a data directory. If they are damaged, begins to
+//! [repair](crate::repair::quarantine) them.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate::AsyncRuntime as _;
+use quorate::impls::TokioRuntime;
+use quorate::sessions::Sessions;
+use quorate::storage::RaftLogStorage as _;
+use quorate_log::{LogError, LogStore, read_vote};
+
+use crate::api::builder::Builder;
+use crate::api::error::{StartError, is_lack_of_space};
+use crate::atomic_files::replace_file;
+use crate::repair::quarantine;
+use crate::repair::quarantine::REPAIR_FILE;
+use crate::state::old_formats::EntryCodec;
+use crate::state::on_disk::{Engines, Machines, Place, Prepared};
+use crate::state::raft_types::{LogId, NodeConfig, Position};
+use crate::state::replicated::Shared;
+use crate::state::snapshots::Snapshots;
+use crate::storage::folders::{self, LOG, SNAPSHOTS};
+use crate::storage::identity::Identity;
+use crate::storage::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
+use crate::storage::log_only;
+use crate::storage::replace::{self, Part};
+use crate::storage::space::{Folders, Space};
+use crate::storage::state_folders::{self, STATE, StateFolders};
+use crate::storage::vote_copy;
+use quorate_host::SiteDirectory;
+
+/// The open log, snapshots and state.
+pub(crate) struct Storage {
+    /// Holds nothing yet, unless it is on disk.
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) log: LogStore<NodeConfig, EntryCodec, SiteDirectory>,
+    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) space: Arc<Space>,
+    /// Whether no other voter was known when the node ran last.
+    pub(crate) is_only_voter: bool,
+}
+
+impl Storage {
+    /// Opens or creates the log and the snapshots. Reads and checks the log and the newest snapshot.
+    ///
+    /// If they are damaged, and other voters have the data, begins to [repair](crate::repair) them.
+    pub(crate) async fn open(
+        options: Builder,
+        identity: Arc<Identity>,
+        machines: Machines,
+    ) -> Result<Self, StartError> {
+        let opened = TokioRuntime::spawn_blocking(move || {
+            let storage = Self::open_or_repair(&options, &identity, &machines)?;
+            let dir = &options.data_dir;
+            vote_copy::keep(dir, &identity.owner(), storage.log.log())
+                .map_err(|error| unwritten(dir, &error))?;
+            if let Err(error) = identity.mark_parts().and_then(|()| replace::forget_recovery(dir)) {
+                tracing::warn!(dir = %dir.display(), %error, "cannot mark the log as that of this start");
+            }
+            Ok(storage)
+        });
+        opened.await.unwrap_or_else(|error| Err(unusable(&error)))
+    }
+
+    /// The position of the newest state that is stored; `None` if there is none.
+    pub(crate) fn position(&self) -> Option<Position> {
+        let present = Some(self.shared.position()).filter(|position| position.applied.is_some());
+        let newest = self.snapshots.newest().map(|newest| newest.position);
+        present.into_iter().chain(newest).max_by_key(|position| position.applied)
+    }
+
+    fn open_or_repair(
+        options: &Builder,
+        identity: &Identity,
+        machines: &Machines,
+    ) -> Result<Self, StartError> {
+        let dir = &options.data_dir;
+        let fault = match Self::open_parts(options, identity, machines) {
+            Err(fault) if fault.is_damage && fault.is_held_by_others(dir) => fault,
+            opened => {
+                let storage = opened.map_err(StartError::from)?;
+                return storage.check_identity(dir, identity).map(|()| storage);
+            }
+        };
+        let is_log_only = log_only::is_log_only(dir).map_err(|error| unusable(&error))?;
+        let (are_snapshots, is_state) = (fault.are_snapshots || is_log_only, fault.is_state);
+        let cause = StartError::from(fault).to_string();
+        tracing::error!(%cause, "the data is damaged; fetching it again from the other members");
+        set_aside(dir, identity, &cause, are_snapshots)?;
+        if is_state {
+            StateFolders::of(dir).set_aside().map_err(|error| unwritten(dir, &error))?;
+        }
+        Self::open_parts(options, identity, machines).map_err(StartError::from)
+    }
+
+    /// Checks that the log has no history if the node belongs to no cluster. Otherwise, the identity is not that of the log,
+    /// and the node could bootstrap a second cluster.
+    fn check_identity(&self, dir: &Path, identity: &Identity) -> Result<(), StartError> {
+        let bounds = self.log.log().bounds().map_err(|error| unusable(&error))?;
+        if identity.cluster_id().is_some() || (bounds.entries.is_none() && bounds.purged.is_none()) {
+            return Ok(());
+        }
+        let cause = "it belongs to no cluster, and the log has entries of one".to_owned();
+        Err(StartError::CorruptIdentity { file: dir.join("identity"), cause })
+    }
+
+    fn open_parts(options: &Builder, identity: &Identity, machines: &Machines) -> Result<Self, Fault> {
+        let open = |dir: &Path| {
+            SiteDirectory::open(dir).map_err(|error| Fault::other(StartError::io("open", dir, &error)))
+        };
+        let snapshot_dir = options.data_dir.join(SNAPSHOTS);
+        let directory = open(&snapshot_dir)?;
+        let snapshots = <Snapshots>::open(directory.clone()).map_err(|error| match error.downcast() {
+            Ok(error) => Fault { is_log: false, are_snapshots: true, ..Fault::of(error, &snapshot_dir) },
+            Err(error) => Fault::other(unusable(&error)),
+        })?;
+        let log_dir = options.data_dir.join(LOG);
+        let log_folder = open(&log_dir)?;
+        let log_options = log_options(&log_folder, options.limits.command_bytes as u64);
+        let opened = LogStore::stepped(log_folder.clone(), log_options);
+        let (mut log, writer) = opened.map_err(|error| Fault::of(error, &log_dir))?;
+        log.set_runner(
+            log_folder.run(writer).map_err(|error| Fault::other(StartError::io("open", &log_dir, &error)))?,
+        );
+        if let Some(cut) = &log.report().cut {
+            tracing::warn!(
+                ?cut,
+                "a crash interrupted the last write to the log, which is discarded; no acknowledged entry is lost"
+            );
+        }
+        let state = at_once(log.get_log_state()).map_err(|error| Fault::other(unusable(&error)))?;
+        let purged = state.last_purged_log_id;
+        let shared = match machines {
+            Machines::Memory(application) => {
+                state_folders::refuse(&options.data_dir).map_err(Fault::other)?;
+                check_reach(&options.data_dir, &snapshots, purged)?;
+                Shared::new(application.clone())
+            }
+            Machines::Disk(engines) => {
+                let (place, state) = open_state(&options.data_dir, identity, engines.clone())?;
+                let applied = state.position().applied;
+                if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
+                    return Err(behind(&options.data_dir, applied, purged));
+                }
+                if snapshots.newest().is_some_and(|newest| newest.position.applied <= applied) {
+                    snapshots.clear().map_err(|error| Fault::other(unusable(&error)))?;
+                }
+                Shared::on_disk(place, state).1
+            }
+        };
+        let reached = log.log().clone();
+        let reaches = move |index| {
+            reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
+        };
+        let states = shared.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
+        let snapshots = snapshots.of(&shared, directory.clone(), reaches);
+        let folders = Folders { log: log_folder, snapshots: directory, states };
+        let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
+        let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
+        Ok(Self { shared, log, snapshots, space: Arc::new(space), is_only_voter })
+    }
+}
+
+/// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
+fn check_reach(data_dir: &Path, snapshots: &Snapshots, purged: Option<LogId>) -> Result<(), Fault> {
+    if let Some(purged) = purged
+        && !folders::holds_snapshot(data_dir).map_err(Fault::other)?
+    {
+        let cause = format!("holds no snapshot, and the log begins after entry {}", purged.index);
+        let is_damage = quarantine::is_running(data_dir);
+        return Err(Fault { is_damage, ..Fault::other(folders::missing(&data_dir.join(SNAPSHOTS), cause)) });
+    }
+    let reach = snapshots.check_reach(purged.as_ref());
+    reach.map_err(|error| Fault { is_damage: true, ..Fault::other(unusable(&error)) })
+}
+
+/// Opens the newest state on disk, or creates an empty one.
+fn open_state(
+    data_dir: &Path,
+    identity: &Identity,
+    engines: Arc<dyn Engines>,
+) -> Result<(Place, Prepared<NodeConfig>), Fault> {
+    let place = Place { engines, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
+    match place.open_or_create(Sessions::default()) {
+        Ok(state) => Ok((place, state)),
+        Err(error) if is_lack_of_space(&error) => Err(Fault::other(unwritten(&data_dir.join(STATE), &error))),
+        Err(error) => {
+            let is_damage = error.kind() == io::ErrorKind::InvalidData;
+            let error = StartError::State { dir: data_dir.join(STATE), cause: error.to_string() };
+            Err(Fault { is_damage, is_state: true, ..Fault::other(error) })
+        }
+    }
+}
+
+/// The state on disk lacks entries that the log does not hold any more.
+fn behind(data_dir: &Path, applied: Option<LogId>, purged: Option<LogId>) -> Fault {
+    let [applied, purged] = [applied, purged].map(|last| last.map_or(0, |last| last.index));
+    let cause = format!("ends at entry {applied}, and the log begins after entry {purged}");
+    Fault { is_damage: true, ..Fault::other(folders::missing(&data_dir.join(STATE), cause)) }
+}
+
+/// Why the log or the snapshots cannot be opened.
+struct Fault {
+    error: StartError,
+    /// Whether data is damaged or missing that other members have.
+    is_damage: bool,
+    /// Whether it is the log. Log-only members have that too.
+    is_log: bool,
+    /// Whether no snapshot is intact.
+    are_snapshots: bool,
+    /// Whether the state on disk is damaged.
+    is_state: bool,
+}
+
+impl Fault {
+    fn of(error: LogError, dir: &Path) -> Self {
+        // There is a copy of the vote.
+        let is_damage = error.is_damage() || matches!(error, LogError::VoteLost { .. });
+        Self { error: refusal(error, dir), is_damage, is_log: true, are_snapshots: false, is_state: false }
+    }
+
+    fn other(error: StartError) -> Self {
+        Self { error, is_damage: false, is_log: false, are_snapshots: false, is_state: false }
+    }
+
+    fn is_held_by_others(&self, dir: &Path) -> bool {
+        if self.is_log { quarantine::has_others(dir) } else { quarantine::others_hold_state(dir) }
+    }
+}
+
+impl From<Fault> for StartError {
+    fn from(fault: Fault) -> Self {
+        fault.error
+    }
+}
+
+/// Moves a damaged log out of the way, and the snapshots too if they `are_damaged`. The new log has the same vote. Blocks.
+///
+/// # Errors
+///
+/// The vote is damaged too, or the disk fails.
+fn set_aside(data_dir: &Path, identity: &Identity, cause: &str, are_damaged: bool) -> Result<(), StartError> {
+    let parts = prepare(data_dir, identity, cause, are_damaged);
+    identity.replace(parts.map_err(|error| unwritten(data_dir, &error))?, None)
+}
+
+/// Writes the new parts beside the damaged ones.
+pub(crate) fn prepare(
+    data_dir: &Path,
+    identity: &Identity,
+    cause: &str,
+    are_damaged: bool,
+) -> io::Result<Vec<Part>> {
+    let vote = read_vote(&SiteDirectory::open(data_dir.join(LOG))?);
+    let vote = vote.or_else(|error| vote_copy::read(data_dir, &identity.owner()).map_err(|_| error))?;
+    // From now on, a crash leaves a node that does not vote.
+    replace_file(data_dir, REPAIR_FILE, format!("{cause}\n").as_bytes())?;
+    let next = Part::Log.next(data_dir)?;
+    create_log(SiteDirectory::open(&next)?, vote.as_deref())?;
+    folders::mark_log(&next, &identity.owner())?;
+    if !are_damaged {
+        return Ok(vec![Part::Log]);
+    }
+    Part::Snapshots.next(data_dir)?;
+    Ok(vec![Part::Snapshots, Part::Log])
+}
