@@ -44,6 +44,9 @@ const LIBRARY: Ban = Ban {
         "crates/quorate-grpc/src/snapshot.rs",
         "crates/quorate-grpc/src/testing.rs",
         "crates/quorate-node/src/state/",
+        "crates/quorate-node/src/repair/damage.rs",
+        "crates/quorate-node/src/requests/admission.rs",
+        "crates/quorate-node/src/requests/window.rs",
         "crates/quorate-node/src/api/member.rs",
         "crates/quorate-server/src/access.rs",
         "crates/quorate-server/src/machine.rs",
@@ -112,8 +115,11 @@ const LIBRARY: Ban = Ban {
 const ON_HOST: Ban = Ban {
     places: &[
         "crates/quorate-node/src/main_group.rs",
-        "crates/quorate-node/src/group/",
-        "crates/quorate-node/src/disk/",
+        "crates/quorate-node/src/main_group/",
+        "crates/quorate-node/src/cluster/",
+        "crates/quorate-node/src/requests/",
+        "crates/quorate-node/src/repair/",
+        "crates/quorate-node/src/storage/",
         "crates/quorate-node/src/offline/",
         "crates/quorate-node/src/tls/",
         "crates/quorate-node/src/node/start.rs",
@@ -128,7 +134,7 @@ const ON_HOST: Ban = Ban {
 };
 
 const TOKIO_WATCH: Ban = Ban {
-    places: &["crates/quorate-grpc/src/", "crates/quorate-node/src/"],
+    places: &["crates/quorate-grpc/src/", "crates/quorate-host/src/", "crates/quorate-node/src/"],
     paths: &[(&["tokio::sync::watch"], "use `quorate::watch`")],
     exceptions: &[],
 };

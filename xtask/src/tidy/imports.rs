@@ -11,7 +11,7 @@ pub(super) const RULES: &[Rule] = &[
     Rule { name: "layers", why: "a module must not depend on the layers above it", check: layers },
     Rule {
         name: "wire-format",
-        why: "only `messages` and `answers` know the encoding of calls",
+        why: "only `peers` and `call_handler` know the encoding of calls",
         check: |repo, findings| WIRE.check(repo, findings),
     },
     Rule {
@@ -22,33 +22,34 @@ pub(super) const RULES: &[Rule] = &[
 ];
 
 /// The modules of a folder, in layers from the bottom up. A layer also lists the types that its parent re-exports.
+/// A subject such as repair has parts in several layers, so the longest name that matches a module decides.
 const LAYERS: &[(&str, &[&[&str]])] = &[
     ("crates/quorate/src/", &[&["types"], &["engine"], &["raft", "Raft"]]),
     (
         "crates/quorate-node/src/",
         &[
-            &["tls", "types", "site"],
-            &["state"],
-            &["disk"],
+            &["tls", "api", "network", "lifecycle", "atomic_files"],
+            &["state", "repair/damage", "requests/admission", "requests/window"],
+            &["storage", "repair/quarantine"],
             &["offline"],
-            &["group"],
+            &["cluster", "cluster/members/fleet_hooks"],
+            &[
+                "cluster/leadership",
+                "cluster/foreign_nodes",
+                "cluster/compaction",
+                "cluster/time/drift",
+                "cluster/history_store",
+            ],
+            &["cluster/eligibility", "requests", "cluster/purge_watermark", "cluster/time"],
+            &["cluster/leadership/transfer", "requests/proposals", "cluster/backups"],
+            &["cluster/members", "repair/state_refill", "cluster/time/timers"],
+            &["cluster/joining", "repair"],
+            &["main_group/raft_handler"],
+            &["main_group"],
             &["observe"],
-            &["start", "engine", "subscription", "node", "Node"],
+            &["node", "Node"],
             &["fleet"],
             &["testing"],
-        ],
-    ),
-    (
-        "crates/quorate-node/src/group/",
-        &[
-            &["replica", "messages", "wire", "roster", "placements"],
-            &["leadership", "strangers", "space", "clocks", "calendars", "history"],
-            &["fitness", "reads", "held", "questions", "time"],
-            &["hand_over", "proposals", "backups"],
-            &["members", "damage", "timers"],
-            &["joining", "repair"],
-            &["serve"],
-            &["answers", "Group"],
         ],
     ),
 ];
@@ -63,11 +64,17 @@ const CORE: Ban = Ban {
 };
 
 const WIRE: Ban = Ban {
-    places: &["crates/quorate-node/src/main_group.rs", "crates/quorate-node/src/group/"],
-    paths: &[(&["crate::group::wire"], "call a function of `Peers`")],
+    places: &[
+        "crates/quorate-node/src/main_group.rs",
+        "crates/quorate-node/src/main_group/",
+        "crates/quorate-node/src/cluster/",
+        "crates/quorate-node/src/requests/",
+        "crates/quorate-node/src/repair/",
+    ],
+    paths: &[(&["crate::cluster::wire"], "call a function of `Peers`")],
     exceptions: &[
-        ("crates/quorate-node/src/group/messages", ALL),
-        ("crates/quorate-node/src/group/answers", ALL),
+        ("crates/quorate-node/src/cluster/peers", ALL),
+        ("crates/quorate-node/src/main_group/call_handler", ALL),
     ],
 };
 
@@ -137,13 +144,17 @@ fn core_pure(repo: &Repo, findings: &mut Findings) {
 
 fn layers(repo: &Repo, findings: &mut Findings) {
     for (folder, layers) in LAYERS {
-        let parent = folder.split_once("/src/").map_or("", |(_, below)| below).replace('/', "::");
+        let layer_of = |module: &str| {
+            let names =
+                layers.iter().zip(0..).flat_map(|(names, layer)| names.iter().map(move |name| (name, layer)));
+            let matching = names.filter(|(name, _)| std::path::Path::new(module).starts_with(name));
+            matching.max_by_key(|(name, _)| name.len()).map(|(_, layer)| layer)
+        };
         for (file, source) in &repo.sources {
-            let module = file.strip_prefix(folder).and_then(|rest| rest.split(['/', '.']).next());
-            let Some(module) = module else { continue };
-            let above = layers.iter().skip_while(|layer| !layer.contains(&module)).skip(1);
-            for pattern in above.copied().flatten().map(|name| format!("crate::{parent}{name}")) {
-                for path in source.paths.iter().filter(|path| path.matches(&pattern)) {
+            let Some(module) = file.trim_end_matches(".rs").strip_prefix(folder) else { continue };
+            let Some(own) = layer_of(module) else { continue };
+            for path in &source.paths {
+                if path.segments.join("/").strip_prefix("crate/").and_then(layer_of) > Some(own) {
                     findings.add(file, path.line, format!("`{module}` uses `{}`", path.segments.join("::")));
                 }
             }
@@ -198,11 +209,11 @@ mod tests {
             "use crate::types::A;",
         );
         let path = "crates/quorate-node/src/requests/reads/a.rs";
-        assert_rule("layers", path, "use crate::group::members::A;", "use crate::group::roster::A;");
-        assert_rule("layers", path, "use crate::fleet::A;", "use crate::disk::A;");
-        assert_rule("layers", path, "use super::super::serve;", "mod b { use super::super::serve; }");
+        assert_rule("layers", path, "use crate::cluster::members::A;", "use crate::cluster::roster::A;");
+        assert_rule("layers", path, "use crate::fleet::A;", "use crate::storage::A;");
+        assert_rule("layers", path, "use super::super::proposals;", "mod b { use super::super::proposals; }");
         assert_rule("layers", path, "type A = super::super::super::Node;", "type A = super::Node;");
-        assert_rule("wire-format", path, "use crate::group::wire::A;", "use crate::group::messages::A;");
+        assert_rule("wire-format", path, "use crate::cluster::wire::A;", "use crate::cluster::peers::A;");
     }
 
     #[test]
