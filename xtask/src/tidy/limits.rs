@@ -22,7 +22,7 @@ const FACING_USERS: &[&str] = &[
     "node/show.rs",
     "node/leader/",
     "node/tls/",
-    "node/types/",
+    "node/api/",
 ];
 
 /// Beginnings of `path NAME` of the maximums among them at which nothing is refused.
