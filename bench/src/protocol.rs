@@ -106,7 +106,7 @@ pub fn quorate(load: Load) -> Outcome {
 
 impl Quorate {
     fn write(&mut self) {
-        self.waiting.extend(self.replica.take_born().iter().map(|_| 0));
+        self.waiting.extend(self.replica.take_internal_entries().iter().map(|_| 0));
         while let Some(write) = self.replica.next_write() {
             let seq = match write {
                 Write::Append { seq, first, last } => {

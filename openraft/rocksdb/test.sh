@@ -6,4 +6,4 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 cargo fmt --check
 cargo clippy --quiet --workspace --all-targets --all-features -- --deny warnings
 cargo test --quiet --workspace --all-features
-../../examples/raft-kv-rocksdb/test-cluster.sh
+../examples/raft-kv-rocksdb/test-cluster.sh

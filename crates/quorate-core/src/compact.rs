@@ -3,7 +3,7 @@
 use crate::ids::{LogId, RaftLeaderId};
 use crate::log::next_index;
 use crate::progress::Progress;
-use crate::replica::{Replica, Role};
+use crate::replica::{Replica, RoleState};
 use crate::work::Write;
 
 /// A peer that has not responded for this many maximum election timeouts is gone, and no entries are kept for it.
@@ -74,7 +74,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// that a peer needs after the snapshot that it was sent.
     fn purge_by_policy(&mut self) {
         let due = self.purge_due();
-        if let Role::Leader(leader) = &mut self.role {
+        if let RoleState::Leader(leader) = &mut self.role {
             leader.peers.values_mut().for_each(|progress| progress.note_caught_up(due));
         }
         let end = due.min(self.needed_by_peers(due)).min(self.spare_end());
@@ -142,7 +142,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// No new read begins below the scheduled end, so this waits for at most one read per peer.
     pub(crate) fn pump_purge(&mut self) {
         let reading = match &self.role {
-            Role::Leader(leader) => leader.peers.values().filter_map(|progress| progress.reading).min(),
+            RoleState::Leader(leader) => leader.peers.values().filter_map(|progress| progress.reading).min(),
             _ => None,
         };
         let end = self.purge_end.min(reading.unwrap_or(u64::MAX));

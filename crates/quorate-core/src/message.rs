@@ -129,7 +129,7 @@ pub struct Transfer<L: RaftLeaderId> {
 
 /// A leader tells log-only voters which entries they may purge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held<L: RaftLeaderId> {
+pub struct PurgeWatermark<L: RaftLeaderId> {
     /// The leader's vote.
     pub vote: Vote<L>,
     /// All voters with a state hold the entries below this index durably.
@@ -184,3 +184,7 @@ pub struct Reply<T> {
 
 /// The number of a write to the log store; 0 means that there is nothing to wait for.
 pub type WriteSeq = u64;
+
+/// Former name of [`PurgeWatermark`].
+#[deprecated(note = "renamed to `PurgeWatermark`")]
+pub type Held<L> = PurgeWatermark<L>;

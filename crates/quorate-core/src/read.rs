@@ -6,7 +6,7 @@ use crate::ids::{LogId, RaftLeaderId};
 use crate::leader::Refusal;
 use crate::options::Time;
 use crate::progress::Progress;
-use crate::replica::{Replica, Role};
+use crate::replica::{Replica, RoleState};
 
 /// A pending read at a leader.
 ///
@@ -31,7 +31,7 @@ impl<L: RaftLeaderId> Replica<L> {
         if let Some(refusal) = self.role_refusal() {
             return Err(refusal);
         }
-        let Role::Leader(leader) = &mut self.role else { return Err(Refusal::NotLeader(None)) };
+        let RoleState::Leader(leader) = &mut self.role else { return Err(Refusal::NotLeader(None)) };
         leader.round = leader.round.saturating_add(1);
         let floor = leader.first.clone();
         let log_id = committed.filter(|committed| *committed > floor).unwrap_or(floor);

@@ -12,7 +12,7 @@
 
 use crate::ids::RaftLeaderId;
 use crate::options::Time;
-use crate::replica::{Replica, Role};
+use crate::replica::{Replica, RoleState};
 
 /// Election timeouts for which a leader is silent after the lease of its followers has ended. A voter waits for up to two before it
 /// campaigns, if others are preferred. The third is for the election, and for clocks that drift.
@@ -22,7 +22,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// Decides whether this leader sends nothing for now, because it has lost its quorum.
     pub(crate) fn fall_silent_if_lost(&mut self, now: Time) {
         let (lost, options) = (self.quorum_lost_at(now), &self.options);
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RoleState::Leader(leader) = &mut self.role else { return };
         if let Some(interval) = options.quorum_loss_probe_interval {
             let phase = lost.and_then(|lost| now.since(lost).as_nanos().checked_div(interval.as_nanos()));
             leader.quiet = phase.is_some_and(|phase| phase % 2 == 0);
@@ -50,7 +50,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// sends again. Each voter causes that once: one that never receives anything would otherwise prevent the silence.
     pub(crate) fn note_return(&mut self, now: Time, candidate: &L::NodeId) {
         let Some(lost) = self.quorum_lost_at(now) else { return };
-        let Role::Leader(leader) = &mut self.role else { return };
+        let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.peers.get_mut(candidate) else { return };
         if progress.acked_time.max(progress.returned) < Some(lost) {
             progress.returned = Some(now);

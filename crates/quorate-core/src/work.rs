@@ -121,7 +121,7 @@ pub struct Apply<C: crate::ids::RaftCommittedLeaderId> {
 
 /// An entry that the replica itself proposed. The caller creates the payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Born<L: RaftLeaderId> {
+pub enum InternalEntry<L: RaftLeaderId> {
     /// The blank first entry of a new leader.
     Blank(LogId<L::Committed>),
     /// The uniform configuration that ends a joint one.
@@ -187,3 +187,7 @@ pub struct PeerReady {
     /// The current stream; 0 while this node does not lead. Requests of any other stream can be dropped.
     pub session: u64,
 }
+
+/// Former name of [`InternalEntry`].
+#[deprecated(note = "renamed to `InternalEntry`")]
+pub use InternalEntry as Born;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quorate_core::ids::Vote;
 use quorate_core::message::VoteRequest;
-use quorate_core::{ChangeRefusal, Membership, Options, Rule, Standing, Time};
+use quorate_core::{ChangeRefusal, Membership, Options, Rule, Time, VoterAttributes};
 use quorate_sim::core::wire::{Body, Context};
 use quorate_sim::core::{Cluster, Std};
 
-const LOG_ONLY: Standing = Standing { log_only: true, priority: 0 };
+const LOG_ONLY: VoterAttributes = VoterAttributes { log_only: true, priority: 0 };
 
 fn members(configs: &[&[u64]], learners: &[u64]) -> Membership<u64> {
     Membership::new(configs.iter().map(|of| of.iter().copied().collect()).collect(), learners.iter().copied())
@@ -43,14 +43,14 @@ fn replace_the_third(cluster: &mut Cluster<Std>) {
 #[test]
 fn a_leader_learns_late_that_a_node_is_log_only() {
     let mut cluster = with_one_away();
-    cluster.replica(4).set_standings([(4, LOG_ONLY)]);
+    cluster.replica(4).set_voter_attributes([(4, LOG_ONLY)]);
     cluster.node_mut(4).standing = LOG_ONLY;
     cluster.oracle.log_only.insert(4);
     cluster.change(1, members(&[&[1, 2, 3]], &[4]), None).unwrap();
     cluster.run(100);
     assert!(cluster.node(4).replica.log().first_index() > 5, "it received a snapshot");
     for id in [1, 3] {
-        cluster.replica(id).set_standings([(4, LOG_ONLY)]);
+        cluster.replica(id).set_voter_attributes([(4, LOG_ONLY)]);
     }
     replace_the_third(&mut cluster);
 }

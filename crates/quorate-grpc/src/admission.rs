@@ -16,15 +16,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use crate::error::{Failure, HandshakeError, TransportError, VersionRange};
+use crate::error::{DialFailure, HandshakeError, TransportError, VersionRange};
 use crate::identity::{Identity, NodeTag, PeerIdentity};
-use crate::io::{Certificate, Gate, Guarded, certificate_name, machine_name};
-use crate::roster::{Roster, Standing};
+use crate::io::{Certificate, CloseHandle, Guarded, certificate_name, machine_name};
+use crate::roster::{PeerStatus, Roster};
 use crate::wire;
 
 /// What a connection may carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ConnectionPurpose {
     /// Application calls only. Nodes that have no cluster, or know only an address, get no more.
     Calls,
     /// Raft messages too.
@@ -40,14 +40,14 @@ pub(crate) enum RequestKind {
 
 /// A connection that both ends accepted.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct AcceptedConnection {
     pub(crate) peer: PeerIdentity,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: ConnectionPurpose,
     /// The newest protocol version of both ends.
     pub(crate) protocol: u32,
     /// Maximum message size that both ends accept, in bytes.
     pub(crate) message_size_max: usize,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) gate: Arc<CloseHandle>,
     /// `None` if the connection is not secured.
     pub(crate) certificate: Option<Certificate>,
 }
@@ -60,7 +60,7 @@ pub(crate) struct Admission {
     protocol: VersionRange,
     message_size_max: usize,
     /// Connections in both directions; some may be closed by now.
-    sessions: Mutex<Vec<Arc<Session>>>,
+    sessions: Mutex<Vec<Arc<AcceptedConnection>>>,
     /// The latest introduction of each member, by the uid of its data directory.
     introductions: Mutex<HashMap<u128, PeerIdentity>>,
 }
@@ -88,7 +88,7 @@ impl Admission {
     }
 
     /// The Hello with which this node presents itself.
-    pub(crate) fn hello(&self, to: Option<&NodeTag>, purpose: Purpose) -> wire::Hello {
+    pub(crate) fn hello(&self, to: Option<&NodeTag>, purpose: ConnectionPurpose) -> wire::Hello {
         let from = PeerIdentity {
             node_id: self.identity.node_id.clone(),
             uid: self.identity.uid,
@@ -113,7 +113,7 @@ impl Admission {
         &self,
         hello: wire::Hello,
         connection: &mut Guarded,
-    ) -> Result<Arc<Session>, HandshakeError> {
+    ) -> Result<Arc<AcceptedConnection>, HandshakeError> {
         refuse_wrong_certificate(Some(&hello), connection.certificate())?;
         let dialer = self.read(hello)?;
         let ours = self.roster.cluster_id();
@@ -132,7 +132,7 @@ impl Admission {
         if let Some(expected) = &dialer.to {
             self.refuse_wrong_node(expected)?;
         }
-        if dialer.purpose == Purpose::Raft {
+        if dialer.purpose == ConnectionPurpose::Raft {
             let Some(theirs) = dialer.cluster_id else {
                 return Err(HandshakeError::NoCluster { node_id: dialer.from.node_id });
             };
@@ -147,10 +147,10 @@ impl Admission {
     pub(crate) async fn judge_listener(
         &self,
         expected: Option<&NodeTag>,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         hello: wire::Hello,
         connection: &mut Guarded,
-    ) -> Result<Arc<Session>, HandshakeError> {
+    ) -> Result<Arc<AcceptedConnection>, HandshakeError> {
         refuse_wrong_certificate(Some(&hello), connection.certificate())?;
         let mut listener = self.read(hello)?;
         listener.purpose = purpose;
@@ -158,10 +158,10 @@ impl Admission {
             (Some(expected), Some(found)) if expected != found => {
                 return Err(HandshakeError::WrongCluster { expected, found });
             }
-            (Some(_), None) if purpose == Purpose::Raft => {
+            (Some(_), None) if purpose == ConnectionPurpose::Raft => {
                 return Err(HandshakeError::NoCluster { node_id: listener.from.node_id });
             }
-            (None, _) if purpose == Purpose::Raft => {
+            (None, _) if purpose == ConnectionPurpose::Raft => {
                 return Err(HandshakeError::NoCluster { node_id: self.identity.node_id.clone() });
             }
             _ => {}
@@ -176,26 +176,32 @@ impl Admission {
 
     /// Judges a refusal by a node of the cluster `theirs`, as its Hello says. Nodes of other clusters, and of earlier versions
     /// among them, refuse this one for many reasons; the only one that counts is that their cluster is another.
-    pub(crate) fn judge_refusal(&self, theirs: &[u8], refusal: &wire::Refusal) -> Failure {
+    pub(crate) fn judge_refusal(&self, theirs: &[u8], refusal: &wire::Refusal) -> DialFailure {
         let error = HandshakeError::from_wire(refusal);
         match (self.roster.cluster_id(), id_from_wire(theirs)) {
             (Some(expected), Ok(Some(found))) if expected != found => {
-                Failure::Theirs(HandshakeError::WrongCluster { expected, found })
+                DialFailure::Theirs(HandshakeError::WrongCluster { expected, found })
             }
-            (Some(_), Ok(None) | Err(_)) => Failure::Outsider(error),
-            _ => Failure::Theirs(error),
+            (Some(_), Ok(None) | Err(_)) => DialFailure::Outsider(error),
+            _ => DialFailure::Theirs(error),
         }
     }
 
     /// Judges a decoded request on an accepted connection.
-    pub(crate) fn admit_request(&self, session: &Session, kind: RequestKind) -> Result<(), TransportError> {
+    pub(crate) fn admit_request(
+        &self,
+        session: &AcceptedConnection,
+        kind: RequestKind,
+    ) -> Result<(), TransportError> {
         if session.gate.is_closed() {
             return Err(TransportError::Lost { message: "the connection has been cut".into() });
         }
         match (kind, session.purpose) {
             (RequestKind::Call, _) => Ok(()),
-            (RequestKind::Raft, Purpose::Calls) => Err(TransportError::CallsOnly),
-            (RequestKind::Raft, Purpose::Raft) => Ok(self.refuse_bad_standing(&session.peer, Purpose::Raft)?),
+            (RequestKind::Raft, ConnectionPurpose::Calls) => Err(TransportError::CallsOnly),
+            (RequestKind::Raft, ConnectionPurpose::Raft) => {
+                Ok(self.refuse_bad_standing(&session.peer, ConnectionPurpose::Raft)?)
+            }
         }
     }
 
@@ -207,9 +213,9 @@ impl Admission {
 
     /// Whether a connection for Raft messages is open, with this data directory or with any.
     pub(crate) fn is_connected(&self, uid: Option<u128>) -> bool {
-        let is_wanted = |session: &Arc<Session>| uid.is_none_or(|uid| session.peer.uid == uid);
+        let is_wanted = |session: &Arc<AcceptedConnection>| uid.is_none_or(|uid| session.peer.uid == uid);
         let sessions = self.lock_live_sessions();
-        sessions.iter().any(|session| session.purpose == Purpose::Raft && is_wanted(session))
+        sessions.iter().any(|session| session.purpose == ConnectionPurpose::Raft && is_wanted(session))
     }
 
     /// Closes the secured connections whose certificate is no longer trusted, in both directions. Returns their number.
@@ -284,16 +290,23 @@ impl Admission {
         }
     }
 
-    fn refuse_bad_standing(&self, peer: &PeerIdentity, purpose: Purpose) -> Result<(), HandshakeError> {
+    fn refuse_bad_standing(
+        &self,
+        peer: &PeerIdentity,
+        purpose: ConnectionPurpose,
+    ) -> Result<(), HandshakeError> {
         match self.roster.standing(&peer.node_id) {
-            Standing::Removed { uid, index }
-                if purpose == Purpose::Raft || uid.is_none_or(|uid| uid == peer.uid) =>
+            PeerStatus::Removed { uid, index }
+                if purpose == ConnectionPurpose::Raft || uid.is_none_or(|uid| uid == peer.uid) =>
             {
                 Err(HandshakeError::Removed { node_id: peer.node_id.clone(), index })
             }
-            Standing::Member { uid: Some(expected) } if purpose == Purpose::Raft && expected != peer.uid => {
+            PeerStatus::Member { uid: Some(expected) }
+                if purpose == ConnectionPurpose::Raft && expected != peer.uid =>
+            {
                 let sessions = self.lock_live_sessions();
-                let live = sessions.iter().find(|s| s.peer.uid == expected && s.purpose == Purpose::Raft);
+                let live =
+                    sessions.iter().find(|s| s.peer.uid == expected && s.purpose == ConnectionPurpose::Raft);
                 Err(match live {
                     Some(live) => duplicate(&live.peer, peer),
                     None => HandshakeError::UnknownNode {
@@ -310,9 +323,9 @@ impl Admission {
     async fn open_session(
         &self,
         other: Introduction,
-        gate: Arc<Gate>,
+        gate: Arc<CloseHandle>,
         certificate: Option<Certificate>,
-    ) -> Result<Arc<Session>, HandshakeError> {
+    ) -> Result<Arc<AcceptedConnection>, HandshakeError> {
         let Introduction { from: peer, purpose, message_size_max, is_established, .. } = other;
         self.refuse_bad_standing(&peer, purpose).map_err(|error| {
             match (error, self.roster.successor(&peer)) {
@@ -324,7 +337,7 @@ impl Admission {
         })?;
         self.refuse_older_start(&peer, is_established)?;
         // The leader connects to a new member before it has applied the membership that adds it.
-        if purpose == Purpose::Raft || self.is_member(&peer) {
+        if purpose == ConnectionPurpose::Raft || self.is_member(&peer) {
             let noted = self.roster.note_start(&peer, is_established).await;
             noted.map_err(|error| HandshakeError::NotNoted {
                 node_id: peer.node_id.clone(),
@@ -335,8 +348,9 @@ impl Admission {
         }
         let message_size_max = message_size_max.min(self.message_size_max);
         let protocol = other.protocol.max.min(self.protocol.max);
-        let session = Arc::new(Session { peer, purpose, protocol, message_size_max, gate, certificate });
-        if purpose == Purpose::Raft {
+        let session =
+            Arc::new(AcceptedConnection { peer, purpose, protocol, message_size_max, gate, certificate });
+        if purpose == ConnectionPurpose::Raft {
             self.register_member(&session)?;
         } else {
             let mut sessions = self.lock_live_sessions();
@@ -372,11 +386,11 @@ impl Admission {
     }
 
     fn is_member(&self, peer: &PeerIdentity) -> bool {
-        self.roster.standing(&peer.node_id) == Standing::Member { uid: Some(peer.uid) }
+        self.roster.standing(&peer.node_id) == PeerStatus::Member { uid: Some(peer.uid) }
     }
 
     /// Accepts one process per data directory, that of the latest start, and one data directory per node id.
-    fn register_member(&self, new: &Arc<Session>) -> Result<(), HandshakeError> {
+    fn register_member(&self, new: &Arc<AcceptedConnection>) -> Result<(), HandshakeError> {
         let peer = &new.peer;
         if peer.node_id == self.identity.node_id {
             return Err(HandshakeError::DuplicateNode {
@@ -388,14 +402,14 @@ impl Admission {
         let is_member = self.is_member(peer);
         let mut sessions = self.lock_live_sessions();
         refuse_copy(&sessions, peer)?;
-        let members = sessions.iter().filter(|session| session.purpose == Purpose::Raft);
+        let members = sessions.iter().filter(|session| session.purpose == ConnectionPurpose::Raft);
         for live in members.map(|session| &session.peer) {
             if live.uid != peer.uid && live.node_id == peer.node_id && !is_member {
                 return Err(duplicate(live, peer));
             }
         }
         sessions.retain(|session| {
-            let is_rival = session.purpose == Purpose::Raft && session.peer.node_id == peer.node_id;
+            let is_rival = session.purpose == ConnectionPurpose::Raft && session.peer.node_id == peer.node_id;
             let outlived = is_rival && session.peer.boot != peer.boot;
             if outlived {
                 session.gate.close();
@@ -406,7 +420,7 @@ impl Admission {
         Ok(())
     }
 
-    fn lock_live_sessions(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
+    fn lock_live_sessions(&self) -> MutexGuard<'_, Vec<Arc<AcceptedConnection>>> {
         let mut sessions = self.lock_sessions();
         sessions.retain(|session| !session.gate.is_closed());
         sessions
@@ -416,7 +430,7 @@ impl Admission {
         self.introductions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_sessions(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
+    fn lock_sessions(&self) -> MutexGuard<'_, Vec<Arc<AcceptedConnection>>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -450,9 +464,11 @@ fn refuse_mismatch(expected: &NodeTag, found: NodeTag) -> Result<(), HandshakeEr
 
 /// Refuses a second process on a copy of a member's data directory, even for calls. It would present its own address to
 /// the cluster as the member's.
-fn refuse_copy(sessions: &[Arc<Session>], peer: &PeerIdentity) -> Result<(), HandshakeError> {
-    let members =
-        sessions.iter().filter(|session| session.purpose == Purpose::Raft).map(|session| &session.peer);
+fn refuse_copy(sessions: &[Arc<AcceptedConnection>], peer: &PeerIdentity) -> Result<(), HandshakeError> {
+    let members = sessions
+        .iter()
+        .filter(|session| session.purpose == ConnectionPurpose::Raft)
+        .map(|session| &session.peer);
     let mut copies = members.filter(|live| live.uid == peer.uid && live.boot != peer.boot);
     match copies.find(|live| live.incarnation >= peer.incarnation) {
         None => Ok(()),
@@ -479,7 +495,7 @@ pub(crate) struct Introduction {
     pub(crate) cluster_id: Option<u128>,
     pub(crate) from: PeerIdentity,
     pub(crate) to: Option<NodeTag>,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: ConnectionPurpose,
     pub(crate) message_size_max: usize,
     /// See [`Roster::is_established`].
     pub(crate) is_established: bool,
@@ -509,7 +525,7 @@ impl Introduction {
             cluster_id: id_to_wire(self.cluster_id),
             from: Some(from),
             to,
-            purpose: if self.purpose == Purpose::Raft { 1 } else { 0 },
+            purpose: if self.purpose == ConnectionPurpose::Raft { 1 } else { 0 },
             message_size_max: u64::try_from(self.message_size_max).unwrap_or(u64::MAX),
         }
     }
@@ -529,8 +545,8 @@ impl Introduction {
             None => None,
         };
         let purpose = match (hello.purpose, &to) {
-            (0, _) => Purpose::Calls,
-            (1, _) => Purpose::Raft,
+            (0, _) => ConnectionPurpose::Calls,
+            (1, _) => ConnectionPurpose::Raft,
             _ => return Err(malformed("unknown purpose")),
         };
         Ok(Self {

@@ -36,7 +36,7 @@ pub(crate) type EntryBytes<C> = fn(&<C as RaftTypeConfig>::Entry) -> Option<&Byt
 pub(crate) type DecodeEntry<C> = fn(&[u8]) -> Option<<C as RaftTypeConfig>::Entry>;
 
 /// A part of a request that fits into one message.
-pub(crate) struct Part<C: RaftTypeConfig> {
+pub(crate) struct RequestPart<C: RaftTypeConfig> {
     pub(crate) message: wire::AppendRequest,
     pub(crate) size: usize,
     pub(crate) last_log_id: Option<LogIdOf<C>>,
@@ -69,7 +69,7 @@ impl<C: RaftTypeConfig> Cutter<C> {
     }
 
     /// Returns the next part; `None` after the last one. A request without entries is one part.
-    pub(crate) fn next_part(&mut self) -> Result<Option<Part<C>>, TransportError> {
+    pub(crate) fn next_part(&mut self) -> Result<Option<RequestPart<C>>, TransportError> {
         if self.is_done {
             return Ok(None);
         }
@@ -105,7 +105,7 @@ impl<C: RaftTypeConfig> Cutter<C> {
             entries.into_iter().map(|(kept, range)| kept.unwrap_or_else(|| buffer.slice(range))).collect();
         let message = wire::AppendRequest { encoding: codec::ENCODING, group: 0, head, entries };
         let last_log_id = self.prev_log_id.clone();
-        Ok(Some(Part { message, size, last_log_id, is_final: self.is_done }))
+        Ok(Some(RequestPart { message, size, last_log_id, is_final: self.is_done }))
     }
 }
 
@@ -124,8 +124,8 @@ pub(crate) fn read_request<C: RaftTypeConfig>(
 /// Requests in flight between a stream of requests and its responses, limited in number and bytes.
 ///
 /// Different tasks poll the requests and the responses; this is all that they share.
-pub(crate) struct Window<T> {
-    state: Mutex<State<T>>,
+pub(crate) struct AppendWindow<T> {
+    state: Mutex<WindowState<T>>,
     count_max: usize,
     bytes_max: usize,
     /// Wakes the request side when there is room.
@@ -134,7 +134,7 @@ pub(crate) struct Window<T> {
     changed: Notify,
 }
 
-struct State<T> {
+struct WindowState<T> {
     in_flight: VecDeque<(T, usize)>,
     bytes: usize,
     /// Since when the oldest request in flight has been waiting for its response.
@@ -144,9 +144,9 @@ struct State<T> {
     is_closed: bool,
 }
 
-impl<T> Window<T> {
+impl<T> AppendWindow<T> {
     pub(crate) fn new(count_max: usize, bytes_max: usize) -> Arc<Self> {
-        let state = State {
+        let state = WindowState {
             in_flight: VecDeque::new(),
             bytes: 0,
             waiting_since: None,
@@ -234,32 +234,32 @@ impl<T> Window<T> {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
+    fn lock(&self) -> MutexGuard<'_, WindowState<T>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A request, or a part of one, that was sent but not answered yet.
-pub(crate) struct Sent<C: RaftTypeConfig> {
+pub(crate) struct SentPart<C: RaftTypeConfig> {
     pub(crate) last_log_id: Option<LogIdOf<C>>,
     pub(crate) is_final: bool,
 }
 
 /// Converts the library's requests into messages. The window limits how many are sent ahead of their responses.
-pub(crate) struct Outbound<C: RaftTypeConfig, S> {
+pub(crate) struct AppendEncoder<C: RaftTypeConfig, S> {
     input: S,
     cutter: Option<Cutter<C>>,
-    window: Arc<Window<Sent<C>>>,
+    window: Arc<AppendWindow<SentPart<C>>>,
     size_max: usize,
     bytes_of: EntryBytes<C>,
     is_over: bool,
     on_sent: Box<dyn Fn() + Send>,
 }
 
-impl<C: RaftTypeConfig, S> Outbound<C, S> {
+impl<C: RaftTypeConfig, S> AppendEncoder<C, S> {
     pub(crate) fn new(
         input: S,
-        window: Arc<Window<Sent<C>>>,
+        window: Arc<AppendWindow<SentPart<C>>>,
         size_max: usize,
         bytes_of: EntryBytes<C>,
         on_sent: impl Fn() + Send + 'static,
@@ -270,9 +270,9 @@ impl<C: RaftTypeConfig, S> Outbound<C, S> {
 }
 
 /// Nothing in it is pinned: the input is `Unpin`, and the rest is plain data.
-impl<C: RaftTypeConfig, S> Unpin for Outbound<C, S> {}
+impl<C: RaftTypeConfig, S> Unpin for AppendEncoder<C, S> {}
 
-impl<C, S> Stream for Outbound<C, S>
+impl<C, S> Stream for AppendEncoder<C, S>
 where
     C: RaftTypeConfig,
     S: Stream<Item = AppendEntriesRequest<C>> + Unpin,
@@ -288,7 +288,7 @@ where
             }
             match this.cutter.as_mut().map(Cutter::next_part) {
                 Some(Ok(Some(part))) => {
-                    let sent = Sent { last_log_id: part.last_log_id, is_final: part.is_final };
+                    let sent = SentPart { last_log_id: part.last_log_id, is_final: part.is_final };
                     this.window.push(sent, part.size);
                     (this.on_sent)();
                     return Poll::Ready(Some(part.message));
@@ -309,20 +309,20 @@ where
 
 /// Converts a peer's messages into requests for the library. A message that cannot be read ends the stream, and the
 /// window stores its error.
-pub(crate) struct Inbound<C: RaftTypeConfig, S> {
+pub(crate) struct AppendDecoder<C: RaftTypeConfig, S> {
     messages: S,
-    window: Arc<Window<()>>,
+    window: Arc<AppendWindow<()>>,
     is_over: bool,
     decode_entry: DecodeEntry<C>,
 }
 
-impl<C: RaftTypeConfig, S> Inbound<C, S> {
-    pub(crate) fn new(messages: S, window: Arc<Window<()>>, decode_entry: DecodeEntry<C>) -> Self {
+impl<C: RaftTypeConfig, S> AppendDecoder<C, S> {
+    pub(crate) fn new(messages: S, window: Arc<AppendWindow<()>>, decode_entry: DecodeEntry<C>) -> Self {
         Self { messages, window, is_over: false, decode_entry }
     }
 }
 
-impl<C, S> Stream for Inbound<C, S>
+impl<C, S> Stream for AppendDecoder<C, S>
 where
     C: RaftTypeConfig,
     S: Stream<Item = Result<wire::AppendRequest, TransportError>> + Unpin,

@@ -449,7 +449,7 @@ impl CallError {
 
 /// Why a handshake failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum DialFailure {
     /// The connection broke.
     Io(io::Error),
     /// This node refused the other.
@@ -460,7 +460,7 @@ pub(crate) enum Failure {
     Outsider(HandshakeError),
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for DialFailure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             // From the security layer; see `Connection`.
@@ -470,7 +470,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-impl From<HandshakeError> for Failure {
+impl From<HandshakeError> for DialFailure {
     fn from(error: HandshakeError) -> Self {
         Self::Ours(error)
     }

@@ -11,8 +11,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::admission::{Admission, Purpose, Session, refuse_wrong_certificate};
-use crate::error::{Failure, HandshakeError};
+use crate::admission::{AcceptedConnection, Admission, ConnectionPurpose, refuse_wrong_certificate};
+use crate::error::{DialFailure, HandshakeError};
 use crate::identity::NodeTag;
 use crate::io::{Guarded, hang_up};
 use crate::wire;
@@ -41,9 +41,9 @@ pub(crate) async fn dial(
     connection: &mut Guarded,
     admission: &Admission,
     expected: Option<&NodeTag>,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     follows: Follows,
-) -> Result<Arc<Session>, Failure> {
+) -> Result<Arc<AcceptedConnection>, DialFailure> {
     write_frame(connection, &admission.hello(expected, purpose)).await?;
     let reply: wire::HelloReply = read_frame(connection).await?;
     if let Some(refusal) = &reply.refusal {
@@ -69,21 +69,21 @@ pub(crate) async fn dial(
 pub(crate) async fn accept(
     connection: &mut Guarded,
     admission: &Admission,
-) -> Result<(Arc<Session>, Follows), Failure> {
+) -> Result<(Arc<AcceptedConnection>, Follows), DialFailure> {
     let mut theirs = Bytes::new();
     let judged = match read_frame::<wire::Hello>(connection).await {
         Ok(hello) => {
             theirs = hello.cluster_id.clone();
             admission.judge_dialer(hello, connection).await
         }
-        Err(Failure::Ours(error)) => Err(error),
+        Err(DialFailure::Ours(error)) => Err(error),
         Err(failure) => return Err(failure),
     };
     let session = match judged {
         Ok(session) => session,
         Err(error) => {
             refuse(connection, admission, &error).await;
-            return Err(Failure::Ours(error));
+            return Err(DialFailure::Ours(error));
         }
     };
     let follows = finish_accept(connection, admission, session.purpose, &theirs).await?;
@@ -94,10 +94,10 @@ pub(crate) async fn accept(
 pub(crate) async fn refuse(connection: &mut Guarded, admission: &Admission, error: &HandshakeError) {
     let told = match error {
         HandshakeError::WrongProtocol { found } => {
-            connection.write_all(foreign_answer(found).as_bytes()).await.map_err(Failure::from)
+            connection.write_all(foreign_answer(found).as_bytes()).await.map_err(DialFailure::from)
         }
         error => {
-            let hello = Some(admission.hello(None, Purpose::Calls));
+            let hello = Some(admission.hello(None, ConnectionPurpose::Calls));
             write_frame(
                 connection,
                 &wire::HelloReply { hello, refusal: Some(error.to_wire()), shortcut: false },
@@ -113,9 +113,9 @@ pub(crate) async fn refuse(connection: &mut Guarded, admission: &Admission, erro
 async fn finish_accept(
     connection: &mut Guarded,
     admission: &Admission,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     theirs: &[u8],
-) -> Result<Follows, Failure> {
+) -> Result<Follows, DialFailure> {
     let hello = Some(admission.hello(None, purpose));
     write_frame(connection, &wire::HelloReply { hello, refusal: None, shortcut: false }).await?;
     let agreed: wire::HelloReply = read_frame(connection).await?;
@@ -125,7 +125,7 @@ async fn finish_accept(
     }
 }
 
-pub(crate) async fn write_frame<W, M>(writer: &mut W, message: &M) -> Result<(), Failure>
+pub(crate) async fn write_frame<W, M>(writer: &mut W, message: &M) -> Result<(), DialFailure>
 where
     W: AsyncWrite + Unpin,
     M: Message,
@@ -145,7 +145,7 @@ where
 
 pub(crate) async fn read_frame<M: Message + Default>(
     reader: &mut (impl AsyncRead + Unpin),
-) -> Result<M, Failure> {
+) -> Result<M, DialFailure> {
     read_magic(reader).await?;
     let length = usize::try_from(reader.read_u32().await?).unwrap_or(usize::MAX);
     if length > FRAME_LEN_MAX {
@@ -157,7 +157,7 @@ pub(crate) async fn read_frame<M: Message + Default>(
 }
 
 /// Reads the magic number piece by piece as it arrives, so that a few bytes are enough to detect a foreign protocol.
-async fn read_magic(reader: &mut (impl AsyncRead + Unpin)) -> Result<(), Failure> {
+async fn read_magic(reader: &mut (impl AsyncRead + Unpin)) -> Result<(), DialFailure> {
     let mut seen = Vec::with_capacity(FOREIGN_SHOWN_MAX);
     while seen.len() < MAGIC.len() {
         let wanted = MAGIC.len().saturating_sub(seen.len());

@@ -8,13 +8,13 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::admission::{Admission, Introduction, Purpose, RequestKind, Session};
-use crate::error::{Failure, HandshakeError, TransportError, VersionRange};
+use crate::admission::{AcceptedConnection, Admission, ConnectionPurpose, Introduction, RequestKind};
+use crate::error::{DialFailure, HandshakeError, TransportError, VersionRange};
 use crate::handshake::{Follows, accept, dial};
 use crate::identity::{Identity, NodeStart, NodeTag, PeerIdentity};
 use crate::io::{Certificate, Connection, Duplex, Guarded};
 use crate::options::PROTOCOL;
-use crate::roster::{Roster, Standing};
+use crate::roster::{PeerStatus, Roster};
 use crate::wire;
 
 const CLUSTER: u128 = 0xc1;
@@ -23,7 +23,7 @@ const OTHER_CLUSTER: u128 = 0xc2;
 #[derive(Default)]
 struct Members {
     cluster: Mutex<Option<u128>>,
-    standings: HashMap<String, Standing>,
+    standings: HashMap<String, PeerStatus>,
     replaced: Mutex<Vec<(String, u128, u128)>>,
     /// The latest start on each data directory. On a disk, so it outlives the admission.
     starts: Arc<Mutex<HashMap<u128, NodeStart>>>,
@@ -36,8 +36,8 @@ impl Roster for Members {
         *self.cluster.lock().unwrap()
     }
 
-    fn standing(&self, node_id: &str) -> Standing {
-        self.standings.get(node_id).copied().unwrap_or(Standing::Unknown)
+    fn standing(&self, node_id: &str) -> PeerStatus {
+        self.standings.get(node_id).copied().unwrap_or(PeerStatus::Unknown)
     }
 
     fn adopt_cluster(&self, cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
@@ -72,7 +72,7 @@ struct Node {
     incarnation: u64,
     cluster: Option<u128>,
     protocol: VersionRange,
-    standings: HashMap<String, Standing>,
+    standings: HashMap<String, PeerStatus>,
 }
 
 impl Node {
@@ -82,7 +82,7 @@ impl Node {
         Self { id, uid, incarnation: 1, cluster, protocol: PROTOCOL, standings: HashMap::new() }
     }
 
-    fn knows(mut self, id: u64, standing: Standing) -> Self {
+    fn knows(mut self, id: u64, standing: PeerStatus) -> Self {
         self.standings.insert(id.to_string(), standing);
         self
     }
@@ -112,12 +112,12 @@ fn guarded(stream: impl Duplex) -> Guarded {
     Guarded::new(Connection::unsecured(stream), || {})
 }
 
-type End = Result<(Arc<Session>, Guarded), Failure>;
+type End = Result<(Arc<AcceptedConnection>, Guarded), DialFailure>;
 
 /// Lets `dialer` connect to `listener` and expect `expected` there. Returns the result of each end; the connections
 /// stay open while the results are kept.
 async fn meet(dialer: &Admission, expected: Option<&NodeTag>, listener: &Admission) -> (End, End) {
-    let purpose = if expected.is_some() { Purpose::Raft } else { Purpose::Calls };
+    let purpose = if expected.is_some() { ConnectionPurpose::Raft } else { ConnectionPurpose::Calls };
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     let dialing = async {
@@ -136,8 +136,8 @@ async fn meet(dialer: &Admission, expected: Option<&NodeTag>, listener: &Admissi
 /// Returns the error of an end. With `theirs`, the other node must have refused, otherwise this one.
 fn refused(end: End, theirs: bool) -> HandshakeError {
     match end {
-        Err(Failure::Theirs(error) | Failure::Outsider(error)) if theirs => error,
-        Err(Failure::Ours(error)) if !theirs => error,
+        Err(DialFailure::Theirs(error) | DialFailure::Outsider(error)) if theirs => error,
+        Err(DialFailure::Ours(error)) if !theirs => error,
         Err(other) => panic!("not the expected end: {other:?}"),
         Ok((session, _)) => panic!("let in {:?}", session.peer),
     }
@@ -155,7 +155,7 @@ async fn refused_by_listener(
     at_dialer
 }
 
-fn let_in(end: End) -> (Arc<Session>, Guarded) {
+fn let_in(end: End) -> (Arc<AcceptedConnection>, Guarded) {
     end.unwrap_or_else(|failure| panic!("refused: {failure:?}"))
 }
 
@@ -219,7 +219,7 @@ async fn versions_without_overlap_are_refused_as_each_end_sees_them() {
 #[tokio::test]
 async fn a_member_with_another_data_directory_is_unknown() {
     let a = Node { uid: 0xff, ..Node::new(1) }.admission();
-    let b = Node::new(2).knows(1, Standing::Member { uid: Some(0xa1) }).admission();
+    let b = Node::new(2).knows(1, PeerStatus::Member { uid: Some(0xa1) }).admission();
     let error = refused_by_listener(&a, Some(&tag(2)), &b).await;
     let expected = HandshakeError::UnknownNode { node_id: "1".into(), expected: 0xa1, found: 0xff };
     assert_eq!(error, expected);
@@ -233,7 +233,7 @@ async fn of_two_nodes_with_one_id_the_second_is_refused() {
         addr_a: addr.into(),
         addr_b: "host-1".into(),
     };
-    for standing in [Standing::Unknown, Standing::Member { uid: Some(0xa1) }] {
+    for standing in [PeerStatus::Unknown, PeerStatus::Member { uid: Some(0xa1) }] {
         let listener = Node::new(2).knows(1, standing).admission();
         let (dialing, listening) = meet(&first, Some(&tag(2)), &listener).await;
         let (_a, (at_listener, _b)) = (let_in(dialing), let_in(listening));
@@ -249,7 +249,7 @@ async fn of_two_nodes_with_one_id_the_second_is_refused() {
 async fn of_two_copies_of_a_data_directory_the_second_is_fenced() {
     let (original, copy) = (Node::new(1).admission(), Node::new(1).admission());
     let older = Node { incarnation: 0, ..Node::new(1) }.admission();
-    let listener = Node::new(2).knows(1, Standing::Member { uid: Some(0xa1) }).admission();
+    let listener = Node::new(2).knows(1, PeerStatus::Member { uid: Some(0xa1) }).admission();
     let (dialing, listening) = meet(&original, Some(&tag(2)), &listener).await;
     let (_a, (at_listener, held)) = (let_in(dialing), let_in(listening));
     for (copy, incarnation) in [(&copy, 1), (&older, 0)] {
@@ -284,7 +284,7 @@ async fn a_copy_is_refused_by_the_original_and_let_in_when_the_original_is_gone(
 
 #[tokio::test]
 async fn a_data_directory_that_was_put_back_to_an_older_copy_is_refused() {
-    let member = Standing::Member { uid: Some(0xa1) };
+    let member = PeerStatus::Member { uid: Some(0xa1) };
     let (listener, dialer) =
         (Node::new(2).knows(1, member).admission(), Node::new(3).knows(1, member).admission());
     let latest = Node { incarnation: 5, ..Node::new(1) }.admission();
@@ -310,7 +310,7 @@ async fn a_data_directory_that_was_put_back_to_an_older_copy_is_refused() {
 async fn a_restarted_node_still_refuses_an_older_copy_of_a_members_directory() {
     let disk = Arc::default();
     let start = |disk_is_broken| {
-        let standings = HashMap::from([("1".to_owned(), Standing::Member { uid: Some(0xa1) })]);
+        let standings = HashMap::from([("1".to_owned(), PeerStatus::Member { uid: Some(0xa1) })]);
         let cluster = Mutex::new(Some(CLUSTER));
         let members = Members { cluster, standings, starts: Arc::clone(&disk), ..Members::default() };
         Node::new(2).admission_of(Arc::new(Members { disk_is_broken, ..members }))
@@ -343,7 +343,7 @@ async fn a_restarted_node_still_refuses_an_older_copy_of_a_members_directory() {
 
 #[tokio::test]
 async fn both_ends_learn_where_a_member_is() {
-    let member = |id: u64| Standing::Member { uid: tag(id).uid };
+    let member = |id: u64| PeerStatus::Member { uid: tag(id).uid };
     let (a, b) = (Node::new(1).knows(2, member(2)).admission(), Node::new(2).knows(1, member(1)).admission());
     assert_eq!(a.address_of(&tag(2)), None);
     let (dialing, listening) = meet(&a, None, &b).await;
@@ -372,9 +372,9 @@ async fn a_node_is_told_that_a_member_looks_for_another_data_directory_under_its
 #[tokio::test]
 async fn a_node_of_another_cluster_learns_only_that() {
     let wrong = HandshakeError::WrongCluster { expected: OTHER_CLUSTER, found: CLUSTER };
-    let known = Standing::Member { uid: Some(0xff) };
+    let known = PeerStatus::Member { uid: Some(0xff) };
     let ours =
-        || Node::new(1).knows(2, known).knows(3, Standing::Removed { uid: None, index: 7 }).admission();
+        || Node::new(1).knows(2, known).knows(3, PeerStatus::Removed { uid: None, index: 7 }).admission();
     for id in [1, 2, 3] {
         let stray = Node { cluster: Some(OTHER_CLUSTER), ..Node::new(id) }.admission();
         assert_eq!(refused_by_listener(&stray, Some(&tag(1)), &ours()).await, wrong);
@@ -392,16 +392,16 @@ fn a_refusal_of_a_stranger_does_not_count() {
     };
     let (ours, other) = (Some(CLUSTER), Some(OTHER_CLUSTER));
     let wrong = HandshakeError::WrongCluster { expected: CLUSTER, found: OTHER_CLUSTER };
-    assert!(matches!(judge(ours, ours), Failure::Theirs(error) if error == removed()));
-    assert!(matches!(judge(None, ours), Failure::Theirs(error) if error == removed()));
-    assert!(matches!(judge(ours, other), Failure::Theirs(error) if error == wrong));
-    assert!(matches!(judge(ours, None), Failure::Outsider(error) if error == removed()));
+    assert!(matches!(judge(ours, ours), DialFailure::Theirs(error) if error == removed()));
+    assert!(matches!(judge(None, ours), DialFailure::Theirs(error) if error == removed()));
+    assert!(matches!(judge(ours, other), DialFailure::Theirs(error) if error == wrong));
+    assert!(matches!(judge(ours, None), DialFailure::Outsider(error) if error == removed()));
 }
 
 #[tokio::test]
 async fn a_removed_node_is_told_so() {
     let a = Node::new(1).admission();
-    let removed = Standing::Removed { uid: Some(0xa1), index: 42 };
+    let removed = PeerStatus::Removed { uid: Some(0xa1), index: 42 };
     let b = Node::new(2).knows(1, removed).admission();
     let expected = HandshakeError::Removed { node_id: "1".into(), index: 42 };
     assert_eq!(refused_by_listener(&a, Some(&tag(2)), &b).await, expected);
@@ -427,7 +427,7 @@ async fn a_request_on_an_open_connection_is_refused_after_the_removal() {
     let b = Node::new(2).admission();
     let (dialing, listening) = meet(&a, Some(&tag(2)), &b).await;
     let (_a, (session, _b)) = (let_in(dialing), let_in(listening));
-    let later = Node::new(2).knows(1, Standing::Removed { uid: Some(0xa1), index: 9 }).admission();
+    let later = Node::new(2).knows(1, PeerStatus::Removed { uid: Some(0xa1), index: 9 }).admission();
     let removed = HandshakeError::Removed { node_id: "1".into(), index: 9 };
     assert_eq!(later.admit_request(&session, RequestKind::Raft), Err(TransportError::Handshake(removed)));
 }
@@ -476,7 +476,7 @@ fn hello(id: u64, cluster: Option<u128>) -> wire::Hello {
         cluster_id: cluster,
         from,
         to: None,
-        purpose: Purpose::Raft,
+        purpose: ConnectionPurpose::Raft,
         message_size_max: 1024,
         is_established: false,
     };
@@ -504,21 +504,21 @@ fn a_hello_that_lacks_what_it_must_have_is_refused_by_name() {
 
 #[tokio::test]
 async fn a_listener_of_another_cluster_or_of_none_gets_no_raft_messages() {
-    let judge = async |ours: Option<u128>, theirs: Option<u128>, purpose: Purpose| {
+    let judge = async |ours: Option<u128>, theirs: Option<u128>, purpose: ConnectionPurpose| {
         let dialer = Node { cluster: ours, ..Node::new(1) }.admission();
         let mut connection = guarded(tokio::io::empty());
         dialer.judge_listener(Some(&tag(2)), purpose, hello(2, theirs), &mut connection).await.map(|_| ())
     };
     let (ours, other) = (Some(CLUSTER), Some(OTHER_CLUSTER));
     let wrong = HandshakeError::WrongCluster { expected: CLUSTER, found: OTHER_CLUSTER };
-    assert_eq!(judge(ours, ours, Purpose::Raft).await, Ok(()));
-    assert_eq!(judge(ours, other, Purpose::Raft).await, Err(wrong.clone()));
-    assert_eq!(judge(ours, other, Purpose::Calls).await, Err(wrong));
+    assert_eq!(judge(ours, ours, ConnectionPurpose::Raft).await, Ok(()));
+    assert_eq!(judge(ours, other, ConnectionPurpose::Raft).await, Err(wrong.clone()));
+    assert_eq!(judge(ours, other, ConnectionPurpose::Calls).await, Err(wrong));
     let no_cluster = |node: &str| Err(HandshakeError::NoCluster { node_id: node.into() });
-    assert_eq!(judge(ours, None, Purpose::Raft).await, no_cluster("2"));
-    assert_eq!(judge(None, ours, Purpose::Raft).await, no_cluster("1"));
+    assert_eq!(judge(ours, None, ConnectionPurpose::Raft).await, no_cluster("2"));
+    assert_eq!(judge(None, ours, ConnectionPurpose::Raft).await, no_cluster("1"));
     assert_eq!(
-        judge(None, ours, Purpose::Calls).await,
+        judge(None, ours, ConnectionPurpose::Calls).await,
         Ok(()),
         "who belongs to no cluster may ask to be let in"
     );
@@ -534,8 +534,8 @@ async fn a_cluster_id_that_cannot_be_stored_is_not_adopted() {
             None
         }
 
-        fn standing(&self, _node_id: &str) -> Standing {
-            Standing::Unknown
+        fn standing(&self, _node_id: &str) -> PeerStatus {
+            PeerStatus::Unknown
         }
 
         fn adopt_cluster(&self, _cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
@@ -558,7 +558,7 @@ async fn a_cluster_id_that_cannot_be_stored_is_not_adopted() {
 }
 
 /// Sends `bytes` to a listener. Returns the listener's result and its reply.
-async fn send_raw(bytes: &[u8]) -> (Result<(), Failure>, String) {
+async fn send_raw(bytes: &[u8]) -> (Result<(), DialFailure>, String) {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
     let admission = Node::new(2).admission();
@@ -582,7 +582,7 @@ async fn send_raw(bytes: &[u8]) -> (Result<(), Failure>, String) {
 async fn a_client_at_the_peer_port_gets_one_line_that_says_so() {
     for request in ["GET /v1/kv/x HTTP/1.1\r\nHost: a\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "x"] {
         let (result, answer) = send_raw(request.as_bytes()).await;
-        assert!(matches!(result, Err(Failure::Ours(HandshakeError::WrongProtocol { .. }))), "{result:?}");
+        assert!(matches!(result, Err(DialFailure::Ours(HandshakeError::WrongProtocol { .. }))), "{result:?}");
         assert!(answer.ends_with("This is a peer port of Quorate; clients use the node's client address.\n"));
         assert_eq!(answer.starts_with("HTTP/1.1 400 "), request.starts_with("GET"));
     }
@@ -593,7 +593,7 @@ async fn a_frame_longer_than_allowed_is_refused_by_its_length() {
     let mut bytes = b"QUORATE\n".to_vec();
     bytes.extend_from_slice(&u32::MAX.to_be_bytes());
     let (result, _) = send_raw(&bytes).await;
-    assert!(matches!(result, Err(Failure::Ours(HandshakeError::Malformed { .. }))), "{result:?}");
+    assert!(matches!(result, Err(DialFailure::Ours(HandshakeError::Malformed { .. }))), "{result:?}");
 }
 
 #[tokio::test]
@@ -603,7 +603,7 @@ async fn bytes_that_are_no_hello_are_refused() {
         bytes.extend_from_slice(&u32::try_from(body.len()).unwrap().to_be_bytes());
         bytes.extend_from_slice(body);
         let (result, _) = send_raw(&bytes).await;
-        assert!(matches!(result, Err(Failure::Ours(_))), "{result:?}");
+        assert!(matches!(result, Err(DialFailure::Ours(_))), "{result:?}");
     }
 }
 
@@ -619,11 +619,15 @@ async fn a_node_that_dials_a_client_port_is_told_what_it_found() {
     };
     let dialing = async {
         let mut connection = guarded(TcpStream::connect(address).await.unwrap());
-        dial(&mut connection, &admission, Some(&tag(2)), Purpose::Raft, Follows::Http2).await.map(|_| ())
+        dial(&mut connection, &admission, Some(&tag(2)), ConnectionPurpose::Raft, Follows::Http2)
+            .await
+            .map(|_| ())
     };
     let (result, _connection) = tokio::join!(dialing, serving);
     match result {
-        Err(Failure::Ours(HandshakeError::WrongProtocol { found })) => assert!(found.starts_with("HTTP/1.1")),
+        Err(DialFailure::Ours(HandshakeError::WrongProtocol { found })) => {
+            assert!(found.starts_with("HTTP/1.1"))
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -659,7 +663,8 @@ async fn a_node_must_present_the_certificate_of_its_id_and_cluster_on_both_ends(
         let mut connection = certified(tokio::io::empty(), names);
         let dialer = Node::new(2).admission();
         let listener = Node::new(2).admission();
-        let as_listener = dialer.judge_listener(None, Purpose::Calls, said.clone(), &mut connection).await;
+        let as_listener =
+            dialer.judge_listener(None, ConnectionPurpose::Calls, said.clone(), &mut connection).await;
         let as_listener = as_listener.map(|_| ());
         let as_dialer = listener.judge_dialer(said, &mut connection).await.map(|_| ());
         assert_eq!(as_listener, as_dialer);
@@ -683,7 +688,7 @@ async fn a_node_must_present_the_certificate_of_its_id_and_cluster_on_both_ends(
 
 #[tokio::test]
 async fn a_refusal_counts_only_from_a_node_with_the_right_certificate() {
-    let listener = Node::new(2).knows(1, Standing::Removed { uid: None, index: 7 }).admission();
+    let listener = Node::new(2).knows(1, PeerStatus::Removed { uid: None, index: 7 }).admission();
     let dialer = Node::new(1).admission();
     for (name, proven) in [("n2.shop.quorate", true), ("n3.shop.quorate", false)] {
         let (here, there) = tokio::io::duplex(4096);
@@ -691,12 +696,12 @@ async fn a_refusal_counts_only_from_a_node_with_the_right_certificate() {
         let mut listening = guarded(there);
         let (expected, accepting) = (tag(2), accept(&mut listening, &listener));
         let (dialed, _) = tokio::join!(
-            dial(&mut dialing, &dialer, Some(&expected), Purpose::Raft, Follows::Http2),
+            dial(&mut dialing, &dialer, Some(&expected), ConnectionPurpose::Raft, Follows::Http2),
             accepting
         );
         match dialed.unwrap_err() {
-            Failure::Theirs(HandshakeError::Removed { index: 7, .. }) => assert!(proven),
-            Failure::Ours(HandshakeError::WrongCertificate { .. }) => assert!(!proven),
+            DialFailure::Theirs(HandshakeError::Removed { index: 7, .. }) => assert!(proven),
+            DialFailure::Ours(HandshakeError::WrongCertificate { .. }) => assert!(!proven),
             other => panic!("{other:?}"),
         }
     }
@@ -705,5 +710,5 @@ async fn a_refusal_counts_only_from_a_node_with_the_right_certificate() {
 #[tokio::test]
 async fn a_node_with_tls_is_told_apart_from_a_foreign_protocol() {
     let (result, _) = send_raw(b"\x16\x03\x01\x02\x00\x01").await;
-    assert!(matches!(&result, Err(Failure::Ours(HandshakeError::Untrusted { .. }))), "{result:?}");
+    assert!(matches!(&result, Err(DialFailure::Ours(HandshakeError::Untrusted { .. }))), "{result:?}");
 }

@@ -19,7 +19,7 @@ pub(crate) const REFUSALS_SAID_MAX: usize = 256;
 /// Interval at which a repeated refusal is logged again.
 pub(crate) const REFUSAL_SAID_FOR: Duration = Duration::from_secs(600);
 
-pub(crate) struct Inner {
+pub(crate) struct TransportInner {
     pub(crate) admission: Admission,
     pub(crate) options: TransportOptions,
     pub(crate) metrics: Arc<TransportMetrics>,
@@ -28,7 +28,7 @@ pub(crate) struct Inner {
     pub(crate) closing: AtomicBool,
 }
 
-impl Inner {
+impl TransportInner {
     pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Acquire)
     }

@@ -182,12 +182,12 @@ pub async fn hang_up(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
 
 /// Closes a connection from this side, and tells whether it is closed.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct CloseHandle {
     closed: AtomicBool,
     waker: AtomicWaker,
 }
 
-impl Gate {
+impl CloseHandle {
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.waker.wake();
@@ -207,12 +207,12 @@ impl Gate {
     }
 }
 
-/// A connection with a [`Gate`]. Dropping the connection closes the gate.
+/// A connection with a [`CloseHandle`]. Dropping the connection closes the gate.
 ///
 /// One task does both reading and writing, so the gate needs only one waker.
 pub(crate) struct Guarded {
     connection: Connection,
-    gate: Arc<Gate>,
+    gate: Arc<CloseHandle>,
     traffic: Arc<Traffic>,
     on_close: Option<Box<dyn FnOnce() + Send>>,
 }
@@ -228,7 +228,7 @@ impl Guarded {
         self.traffic = traffic;
     }
 
-    pub(crate) fn gate(&self) -> Arc<Gate> {
+    pub(crate) fn gate(&self) -> Arc<CloseHandle> {
         Arc::clone(&self.gate)
     }
 

@@ -41,10 +41,10 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How much a connection may send.
 #[derive(Debug, Default)]
-pub(crate) struct Pace(Mutex<State>);
+pub(crate) struct Pacer(Mutex<PacerState>);
 
 #[derive(Debug)]
-struct State {
+struct PacerState {
     /// Maximum bytes in flight.
     window: usize,
     /// Bytes sent so far, those before the last probe, and those that have arrived.
@@ -63,14 +63,14 @@ struct State {
 
 /// A measurement in progress.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Probe {
+pub(crate) struct RateProbe {
     begun: Instant,
     /// Bytes sent before it, and those of them that had not arrived.
     sent: u64,
     load: usize,
 }
 
-impl Default for State {
+impl Default for PacerState {
     fn default() -> Self {
         Self {
             window: WINDOW_MIN,
@@ -86,7 +86,7 @@ impl Default for State {
     }
 }
 
-impl State {
+impl PacerState {
     fn load(&self) -> usize {
         usize::try_from(self.sent.saturating_sub(self.arrived)).unwrap_or(usize::MAX)
     }
@@ -105,7 +105,7 @@ impl State {
     }
 
     /// Begins a probe if one is due. So one is always in progress while requests wait for room.
-    fn probe(&mut self, now: Instant) -> Option<Probe> {
+    fn probe(&mut self, now: Instant) -> Option<RateProbe> {
         let (load, unprobed) = (self.load(), self.sent.saturating_sub(self.probed));
         let is_due = load >= self.window / 2
             || self.last_probe.is_none_or(|last| now.saturating_duration_since(last) >= PROBE_INTERVAL);
@@ -113,11 +113,11 @@ impl State {
             return None;
         }
         (self.probed, self.last_probe) = (self.sent, Some(now));
-        Some(Probe { begun: now, sent: self.sent, load })
+        Some(RateProbe { begun: now, sent: self.sent, load })
     }
 
     /// Adapts the limit to a probe that took `time`.
-    fn measured(&mut self, probe: &Probe, time: Duration) {
+    fn measured(&mut self, probe: &RateProbe, time: Duration) {
         self.arrived = self.arrived.max(probe.sent);
         self.time = time;
         let delay = *self.time_min.insert(self.time_min.map_or(time, |min| min.min(time)));
@@ -140,14 +140,14 @@ impl State {
     }
 }
 
-impl Pace {
+impl Pacer {
     /// Number of bytes that the link carries at once: a good size for a request.
     pub(crate) fn window(&self) -> usize {
         self.lock().window
     }
 
     /// Adapts the limit to a probe that has just returned.
-    pub(crate) fn measured(&self, probe: &Probe) {
+    pub(crate) fn measured(&self, probe: &RateProbe) {
         let mut state = self.lock();
         state.measured(probe, probe.begun.elapsed());
         let waiting = std::mem::take(&mut state.waiting);
@@ -155,16 +155,16 @@ impl Pace {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PacerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A connection that sends its requests at a [`Pace`].
+/// A connection that sends its requests at a [`Pacer`].
 #[derive(Debug, Clone)]
 pub(crate) struct Paced {
     channel: Channel,
-    pace: Arc<Pace>,
+    pace: Arc<Pacer>,
 }
 
 impl Paced {
@@ -172,11 +172,11 @@ impl Paced {
         Self { channel, pace: Arc::default() }
     }
 
-    pub(crate) fn pace(&self) -> &Arc<Pace> {
+    pub(crate) fn pace(&self) -> &Arc<Pacer> {
         &self.pace
     }
 
-    fn probe(&self, probe: Probe) {
+    fn probe(&self, probe: RateProbe) {
         let Self { channel, pace } = self.clone();
         tokio::spawn(async move {
             // Any response will do, also that of an earlier version, which does not know this request. After an error of
@@ -200,14 +200,14 @@ impl Service<http::Request<Body>> for Paced {
         let progress = request.extensions().get::<Progress>().cloned().unwrap_or_default();
         let link = self.clone();
         let request = request.map(|body| {
-            Body::new(Pieces { body, rest: Bytes::new(), link, progress, turn: Turn::default() })
+            Body::new(PacedBody { body, rest: Bytes::new(), link, progress, turn: Turn::default() })
         });
         self.channel.call(request)
     }
 }
 
 /// The body of a request, in pieces that the link carries quickly. HTTP/2 sends those of several requests in turn.
-struct Pieces {
+struct PacedBody {
     body: Body,
     /// What is left of the last part of the body.
     rest: Bytes,
@@ -216,7 +216,7 @@ struct Pieces {
     turn: Turn,
 }
 
-impl http_body::Body for Pieces {
+impl http_body::Body for PacedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -253,9 +253,9 @@ impl Turn {
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        pace: &Pace,
+        pace: &Pacer,
         rest: usize,
-        send: impl FnOnce(Probe),
+        send: impl FnOnce(RateProbe),
     ) -> Poll<usize> {
         if self.pause.is_none() {
             let now = Instant::now();
@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     /// The window after `count` probes that take `time`, each when the window is full.
-    fn window_after(state: &mut State, count: u32, time: Duration) -> usize {
+    fn window_after(state: &mut PacerState, count: u32, time: Duration) -> usize {
         let now = Instant::now();
         for _ in 0..count {
             while state.take(usize::MAX, now).is_some() {}
@@ -301,12 +301,12 @@ mod tests {
 
     #[test]
     fn a_fast_link_is_soon_unlimited() {
-        assert_eq!(window_after(&mut State::default(), 9, Duration::from_millis(1)), WINDOW_MAX);
+        assert_eq!(window_after(&mut PacerState::default(), 9, Duration::from_millis(1)), WINDOW_MAX);
     }
 
     #[test]
     fn a_probe_that_met_a_partition_does_not_delay_the_next_data_for_as_long() {
-        let mut state = State::default();
+        let mut state = PacerState::default();
         window_after(&mut state, 1, Duration::from_secs(10));
         let now = Instant::now();
         let (_, last) = std::iter::from_fn(|| state.take(usize::MAX, now)).last().unwrap();
@@ -316,7 +316,7 @@ mod tests {
     /// Such as another program that fills the buffers of the same link, or a route over another continent.
     #[test]
     fn a_link_that_others_slow_down_is_still_used() {
-        let (mut state, slow) = (State::default(), Duration::from_secs(1));
+        let (mut state, slow) = (PacerState::default(), Duration::from_secs(1));
         assert_eq!(window_after(&mut state, 1, Duration::from_millis(1)), 2 * WINDOW_MIN);
         assert_eq!(window_after(&mut state, 2, slow), WINDOW_MIN);
         assert!(window_after(&mut state, 9, slow) > 1024 * 1024);

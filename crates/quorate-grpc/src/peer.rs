@@ -19,14 +19,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::admission::{Purpose, Session};
+use crate::admission::{AcceptedConnection, ConnectionPurpose};
 use crate::backoff;
-use crate::error::{Failure, HandshakeError, TransportError};
+use crate::error::{DialFailure, HandshakeError, TransportError};
 use crate::handshake::{self, Follows};
 use crate::identity::NodeTag;
-use crate::inner::Inner;
+use crate::inner::TransportInner;
 use crate::io::Guarded;
-use crate::pace::{Pace, Paced, WINDOW_MAX};
+use crate::pace::{Paced, Pacer, WINDOW_MAX};
 use crate::wire;
 
 /// Maximum unread data in flight on a stream, in bytes.
@@ -53,49 +53,49 @@ pub enum Lane {
 pub(crate) struct Peer {
     tag: NodeTag,
     address: String,
-    inner: Weak<Inner>,
-    control: Mutex<Slot>,
-    bulk: Mutex<Slot>,
+    inner: Weak<TransportInner>,
+    control: Mutex<ConnectionSlot>,
+    bulk: Mutex<ConnectionSlot>,
     health: Mutex<Health>,
 }
 
 /// A connection to a peer, ready for requests.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct PeerConnection {
     pub(crate) client: Client,
-    pub(crate) session: Arc<Session>,
+    pub(crate) session: Arc<AcceptedConnection>,
     pub(crate) address: Arc<str>,
-    pub(crate) pace: Arc<Pace>,
+    pub(crate) pace: Arc<Pacer>,
     /// A channel that closes when the last clone is dropped.
     in_use: (Arc<oneshot::Sender<()>>, Shared<oneshot::Receiver<()>>),
 }
 
-impl Link {
+impl PeerConnection {
     /// Completes when the connection takes no more requests, because it was replaced or its peer was dropped.
     pub(crate) fn retired(&self) -> impl Future<Output = ()> + use<> {
         self.in_use.1.clone().map(drop)
     }
 }
 
-type Dial = Shared<BoxFuture<'static, Result<Link, TransportError>>>;
+type Dial = Shared<BoxFuture<'static, Result<PeerConnection, TransportError>>>;
 
-enum Slot {
+enum ConnectionSlot {
     Idle,
     Dialing(Dial),
-    Ready(Box<Link>),
+    Ready(Box<PeerConnection>),
 }
 
 /// Whether the peer is up. Only a change of `state` is logged.
 #[derive(Default)]
 struct Health {
-    state: State,
+    state: Reachability,
     failures: u32,
     /// End of the reconnect delay, and the error that callers get until then.
     alone: Option<(Instant, TransportError)>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum Reachability {
     #[default]
     Unknown,
     Up,
@@ -105,13 +105,13 @@ enum State {
 }
 
 impl Peer {
-    pub(crate) fn new(tag: NodeTag, address: String, inner: Weak<Inner>) -> Self {
+    pub(crate) fn new(tag: NodeTag, address: String, inner: Weak<TransportInner>) -> Self {
         Self {
             tag,
             address,
             inner,
-            control: Mutex::new(Slot::Idle),
-            bulk: Mutex::new(Slot::Idle),
+            control: Mutex::new(ConnectionSlot::Idle),
+            bulk: Mutex::new(ConnectionSlot::Idle),
             health: Mutex::default(),
         }
     }
@@ -129,7 +129,7 @@ impl Peer {
         self: &Arc<Self>,
         lane: Lane,
         ttl: Duration,
-        request: impl FnOnce(Link) -> F,
+        request: impl FnOnce(PeerConnection) -> F,
     ) -> Result<T, TransportError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -153,11 +153,13 @@ impl Peer {
         self: &Arc<Self>,
         lane: Lane,
         deadline: Instant,
-    ) -> Result<Link, TransportError> {
+    ) -> Result<PeerConnection, TransportError> {
         let dial = match &*self.lane(lane) {
-            Slot::Ready(link) if !link.session.gate.is_closed() => return Ok(Link::clone(link)),
-            Slot::Dialing(dial) => Some(dial.clone()),
-            Slot::Ready(_) | Slot::Idle => None,
+            ConnectionSlot::Ready(link) if !link.session.gate.is_closed() => {
+                return Ok(PeerConnection::clone(link));
+            }
+            ConnectionSlot::Dialing(dial) => Some(dial.clone()),
+            ConnectionSlot::Ready(_) | ConnectionSlot::Idle => None,
         };
         let dial = match dial {
             Some(dial) => dial,
@@ -172,8 +174,8 @@ impl Peer {
     /// Number of bytes that the connection for bulk data carries at once.
     pub(crate) fn window(&self) -> usize {
         match &*self.lane(Lane::Bulk) {
-            Slot::Ready(link) => link.pace.window(),
-            Slot::Dialing(_) | Slot::Idle => Pace::default().window(),
+            ConnectionSlot::Ready(link) => link.pace.window(),
+            ConnectionSlot::Dialing(_) | ConnectionSlot::Idle => Pacer::default().window(),
         }
     }
 
@@ -181,11 +183,11 @@ impl Peer {
     /// use if no new one can be made.
     pub(crate) async fn renew(self: &Arc<Self>) {
         for kind in [Lane::Control, Lane::Bulk] {
-            if !matches!(&*self.lane(kind), Slot::Ready(_)) {
+            if !matches!(&*self.lane(kind), ConnectionSlot::Ready(_)) {
                 continue;
             }
             match self.dial(kind).await {
-                Ok(link) => *self.lane(kind) = Slot::Ready(Box::new(link)),
+                Ok(link) => *self.lane(kind) = ConnectionSlot::Ready(Box::new(link)),
                 Err(error) => {
                     let (peer, address) = (&self.tag.node_id, &self.address);
                     tracing::warn!("cannot renew the connection to peer {peer} at {address}: {error}");
@@ -199,9 +201,9 @@ impl Peer {
         let Some(inner) = self.inner.upgrade() else { return };
         inner.metrics.count_failure(error);
         if let TransportError::Handshake(refusal) = error
-            && self.lock_health().state != State::Refused(refusal.code())
+            && self.lock_health().state != Reachability::Refused(refusal.code())
         {
-            self.change(State::Refused(refusal.code()), refusal);
+            self.change(Reachability::Refused(refusal.code()), refusal);
             inner.admission.roster().refused(&self.address, refusal);
         }
     }
@@ -224,11 +226,11 @@ impl Peer {
         }
         let mut lane = self.lane(kind);
         match &*lane {
-            Slot::Dialing(dial) => return Ok(dial.clone()),
-            Slot::Ready(link) if !link.session.gate.is_closed() => {
-                return Ok(std::future::ready(Ok(Link::clone(link))).boxed().shared());
+            ConnectionSlot::Dialing(dial) => return Ok(dial.clone()),
+            ConnectionSlot::Ready(link) if !link.session.gate.is_closed() => {
+                return Ok(std::future::ready(Ok(PeerConnection::clone(link))).boxed().shared());
             }
-            Slot::Ready(_) | Slot::Idle => {}
+            ConnectionSlot::Ready(_) | ConnectionSlot::Idle => {}
         }
         let peer = Arc::clone(self);
         let dial = async move {
@@ -239,11 +241,11 @@ impl Peer {
         // Only the task holds the peer. If the lane did, a runtime that ends during the attempt would never free the node's state.
         let ended = self.connect_error("this node is shutting down");
         let dial = TokioRuntime::spawn(dial).map(|result| result.unwrap_or(Err(ended))).boxed().shared();
-        *lane = Slot::Dialing(dial.clone());
+        *lane = ConnectionSlot::Dialing(dial.clone());
         Ok(dial)
     }
 
-    async fn dial(self: &Arc<Self>, kind: Lane) -> Result<Link, TransportError> {
+    async fn dial(self: &Arc<Self>, kind: Lane) -> Result<PeerConnection, TransportError> {
         let Some(inner) = self.inner.upgrade() else {
             return Err(self.connect_error("the transport was dropped"));
         };
@@ -254,7 +256,7 @@ impl Peer {
                     peer.lane_closed(kind);
                 }
             };
-            connect(&inner, address, Some(&self.tag), Purpose::Raft, on_close).await
+            connect(&inner, address, Some(&self.tag), ConnectionPurpose::Raft, on_close).await
         };
         // A member that moved presents its new address in its own handshakes, before a leader can write it to the
         // membership.
@@ -267,15 +269,15 @@ impl Peer {
         to(&self.address).await
     }
 
-    fn finish_dial(&self, kind: Lane, result: &Result<Link, TransportError>) {
+    fn finish_dial(&self, kind: Lane, result: &Result<PeerConnection, TransportError>) {
         *self.lane(kind) = match result {
-            Ok(link) => Slot::Ready(Box::new(link.clone())),
-            Err(_) => Slot::Idle,
+            Ok(link) => ConnectionSlot::Ready(Box::new(link.clone())),
+            Err(_) => ConnectionSlot::Idle,
         };
         match result {
             Ok(_) => {
                 self.seen_alive();
-                self.change(State::Up, &"");
+                self.change(Reachability::Up, &"");
             }
             Err(error) => {
                 let Some(inner) = self.inner.upgrade() else { return };
@@ -287,9 +289,9 @@ impl Peer {
                 drop(health);
                 match error {
                     TransportError::Handshake(refusal) => {
-                        self.change(State::Refused(refusal.code()), refusal);
+                        self.change(Reachability::Refused(refusal.code()), refusal);
                     }
-                    error => self.change(State::Down, error),
+                    error => self.change(Reachability::Down, error),
                 }
             }
         }
@@ -299,19 +301,19 @@ impl Peer {
         for kind in [Lane::Control, Lane::Bulk] {
             let mut lane = self.lane(kind);
             match &*lane {
-                Slot::Ready(link) if link.session.gate.is_closed() => *lane = Slot::Idle,
-                Slot::Ready(_) => return,
-                Slot::Dialing(_) | Slot::Idle => {}
+                ConnectionSlot::Ready(link) if link.session.gate.is_closed() => *lane = ConnectionSlot::Idle,
+                ConnectionSlot::Ready(_) => return,
+                ConnectionSlot::Dialing(_) | ConnectionSlot::Idle => {}
             }
         }
         // During a connection attempt, wait for its result: it tells whether the peer is up.
-        if !matches!(&*self.lane(kind), Slot::Dialing(_)) {
-            self.change(State::Down, &"the connection was closed");
+        if !matches!(&*self.lane(kind), ConnectionSlot::Dialing(_)) {
+            self.change(Reachability::Down, &"the connection was closed");
         }
     }
 
     /// Stores the peer's state, and logs it if it changed.
-    fn change(&self, new: State, reason: &dyn std::fmt::Display) {
+    fn change(&self, new: Reachability, reason: &dyn std::fmt::Display) {
         let old = std::mem::replace(&mut self.lock_health().state, new);
         let is_closing = self.inner.upgrade().is_none_or(|inner| inner.is_closing());
         if old == new || is_closing {
@@ -319,12 +321,12 @@ impl Peer {
         }
         let (peer, address) = (&self.tag.node_id, &self.address);
         match new {
-            State::Up => tracing::info!("peer {peer} at {address} is up"),
-            State::Down => tracing::warn!("peer {peer} at {address} is down: {reason}"),
-            State::Refused(_) => {
+            Reachability::Up => tracing::info!("peer {peer} at {address} is up"),
+            Reachability::Down => tracing::warn!("peer {peer} at {address} is down: {reason}"),
+            Reachability::Refused(_) => {
                 tracing::warn!("handshake with peer {peer} at {address} refused: {reason}")
             }
-            State::Unknown => {}
+            Reachability::Unknown => {}
         }
     }
 
@@ -332,7 +334,7 @@ impl Peer {
         TransportError::Connect { address: self.address.clone(), message: message.into() }
     }
 
-    fn lane(&self, kind: Lane) -> MutexGuard<'_, Slot> {
+    fn lane(&self, kind: Lane) -> MutexGuard<'_, ConnectionSlot> {
         let lane = match kind {
             Lane::Control => &self.control,
             Lane::Bulk => &self.bulk,
@@ -354,12 +356,12 @@ pub(crate) fn bounded<T>(message: T, ttl: Duration) -> tonic::Request<T> {
 
 /// Connects, performs the handshake and starts HTTP/2, all within the handshake timeout.
 pub(crate) async fn connect(
-    inner: &Arc<Inner>,
+    inner: &Arc<TransportInner>,
     address: &str,
     expected: Option<&NodeTag>,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     on_close: impl FnOnce() + Send + 'static,
-) -> Result<Link, TransportError> {
+) -> Result<PeerConnection, TransportError> {
     inner.metrics.dials.increment();
     let limit = inner.options.handshake_timeout;
     let attempt = timeout(limit, connect_channel(inner, address, expected, purpose, on_close));
@@ -371,7 +373,7 @@ pub(crate) async fn connect(
             let client = Client::new(paced);
             let client = client.max_decoding_message_size(size_max).max_encoding_message_size(size_max);
             let (in_use, retired) = oneshot::channel();
-            Link {
+            PeerConnection {
                 client,
                 session,
                 address: address.into(),
@@ -390,12 +392,12 @@ pub(crate) async fn connect(
 
 /// Same as [`connect`], but without the overall timeout and the gRPC client.
 pub(crate) async fn connect_channel(
-    inner: &Arc<Inner>,
+    inner: &Arc<TransportInner>,
     address: &str,
     expected: Option<&NodeTag>,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     on_close: impl FnOnce() + Send + 'static,
-) -> Result<(Channel, Arc<Session>), TransportError> {
+) -> Result<(Channel, Arc<AcceptedConnection>), TransportError> {
     let (connection, session) =
         shake_hands(inner, address, expected, purpose, Follows::Http2, on_close).await?;
     let failed = |message: String| TransportError::Connect { address: address.to_string(), message };
@@ -417,13 +419,13 @@ pub(crate) async fn connect_channel(
 
 /// Connects, and performs the handshake.
 pub(crate) async fn shake_hands(
-    inner: &Inner,
+    inner: &TransportInner,
     address: &str,
     expected: Option<&NodeTag>,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     follows: Follows,
     on_close: impl FnOnce() + Send + 'static,
-) -> Result<(Guarded, Arc<Session>), TransportError> {
+) -> Result<(Guarded, Arc<AcceptedConnection>), TransportError> {
     let failed = |message: String| TransportError::Connect { address: address.to_string(), message };
     let limit = inner.options.connect_timeout;
     let connected = timeout(limit, inner.connector.connect(address.to_string())).await;
@@ -431,19 +433,19 @@ pub(crate) async fn shake_hands(
     let handshake = async {
         let mut connection = Guarded::new(connected?, on_close);
         let session = handshake::dial(&mut connection, &inner.admission, expected, purpose, follows).await?;
-        if purpose == Purpose::Raft {
+        if purpose == ConnectionPurpose::Raft {
             connection.count_in(inner.metrics.traffic_with(&session.peer.node_id));
         }
         Ok((connection, session))
     };
     let (connection, session) = match handshake.await {
         Ok(accepted) => accepted,
-        Err(Failure::Io(error)) => return Err(failed(error.to_string())),
-        Err(Failure::Ours(error) | Failure::Outsider(error)) => {
+        Err(DialFailure::Io(error)) => return Err(failed(error.to_string())),
+        Err(DialFailure::Ours(error) | DialFailure::Outsider(error)) => {
             inner.metrics.count_refusal(&error);
             return Err(error.into());
         }
-        Err(Failure::Theirs(error)) => {
+        Err(DialFailure::Theirs(error)) => {
             inner.metrics.count_refusal(&error);
             inner.admission.roster().refused(address, &error);
             return Err(error.into());

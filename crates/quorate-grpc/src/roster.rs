@@ -9,7 +9,7 @@ use crate::identity::{NodeStart, PeerIdentity};
 
 /// What the membership says about a node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum PeerStatus {
     /// The id is in no membership that this node has seen. This node may just lag behind.
     Unknown,
     /// The node is a member.
@@ -32,7 +32,7 @@ pub trait Roster: Send + Sync + 'static {
     fn cluster_id(&self) -> Option<u128>;
 
     /// Returns what the newest known membership says about `node_id` (in `Display` form).
-    fn standing(&self, node_id: &str) -> Standing;
+    fn standing(&self, node_id: &str) -> PeerStatus;
 
     /// The id of the member that has taken the place of a removed node on the same machine. The removed node is told this, and can
     /// so tell that no operator wanted its machine to leave.

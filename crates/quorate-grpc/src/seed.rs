@@ -14,7 +14,7 @@ use crate::shared_chunks::{Own, keep_longest_and_last};
 use crate::snapshot::{SnapshotFiles, SnapshotSource};
 
 /// The data with which a snapshot is compared.
-pub(crate) struct Seed<S> {
+pub(crate) struct DeltaBase<S> {
     /// What was read. Without it, all data is sent.
     pub(crate) own: Option<Own<S>>,
     /// Goes on while the sender is away: a large state takes long.
@@ -24,13 +24,13 @@ pub(crate) struct Seed<S> {
     unread: Vec<S>,
 }
 
-impl<S> Default for Seed<S> {
+impl<S> Default for DeltaBase<S> {
     fn default() -> Self {
         Self { own: None, reading: None, is_state_read: false, unread: Vec::new() }
     }
 }
 
-impl<S: SnapshotSource> Seed<S> {
+impl<S: SnapshotSource> DeltaBase<S> {
     /// Adds the data of an unfinished transfer. Blocks.
     pub(crate) fn add(&mut self, unfinished: S) {
         self.unread.push(unfinished);

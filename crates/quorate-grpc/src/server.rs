@@ -20,19 +20,19 @@ use tokio::time::timeout;
 use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::admission::{Purpose, RequestKind, Session};
-use crate::append::{self, Inbound, Window};
-use crate::error::{Failure, HandshakeError, TransportError};
+use crate::admission::{AcceptedConnection, ConnectionPurpose, RequestKind};
+use crate::append::{self, AppendDecoder, AppendWindow};
+use crate::error::{DialFailure, HandshakeError, TransportError};
+use crate::frame_stream::{self, Opening};
 use crate::handshake::{self, Follows};
-use crate::inner::Inner;
+use crate::inner::TransportInner;
 use crate::io::{Guarded, Incoming};
 use crate::network::{read_message, write_message};
 use crate::peer::{CONNECTION_WINDOW, STREAM_WINDOW};
-use crate::pipe::{self, Opening};
+use crate::raw_listener;
 use crate::service::{CallHandler, Caller, PeerService};
-use crate::shortcut_listener;
 use crate::snapshot::SnapshotFiles;
-use crate::snapshot_receive::Inbox;
+use crate::snapshot_receive::IncomingSnapshots;
 use crate::transport::Transport;
 use crate::wire::{self, peer_server};
 
@@ -68,16 +68,17 @@ impl Transport {
     {
         let inner = &self.inner;
         let options = &inner.options;
-        let inbox = Arc::new(Inbox::new(Arc::clone(inner), Arc::clone(&raft), snapshots));
+        let inbox = Arc::new(IncomingSnapshots::new(Arc::clone(inner), Arc::clone(&raft), snapshots));
         let handlers = Handlers { inner: Arc::clone(inner), raft: Arc::clone(&raft), inbox, calls };
         let size_max = options.frame_size_max();
         let service = peer_server::PeerServer::new(handlers)
             .max_decoding_message_size(size_max)
             .max_encoding_message_size(size_max);
         let (admitted, receiver) = mpsc::channel(1);
-        let admitted_stream = stream::unfold(receiver, |mut receiver: mpsc::Receiver<Admitted>| async move {
-            Some((Ok::<_, io::Error>(receiver.recv().await?), receiver))
-        });
+        let admitted_stream =
+            stream::unfold(receiver, |mut receiver: mpsc::Receiver<AdmittedIo>| async move {
+                Some((Ok::<_, io::Error>(receiver.recv().await?), receiver))
+            });
         let serving = tonic::transport::Server::builder()
             .http2_keepalive_interval(Some(options.keep_alive_interval))
             .http2_keepalive_timeout(Some(options.keep_alive_timeout))
@@ -108,7 +109,7 @@ impl Transport {
 async fn accept_all<C: RaftTypeConfig, P: PeerService<C>>(
     transport: &Transport,
     incoming: impl Stream<Item = io::Result<Incoming>>,
-    admitted: mpsc::Sender<Admitted>,
+    admitted: mpsc::Sender<AdmittedIo>,
     raft: Arc<P>,
 ) {
     let inner = &transport.inner;
@@ -128,8 +129,7 @@ async fn accept_all<C: RaftTypeConfig, P: PeerService<C>>(
                         // Fails only if the listener is shutting down.
                         Some((new, Follows::Http2)) => drop(admitted.send(new).await),
                         Some((new, Follows::Frames)) => {
-                            shortcut_listener::serve(&transport.inner, &*raft, &new.session, new.connection)
-                                .await;
+                            raw_listener::serve(&transport.inner, &*raft, &new.session, new.connection).await;
                         }
                         None => {}
                     }
@@ -154,7 +154,7 @@ async fn admit(
     new: Incoming,
     turn: OwnedSemaphorePermit,
     place: Option<OwnedSemaphorePermit>,
-) -> Option<(Admitted, Follows)> {
+) -> Option<(AdmittedIo, Follows)> {
     let inner = &transport.inner;
     let limit = inner.options.handshake_timeout;
     let handshake = async {
@@ -163,10 +163,10 @@ async fn admit(
         if !has_place {
             let busy = HandshakeError::Busy { max: inner.options.connections_max };
             handshake::refuse(&mut connection, &inner.admission, &busy).await;
-            return Err(Failure::Ours(busy));
+            return Err(DialFailure::Ours(busy));
         }
         let (session, follows) = handshake::accept(&mut connection, &inner.admission).await?;
-        Ok((Admitted { connection, session }, follows))
+        Ok((AdmittedIo { connection, session }, follows))
     };
     let result = timeout(limit, handshake).await;
     drop(turn);
@@ -176,34 +176,36 @@ async fn admit(
             transport.peers.seen(&new.session.peer.node_id);
             return Some((new, follows));
         }
-        Ok(Err(Failure::Ours(error) | Failure::Outsider(error))) => {
+        Ok(Err(DialFailure::Ours(error) | DialFailure::Outsider(error))) => {
             inner.note_refused_dialer(&new.address, &error)
         }
-        Ok(Err(Failure::Theirs(error))) => {
+        Ok(Err(DialFailure::Theirs(error))) => {
             inner.note_refused_dialer(&new.address, &error);
             inner.admission.roster().refused(&new.address, &error);
         }
-        Ok(Err(Failure::Io(error))) => tracing::debug!("a connection from {} broke: {error}", new.address),
+        Ok(Err(DialFailure::Io(error))) => {
+            tracing::debug!("a connection from {} broke: {error}", new.address)
+        }
         Err(_) => inner.note_refused_dialer(&new.address, &HandshakeError::TimedOut(limit)),
     }
     None
 }
 
 /// A connection after its handshake, for the HTTP/2 server.
-struct Admitted {
+struct AdmittedIo {
     connection: Guarded,
-    session: Arc<Session>,
+    session: Arc<AcceptedConnection>,
 }
 
-impl Connected for Admitted {
-    type ConnectInfo = Arc<Session>;
+impl Connected for AdmittedIo {
+    type ConnectInfo = Arc<AcceptedConnection>;
 
-    fn connect_info(&self) -> Arc<Session> {
+    fn connect_info(&self) -> Arc<AcceptedConnection> {
         Arc::clone(&self.session)
     }
 }
 
-impl AsyncRead for Admitted {
+impl AsyncRead for AdmittedIo {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -213,7 +215,7 @@ impl AsyncRead for Admitted {
     }
 }
 
-impl AsyncWrite for Admitted {
+impl AsyncWrite for AdmittedIo {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.connection).poll_write(cx, buf)
     }
@@ -241,9 +243,9 @@ impl AsyncWrite for Admitted {
 
 /// Handlers for the requests of peers. Each request must be admitted first.
 struct Handlers<C: RaftTypeConfig, P, F: SnapshotFiles, H> {
-    inner: Arc<Inner>,
+    inner: Arc<TransportInner>,
     raft: Arc<P>,
-    inbox: Arc<Inbox<C, P, F>>,
+    inbox: Arc<IncomingSnapshots<C, P, F>>,
     calls: Arc<H>,
 }
 
@@ -254,8 +256,8 @@ where
     F: SnapshotFiles,
     H: CallHandler,
 {
-    fn admit<T>(&self, request: &Request<T>, kind: RequestKind) -> Result<Arc<Session>, Status> {
-        let Some(session) = request.extensions().get::<Arc<Session>>() else {
+    fn admit<T>(&self, request: &Request<T>, kind: RequestKind) -> Result<Arc<AcceptedConnection>, Status> {
+        let Some(session) = request.extensions().get::<Arc<AcceptedConnection>>() else {
             return Err(Status::internal("a request without a connection"));
         };
         self.inner.admission.admit_request(session, kind).map_err(|error| error.to_status())?;
@@ -328,10 +330,10 @@ where
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
         self.admit(&request, RequestKind::Raft)?;
         let options = &self.inner.options;
-        let window = Window::new(options.append_in_flight_max, options.append_in_flight_bytes_max);
+        let window = AppendWindow::new(options.append_in_flight_max, options.append_in_flight_bytes_max);
         let messages =
             request.into_inner().map(|read| read.map_err(|status| TransportError::from_status(&status)));
-        let requests = Inbound::<C, _>::new(messages, Arc::clone(&window), P::decode_entry);
+        let requests = AppendDecoder::<C, _>::new(messages, Arc::clone(&window), P::decode_entry);
         let answered = Arc::clone(&window);
         let answers = self.raft.stream_append(requests).map(move |result| {
             answered.pop();
@@ -362,7 +364,8 @@ where
 
     async fn call(&self, request: Request<wire::CallRequest>) -> Result<Response<wire::CallReply>, Status> {
         let session = self.admit(&request, RequestKind::Call)?;
-        let caller = Caller { peer: session.peer.clone(), is_member: session.purpose == Purpose::Raft };
+        let caller =
+            Caller { peer: session.peer.clone(), is_member: session.purpose == ConnectionPurpose::Raft };
         let wire::CallRequest { kind, body } = request.into_inner();
         let answered = self.calls.call(caller, kind, body).await;
         let body = answered.map_err(|refusal| TransportError::Refused(refusal).to_status())?;
@@ -380,12 +383,12 @@ where
         request: Request<Streaming<wire::Frame>>,
     ) -> Result<Response<Self::PipeStream>, Status> {
         let session = self.admit(&request, RequestKind::Raft)?;
-        let (kind, lane) = pipe::read_head(&request).map_err(|error| self.refuse(&error))?;
+        let (kind, lane) = frame_stream::read_head(&request).map_err(|error| self.refuse(&error))?;
         let caller = Caller { peer: session.peer.clone(), is_member: true };
         let (opening, outbound) = Opening::new(session);
         // Only the dialer replaces a connection.
         let pipe = opening.finish(request.into_inner(), &self.inner, std::future::pending());
-        let accepted = self.calls.accept_pipe(caller, kind, lane, pipe);
+        let accepted = self.calls.accept_frame_stream(caller, kind, lane, pipe);
         accepted.map_err(|refusal| TransportError::Refused(refusal).to_status())?;
         Ok(Response::new(Box::pin(outbound.map(Ok))))
     }

@@ -202,7 +202,7 @@ impl Theirs {
 }
 
 /// The messages with the data of a snapshot, from an offset on.
-pub(crate) struct Parts<S> {
+pub(crate) struct SnapshotMessages<S> {
     source: S,
     offset: u64,
     theirs: Theirs,
@@ -217,7 +217,7 @@ pub(crate) struct Parts<S> {
 /// A chunk, and its number if the receiver has it.
 type Found = (Bytes, Option<u64>);
 
-impl<S: SnapshotSource> Parts<S> {
+impl<S: SnapshotSource> SnapshotMessages<S> {
     pub(crate) fn new(source: S, offset: u64, theirs: Theirs) -> Self {
         let splitter = (theirs.count > 0).then(|| Splitter::new(theirs.mean, offset));
         Self { source, offset, theirs, splitter, next: None, new: BytesMut::new() }
@@ -319,7 +319,7 @@ mod tests {
     fn transfer(own: &mut Own<Source>, sent: &Source, offset: usize) -> usize {
         let mut theirs = Theirs::default();
         own.messages().into_iter().for_each(|chunks| theirs.add(&chunks).unwrap());
-        let mut parts = Parts::new(sent.clone(), offset as u64, theirs);
+        let mut parts = SnapshotMessages::new(sent.clone(), offset as u64, theirs);
         let (mut received, mut new) = (sent.0[..offset].to_vec(), 0);
         while let Some((message, size)) = parts.next(1000).unwrap() {
             new += size as usize;
@@ -333,7 +333,9 @@ mod tests {
                     assert_eq!(shared.offset, received.len() as u64);
                     match own.read(&shared) {
                         Ok(data) => received.extend_from_slice(&data),
-                        Err(_) => parts = Parts::new(sent.clone(), shared.offset, Theirs::default()),
+                        Err(_) => {
+                            parts = SnapshotMessages::new(sent.clone(), shared.offset, Theirs::default())
+                        }
                     }
                 }
                 wire::snapshot_up::Part::Header(_) => panic!("a second header"),
@@ -439,7 +441,7 @@ mod tests {
         theirs.add(&hashes(16, 16 * (CHUNKS_MAX + 1))).unwrap_err();
         theirs.add(&hashes(16, 16)).unwrap();
         // Whatever mean size it announces.
-        let mut parts = Parts::new(old, 0, theirs);
+        let mut parts = SnapshotMessages::new(old, 0, theirs);
         assert!(parts.next(10).unwrap().is_some());
     }
 }

@@ -20,9 +20,9 @@ use tonic::Streaming;
 
 use crate::codec;
 use crate::error::TransportError;
-use crate::inner::Inner;
+use crate::inner::TransportInner;
 use crate::network::write_message;
-use crate::seed::Seed;
+use crate::seed::DeltaBase;
 use crate::service::PeerService;
 use crate::shared_chunks::Own;
 use crate::snapshot::{SnapshotFiles, SnapshotSink};
@@ -40,24 +40,24 @@ const TAKE_OVER_MAX: Duration = Duration::from_secs(1);
 pub(crate) type Down = mpsc::Sender<Result<wire::SnapshotDown, tonic::Status>>;
 
 /// All incoming snapshots, one per sender.
-pub(crate) struct Inbox<C: RaftTypeConfig, P, F: SnapshotFiles> {
-    inner: Arc<Inner>,
+pub(crate) struct IncomingSnapshots<C: RaftTypeConfig, P, F: SnapshotFiles> {
+    inner: Arc<TransportInner>,
     raft: Arc<P>,
     files: Arc<F>,
     /// With the latest vote of each sender.
-    slots: Mutex<BTreeMap<String, (VoteOf<C>, Arc<Slot<F>>)>>,
+    slots: Mutex<BTreeMap<String, (VoteOf<C>, Arc<SenderSlot<F>>)>>,
 }
 
 /// The incoming snapshot of one sender. The newest transfer takes over: an older one, which may hang on a dead
 /// connection, stops and leaves its partial file behind.
-struct Slot<F: SnapshotFiles> {
+struct SenderSlot<F: SnapshotFiles> {
     turn: watch::Sender<u64>,
-    stage: tokio::sync::Mutex<Stage<F>>,
+    stage: tokio::sync::Mutex<ReceiveStage<F>>,
 }
 
-enum Stage<F: SnapshotFiles> {
+enum ReceiveStage<F: SnapshotFiles> {
     Empty,
-    Receiving(Partial<F>),
+    Receiving(PartialSnapshot<F>),
     Installing(Key, Outcome),
 }
 
@@ -72,21 +72,21 @@ struct Key {
     checksum: u32,
 }
 
-struct Partial<F: SnapshotFiles> {
+struct PartialSnapshot<F: SnapshotFiles> {
     key: Key,
     sink: F::Sink,
     received: u64,
     checksum: u32,
-    seed: Seed<F::Source>,
+    seed: DeltaBase<F::Source>,
 }
 
-impl<C, P, F> Inbox<C, P, F>
+impl<C, P, F> IncomingSnapshots<C, P, F>
 where
     C: RaftTypeConfig,
     P: PeerService<C, SnapshotData = F::Data>,
     F: SnapshotFiles,
 {
-    pub(crate) fn new(inner: Arc<Inner>, raft: Arc<P>, files: Arc<F>) -> Self {
+    pub(crate) fn new(inner: Arc<TransportInner>, raft: Arc<P>, files: Arc<F>) -> Self {
         Self { inner, raft, files, slots: Mutex::default() }
     }
 
@@ -135,7 +135,7 @@ where
         if *turn.borrow_and_update() != ours {
             return Err(TransportError::Superseded);
         }
-        if let Stage::Installing(installing, outcome) = &*stage
+        if let ReceiveStage::Installing(installing, outcome) = &*stage
             && *installing == key
             && !matches!(&*outcome.borrow(), Some(Err(_)))
         {
@@ -143,7 +143,7 @@ where
         }
         self.open(&mut stage, key, from, &vote).await?;
         let is_complete =
-            matches!(&*stage, Stage::Receiving(partial) if partial.received == partial.key.length);
+            matches!(&*stage, ReceiveStage::Receiving(partial) if partial.received == partial.key.length);
         if is_compared && !is_complete {
             tokio::select! {
                 biased;
@@ -158,12 +158,12 @@ where
     /// Continues the partial file of the same snapshot, or begins a new one. Earlier partial files become its seed.
     async fn open(
         &self,
-        stage: &mut Stage<F>,
+        stage: &mut ReceiveStage<F>,
         key: Key,
         from: &str,
         vote: &VoteOf<C>,
     ) -> Result<(), TransportError> {
-        if let Stage::Receiving(partial) = &*stage
+        if let ReceiveStage::Receiving(partial) = &*stage
             && partial.key == key
         {
             if partial.received > 0 {
@@ -173,7 +173,7 @@ where
         }
         let mut former = self.take_from_predecessors(from, vote).await;
         former.extend(stage.take_partial());
-        *stage = Stage::Empty;
+        *stage = ReceiveStage::Empty;
         let (files, from, length) = (Arc::clone(&self.files), from.to_string(), key.length);
         let created = blocking(move || {
             let seed = seed_of(&*files, former);
@@ -182,15 +182,15 @@ where
             }
             // The seed may take the space that is missing.
             drop(seed);
-            Ok((files.create(&from, length)?, Seed::default()))
+            Ok((files.create(&from, length)?, DeltaBase::default()))
         });
         let (sink, seed) = created.await?;
-        *stage = Stage::Receiving(Partial { key, sink, received: 0, checksum: 0, seed });
+        *stage = ReceiveStage::Receiving(PartialSnapshot { key, sink, received: 0, checksum: 0, seed });
         Ok(())
     }
 
     /// Ends the transfers of other senders whose vote is not greater, and takes their partial files.
-    async fn take_from_predecessors(&self, from: &str, vote: &VoteOf<C>) -> Vec<Partial<F>> {
+    async fn take_from_predecessors(&self, from: &str, vote: &VoteOf<C>) -> Vec<PartialSnapshot<F>> {
         let earlier: Vec<_> = {
             let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
             let earlier = slots.iter().filter(|(sender, (theirs, _))| {
@@ -209,8 +209,8 @@ where
     }
 
     /// Tells the sender which data this node has already.
-    async fn compare(&self, stage: &mut Stage<F>, down: &Down) -> Result<(), TransportError> {
-        let Stage::Receiving(partial) = stage else { return Ok(()) };
+    async fn compare(&self, stage: &mut ReceiveStage<F>, down: &Down) -> Result<(), TransportError> {
+        let ReceiveStage::Receiving(partial) = stage else { return Ok(()) };
         let tell = async |chunks| {
             let part = Some(wire::snapshot_down::Part::Own(chunks));
             let told = down.send(Ok(wire::SnapshotDown { part })).await;
@@ -230,13 +230,13 @@ where
     /// Receives the missing chunks. If the sender disconnects or starts again, the data received so far is kept.
     async fn transfer(
         &self,
-        stage: &mut Stage<F>,
+        stage: &mut ReceiveStage<F>,
         up: &mut Streaming<wire::SnapshotUp>,
         down: &Down,
         turn: &mut watch::Receiver<u64>,
     ) -> Result<(), TransportError> {
         let (mut received, length) = match stage {
-            Stage::Receiving(partial) => (partial.received, partial.key.length),
+            ReceiveStage::Receiving(partial) => (partial.received, partial.key.length),
             _ => (0, 0),
         };
         acknowledge(down, received).await;
@@ -272,10 +272,10 @@ where
     /// next transfer sends the rest as a whole.
     async fn read_shared(
         &self,
-        stage: &mut Stage<F>,
+        stage: &mut ReceiveStage<F>,
         shared: wire::SharedChunks,
     ) -> Result<Bytes, TransportError> {
-        let Stage::Receiving(partial) = stage else {
+        let ReceiveStage::Receiving(partial) = stage else {
             return Err(malformed("shared data without a snapshot"));
         };
         let Some(mut own) = partial.seed.own.take() else {
@@ -287,8 +287,8 @@ where
     }
 
     /// Writes the next data.
-    async fn store(&self, stage: &mut Stage<F>, data: Bytes) -> Result<u64, TransportError> {
-        let Stage::Receiving(mut partial) = std::mem::replace(stage, Stage::Empty) else {
+    async fn store(&self, stage: &mut ReceiveStage<F>, data: Bytes) -> Result<u64, TransportError> {
+        let ReceiveStage::Receiving(mut partial) = std::mem::replace(stage, ReceiveStage::Empty) else {
             return Err(malformed("a piece without a snapshot"));
         };
         partial = blocking(move || {
@@ -299,26 +299,26 @@ where
         })
         .await?;
         let received = partial.received;
-        *stage = Stage::Receiving(partial);
+        *stage = ReceiveStage::Receiving(partial);
         Ok(received)
     }
 
     /// Passes a complete snapshot to the library, in its own task: a sender that disconnects does not stop it.
     async fn install(
         &self,
-        stage: &mut Stage<F>,
+        stage: &mut ReceiveStage<F>,
         vote: VoteOf<C>,
         meta: SnapshotMeta<CommittedLeaderIdOf<C>, C::NodeId, C::Node>,
     ) -> Result<Outcome, TransportError> {
-        let Stage::Receiving(partial) = std::mem::replace(stage, Stage::Empty) else {
+        let ReceiveStage::Receiving(partial) = std::mem::replace(stage, ReceiveStage::Empty) else {
             return Err(malformed("an end without a snapshot"));
         };
-        let Partial { key, sink, checksum: found, seed, .. } = partial;
+        let PartialSnapshot { key, sink, checksum: found, seed, .. } = partial;
         if found != key.checksum {
             return Err(TransportError::CorruptSnapshot { offset: 0, expected: key.checksum, found });
         }
         let (sender, outcome) = watch::channel(None);
-        *stage = Stage::Installing(key, outcome.clone());
+        *stage = ReceiveStage::Installing(key, outcome.clone());
         let raft = Arc::clone(&self.raft);
         TokioRuntime::spawn(async move {
             let install = async {
@@ -372,7 +372,7 @@ where
         }
     }
 
-    fn slot(&self, from: &str, vote: &VoteOf<C>) -> Result<Arc<Slot<F>>, TransportError> {
+    fn slot(&self, from: &str, vote: &VoteOf<C>) -> Result<Arc<SenderSlot<F>>, TransportError> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((latest, slot)) = slots.get_mut(from) {
             *latest = vote.clone();
@@ -386,7 +386,10 @@ where
                 message: "too many snapshots are being received".into(),
             });
         }
-        let slot = Arc::new(Slot { turn: watch::channel(0).0, stage: tokio::sync::Mutex::new(Stage::Empty) });
+        let slot = Arc::new(SenderSlot {
+            turn: watch::channel(0).0,
+            stage: tokio::sync::Mutex::new(ReceiveStage::Empty),
+        });
         slots.insert(from.to_string(), (vote.clone(), Arc::clone(&slot)));
         Ok(slot)
     }
@@ -403,8 +406,8 @@ where
     }
 }
 
-impl<F: SnapshotFiles> Stage<F> {
-    fn take_partial(&mut self) -> Option<Partial<F>> {
+impl<F: SnapshotFiles> ReceiveStage<F> {
+    fn take_partial(&mut self) -> Option<PartialSnapshot<F>> {
         match std::mem::replace(self, Self::Empty) {
             Self::Receiving(partial) => Some(partial),
             other => {
@@ -416,11 +419,11 @@ impl<F: SnapshotFiles> Stage<F> {
 }
 
 /// What the next transfer can use of unfinished ones. Blocks.
-fn seed_of<F: SnapshotFiles>(files: &F, mut former: Vec<Partial<F>>) -> Seed<F::Source> {
+fn seed_of<F: SnapshotFiles>(files: &F, mut former: Vec<PartialSnapshot<F>>) -> DeltaBase<F::Source> {
     // What was read for one snapshot also serves for another.
     let farthest = former.iter_mut().max_by_key(|partial| partial.received);
     let mut seed = farthest.map(|partial| std::mem::take(&mut partial.seed)).unwrap_or_default();
-    for Partial { sink, .. } in former.into_iter().filter(|partial| partial.received > 0) {
+    for PartialSnapshot { sink, .. } in former.into_iter().filter(|partial| partial.received > 0) {
         match files.salvage(sink) {
             Ok(unfinished) => unfinished.into_iter().for_each(|unfinished| seed.add(unfinished)),
             Err(error) => tracing::debug!(%error, "cannot use the data of an unfinished transfer"),

@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::codec;
 use crate::error::TransportError;
-use crate::inner::Inner;
-use crate::pace::Pace;
+use crate::inner::TransportInner;
+use crate::pace::Pacer;
 use crate::peer::{Lane, Peer};
-use crate::shared_chunks::{Parts, Theirs};
+use crate::shared_chunks::{SnapshotMessages, Theirs};
 use crate::snapshot::{SnapshotFiles, SnapshotSource};
 use crate::wire;
 
@@ -25,22 +25,22 @@ const PIECES_WAITING_MAX: usize = 2;
 
 /// Why a snapshot was not sent.
 #[derive(Debug)]
-pub(crate) enum SendError {
+pub(crate) enum SnapshotSendError {
     /// The snapshot could not be read on this node.
     Read(io::Error),
     /// The receiver or the connection to it failed.
     Transport(TransportError),
 }
 
-impl From<TransportError> for SendError {
+impl From<TransportError> for SnapshotSendError {
     fn from(error: TransportError) -> Self {
         Self::Transport(error)
     }
 }
 
 /// A snapshot transfer. `vote` and `meta` are already encoded.
-pub(crate) struct Transfer<F: SnapshotFiles> {
-    pub(crate) inner: Arc<Inner>,
+pub(crate) struct SnapshotTransfer<F: SnapshotFiles> {
+    pub(crate) inner: Arc<TransportInner>,
     pub(crate) peer: Arc<Peer>,
     pub(crate) files: Arc<F>,
     pub(crate) vote: Bytes,
@@ -51,9 +51,9 @@ pub(crate) struct Transfer<F: SnapshotFiles> {
     pub(crate) stall: Duration,
 }
 
-impl<F: SnapshotFiles> Transfer<F> {
+impl<F: SnapshotFiles> SnapshotTransfer<F> {
     /// Sends `data`, and returns the receiver's response.
-    pub(crate) async fn run(&self, data: F::Data) -> Result<wire::Message, SendError> {
+    pub(crate) async fn run(&self, data: F::Data) -> Result<wire::Message, SnapshotSendError> {
         let files = Arc::clone(&self.files);
         let piece_max = self.piece_max;
         // Keep `data` until the end, so that the file is not deleted during the transfer.
@@ -88,32 +88,34 @@ impl<F: SnapshotFiles> Transfer<F> {
         let mut theirs = Theirs::default();
         let offset = loop {
             match self.next_answer(&mut down).await? {
-                Answer::Own(chunks) => theirs.add(&chunks)?,
-                Answer::Received(offset) if offset <= length => break offset,
-                Answer::Received(_) => return Err(malformed("the receiver has too much data").into()),
-                Answer::Installing => break length,
-                Answer::Done(message) => return Ok(message),
+                ReceiverMessage::Own(chunks) => theirs.add(&chunks)?,
+                ReceiverMessage::Received(offset) if offset <= length => break offset,
+                ReceiverMessage::Received(_) => {
+                    return Err(malformed("the receiver has too much data").into());
+                }
+                ReceiverMessage::Installing => break length,
+                ReceiverMessage::Done(message) => return Ok(message),
             }
         };
-        let parts = Parts::new(source, offset, theirs);
+        let parts = SnapshotMessages::new(source, offset, theirs);
         self.exchange(self.feed(parts, pieces, &link.pace), down).await
     }
 
     /// Sends chunks and reads responses concurrently, until the receiver is done.
     async fn exchange(
         &self,
-        feed: impl Future<Output = Result<(), SendError>>,
+        feed: impl Future<Output = Result<(), SnapshotSendError>>,
         mut down: tonic::Streaming<wire::SnapshotDown>,
-    ) -> Result<wire::Message, SendError> {
+    ) -> Result<wire::Message, SnapshotSendError> {
         tokio::pin!(feed);
         let mut is_feeding = true;
         loop {
             tokio::select! {
                 biased;
                 answer = self.next_answer(&mut down) => match answer? {
-                    Answer::Done(message) => return Ok(message),
-                    Answer::Received(_) | Answer::Installing => {}
-                    Answer::Own(_) => return Err(malformed("chunks of the receiver after data").into()),
+                    ReceiverMessage::Done(message) => return Ok(message),
+                    ReceiverMessage::Received(_) | ReceiverMessage::Installing => {}
+                    ReceiverMessage::Own(_) => return Err(malformed("chunks of the receiver after data").into()),
                 },
                 fed = &mut feed, if is_feeding => {
                     fed?;
@@ -125,10 +127,10 @@ impl<F: SnapshotFiles> Transfer<F> {
 
     async fn feed(
         &self,
-        mut parts: Parts<F::Source>,
+        mut parts: SnapshotMessages<F::Source>,
         pieces: mpsc::Sender<wire::SnapshotUp>,
-        pace: &Pace,
-    ) -> Result<(), SendError> {
+        pace: &Pacer,
+    ) -> Result<(), SnapshotSendError> {
         loop {
             let size = self.piece_max.min(pace.window());
             let (part, returned) = blocking(move || Ok((parts.next(size)?, parts))).await?;
@@ -145,7 +147,7 @@ impl<F: SnapshotFiles> Transfer<F> {
     async fn next_answer(
         &self,
         down: &mut tonic::Streaming<wire::SnapshotDown>,
-    ) -> Result<Answer, TransportError> {
+    ) -> Result<ReceiverMessage, TransportError> {
         let message = match timeout(self.stall, down.message()).await {
             Ok(message) => message.map_err(|status| TransportError::from_status(&status))?,
             Err(_) => return Err(TransportError::TimedOut(self.stall)),
@@ -167,18 +169,18 @@ pub(crate) fn piece(offset: u64, data: Bytes) -> wire::SnapshotUp {
     wire::SnapshotUp { part: Some(wire::snapshot_up::Part::Chunk(chunk)) }
 }
 
-pub(crate) fn read_answer(message: Option<wire::SnapshotDown>) -> Result<Answer, TransportError> {
+pub(crate) fn read_answer(message: Option<wire::SnapshotDown>) -> Result<ReceiverMessage, TransportError> {
     match message.and_then(|message| message.part) {
-        Some(wire::snapshot_down::Part::Received(bytes)) => Ok(Answer::Received(bytes)),
-        Some(wire::snapshot_down::Part::Installing(_)) => Ok(Answer::Installing),
-        Some(wire::snapshot_down::Part::Done(message)) => Ok(Answer::Done(message)),
-        Some(wire::snapshot_down::Part::Own(chunks)) => Ok(Answer::Own(chunks)),
+        Some(wire::snapshot_down::Part::Received(bytes)) => Ok(ReceiverMessage::Received(bytes)),
+        Some(wire::snapshot_down::Part::Installing(_)) => Ok(ReceiverMessage::Installing),
+        Some(wire::snapshot_down::Part::Done(message)) => Ok(ReceiverMessage::Done(message)),
+        Some(wire::snapshot_down::Part::Own(chunks)) => Ok(ReceiverMessage::Own(chunks)),
         None => Err(lost("the receiver left without a response")),
     }
 }
 
 /// A message from the receiver.
-pub(crate) enum Answer {
+pub(crate) enum ReceiverMessage {
     Received(u64),
     Installing,
     Done(wire::Message),
@@ -202,8 +204,8 @@ fn checksum_of<S: SnapshotSource>(source: &mut S, piece_max: usize) -> io::Resul
 
 async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, SendError> {
-    TokioRuntime::spawn_blocking(read).await.and_then(|result| result).map_err(SendError::Read)
+) -> Result<T, SnapshotSendError> {
+    TokioRuntime::spawn_blocking(read).await.and_then(|result| result).map_err(SnapshotSendError::Read)
 }
 
 fn lost(message: &str) -> TransportError {

@@ -16,10 +16,10 @@ use quorate::type_config::alias::{LogIdOf, SnapshotMetaOf, VoteOf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::admission::{Admission, Introduction, Purpose};
+use crate::admission::{Admission, ConnectionPurpose, Introduction};
 use crate::append::{Cutter, read_request};
 use crate::codec;
-use crate::error::{Failure, HandshakeError, TransportError, VersionRange};
+use crate::error::{DialFailure, HandshakeError, TransportError, VersionRange};
 use crate::frames::{Frame, Frames};
 use crate::handshake::{self, read_frame, write_frame};
 use crate::identity::{Identity, NodeTag, PeerIdentity};
@@ -28,7 +28,7 @@ use crate::network::{read_message, write_message};
 use crate::options::PROTOCOL;
 use crate::roster::Roster;
 use crate::snapshot_receive::{check_chunk, read_header};
-use crate::snapshot_send::{self, Answer, read_answer};
+use crate::snapshot_send::{self, ReceiverMessage, read_answer};
 use crate::wire;
 
 /// Encodes a request or response that is a single value of the library: votes, pre-votes, leader transfers, and the
@@ -194,10 +194,10 @@ pub fn write_snapshot_answer<C: RaftTypeConfig>(answer: &SnapshotAnswer<C>) -> R
 /// If the bytes are not such a message.
 pub fn read_snapshot_answer<C: RaftTypeConfig>(bytes: &[u8]) -> Result<SnapshotAnswer<C>, TransportError> {
     Ok(match read_answer(Some(from_bytes(bytes)?))? {
-        Answer::Received(bytes) => SnapshotAnswer::Received(bytes),
-        Answer::Installing => SnapshotAnswer::Installing,
-        Answer::Done(message) => SnapshotAnswer::Done(read_message(&message)?),
-        Answer::Own(_) => return Err(malformed("chunks of a receiver")),
+        ReceiverMessage::Received(bytes) => SnapshotAnswer::Received(bytes),
+        ReceiverMessage::Installing => SnapshotAnswer::Installing,
+        ReceiverMessage::Done(message) => SnapshotAnswer::Done(read_message(&message)?),
+        ReceiverMessage::Own(_) => return Err(malformed("chunks of a receiver")),
     })
 }
 
@@ -262,7 +262,7 @@ impl From<Introduction> for Hello {
             cluster_id: read.cluster_id,
             from: read.from,
             to: read.to,
-            carries_raft: read.purpose == Purpose::Raft,
+            carries_raft: read.purpose == ConnectionPurpose::Raft,
             message_size_max: read.message_size_max,
         }
     }
@@ -338,12 +338,12 @@ pub enum HandshakeFailure {
     Theirs(HandshakeError),
 }
 
-impl From<Failure> for HandshakeFailure {
-    fn from(failure: Failure) -> Self {
+impl From<DialFailure> for HandshakeFailure {
+    fn from(failure: DialFailure) -> Self {
         match failure {
-            Failure::Io(error) => Self::Io(error),
-            Failure::Ours(error) => Self::Ours(error),
-            Failure::Theirs(error) | Failure::Outsider(error) => Self::Theirs(error),
+            DialFailure::Io(error) => Self::Io(error),
+            DialFailure::Ours(error) => Self::Ours(error),
+            DialFailure::Theirs(error) | DialFailure::Outsider(error) => Self::Theirs(error),
         }
     }
 }
@@ -363,9 +363,9 @@ pub fn read_frames(bytes: &[u8], size_max: usize) -> (Vec<Bytes>, TransportError
 
 /// Performs the handshakes of one node, as dialer and as listener, on any connection. Remembers the accepted nodes
 /// for as long as it lives.
-pub struct Door(Admission);
+pub struct HandshakeAcceptor(Admission);
 
-impl Door {
+impl HandshakeAcceptor {
     /// Creates the handshakes of the node `identity`.
     pub fn new(identity: Identity, roster: Arc<dyn Roster>, message_size_max: usize) -> Self {
         Self(Admission::new(identity, roster, PROTOCOL, message_size_max))
@@ -404,8 +404,8 @@ impl Door {
     }
 }
 
-fn purpose(carries_raft: bool) -> Purpose {
-    if carries_raft { Purpose::Raft } else { Purpose::Calls }
+fn purpose(carries_raft: bool) -> ConnectionPurpose {
+    if carries_raft { ConnectionPurpose::Raft } else { ConnectionPurpose::Calls }
 }
 
 fn to_bytes(message: &impl Message) -> Bytes {
@@ -434,11 +434,13 @@ fn read_whole_frame<M: Message + Default>(bytes: &[u8]) -> Result<M, HandshakeEr
 }
 
 /// Runs a step that reads or writes only memory, and therefore never waits.
-fn in_memory<T>(step: impl Future<Output = Result<T, Failure>>) -> Result<T, HandshakeError> {
+fn in_memory<T>(step: impl Future<Output = Result<T, DialFailure>>) -> Result<T, HandshakeError> {
     match step.now_or_never() {
         Some(Ok(value)) => Ok(value),
-        Some(Err(Failure::Ours(error) | Failure::Theirs(error) | Failure::Outsider(error))) => Err(error),
-        Some(Err(Failure::Io(error))) => Err(HandshakeError::Malformed { what: error.to_string() }),
+        Some(Err(DialFailure::Ours(error) | DialFailure::Theirs(error) | DialFailure::Outsider(error))) => {
+            Err(error)
+        }
+        Some(Err(DialFailure::Io(error))) => Err(HandshakeError::Malformed { what: error.to_string() }),
         None => Err(HandshakeError::Malformed { what: "an incomplete frame".into() }),
     }
 }

@@ -10,14 +10,14 @@ use futures_util::future::join_all;
 use quorate::RaftTypeConfig;
 use tokio::time::timeout;
 
-use crate::admission::{Admission, Purpose};
+use crate::admission::{Admission, ConnectionPurpose};
 use crate::error::{CallError, TransportError};
 use crate::identity::{Identity, NodeTag, PeerAddress};
-use crate::inner::Inner;
+use crate::inner::TransportInner;
 use crate::io::{Certificate, Connector, TcpConnector};
 use crate::metrics::TransportMetrics;
 use crate::options::{PROTOCOL, TransportOptions};
-use crate::peer::{self, Lane, Link, Peer};
+use crate::peer::{self, Lane, Peer, PeerConnection};
 use crate::roster::Roster;
 use crate::wire;
 
@@ -29,13 +29,13 @@ const PEERS_MAX: usize = 256;
 /// Requires a Tokio runtime.
 #[derive(Clone)]
 pub struct Transport {
-    pub(crate) inner: Arc<Inner>,
-    pub(crate) peers: Arc<Peers>,
+    pub(crate) inner: Arc<TransportInner>,
+    pub(crate) peers: Arc<PeerTable>,
 }
 
 /// The nodes that this one connects to, by their ids.
 #[derive(Default)]
-pub(crate) struct Peers(Mutex<BTreeMap<String, Arc<Peer>>>);
+pub(crate) struct PeerTable(Mutex<BTreeMap<String, Arc<Peer>>>);
 
 impl Transport {
     /// Creates the transport of the node `identity`, over plain TCP.
@@ -53,7 +53,7 @@ impl Transport {
         options.protocol.min = options.protocol.min.max(PROTOCOL.min);
         options.protocol.max = options.protocol.max.min(PROTOCOL.max);
         let admission = Admission::new(identity, roster, options.protocol, options.message_size_max);
-        let inner = Inner {
+        let inner = TransportInner {
             admission,
             options,
             metrics: Arc::default(),
@@ -135,7 +135,8 @@ impl Transport {
         body: Bytes,
         ttl: Duration,
     ) -> Result<Bytes, CallError> {
-        let connected = timeout(ttl, peer::connect(&self.inner, address, None, Purpose::Calls, || {})).await;
+        let connected =
+            timeout(ttl, peer::connect(&self.inner, address, None, ConnectionPurpose::Calls, || {})).await;
         let link = connected.unwrap_or_else(|_| {
             let message = format!("no connection within {ttl:?}");
             Err(TransportError::Connect { address: address.to_string(), message })
@@ -205,7 +206,7 @@ impl Transport {
     }
 }
 
-impl Peers {
+impl PeerTable {
     /// Ends the reconnect delay for the node `node_id`, because it has connected to this one.
     pub(crate) fn seen(&self, node_id: &str) {
         if let Some(peer) = self.lock().get(node_id) {
@@ -219,7 +220,7 @@ impl Peers {
 }
 
 async fn send_call(
-    mut link: Link,
+    mut link: PeerConnection,
     kind: u32,
     body: Bytes,
     ttl: Duration,

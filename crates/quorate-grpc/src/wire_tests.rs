@@ -11,15 +11,15 @@ use quorate::type_config::alias::SnapshotMetaOf;
 use rand::{RngExt as _, SeedableRng as _};
 use tonic::codegen::Service as _;
 
-use crate::admission::Purpose;
+use crate::admission::ConnectionPurpose;
 use crate::append::{Cutter, read_request};
 use crate::common::{CLUSTER, Node, TestSnapshot, Types, append, heartbeat, options, transport, uid, vote};
 use crate::error::{HandshakeError, TransportError};
 use crate::identity::NodeTag;
-use crate::peer::{Link, connect, connect_channel};
+use crate::peer::{PeerConnection, connect, connect_channel};
 use crate::{codec, wire};
 
-async fn link_to(node: &Node, purpose: Purpose) -> Link {
+async fn link_to(node: &Node, purpose: ConnectionPurpose) -> PeerConnection {
     let (transport, _) = transport(1, Some(CLUSTER), "host-1", options());
     let tag = NodeTag { node_id: node.id.to_string(), uid: Some(uid(node.id)) };
     connect(&transport.inner, &node.member.address, Some(&tag), purpose, || {}).await.unwrap()
@@ -36,7 +36,7 @@ fn message(encoding: u32, group: u64, payload: &'static [u8]) -> wire::Message {
 #[tokio::test]
 async fn messages_that_cannot_be_read_are_refused_by_what_is_wrong_with_them() {
     let node = Node::start(2, options()).await;
-    let mut link = link_to(&node, Purpose::Raft).await;
+    let mut link = link_to(&node, ConnectionPurpose::Raft).await;
     let error = error_of(link.client.vote(message(9, 0, b"")).await);
     assert_eq!(error, TransportError::UnknownEncoding { found: 9, supported: codec::ENCODING });
     let error = error_of(link.client.vote(message(codec::ENCODING, 3, b"")).await);
@@ -56,7 +56,7 @@ async fn messages_that_cannot_be_read_are_refused_by_what_is_wrong_with_them() {
 #[tokio::test]
 async fn a_claimed_number_of_entries_takes_no_memory() {
     let node = Node::start(2, options()).await;
-    let mut link = link_to(&node, Purpose::Raft).await;
+    let mut link = link_to(&node, ConnectionPurpose::Raft).await;
     // An entry is a few numbers and a string, whose length here claims an exabyte.
     let entry = Bytes::from_static(b"\x01\x01\x01\x01\xff\xff\xff\xff\xff\xff\xff\xff\x7f");
     let head = codec::encode("a head", &(vote(), None::<u8>, None::<u8>)).unwrap();
@@ -69,7 +69,7 @@ async fn a_claimed_number_of_entries_takes_no_memory() {
 #[tokio::test]
 async fn raft_messages_on_a_connection_for_calls_are_refused() {
     let mut node = Node::start(2, options()).await;
-    let mut link = link_to(&node, Purpose::Calls).await;
+    let mut link = link_to(&node, ConnectionPurpose::Calls).await;
     let payload = codec::encode("a request", &heartbeat()).unwrap();
     let message = wire::Message { encoding: codec::ENCODING, group: 0, payload };
     assert_eq!(error_of(link.client.vote(message).await), TransportError::CallsOnly);
@@ -91,7 +91,8 @@ async fn a_message_is_refused_by_its_announced_size() {
     let (transport, _) = transport(1, Some(CLUSTER), "host-1", options());
     let tag = NodeTag { node_id: "2".into(), uid: Some(uid(2)) };
     let connected =
-        connect_channel(&transport.inner, &node.member.address, Some(&tag), Purpose::Raft, || {}).await;
+        connect_channel(&transport.inner, &node.member.address, Some(&tag), ConnectionPurpose::Raft, || {})
+            .await;
     let (mut channel, _session) = connected.unwrap();
     // Announce a message of 1 GiB, but send none of it.
     let announced = "\0\u{40}\0\0\0".to_string();
@@ -122,7 +123,7 @@ fn header(length: u64, compares: bool) -> wire::snapshot_up::Part {
 }
 
 /// Sends the parts of a snapshot, and returns the error that ends the transfer.
-async fn refusal(link: &mut Link, parts: Vec<wire::snapshot_up::Part>) -> TransportError {
+async fn refusal(link: &mut PeerConnection, parts: Vec<wire::snapshot_up::Part>) -> TransportError {
     let up: Vec<_> = parts.into_iter().map(|part| wire::SnapshotUp { part: Some(part) }).collect();
     // Keep the sender connected, so that it is the last part that ends the transfer.
     let up = futures_util::StreamExt::chain(stream::iter(up), stream::pending());
@@ -144,7 +145,7 @@ async fn pieces_of_a_snapshot_out_of_place_are_refused() {
         let data = Bytes::from(vec![1; size]);
         wire::snapshot_up::Part::Chunk(wire::SnapshotChunk { offset, checksum: crc32c::crc32c(&data), data })
     };
-    let mut link = link_to(&node, Purpose::Raft).await;
+    let mut link = link_to(&node, ConnectionPurpose::Raft).await;
     for parts in [
         vec![piece(0, 1)],
         vec![header.clone(), header.clone()],
@@ -187,7 +188,7 @@ async fn shared_data_out_of_place_is_refused_and_not_stored() {
         *node.snapshots.stored.lock().unwrap() = Some(stored);
         *node.snapshots.own.lock().unwrap() =
             Some(TestSnapshot { content: own.clone(), ..TestSnapshot::default() });
-        let error = refusal(&mut link_to(&node, Purpose::Raft).await, parts).await;
+        let error = refusal(&mut link_to(&node, ConnectionPurpose::Raft).await, parts).await;
         assert!(error.to_string().contains(cause), "{error:?}, not {cause}");
         assert_eq!(std::iter::from_fn(|| progress.try_recv().ok()).count(), valid, "{cause}");
         assert!(node.raft.installed.lock().unwrap().is_empty());
@@ -198,7 +199,7 @@ async fn shared_data_out_of_place_is_refused_and_not_stored() {
 async fn a_hanging_handshake_does_not_delay_others() {
     let node = Node::start(2, options()).await;
     let _mute = tokio::net::TcpStream::connect(&node.member.address).await.unwrap();
-    let mut link = link_to(&node, Purpose::Raft).await;
+    let mut link = link_to(&node, ConnectionPurpose::Raft).await;
     let request = wire::CallRequest { kind: 1, body: Bytes::from_static(b"hello") };
     assert_eq!(link.client.call(request).await.unwrap().into_inner().body, "hello");
 }

@@ -22,8 +22,8 @@ use quorate::testing::network::{NetworkBuilder, Suite};
 use quorate::type_config::alias::{SnapshotOf, VoteOf};
 use quorate::{BasicNode, Config, Raft, RaftNetworkFactory};
 use quorate_grpc::{
-    GrpcNetwork, GrpcNetworkFactory, HandshakeError, Identity, NoCalls, Roster, SnapshotFiles, SnapshotSink,
-    SnapshotSource, Standing, Transport, TransportOptions, tcp_incoming,
+    GrpcNetwork, GrpcNetworkFactory, HandshakeError, Identity, NoCalls, PeerStatus, Roster, SnapshotFiles,
+    SnapshotSink, SnapshotSource, Transport, TransportOptions, tcp_incoming,
 };
 use quorate_log::{LogStore, Options};
 use tempfile::TempDir;
@@ -153,8 +153,8 @@ impl Roster for OneCluster {
         Some(1)
     }
 
-    fn standing(&self, _node_id: &str) -> Standing {
-        Standing::Unknown
+    fn standing(&self, _node_id: &str) -> PeerStatus {
+        PeerStatus::Unknown
     }
 
     fn adopt_cluster(&self, _cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {

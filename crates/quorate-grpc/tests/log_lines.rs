@@ -12,7 +12,7 @@ use quorate::raft::VoteRequest;
 use quorate::{RaftNetworkV2, Vote};
 
 fn ttl() -> RPCOption {
-    RPCOption::new(PATIENCE)
+    RPCOption::new(WAIT_MAX)
 }
 
 fn ask() -> VoteRequest<Types> {

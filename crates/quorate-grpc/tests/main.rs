@@ -3,9 +3,9 @@
 
 mod common;
 mod conformance;
+mod frame_streams;
 mod golden;
-mod pipes;
+mod raw_connections;
 mod requests;
-mod shortcuts;
 mod slow;
 mod snapshots;

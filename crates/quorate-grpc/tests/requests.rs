@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::common::*;
 
 fn ttl() -> RPCOption {
-    RPCOption::new(PATIENCE)
+    RPCOption::new(WAIT_MAX)
 }
 
 fn ask() -> VoteRequest<Types> {
@@ -99,9 +99,9 @@ async fn streams_that_were_never_read_leave_room_for_others() {
         assert!(!matches!(answer, Ok(Some(Ok(_)))), "nobody reads the entries");
     }
     let answered = async {
-        while a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), PATIENCE).await.is_err() {}
+        while a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), WAIT_MAX).await.is_err() {}
     };
-    tokio::time::timeout(PATIENCE / 2, answered).await.unwrap();
+    tokio::time::timeout(WAIT_MAX / 2, answered).await.unwrap();
 }
 
 #[tokio::test]
@@ -190,7 +190,7 @@ async fn an_entry_larger_than_a_message_is_a_typed_error() {
 #[tokio::test]
 async fn calls_reach_the_application_and_come_back() {
     let (a, b) = (Node::start(1, options()).await, Node::start(2, options()).await);
-    let call = |kind, body| a.transport.call::<Types>(&b.id, &b.member, kind, body, PATIENCE);
+    let call = |kind, body| a.transport.call::<Types>(&b.id, &b.member, kind, body, WAIT_MAX);
     assert_eq!(call(1, Bytes::from_static(b"hello")).await.unwrap(), "hello");
     assert_eq!(call(2, Bytes::new()).await.unwrap(), "1 true");
     let unknown = CallRefusal::UnknownKind { kind: 9 };
@@ -210,11 +210,11 @@ async fn a_call_without_an_answer_in_time_has_an_unknown_outcome() {
     let (a, b) = (Node::start(1, options()).await, Node::start(2, options()).await);
     let short = Duration::from_millis(20);
     // A first call creates the connection, so that the second is certainly sent.
-    a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), PATIENCE).await.unwrap();
+    a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), WAIT_MAX).await.unwrap();
     let error = a.transport.call::<Types>(&b.id, &b.member, 3, Bytes::new(), short).await.unwrap_err();
     assert!(matches!(error, CallError::OutcomeUnknown(_)), "{error:?}");
     let nobody = unused_address();
-    let error = a.transport.call_address(&nobody, 1, Bytes::new(), PATIENCE).await.unwrap_err();
+    let error = a.transport.call_address(&nobody, 1, Bytes::new(), WAIT_MAX).await.unwrap_err();
     assert!(matches!(error, CallError::NotDelivered(TransportError::Connect { .. })), "{error:?}");
 }
 
@@ -222,7 +222,7 @@ async fn a_call_without_an_answer_in_time_has_an_unknown_outcome() {
 async fn a_node_without_a_cluster_may_call_by_address() {
     let fresh = Node::start_in(1, None, options(), "127.0.0.1:0").await;
     let b = Node::start(2, options()).await;
-    let answer = fresh.transport.call_address(&b.member.address, 2, Bytes::new(), PATIENCE).await.unwrap();
+    let answer = fresh.transport.call_address(&b.member.address, 2, Bytes::new(), WAIT_MAX).await.unwrap();
     assert_eq!(answer, "1 false");
     let mut network = fresh.network_to(&b).await;
     let error = network.vote(ask(), ttl()).await.unwrap_err();
@@ -272,7 +272,7 @@ async fn a_stream_without_answers_ends_with_a_timeout() {
     b.raft.answers.forget_permits(Semaphore::MAX_PERMITS);
     let mut network = a.network_to(&b).await;
     // The connection exists already, so only the response can be late.
-    a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), PATIENCE).await.unwrap();
+    a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), WAIT_MAX).await.unwrap();
     let input = stream::iter([append(1, 1, 10)]).chain(stream::pending());
     let error = match network.stream_append(input, RPCOption::new(Duration::from_millis(20))).await {
         Ok(mut answers) => answers.next().await.unwrap().unwrap_err(),

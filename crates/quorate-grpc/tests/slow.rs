@@ -204,7 +204,7 @@ async fn send_large_entry(before: usize) -> u64 {
     };
     let vote = async || {
         let request = VoteRequest::new(Vote::new(2, 1), None);
-        near.network_to(&far).await.vote(request, RPCOption::new(PATIENCE)).await.unwrap();
+        near.network_to(&far).await.vote(request, RPCOption::new(WAIT_MAX)).await.unwrap();
     };
     let ((), time, slowest) = beside(sent, vote).await;
     assert!(time < LARGE_MAX && slowest < Duration::from_millis(700), "{time:?}, votes {slowest:?}");
@@ -215,7 +215,7 @@ async fn send_large_entry(before: usize) -> u64 {
 async fn small_calls_pass_large_ones() {
     let (near, far) = slow_nodes();
     let call = async |bytes| {
-        let call = near.transport.call::<Types>(&far.id, &far.member, 5, vec![0; bytes].into(), PATIENCE);
+        let call = near.transport.call::<Types>(&far.id, &far.member, 5, vec![0; bytes].into(), WAIT_MAX);
         call.await.unwrap_err()
     };
     let (_, time, slowest) = beside(call(MB), async || drop(call(1).await)).await;

@@ -349,7 +349,7 @@ async fn a_heartbeat_and_a_vote_pass_a_transfer_that_stands_still() {
         () = b.raft.installing.notified() => {}
     }
     let mut other = a.heartbeats_to(&b).await;
-    let beaten = other.append_entries(heartbeat(), RPCOption::new(PATIENCE)).await.unwrap();
+    let beaten = other.append_entries(heartbeat(), RPCOption::new(WAIT_MAX)).await.unwrap();
     assert!(beaten.is_success());
     b.raft.installs.add_permits(1);
     sending.await.unwrap();

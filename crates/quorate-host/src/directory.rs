@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use quorate_log::{Directory, DiskDirectory, LockFailure, Writer};
 
-use super::Site;
+use super::Host;
 use super::fs::{self, File, OpenOptions};
-use super::locked::Locked;
+use super::locked::FileLock;
 
 /// Locks the whole folder. It has the same name in a [`DiskDirectory`].
 const LOCK_FILE: &str = "LOCK";
 
 /// A folder of a site, with the files of a log or with snapshots.
 #[derive(Debug, Clone)]
-pub struct SiteDirectory {
-    site: Site,
+pub struct HostDirectory {
+    host: Host,
     path: Arc<Path>,
     /// Kept open, so that syncing a new name never fails for lack of a file descriptor.
     handle: File,
@@ -25,7 +25,7 @@ pub struct SiteDirectory {
     real: Option<DiskDirectory>,
 }
 
-impl SiteDirectory {
+impl HostDirectory {
     /// Opens a folder. Creates it and its parents if needed.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = path.as_ref();
@@ -33,9 +33,9 @@ impl SiteDirectory {
             fs::create_private_dir_all(path)?;
             fs::sync_parent(path)?;
         }
-        let site = Site::default();
-        let real = (!site.is_simulated()).then(|| DiskDirectory::open(path)).transpose()?;
-        Ok(Self { site, path: path.into(), handle: File::open(path)?, real })
+        let host = Host::default();
+        let real = (!host.is_simulated()).then(|| DiskDirectory::open(path)).transpose()?;
+        Ok(Self { host, path: path.into(), handle: File::open(path)?, real })
     }
 
     /// Whether another folder is on another disk.
@@ -46,7 +46,7 @@ impl SiteDirectory {
 
     /// Runs the writer of the log in this folder. Dropping the result makes all writes durable, and closes the log.
     pub fn run(&self, writer: Writer<Self>) -> io::Result<Box<dyn Send + Sync>> {
-        self.site.0.run_writer(&self.path, writer)
+        self.host.0.run_writer(&self.path, writer)
     }
 
     fn file(&self, name: &str, create_new: bool) -> io::Result<File> {
@@ -54,13 +54,13 @@ impl SiteDirectory {
             return Ok(File(Arc::new(if create_new { real.create(name) } else { real.open(name) }?)));
         }
         let options = OpenOptions::new().read(true).write(true).create_new(create_new).mode(0o600);
-        self.site.0.open(&self.path.join(name), &options).map(File)
+        self.host.0.open(&self.path.join(name), &options).map(File)
     }
 }
 
-impl Directory for SiteDirectory {
+impl Directory for HostDirectory {
     type File = File;
-    type Lock = Locked;
+    type Lock = FileLock;
 
     fn create(&self, name: &str) -> io::Result<File> {
         self.file(name, true)
@@ -71,19 +71,20 @@ impl Directory for SiteDirectory {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.site.0.rename(&self.path.join(from), &self.path.join(to))
+        self.host.0.rename(&self.path.join(from), &self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         match &self.real {
             Some(real) => real.remove(name),
-            None => self.site.0.remove_file(&self.path.join(name)),
+            None => self.host.0.remove_file(&self.path.join(name)),
         }
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let entries = self.site.0.list(&self.path)?;
-        let mut names: Vec<_> = entries.iter().filter(|entry| entry.is_file).map(fs::Entry::name).collect();
+        let entries = self.host.0.list(&self.path)?;
+        let mut names: Vec<_> =
+            entries.iter().filter(|entry| entry.is_file).map(fs::DirEntry::name).collect();
         names.sort();
         Ok(names)
     }
@@ -96,13 +97,13 @@ impl Directory for SiteDirectory {
         self.handle.free()
     }
 
-    fn lock(&self) -> Result<Locked, LockFailure> {
-        let locked = Locked::for_process(&self.path.join(LOCK_FILE), 0o600).map_err(LockFailure::Io)?;
+    fn lock(&self) -> Result<FileLock, LockFailure> {
+        let locked = FileLock::for_process(&self.path.join(LOCK_FILE), 0o600).map_err(LockFailure::Io)?;
         locked.map_err(|pid| LockFailure::Held { pid })
     }
 
     fn new_id(&self) -> u128 {
-        self.site.random_id()
+        self.host.random_id()
     }
 
     fn location(&self) -> String {
@@ -110,7 +111,7 @@ impl Directory for SiteDirectory {
     }
 
     fn now(&self) -> Duration {
-        self.site.0.uptime()
+        self.host.0.uptime()
     }
 }
 
@@ -131,7 +132,7 @@ mod tests {
             set_mib(1000);
             let options = Options { segment_bytes: 1 << 20, ..Options::default() };
             let Opened { log, mut writer, .. } =
-                quorate_log::open(SiteDirectory::open("/log").unwrap(), options).unwrap();
+                quorate_log::open(HostDirectory::open("/log").unwrap(), options).unwrap();
             let mut index = 0;
             let mut room_after = |mib, bytes| {
                 set_mib(mib);
@@ -140,7 +141,7 @@ mod tests {
                 batch.push(index, 1, &vec![7; bytes]);
                 log.append(&batch, Box::new(drop)).unwrap();
                 writer.step().unwrap();
-                log.room() >> 20
+                log.available_bytes() >> 20
             };
             assert!(room_after(500, 100) > 500);
             assert!(room_after(500, 128 * 1024) < 500);

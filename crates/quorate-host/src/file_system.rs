@@ -3,7 +3,7 @@
 use std::path::Path;
 
 #[cfg(target_os = "linux")]
-use super::Site;
+use super::Host;
 use super::fs;
 
 /// The permission bits for users other than the owner.
@@ -64,7 +64,7 @@ fn switch_off_copying(dir: &Path) -> rustix::io::Result<()> {
 /// The type of the file system of a directory, as a magic number of `statfs(2)`. A simulated disk has none.
 #[cfg(target_os = "linux")]
 fn kind(dir: &Path) -> Option<u32> {
-    if Site::default().is_simulated() {
+    if Host::default().is_simulated() {
         return None;
     }
     // The type of the number differs between architectures, but the lower 32 bits do not.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use quorate_log::StoredFile;
 
-use super::Site;
-use super::system::{Handle, Host};
+use super::Host;
+use super::system::{Handle, System};
 
 /// An open file or folder. Clones share its position and its lock.
 #[derive(Clone)]
@@ -44,7 +44,7 @@ pub struct Metadata {
 
 /// A name in a folder. A link is neither a file nor a folder.
 #[derive(Debug, Clone)]
-pub struct Entry {
+pub struct DirEntry {
     pub path: PathBuf,
     pub is_dir: bool,
     pub is_file: bool,
@@ -172,7 +172,7 @@ impl OpenOptions {
     }
 }
 
-impl Entry {
+impl DirEntry {
     /// The last part of the path.
     pub fn name(&self) -> String {
         self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
@@ -238,7 +238,7 @@ pub fn canonicalize(path: impl AsRef<Path>) -> io::Result<PathBuf> {
 }
 
 /// The names in a folder, in any order.
-pub fn list(dir: impl AsRef<Path>) -> io::Result<Vec<Entry>> {
+pub fn list(dir: impl AsRef<Path>) -> io::Result<Vec<DirEntry>> {
     host().list(dir.as_ref())
 }
 
@@ -272,6 +272,6 @@ pub fn remove_dir_all(dir: impl AsRef<Path>) -> io::Result<()> {
     host().remove_dir_all(dir.as_ref())
 }
 
-fn host() -> Arc<dyn Host> {
-    Site::default().0
+fn host() -> Arc<dyn System> {
+    Host::default().0
 }

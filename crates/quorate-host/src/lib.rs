@@ -29,15 +29,15 @@ pub use quorate_log::StoredFile;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use self::clock::ClockReading;
-pub use self::directory::SiteDirectory;
+pub use self::directory::HostDirectory;
 pub use self::real::lacks_descriptors;
-use self::system::Host;
+use self::system::System;
 
 /// A machine. The default is the one on which the calling code runs. Cheap to clone.
 #[derive(Clone)]
-pub struct Site(Arc<dyn Host>);
+pub struct Host(Arc<dyn System>);
 
-/// A port on which a [`Site`] accepts connections, until this is dropped.
+/// A port on which a [`Host`] accepts connections, until this is dropped.
 pub struct Listener {
     /// The address that the system chose.
     pub address: SocketAddr,
@@ -45,7 +45,7 @@ pub struct Listener {
     pub incoming: BoxStream<'static, io::Result<Incoming>>,
 }
 
-impl Default for Site {
+impl Default for Host {
     fn default() -> Self {
         #[cfg(feature = "testing")]
         if let Some(process) = simulated::current() {
@@ -55,7 +55,7 @@ impl Default for Site {
     }
 }
 
-impl Site {
+impl Host {
     /// The time of the calendar. It may jump; measure durations with Tokio's clock.
     pub fn now(&self) -> SystemTime {
         self.0.now()
@@ -133,7 +133,7 @@ impl Site {
     }
 }
 
-impl fmt::Debug for Site {
+impl fmt::Debug for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Site").field("is_simulated", &self.is_simulated()).finish()
     }

@@ -4,14 +4,14 @@ use std::io::{self, Read as _, Write as _};
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
 
-use super::Site;
+use super::Host;
 use super::fs::{File, OpenOptions};
 
 /// A file or a directory that is locked until this is dropped, or until the process ends.
 #[derive(Debug)]
-pub struct Locked(File);
+pub struct FileLock(File);
 
-impl Locked {
+impl FileLock {
     /// Locks a file. Returns it as the inner error if it is locked already.
     pub fn try_new(file: File) -> io::Result<Result<Self, File>> {
         Ok(if file.0.try_lock()? { Ok(Self(file)) } else { Err(file) })
@@ -29,13 +29,13 @@ impl Locked {
             }
         };
         // Only for the message of a second process. Ignore errors, such as a full disk.
-        let owner = format!("{}\n", Site::default().0.process_id());
+        let owner = format!("{}\n", Host::default().0.process_id());
         let _ = file.write_all(owner.as_bytes()).and_then(|()| file.set_len(owner.len() as u64));
         Ok(Ok(file))
     }
 }
 
-impl Deref for Locked {
+impl Deref for FileLock {
     type Target = File;
 
     fn deref(&self) -> &File {
@@ -43,13 +43,13 @@ impl Deref for Locked {
     }
 }
 
-impl DerefMut for Locked {
+impl DerefMut for FileLock {
     fn deref_mut(&mut self) -> &mut File {
         &mut self.0
     }
 }
 
-impl Drop for Locked {
+impl Drop for FileLock {
     /// Closing is not enough: a child process that another thread is starting has a copy of the file until it runs.
     fn drop(&mut self) {
         self.0.0.unlock();
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn a_lock_ends_although_a_child_process_has_a_copy_of_its_file() {
         let dir = tempfile::tempdir().unwrap();
-        let lock = || Locked::try_new(File::open(dir.path()).unwrap()).unwrap();
+        let lock = || FileLock::try_new(File::open(dir.path()).unwrap()).unwrap();
         let first = lock().unwrap();
         let _copy = File::clone(&first);
         lock().unwrap_err();

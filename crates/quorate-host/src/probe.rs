@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_log::StoredFile as _;
 
-use super::Site;
+use super::Host;
 use super::fs::{self, File};
 
 /// Pause between two syncs in a folder.
@@ -22,14 +22,14 @@ const FILE: &str = "probe";
 
 /// The probes of a data directory.
 pub struct Probes {
-    site: Site,
-    folders: Mutex<Vec<(Folder, Arc<Mutex<Syncs>>)>>,
+    host: Host,
+    folders: Mutex<Vec<(ProbedFolder, Arc<Mutex<RecentSyncs>>)>>,
     stall_max: Duration,
 }
 
 /// A folder of the data directory.
 #[derive(Debug, Clone, Copy)]
-pub struct Folder {
+pub struct ProbedFolder {
     /// Relative to the data directory.
     pub path: &'static str,
     /// What an alarm calls it.
@@ -39,15 +39,15 @@ pub struct Folder {
 }
 
 /// The probe of one folder. Its site calls [`begin`](Self::begin) and [`sync`](Self::sync) after each [`INTERVAL`].
-pub(super) struct Probe {
-    site: Site,
+pub(super) struct DiskProbe {
+    host: Host,
     file: File,
-    syncs: Weak<Mutex<Syncs>>,
+    syncs: Weak<Mutex<RecentSyncs>>,
 }
 
 /// The latest syncs of a probe.
 #[derive(Debug, Default)]
-struct Syncs {
+struct RecentSyncs {
     /// The uptime of the site at the begin of the running sync.
     running_since: Option<Duration>,
     last: Duration,
@@ -55,21 +55,21 @@ struct Syncs {
 
 impl Probes {
     /// Starts a thread for each folder that exists. A disk hangs if a sync takes `stall_max`. Blocks.
-    pub fn start(dir: &Path, wanted: &[Folder], stall_max: Duration) -> io::Result<Self> {
-        let (site, mut folders) = (Site::default(), Vec::new());
+    pub fn start(dir: &Path, wanted: &[ProbedFolder], stall_max: Duration) -> io::Result<Self> {
+        let (host, mut folders) = (Host::default(), Vec::new());
         for &folder in wanted {
             let path = dir.join(folder.path);
             let Some(file) = open(&path) else { continue };
             let syncs = Arc::new(Mutex::default());
-            site.0.run_probe(&path, Probe { site: site.clone(), file, syncs: Arc::downgrade(&syncs) })?;
+            host.0.run_probe(&path, DiskProbe { host: host.clone(), file, syncs: Arc::downgrade(&syncs) })?;
             folders.push((folder, syncs));
         }
-        Ok(Self { site, folders: Mutex::new(folders), stall_max: stall_max.max(STALL_MIN) })
+        Ok(Self { host, folders: Mutex::new(folders), stall_max: stall_max.max(STALL_MIN) })
     }
 
     /// The folders whose disks hang.
-    pub fn hanging(&self) -> Vec<Folder> {
-        let (folders, now) = (lock(&self.folders), self.site.0.uptime());
+    pub fn hanging(&self) -> Vec<ProbedFolder> {
+        let (folders, now) = (lock(&self.folders), self.host.0.uptime());
         let hanging = folders.iter().filter(|(_, syncs)| lock(syncs).duration(now) >= self.stall_max);
         hanging.map(|(folder, _)| *folder).collect()
     }
@@ -80,7 +80,7 @@ impl Probes {
     }
 }
 
-impl Syncs {
+impl RecentSyncs {
     /// The duration of the last sync or of the running one. So a disk whose syncs are all slow hangs between them too.
     fn duration(&self, now: Duration) -> Duration {
         self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since)).max(self.last)
@@ -94,10 +94,10 @@ fn open(folder: &Path) -> Option<File> {
     unnamed.or_else(|_| File::open(folder)).ok()
 }
 
-impl Probe {
+impl DiskProbe {
     /// Notes that a sync begins. Returns `false` if the probes have stopped.
     pub(super) fn begin(&self) -> bool {
-        self.syncs.upgrade().inspect(|syncs| lock(syncs).running_since = Some(self.site.0.uptime())).is_some()
+        self.syncs.upgrade().inspect(|syncs| lock(syncs).running_since = Some(self.host.0.uptime())).is_some()
     }
 
     pub(super) fn sync(&self) {
@@ -108,7 +108,7 @@ impl Probe {
         syncs.last = syncs
             .running_since
             .take()
-            .map_or(Duration::ZERO, |since| self.site.0.uptime().saturating_sub(since));
+            .map_or(Duration::ZERO, |since| self.host.0.uptime().saturating_sub(since));
     }
 }
 
@@ -125,10 +125,10 @@ mod tests {
     #[test]
     fn a_slow_sync_counts_while_it_runs_and_until_the_next_one_ends() {
         let (begun, seconds) = (Duration::from_secs(100), Duration::from_secs);
-        let running = |last| Syncs { running_since: Some(begun), last };
+        let running = |last| RecentSyncs { running_since: Some(begun), last };
         assert_eq!(running(seconds(0)).duration(begun + seconds(3)), seconds(3));
         assert_eq!(running(seconds(3)).duration(begun + seconds(1)), seconds(3));
-        assert_eq!(Syncs::default().duration(begun + seconds(9)), seconds(0));
+        assert_eq!(RecentSyncs::default().duration(begun + seconds(9)), seconds(0));
     }
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(LOG)).unwrap();
         fs::write(dir.path().join(LOG).join(FILE), "left by a crash").unwrap();
-        let folders = ["", LOG, "missing"].map(|path| Folder { path, name: path, is_for_votes: true });
+        let folders = ["", LOG, "missing"].map(|path| ProbedFolder { path, name: path, is_for_votes: true });
         let probes = Probes::start(dir.path(), &folders, Duration::ZERO).unwrap();
         assert_eq!(
             lock(&probes.folders).iter().map(|(folder, _)| folder.path).collect::<Vec<_>>(),

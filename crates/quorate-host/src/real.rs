@@ -16,10 +16,10 @@ use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::net::TcpListener;
 
-use super::fs::{Entry, Metadata, OpenOptions};
-use super::probe::{self, Probe};
-use super::system::{Handle, Host};
-use super::{Listener, Site, SiteDirectory};
+use super::fs::{DirEntry, Metadata, OpenOptions};
+use super::probe::{self, DiskProbe};
+use super::system::{Handle, System};
+use super::{Host, HostDirectory, Listener};
 
 struct Real {
     since: Instant,
@@ -31,7 +31,7 @@ struct Real {
 /// The file in which Linux has a random id for each boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-pub(super) fn host() -> Arc<dyn Host> {
+pub(super) fn host() -> Arc<dyn System> {
     static HOST: LazyLock<Arc<Real>> = LazyLock::new(|| {
         let id = fs::read_to_string(BOOT_ID)
             .ok()
@@ -44,7 +44,7 @@ pub(super) fn host() -> Arc<dyn Host> {
     HOST.clone()
 }
 
-impl Host for Real {
+impl System for Real {
     fn is_simulated(&self) -> bool {
         false
     }
@@ -101,13 +101,13 @@ impl Host for Real {
         fs::canonicalize(path)
     }
 
-    fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
+    fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         let entry = |entry: io::Result<fs::DirEntry>| {
             let (path, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
-            Ok(Entry { path, is_dir: kind.is_dir(), is_file: kind.is_file() })
+            Ok(DirEntry { path, is_dir: kind.is_dir(), is_file: kind.is_file() })
         };
         // Some file systems tell the kind in a second call. The file may be gone by then.
-        let is_gone = |entry: &io::Result<Entry>| {
+        let is_gone = |entry: &io::Result<DirEntry>| {
             entry.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
         fs::read_dir(dir)?.map(entry).filter(|entry| !is_gone(entry)).collect()
@@ -133,13 +133,13 @@ impl Host for Real {
         fs::remove_dir_all(dir)
     }
 
-    fn run_writer(&self, _: &Path, writer: Writer<SiteDirectory>) -> io::Result<Box<dyn Send + Sync>> {
+    fn run_writer(&self, _: &Path, writer: Writer<HostDirectory>) -> io::Result<Box<dyn Send + Sync>> {
         Ok(Box::new(writer.spawn()?))
     }
 
-    fn run_probe(&self, _: &Path, probe: Probe) -> io::Result<()> {
+    fn run_probe(&self, _: &Path, probe: DiskProbe) -> io::Result<()> {
         // Not a blocking task: a runtime waits for those when it shuts down.
-        Site(host()).thread("quorate-probe", move || {
+        Host(host()).thread("quorate-probe", move || {
             std::thread::sleep(probe::INTERVAL);
             while probe.begin() {
                 probe.sync();

@@ -38,7 +38,7 @@ pub use self::machine::Machine;
 use self::network::Network;
 pub use self::process::Process;
 pub(super) use self::process::current;
-use self::process::{Kernel, Running};
+use self::process::{Kernel, ProcessRuntime};
 
 /// Length of a round after something has happened.
 const ROUND_MIN: Duration = Duration::from_millis(1);
@@ -64,16 +64,16 @@ const ROUND_MAX: Duration = Duration::from_millis(10);
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub struct World {
-    state: Shared,
+    state: SharedWorld,
     /// The process of [`block_on`](Self::block_on).
-    driver: Running,
-    processes: RefCell<Vec<Running>>,
+    driver: ProcessRuntime,
+    processes: RefCell<Vec<ProcessRuntime>>,
 }
 
 #[derive(Clone)]
-struct Shared(Arc<Mutex<State>>);
+struct SharedWorld(Arc<Mutex<WorldState>>);
 
-struct State {
+struct WorldState {
     /// The start of the present round.
     now: Duration,
     /// The length of the next round.
@@ -89,14 +89,14 @@ struct State {
     processes: BTreeMap<u32, IpAddr>,
     last_process: u32,
     /// Processes that were started in this round.
-    started: Vec<Running>,
+    started: Vec<ProcessRuntime>,
 }
 
 impl World {
     /// A world without files and processes.
     pub fn new(seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        let state = Shared(Arc::new(Mutex::new(State {
+        let state = SharedWorld(Arc::new(Mutex::new(WorldState {
             now: Duration::ZERO,
             round: ROUND_MIN,
             begun: None,
@@ -109,7 +109,7 @@ impl World {
             started: Vec::new(),
         })));
         let machine = Machine::of(&state, Ipv4Addr::LOCALHOST.into());
-        let driver = Running::new(Kernel::new(&state, machine.address()));
+        let driver = ProcessRuntime::new(Kernel::new(&state, machine.address()));
         Self { state, driver, processes: RefCell::default() }
     }
 
@@ -259,13 +259,13 @@ impl fmt::Debug for World {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl SharedWorld {
+    fn lock(&self) -> MutexGuard<'_, WorldState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl WorldState {
     fn next_round(&mut self) -> (Duration, Duration) {
         let length = self.round;
         self.round = length

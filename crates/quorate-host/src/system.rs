@@ -10,12 +10,12 @@ use futures_util::future::BoxFuture;
 use quorate_grpc::Connector;
 use quorate_log::{StoredFile, Writer};
 
-use super::fs::{Entry, Metadata, OpenOptions};
-use super::probe::Probe;
-use super::{Listener, SiteDirectory};
+use super::fs::{DirEntry, Metadata, OpenOptions};
+use super::probe::DiskProbe;
+use super::{HostDirectory, Listener};
 
-/// An operating system. Methods without a description are those of [`Site`](super::Site) and [`fs`](super::fs).
-pub(super) trait Host: Send + Sync + RefUnwindSafe {
+/// An operating system. Methods without a description are those of [`Host`](super::Host) and [`fs`](super::fs).
+pub(super) trait System: Send + Sync + RefUnwindSafe {
     fn is_simulated(&self) -> bool;
     fn now(&self) -> SystemTime;
     /// Time since a fixed moment. It never goes back, and is the same on all threads.
@@ -37,7 +37,7 @@ pub(super) trait Host: Send + Sync + RefUnwindSafe {
     fn metadata(&self, path: &Path, follows_link: bool) -> io::Result<Metadata>;
     fn read_link(&self, path: &Path) -> io::Result<PathBuf>;
     fn canonicalize(&self, path: &Path) -> io::Result<PathBuf>;
-    fn list(&self, dir: &Path) -> io::Result<Vec<Entry>>;
+    fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
     /// With `all`, the folder may exist, and its parents need not.
     fn create_dir(&self, dir: &Path, all: bool, mode: u32) -> io::Result<()>;
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
@@ -46,9 +46,9 @@ pub(super) trait Host: Send + Sync + RefUnwindSafe {
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
 
     /// Runs the writer of the log in a folder in the background. Dropping the result makes all writes durable, and closes the log.
-    fn run_writer(&self, folder: &Path, writer: Writer<SiteDirectory>) -> io::Result<Box<dyn Send + Sync>>;
+    fn run_writer(&self, folder: &Path, writer: Writer<HostDirectory>) -> io::Result<Box<dyn Send + Sync>>;
     /// Runs the probe of a folder in the background, until it ends.
-    fn run_probe(&self, folder: &Path, probe: Probe) -> io::Result<()>;
+    fn run_probe(&self, folder: &Path, probe: DiskProbe) -> io::Result<()>;
 }
 
 /// An open file or folder. See [`File`](super::fs::File).

@@ -4,7 +4,7 @@
 //! interrupted, and would be cut. The copy shows that the log was longer.
 
 use crate::files::{Directory, StoredFile};
-use crate::format::{Kind, RECORD_HEADER, Record};
+use crate::format::{RECORD_HEADER, RecordHeader, RecordKind};
 
 pub(crate) const NAME: &str = "end";
 
@@ -22,8 +22,8 @@ impl<D: Directory> EndFile<D> {
         let durable = file.as_ref().and_then(|file| {
             let mut bytes = [0; RECORD_HEADER];
             file.read_at(&mut bytes, 0).ok()?;
-            let offset = Record::stated_offset(&bytes)?;
-            Record::decode(&bytes, seed, offset).filter(|mark| mark.kind == Kind::Mark)
+            let offset = RecordHeader::stated_offset(&bytes)?;
+            RecordHeader::decode(&bytes, seed, offset).filter(|mark| mark.kind == RecordKind::Mark)
         });
         (Self { directory: directory.clone(), file }, durable.map_or(0, |mark| mark.durable))
     }

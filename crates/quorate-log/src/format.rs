@@ -21,7 +21,7 @@ pub(crate) const FILE_HEADER: usize = 4096;
 
 /// Kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RecordKind {
     Entry = 1,
     /// All entries from `index` on are deleted.
     Truncate = 2,
@@ -35,7 +35,7 @@ pub(crate) enum Kind {
     Seal = 6,
 }
 
-impl Kind {
+impl RecordKind {
     fn from_byte(byte: u8) -> Option<Self> {
         [Self::Entry, Self::Truncate, Self::Purge, Self::Committed, Self::Mark, Self::Seal]
             .into_iter()
@@ -45,8 +45,8 @@ impl Kind {
 
 /// The header of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Record {
-    pub(crate) kind: Kind,
+pub(crate) struct RecordHeader {
+    pub(crate) kind: RecordKind,
     /// Always zero. The keys of a [shared log](crate::shared) need more bits, and take the place of the term.
     pub(crate) group: u32,
     pub(crate) index: u64,
@@ -59,9 +59,9 @@ pub(crate) struct Record {
     pub(crate) payload_crc: u32,
 }
 
-impl Record {
+impl RecordHeader {
     /// A record without payload.
-    pub(crate) fn bare(kind: Kind, index: u64, offset: u64, durable: u64) -> Self {
+    pub(crate) fn bare(kind: RecordKind, index: u64, offset: u64, durable: u64) -> Self {
         Self { kind, group: 0, index, term: 0, offset, durable, payload_len: 0, payload_crc: 0 }
     }
 
@@ -111,7 +111,7 @@ impl Record {
         let index = take_u64(&mut rest)?;
         let term = take_u64(&mut rest)?;
         let behind = take_u32(&mut rest)?;
-        let kind = Kind::from_byte(*rest.first()?)?;
+        let kind = RecordKind::from_byte(*rest.first()?)?;
         let durable = offset.checked_sub(u64::from(behind))?;
         Some(Self { kind, group, index, term, offset, durable, payload_len, payload_crc })
     }
@@ -257,8 +257,8 @@ mod tests {
 
     #[test]
     fn a_record_reads_back_only_at_its_own_offset_and_in_its_own_log() {
-        let record = Record {
-            kind: Kind::Entry,
+        let record = RecordHeader {
+            kind: RecordKind::Entry,
             group: 7,
             index: 42,
             term: 3,
@@ -268,15 +268,15 @@ mod tests {
             payload_crc: 99,
         };
         let bytes = record.encode(11);
-        assert_eq!(Record::decode(&bytes, 11, 4096), Some(record));
-        assert_eq!(Record::decode(&bytes, 11, 4104), None, "misdirected");
-        assert_eq!(Record::decode(&bytes, 12, 4096), None, "another log's");
+        assert_eq!(RecordHeader::decode(&bytes, 11, 4096), Some(record));
+        assert_eq!(RecordHeader::decode(&bytes, 11, 4104), None, "misdirected");
+        assert_eq!(RecordHeader::decode(&bytes, 12, 4096), None, "another log's");
         for at in 0..RECORD_HEADER * 8 {
             let mut flipped = bytes;
             flipped[at / 8] ^= 1 << (at % 8);
-            assert_eq!(Record::decode(&flipped, 11, 4096), None, "bit {at}");
+            assert_eq!(RecordHeader::decode(&flipped, 11, 4096), None, "bit {at}");
         }
-        assert_eq!(Record::decode(&bytes[..47], 11, 4096), None);
+        assert_eq!(RecordHeader::decode(&bytes[..47], 11, 4096), None);
     }
 
     #[test]

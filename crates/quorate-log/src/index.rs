@@ -12,8 +12,8 @@ const STRIDE_BYTES: u64 = 64 * 1024;
 /// A run lies in one segment and has no deleted entries between its own. To find an entry, read the records from
 /// the checkpoint before it.
 #[derive(Debug)]
-pub(crate) struct Index {
-    runs: VecDeque<Run>,
+pub(crate) struct EntryIndex {
+    runs: VecDeque<EntryRun>,
     /// Index of the next entry, if known.
     next: Option<u64>,
     /// Whether the next entry may have any index: the log is empty and was never purged.
@@ -26,7 +26,7 @@ pub(crate) struct Index {
 }
 
 #[derive(Debug)]
-struct Run {
+struct EntryRun {
     segment: u64,
     first: u64,
     last: u64,
@@ -36,7 +36,7 @@ struct Run {
 
 /// Where to start reading to find an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct SegmentPosition {
     pub(crate) segment: u64,
     /// Position in the file of the entry `index`, which is at or before the one sought.
     pub(crate) position: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Place {
     pub(crate) last: u64,
 }
 
-impl Index {
+impl EntryIndex {
     /// Creates an empty index. `next` is the index that the log had reached, if its oldest segments are gone. A
     /// truncation may move it back, a purge must not.
     pub(crate) fn new(next: Option<u64>) -> Self {
@@ -65,7 +65,7 @@ impl Index {
         self.next.filter(|_| !self.loose)
     }
 
-    /// The argument for [`Index::new`] if the log began here.
+    /// The argument for [`EntryIndex::new`] if the log began here.
     pub(crate) fn next_known(&self) -> Option<u64> {
         self.next
     }
@@ -90,7 +90,7 @@ impl Index {
         self.runs.get(at).map(|run| run.first)
     }
 
-    /// Adds an entry at the end; the caller has checked it against [`Index::next`].
+    /// Adds an entry at the end; the caller has checked it against [`EntryIndex::next`].
     pub(crate) fn push(&mut self, index: u64, segment: u64, position: u64) {
         debug_assert!(self.next().is_none_or(|next| next == index), "entries adjoin");
         let at = u32::try_from(position).unwrap_or(u32::MAX);
@@ -110,7 +110,7 @@ impl Index {
                 }
             }
             _ => {
-                self.runs.push_back(Run {
+                self.runs.push_back(EntryRun {
                     segment,
                     first: index,
                     last: index,
@@ -170,12 +170,17 @@ impl Index {
     }
 
     /// Finds the run that holds `index`, and the checkpoint to read from.
-    pub(crate) fn locate(&self, index: u64) -> Option<Place> {
+    pub(crate) fn locate(&self, index: u64) -> Option<SegmentPosition> {
         let at = self.runs.partition_point(|run| run.last < index);
         let run = self.runs.get(at).filter(|run| run.first <= index)?;
         let before = run.checkpoints.partition_point(|(at, _)| *at <= index).checked_sub(1)?;
         let (start, position) = *run.checkpoints.get(before)?;
-        Some(Place { segment: run.segment, position: u64::from(position), index: start, last: run.last })
+        Some(SegmentPosition {
+            segment: run.segment,
+            position: u64::from(position),
+            index: start,
+            last: run.last,
+        })
     }
 
     /// Drops every other checkpoint and doubles the distance between new ones.
@@ -200,8 +205,8 @@ impl Index {
 mod tests {
     use super::*;
 
-    fn filled(range: std::ops::Range<u64>) -> Index {
-        let mut index = Index::new(None);
+    fn filled(range: std::ops::Range<u64>) -> EntryIndex {
+        let mut index = EntryIndex::new(None);
         for i in range {
             index.push(i, 1 + i / 100, (i % 100) * 10_000);
         }
@@ -248,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_log_whose_beginning_is_gone_comes_to_the_same_next_entry() {
-        let (mut whole, mut rest) = (filled(0..50), Index::new(Some(50)));
+        let (mut whole, mut rest) = (filled(0..50), EntryIndex::new(Some(50)));
         for index in [&mut whole, &mut rest] {
             index.push(50, 2, 0);
             index.truncate(45);
@@ -261,7 +266,7 @@ mod tests {
         }
         let mut emptied = filled(5..9);
         emptied.truncate(5);
-        let mut rest = Index::new(emptied.next_known());
+        let mut rest = EntryIndex::new(emptied.next_known());
         emptied.purge(3);
         rest.purge(3);
         assert_eq!((emptied.next(), rest.next()), (Some(5), Some(5)));
@@ -269,7 +274,7 @@ mod tests {
 
     #[test]
     fn memory_stays_bounded_by_thinning() {
-        let mut index = Index::new(None);
+        let mut index = EntryIndex::new(None);
         for i in 0..200_000u64 {
             index.push(i, i / 1000, (i % 1000) * STRIDE_BYTES);
         }

@@ -14,10 +14,10 @@ use quorate::metrics::{Latencies, LatencyHistogram};
 use crate::batch::EntryBatch;
 use crate::error::LogError;
 use crate::files::Directory;
-use crate::format::Kind;
-use crate::index::Place;
+use crate::format::RecordKind;
+use crate::index::SegmentPosition;
 use crate::segment::{SegmentReader, segment_name};
-use crate::state::{Completion, MARK_MAX, Operation, State};
+use crate::state::{Completion, DiskOperation, LogBuffer, MARK_MAX};
 use crate::vote::VOTE_MAX;
 
 /// Maximum number of segment files kept open for reading.
@@ -50,7 +50,7 @@ impl Default for Options {
 /// of the [`Writer`](crate::Writer) makes them durable and calls the completion. After a failed write or sync every
 /// call fails until the log is reopened.
 pub struct Log<D: Directory> {
-    pub(crate) shared: Arc<Shared<D>>,
+    pub(crate) shared: Arc<LogInner<D>>,
 }
 
 impl<D: Directory> Clone for Log<D> {
@@ -91,7 +91,7 @@ impl<D: Directory> Log<D> {
         let mut state = self.shared.open_state()?;
         state.admit(entries, self.shared.options.queue_bytes)?;
         for (index, term, payload, crc) in entries.iter() {
-            state.stage(Kind::Entry, index, term, payload, crc);
+            state.stage(RecordKind::Entry, index, term, payload, crc);
         }
         state.staged.completions.push(done);
         state.staged.sync = true;
@@ -107,7 +107,7 @@ impl<D: Directory> Log<D> {
         let mut state = self.shared.open_state()?;
         state.seal_piece();
         // Stage the record first: it may begin a segment, whose header must describe the log before the truncation.
-        state.stage(Kind::Truncate, from, 0, &[], 0);
+        state.stage(RecordKind::Truncate, from, 0, &[], 0);
         state.index.truncate(from);
         state.tail.truncate(from);
         state.truncations = state.truncations.wrapping_add(1);
@@ -128,7 +128,7 @@ impl<D: Directory> Log<D> {
         limit(id.len(), MARK_MAX)?;
         if state.index.purged().is_none_or(|purged| purged < upto) {
             state.seal_piece();
-            state.stage(Kind::Purge, upto, 0, id, crc32c::crc32c(id));
+            state.stage(RecordKind::Purge, upto, 0, id, crc32c::crc32c(id));
             state.index.purge(upto);
             state.purged = Some((upto, Bytes::copy_from_slice(id)));
             let written = state.written;
@@ -168,7 +168,7 @@ impl<D: Directory> Log<D> {
         state.vote = Some(Bytes::copy_from_slice(vote));
         state.seal_piece();
         let vote = vote.to_vec();
-        state.staged.operations.push_back(Operation::Vote(vote));
+        state.staged.operations.push_back(DiskOperation::Vote(vote));
         state.staged.completions.push(done);
         self.shared.wake(state);
         Ok(())
@@ -273,12 +273,18 @@ impl<D: Directory> Log<D> {
     ///
     /// # Errors
     /// [`LogError::Failed`] or [`LogError::Closed`].
-    pub fn has_room(&self) -> Result<bool, LogError> {
+    pub fn is_ready(&self) -> Result<bool, LogError> {
         Ok(self.shared.open_state()?.queued < self.shared.options.queue_bytes)
     }
 
+    /// Former name of [`is_ready`](Self::is_ready).
+    #[deprecated(note = "renamed to `is_ready`")]
+    pub fn has_room(&self) -> Result<bool, LogError> {
+        self.is_ready()
+    }
+
     /// Calls `ready` when fewer than `queue_bytes` are waiting for the disk; immediately if that is already so.
-    pub fn when_room(&self, ready: Completion) {
+    pub fn when_ready(&self, ready: Completion) {
         let outcome = match self.shared.open_state() {
             Ok(mut state) if state.queued >= self.shared.options.queue_bytes => {
                 state.waiting.push(ready);
@@ -290,22 +296,40 @@ impl<D: Directory> Log<D> {
         ready(outcome);
     }
 
+    /// Former name of [`when_ready`](Self::when_ready).
+    #[deprecated(note = "renamed to `when_ready`")]
+    pub fn when_room(&self, ready: Completion) {
+        self.when_ready(ready)
+    }
+
     /// Bytes of entries that are certain to fit on the disk, as last measured by the writer.
     ///
     /// Appends beyond this are accepted, but wait in memory until there is space. Everything staged after them waits
     /// too: votes, truncations, and even the purge that would free space. So compare this with the size of the
     /// entries before appending.
-    pub fn room(&self) -> u64 {
+    pub fn available_bytes(&self) -> u64 {
         self.shared.room.load(Ordering::Relaxed)
     }
 
-    /// Like [`Log::room`], but counts the space that [`Log::leave_free`] reserves.
+    /// Former name of [`available_bytes`](Self::available_bytes).
+    #[deprecated(note = "renamed to `available_bytes`")]
+    pub fn room(&self) -> u64 {
+        self.available_bytes()
+    }
+
+    /// Like [`Log::available_bytes`], but counts the space that [`Log::leave_free`] reserves.
+    pub fn available_bytes_max(&self) -> u64 {
+        self.shared.available_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Former name of [`available_bytes_max`](Self::available_bytes_max).
+    #[deprecated(note = "renamed to `available_bytes_max`")]
     pub fn room_max(&self) -> u64 {
-        self.shared.room_max.load(Ordering::Relaxed)
+        self.available_bytes_max()
     }
 
     /// Reserves disk space for other uses, such as the next snapshot. No segment is created in advance if that would
-    /// leave fewer free bytes than `needed` returns, and [`Log::room`] does not count the reserve. Can be set only
+    /// leave fewer free bytes than `needed` returns, and [`Log::available_bytes`] does not count the reserve. Can be set only
     /// once; returns whether this call set it.
     pub fn leave_free(&self, needed: impl Fn() -> u64 + Send + Sync + 'static) -> bool {
         self.shared.reserve.set(Box::new(needed)).is_ok()
@@ -345,7 +369,7 @@ impl<D: Directory> Log<D> {
 
     fn read_disk(
         &self,
-        place: Place,
+        place: SegmentPosition,
         start_offset: u64,
         range: Range<u64>,
         room: &mut u64,
@@ -362,7 +386,7 @@ impl<D: Directory> Log<D> {
             };
             let here = position;
             position = position.saturating_add(record.size());
-            if record.kind != Kind::Entry {
+            if record.kind != RecordKind::Entry {
                 continue;
             }
             if record.index != index {
@@ -396,20 +420,20 @@ impl<D: Directory> Log<D> {
 type VoteCopy = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
 
 /// State shared by the writer and all handles of a log.
-pub(crate) struct Shared<D: Directory> {
+pub(crate) struct LogInner<D: Directory> {
     pub(crate) directory: D,
     pub(crate) options: Options,
     pub(crate) seed: u32,
-    state: Mutex<State>,
+    state: Mutex<LogBuffer>,
     /// Signalled when there is work for the writer.
     pub(crate) work: Condvar,
     /// Called when there is work for the writer; see [`Writer::on_work`](crate::Writer::on_work).
     pub(crate) hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
     handles: Mutex<VecDeque<(u64, Arc<D::File>)>>,
-    /// See [`Log::room`]; written by the writer.
+    /// See [`Log::available_bytes`]; written by the writer.
     pub(crate) room: AtomicU64,
-    /// See [`Log::room_max`]; written by the writer.
-    pub(crate) room_max: AtomicU64,
+    /// See [`Log::available_bytes_max`]; written by the writer.
+    pub(crate) available_bytes_max: AtomicU64,
     /// See [`Log::leave_free`].
     pub(crate) reserve: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// See [`Log::copy_votes`].
@@ -418,8 +442,8 @@ pub(crate) struct Shared<D: Directory> {
     pub(crate) syncs: LatencyHistogram,
 }
 
-impl<D: Directory> Shared<D> {
-    pub(crate) fn new(directory: D, options: Options, seed: u32, state: State) -> Self {
+impl<D: Directory> LogInner<D> {
+    pub(crate) fn new(directory: D, options: Options, seed: u32, state: LogBuffer) -> Self {
         Self {
             directory,
             options,
@@ -429,19 +453,19 @@ impl<D: Directory> Shared<D> {
             hook: OnceLock::new(),
             handles: Mutex::new(VecDeque::new()),
             room: AtomicU64::new(0),
-            room_max: AtomicU64::new(0),
+            available_bytes_max: AtomicU64::new(0),
             reserve: OnceLock::new(),
             vote_copy: OnceLock::new(),
             syncs: LatencyHistogram::default(),
         }
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, LogBuffer> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The state, unless the log has failed.
-    pub(crate) fn state(&self) -> Result<MutexGuard<'_, State>, LogError> {
+    pub(crate) fn state(&self) -> Result<MutexGuard<'_, LogBuffer>, LogError> {
         let state = self.lock();
         match &state.failed {
             Some(error) => Err(error.clone()),
@@ -450,13 +474,13 @@ impl<D: Directory> Shared<D> {
     }
 
     /// The state, unless the log has failed or was closed.
-    pub(crate) fn open_state(&self) -> Result<MutexGuard<'_, State>, LogError> {
+    pub(crate) fn open_state(&self) -> Result<MutexGuard<'_, LogBuffer>, LogError> {
         let state = self.state()?;
         if state.closed { Err(LogError::Closed) } else { Ok(state) }
     }
 
     /// Tells the writer that there is work.
-    pub(crate) fn wake(&self, mut state: MutexGuard<'_, State>) {
+    pub(crate) fn wake(&self, mut state: MutexGuard<'_, LogBuffer>) {
         let sleeping = std::mem::replace(&mut state.asleep, false);
         drop(state);
         if sleeping {

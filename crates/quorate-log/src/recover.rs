@@ -12,11 +12,11 @@ use bytes::Bytes;
 use crate::end::EndFile;
 use crate::error::{LogError, READING};
 use crate::files::{Directory, LockFailure, StoredFile};
-use crate::format::{FILE_HEADER, Kind, RECORD_HEADER, Record, SegmentHeader, seed_of};
-use crate::index::Index;
-use crate::log::{Log, Options, Shared};
+use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind, SegmentHeader, seed_of};
+use crate::index::EntryIndex;
+use crate::log::{Log, LogInner, Options};
 use crate::segment::{Fill, SegmentReader, make_spare, parse_segment_name, publish, seal, segment_name};
-use crate::state::{State, crc_of_block};
+use crate::state::{LogBuffer, crc_of_block};
 use crate::tear::{Tear, examine};
 use crate::vote::{StoredVote, VoteFiles};
 use crate::writer::{Writer, spare_name};
@@ -127,7 +127,7 @@ pub(crate) fn open_with<D: Directory>(
     let position = state.position;
     report.segments = state.starts.len() as u64;
     say(&directory, &report);
-    let shared = Arc::new(Shared::new(directory, options, seed, state));
+    let shared = Arc::new(LogInner::new(directory, options, seed, state));
     let writer = Writer::new(Arc::clone(&shared), active, position, (votes, end), lock);
     Ok(Opened { log: Log { shared }, writer, report })
 }
@@ -163,7 +163,7 @@ fn create_first_segment<D: Directory>(
     options: &Options,
     stored: &StoredVote,
     seed: u32,
-) -> Result<(State, D::File), LogError> {
+) -> Result<(LogBuffer, D::File), LogError> {
     let name = segment_name(1);
     // The vote is saved only after the first segment exists, so a vote without segments means a lost log.
     if stored.vote.is_some() {
@@ -182,21 +182,21 @@ fn create_first_segment<D: Directory>(
     let spare = spare_name();
     let file = make_spare(directory, &spare, header.file_len, Fill::Write)?;
     publish(directory, &file, &spare, &name, &block)?;
-    let state = State::new(Index::new(None), header, crc_of_block(&block), FILE_HEADER as u64, seed);
+    let state = LogBuffer::new(EntryIndex::new(None), header, crc_of_block(&block), FILE_HEADER as u64, seed);
     Ok((state, file))
 }
 
 /// Name and header of a segment file.
 ///
 /// The file is not kept open: there may be more segments than a process may have open files.
-struct Found {
+struct FoundSegment {
     name: String,
     header: SegmentHeader,
     crc: u32,
 }
 
 /// Reads the headers of all segments, in order of their sequence numbers.
-fn find_segments<D: Directory>(directory: &D) -> Result<Vec<Found>, LogError> {
+fn find_segments<D: Directory>(directory: &D) -> Result<Vec<FoundSegment>, LogError> {
     let names = directory.list().map_err(|error| LogError::io("listing", directory.location(), &error))?;
     let mut found = Vec::new();
     for name in names {
@@ -214,7 +214,7 @@ fn find_segments<D: Directory>(directory: &D) -> Result<Vec<Found>, LogError> {
             let what = format!("its header states a size of {} bytes, which no segment has", header.file_len);
             return Err(LogError::corrupt(name, 0, what));
         }
-        found.push(Found { name, header, crc });
+        found.push(FoundSegment { name, header, crc });
     }
     found.sort_by_key(|segment| segment.header.sequence);
     Ok(found)
@@ -225,10 +225,10 @@ struct Scan<'a, 'v, D: Directory> {
     directory: &'a D,
     visitor: Option<&'v mut dyn Visitor>,
     /// Segments before a gap in the sequence: leftovers of a purge, if the later ones are complete without them.
-    strays: Vec<Found>,
-    chain: Vec<Found>,
+    strays: Vec<FoundSegment>,
+    chain: Vec<FoundSegment>,
     seed: u32,
-    index: Index,
+    index: EntryIndex,
     purged: Option<(u64, Bytes)>,
     committed: Option<Bytes>,
     /// Largest offset that any record states as durable.
@@ -242,14 +242,14 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
     fn new(
         directory: &'a D,
         stored: &StoredVote,
-        mut found: Vec<Found>,
+        mut found: Vec<FoundSegment>,
         noted: u64,
     ) -> Result<Self, LogError> {
         if let Some(foreign) = found.iter().find(|segment| segment.header.log_id != stored.log_id) {
             let what = "it is a segment of another log".to_string();
             return Err(LogError::SegmentForeign { file: foreign.name.clone(), what });
         }
-        let follows = |pair: &[Found]| match pair {
+        let follows = |pair: &[FoundSegment]| match pair {
             [before, after] => before.header.sequence.checked_add(1) == Some(after.header.sequence),
             _ => true,
         };
@@ -270,7 +270,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             strays: found,
             chain,
             seed: seed_of(stored.log_id),
-            index: Index::new(next),
+            index: EntryIndex::new(next),
             purged: None,
             committed: None,
             durable: 0,
@@ -279,7 +279,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         })
     }
 
-    fn run(mut self, report: &mut OpenReport) -> Result<(State, D::File), LogError> {
+    fn run(mut self, report: &mut OpenReport) -> Result<(LogBuffer, D::File), LogError> {
         let chain = std::mem::take(&mut self.chain);
         let ends: Vec<u64> = chain.iter().skip(1).map(|segment| segment.header.start).collect();
         let starts: VecDeque<(u64, u64)> =
@@ -301,7 +301,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             self.seal(before, last.header.start)?;
         }
         report.records = self.records;
-        let mut state = State::new(self.index, last.header, last.crc, position, self.seed);
+        let mut state = LogBuffer::new(self.index, last.header, last.crc, position, self.seed);
         report.bytes = state.end().saturating_sub(starts.front().map_or(0, |(_, start)| *start));
         state.starts = starts;
         state.lengths = chain.iter().map(|segment| segment.header.file_len).collect();
@@ -315,8 +315,8 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
     }
 
     /// Reads a segment that has a successor, which means that all of it was durable.
-    fn scan_complete(&mut self, segment: &Found, end: u64) -> Result<(), LogError> {
-        let Found { name, header, .. } = segment;
+    fn scan_complete(&mut self, segment: &FoundSegment, end: u64) -> Result<(), LogError> {
+        let FoundSegment { name, header, .. } = segment;
         let file = &self.open(name)?;
         let mut reader = SegmentReader::new(file, name, self.seed, header.start);
         let mut position = FILE_HEADER as u64;
@@ -332,7 +332,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
                 let what = format!("{}, in a segment that was complete", damaged(&record));
                 return Err(LogError::corrupt(name, position, what));
             }
-            if matches!(record.kind, Kind::Mark | Kind::Seal) {
+            if matches!(record.kind, RecordKind::Mark | RecordKind::Seal) {
                 return Err(LogError::corrupt(
                     name,
                     position,
@@ -350,8 +350,8 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
 
     /// Rewrites the seal record of the segment before the last one. It was not synced, so a power failure may lose it,
     /// and without the seal the next opening would not notice that the last segment is missing.
-    fn seal(&self, segment: &Found, end: u64) -> Result<(), LogError> {
-        let Found { name, header, .. } = segment;
+    fn seal(&self, segment: &FoundSegment, end: u64) -> Result<(), LogError> {
+        let FoundSegment { name, header, .. } = segment;
         let position = end.saturating_sub(header.start).saturating_add(FILE_HEADER as u64);
         let file = self.open(name)?;
         let sealed = file.write_at(&seal(end).encode(self.seed), position).and_then(|()| file.sync_data());
@@ -359,20 +359,20 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
     }
 
     /// Reads the last segment. Returns where its records end, and what follows them.
-    fn scan_last(&mut self, segment: &Found, file: &D::File) -> Result<(u64, Tear), LogError> {
-        let Found { name, header, .. } = segment;
+    fn scan_last(&mut self, segment: &FoundSegment, file: &D::File) -> Result<(u64, Tear), LogError> {
+        let FoundSegment { name, header, .. } = segment;
         let mut reader = SegmentReader::new(file, name, self.seed, header.start);
         let mut position = FILE_HEADER as u64;
         let mut marked = false;
         while position.saturating_add(RECORD_HEADER as u64) <= header.file_len {
             let Some(record) = reader.record(position)? else { break };
             match record.kind {
-                Kind::Mark => {
+                RecordKind::Mark => {
                     self.durable = self.durable.max(record.durable);
                     marked = true;
                     break;
                 }
-                Kind::Seal => {
+                RecordKind::Seal => {
                     let missing = segment_name(header.sequence.saturating_add(1));
                     let evidence = format!("{name} says that it exists");
                     return Err(LogError::SegmentMissing {
@@ -393,7 +393,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         let durable = self.durable.max(tear.durable).max(self.noted);
         if durable > reader.offset_of(position) {
             let what = match reader.record(position)? {
-                Some(record) if record.kind == Kind::Mark => "records are missing after it".to_string(),
+                Some(record) if record.kind == RecordKind::Mark => "records are missing after it".to_string(),
                 Some(record) => damaged(&record),
                 None => "no intact record".to_string(),
             };
@@ -416,13 +416,13 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         reader: &mut SegmentReader<'_, D::File>,
         name: &str,
         position: u64,
-        record: &Record,
+        record: &RecordHeader,
         sequence: u64,
     ) -> Result<(), LogError> {
         self.records = self.records.saturating_add(1);
         self.durable = self.durable.max(record.durable);
         match record.kind {
-            Kind::Entry => {
+            RecordKind::Entry => {
                 let expected = self.index.next().unwrap_or(record.index);
                 if record.index != expected {
                     let what = format!("entry {} where entry {expected} must follow", record.index);
@@ -435,23 +435,23 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
                     visitor.entry(sequence, position, record.term, payload)?;
                 }
             }
-            Kind::Truncate => self.index.truncate(record.index),
-            Kind::Purge => {
+            RecordKind::Truncate => self.index.truncate(record.index),
+            RecordKind::Purge => {
                 self.index.purge(record.index);
                 let id = Bytes::copy_from_slice(reader.payload(position, record)?.unwrap_or_default());
                 self.purged = Some((record.index, id));
             }
-            Kind::Committed => {
+            RecordKind::Committed => {
                 let id = Bytes::copy_from_slice(reader.payload(position, record)?.unwrap_or_default());
                 self.committed = (record.index != 0).then_some(id);
             }
-            Kind::Mark | Kind::Seal => {}
+            RecordKind::Mark | RecordKind::Seal => {}
         }
         Ok(())
     }
 
     /// Checks that everything before the oldest segment was purged.
-    fn check_beginning(&self, first: &Found) -> Result<(), LogError> {
+    fn check_beginning(&self, first: &FoundSegment) -> Result<(), LogError> {
         if first.header.sequence == 1 {
             return Ok(());
         }
@@ -484,13 +484,13 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
     /// Prepares the end of the last segment for the writer: zeroes, and everything before them durable.
     fn mend(
         &self,
-        last: &Found,
+        last: &FoundSegment,
         file: &D::File,
         position: u64,
         torn: Tear,
         report: &mut OpenReport,
     ) -> Result<(), LogError> {
-        let Found { name, header, .. } = last;
+        let FoundSegment { name, header, .. } = last;
         let known = self.durable.max(header.start).saturating_sub(header.start);
         let known = known.saturating_add(FILE_HEADER as u64);
         // Bytes after the end may read as zeroes but differ on the disk: an earlier opening may have zeroed
@@ -547,9 +547,9 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
 }
 
 /// Describes a record with an intact header and a damaged payload.
-fn damaged(record: &Record) -> String {
+fn damaged(record: &RecordHeader) -> String {
     match record.kind {
-        Kind::Entry => format!("entry {} (term {}) fails its checksum", record.index, record.term),
+        RecordKind::Entry => format!("entry {} (term {}) fails its checksum", record.index, record.term),
         kind => format!("a record ({kind:?}) fails its checksum"),
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::error::{LogError, READING};
 use crate::files::{Directory, StoredFile};
-use crate::format::{FILE_HEADER, Kind, RECORD_HEADER, Record};
+use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind};
 
 /// Space reserved at the end of each segment for the seal record, in bytes.
 pub(crate) const SEAL_ROOM: u64 = RECORD_HEADER as u64;
@@ -98,8 +98,8 @@ pub(crate) fn publish<D: Directory>(
 }
 
 /// The seal record, which ends a segment once the next one exists. The next segment begins at offset `end`.
-pub(crate) fn seal(end: u64) -> Record {
-    Record::bare(Kind::Seal, 0, end, end)
+pub(crate) fn seal(end: u64) -> RecordHeader {
+    RecordHeader::bare(RecordKind::Seal, 0, end, end)
 }
 
 /// Reads the records of one segment through a window of bounded size.
@@ -128,14 +128,18 @@ impl<'a, F: StoredFile> SegmentReader<'a, F> {
     }
 
     /// The header of the record at `position`, or `None` if there is no intact one.
-    pub(crate) fn record(&mut self, position: u64) -> Result<Option<Record>, LogError> {
+    pub(crate) fn record(&mut self, position: u64) -> Result<Option<RecordHeader>, LogError> {
         let (seed, offset) = (self.seed, self.offset_of(position));
         let bytes = self.bytes(position, RECORD_HEADER)?;
-        Ok(Record::decode(bytes, seed, offset))
+        Ok(RecordHeader::decode(bytes, seed, offset))
     }
 
     /// The payload of the record at `position`, or `None` if it is damaged.
-    pub(crate) fn payload(&mut self, position: u64, record: &Record) -> Result<Option<&[u8]>, LogError> {
+    pub(crate) fn payload(
+        &mut self,
+        position: u64,
+        record: &RecordHeader,
+    ) -> Result<Option<&[u8]>, LogError> {
         if record.payload_len == 0 {
             return Ok((record.payload_crc == 0).then_some(&[]));
         }

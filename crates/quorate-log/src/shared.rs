@@ -68,17 +68,17 @@ use bytes::Bytes;
 use quorate::metrics::Latencies;
 
 use self::collect::Collector;
-use self::group::Group;
+use self::group::GroupIndex;
 pub use self::record::FORMAT_VERSION;
-use self::record::{Change, ENTRY_MAX, Place, stage};
-use self::replay::Replay;
+use self::record::{ENTRY_MAX, LogChange, RecordPosition, stage};
+use self::replay::RecordReplay;
 pub use self::salvage::{Salvage, create_incomplete, open_or_salvage};
 pub use self::snapshots::Snapshots;
 use crate::error::LogError;
 use crate::files::Directory;
 use crate::log::{Log, limit};
 use crate::recover::{OpenReport, open_with};
-use crate::state::{MARK_MAX, State};
+use crate::state::{LogBuffer, MARK_MAX};
 use crate::writer::Writer;
 
 /// Segments that entries leave free on the disk: for votes, and for the copies that let a full log shrink again.
@@ -101,12 +101,12 @@ pub type Position = u64;
 /// value above 2 KiB. Such a write changes nothing. [`LogError::Failed`] and [`LogError::Closed`] are permanent.
 pub struct SharedLog<D: Directory> {
     log: Log<D>,
-    inner: Arc<Inner>,
+    inner: Arc<SharedLogInner>,
 }
 
-struct Inner {
+struct SharedLogInner {
     /// Locked before the state of the log.
-    table: Mutex<Table>,
+    table: Mutex<GroupTable>,
     hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Size of the file of the next segment, in bytes; written by the writer.
     spare_bytes: AtomicU64,
@@ -116,14 +116,14 @@ struct Inner {
 
 /// What the records of the log amount to.
 #[derive(Default)]
-struct Table {
-    groups: BTreeMap<u64, Group>,
-    note: Option<(Bytes, Place)>,
+struct GroupTable {
+    groups: BTreeMap<u64, GroupIndex>,
+    note: Option<(Bytes, RecordPosition)>,
     /// The groups whose committed index is not staged yet.
     commits: BTreeSet<u64>,
     pinning: BTreeSet<u64>,
     /// Key, index and place of the last entry that the collector found damaged.
-    damaged: Option<(u64, u64, Place)>,
+    damaged: Option<(u64, u64, RecordPosition)>,
     /// Number of purges, truncations and removals since the collector looked.
     deletions: usize,
     /// The position of the last write.
@@ -200,7 +200,7 @@ pub struct StoredGroup {
 pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Result<Opened<D>, LogError> {
     let Options { bytes_max, segment_bytes, cache_bytes } = options;
     let options = crate::Options { segment_bytes, tail_bytes: cache_bytes, ..crate::Options::default() };
-    let mut replay = Replay::new(directory.location(), owner);
+    let mut replay = RecordReplay::new(directory.location(), owner);
     let crate::Opened { log, mut writer, report } = open_with(directory.clone(), options, Some(&mut replay))?;
     let (table, owner) = replay.finish()?;
 
@@ -215,7 +215,8 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     writer.step()?;
 
     let (table, snapshot_bytes) = (Mutex::new(table), snapshots.largest());
-    let inner = Inner { table, hook: OnceLock::new(), spare_bytes: AtomicU64::new(0), snapshot_bytes };
+    let inner =
+        SharedLogInner { table, hook: OnceLock::new(), spare_bytes: AtomicU64::new(0), snapshot_bytes };
     let log = SharedLog { log, inner: Arc::new(inner) };
     writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max)));
     Ok(Opened { log, snapshots, writer, owner, report })
@@ -241,7 +242,7 @@ impl<D: Directory> SharedLog<D> {
     pub fn set_note(&self, note: &[u8]) -> Result<Position, LogError> {
         limit(note.len(), MARK_MAX)?;
         self.write(|table, state| {
-            table.note = Some((Bytes::copy_from_slice(note), stage(state, 0, Change::Note(note))));
+            table.note = Some((Bytes::copy_from_slice(note), stage(state, 0, LogChange::Note(note))));
             Ok(())
         })
     }
@@ -256,7 +257,7 @@ impl<D: Directory> SharedLog<D> {
             if table.groups.contains_key(&key) {
                 return Err(LogError::GroupExists { key });
             }
-            let mut group = Group::default();
+            let mut group = GroupIndex::default();
             group.marks.label = label.to_vec();
             group.describe(state, key);
             table.groups.insert(key, group);
@@ -268,7 +269,7 @@ impl<D: Directory> SharedLog<D> {
     pub fn remove(&self, key: u64) -> Result<Position, LogError> {
         self.write(|table, state| {
             if table.groups.remove(&key).is_some() {
-                stage(state, key, Change::Remove);
+                stage(state, key, LogChange::Remove);
                 table.commits.remove(&key);
                 table.shrunk(key);
             }
@@ -289,7 +290,7 @@ impl<D: Directory> SharedLog<D> {
                 return Err(LogError::OutOfOrder { index: first, expected: group.end() });
             }
             for entry in entries {
-                group.push(stage(state, key, Change::Entry(group.end(), entry)));
+                group.push(stage(state, key, LogChange::Entry(group.end(), entry)));
             }
             Ok(())
         })
@@ -301,7 +302,7 @@ impl<D: Directory> SharedLog<D> {
         self.write(|table, state| {
             let group = table.group(key)?;
             if group.place(index).is_some() {
-                group.relocate(index, stage(state, key, Change::Copy(index, entry)));
+                group.relocate(index, stage(state, key, LogChange::Copy(index, entry)));
                 table.shrunk(key);
             }
             Ok(())
@@ -314,7 +315,7 @@ impl<D: Directory> SharedLog<D> {
             let group = table.group(key)?;
             let from = from.max(group.first);
             if from < group.end() {
-                stage(state, key, Change::Truncate(from));
+                stage(state, key, LogChange::Truncate(from));
                 group.truncate(from);
                 table.shrunk(key);
             }
@@ -334,7 +335,7 @@ impl<D: Directory> SharedLog<D> {
                 return Err(LogError::OutOfOrder { index: upto, expected: group.end() });
             }
             if upto >= group.first {
-                stage(state, key, Change::Purge(upto, id));
+                stage(state, key, LogChange::Purge(upto, id));
                 group.purge(upto, id);
                 table.shrunk(key);
             }
@@ -347,7 +348,7 @@ impl<D: Directory> SharedLog<D> {
         limit(vote.len(), MARK_MAX)?;
         self.write(|table, state| {
             table.group(key)?.marks.vote = Some(vote.to_vec());
-            stage(state, key, Change::Vote(vote));
+            stage(state, key, LogChange::Vote(vote));
             Ok(())
         })
     }
@@ -444,7 +445,7 @@ impl<D: Directory> SharedLog<D> {
         let state = self.log.shared.lock();
         let needed =
             state.queued.saturating_add(bytes).saturating_add(state.record_max() / RESERVE_KEPT_DIVISOR);
-        self.log.room_max() >= needed
+        self.log.available_bytes_max() >= needed
     }
 
     /// Whether there is still space for entries after a snapshot of `bytes` bytes has replaced one of `replaced` bytes.
@@ -465,7 +466,7 @@ impl<D: Directory> SharedLog<D> {
 
     /// Size of the records that hold the entries of a group, in bytes.
     pub fn bytes_of(&self, key: u64) -> u64 {
-        self.table().groups.get(&key).map_or(0, Group::bytes)
+        self.table().groups.get(&key).map_or(0, GroupIndex::bytes)
     }
 
     /// Size of all segment files, in bytes.
@@ -484,15 +485,15 @@ impl<D: Directory> SharedLog<D> {
         self.log.syncs()
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, GroupTable> {
         self.inner.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Bytes that the disk has for entries, as last measured by the writer.
-    fn room(&self, state: &State) -> u64 {
+    fn room(&self, state: &LogBuffer) -> u64 {
         let reserved = state.record_max().saturating_mul(SEGMENTS_RESERVED);
         self.log
-            .room_max()
+            .available_bytes_max()
             .saturating_sub(reserved)
             .saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed))
     }
@@ -500,7 +501,7 @@ impl<D: Directory> SharedLog<D> {
     /// Changes the table and stages the records for it under one lock. So the order of the records is that of the changes.
     fn write(
         &self,
-        change: impl FnOnce(&mut Table, &mut State) -> Result<(), LogError>,
+        change: impl FnOnce(&mut GroupTable, &mut LogBuffer) -> Result<(), LogError>,
     ) -> Result<Position, LogError> {
         let mut table = self.table();
         let mut state = self.log.shared.open_state()?;
@@ -514,15 +515,17 @@ impl<D: Directory> SharedLog<D> {
     }
 
     /// Stages the new committed indexes, unless votes may need the space.
-    fn stage_commits(&self, table: &mut Table, state: &mut State) {
-        if table.commits.is_empty() || self.log.room_max().saturating_sub(state.queued) < state.record_max() {
+    fn stage_commits(&self, table: &mut GroupTable, state: &mut LogBuffer) {
+        if table.commits.is_empty()
+            || self.log.available_bytes_max().saturating_sub(state.queued) < state.record_max()
+        {
             return;
         }
         let keys = std::mem::take(&mut table.commits);
         let committed = |key| Some((key, table.groups.get(&key)?.marks.committed?));
         let commits: Vec<_> = keys.into_iter().filter_map(committed).collect();
         for commits in commits.chunks(COMMITS_MAX) {
-            stage(state, 0, Change::Commits(commits.to_vec()));
+            stage(state, 0, LogChange::Commits(commits.to_vec()));
         }
     }
 
@@ -533,8 +536,8 @@ impl<D: Directory> SharedLog<D> {
     }
 }
 
-impl Table {
-    fn group(&mut self, key: u64) -> Result<&mut Group, LogError> {
+impl GroupTable {
+    fn group(&mut self, key: u64) -> Result<&mut GroupIndex, LogError> {
         self.groups.get_mut(&key).ok_or(LogError::NoGroup { key })
     }
 
@@ -545,7 +548,7 @@ impl Table {
     }
 
     /// The places of the entries that a read returns.
-    fn places(&self, key: u64, range: Range<u64>, bytes_max: u64) -> impl Iterator<Item = Place> {
+    fn places(&self, key: u64, range: Range<u64>, bytes_max: u64) -> impl Iterator<Item = RecordPosition> {
         let group = self.groups.get(&key);
         let (start, mut bytes) = (range.start, 0u64);
         range.map_while(move |index| {

@@ -6,8 +6,10 @@ use bytes::{Bytes, BytesMut};
 
 use crate::batch::EntryBatch;
 use crate::error::LogError;
-use crate::format::{ALIGN, FILE_HEADER, Kind, RECORD_HEADER, Record, SegmentHeader, record_size, take_u32};
-use crate::index::Index;
+use crate::format::{
+    ALIGN, FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind, SegmentHeader, record_size, take_u32,
+};
+use crate::index::EntryIndex;
 use crate::segment::SEAL_ROOM;
 use crate::tail::{Piece, Tail};
 
@@ -21,8 +23,8 @@ pub(crate) const MARK_MAX: usize = 2048;
 const STAGE_BLOCK: usize = 256 * 1024;
 
 /// In-memory state of the log, with the writes that wait for the disk.
-pub(crate) struct State {
-    pub(crate) index: Index,
+pub(crate) struct LogBuffer {
+    pub(crate) index: EntryIndex,
     pub(crate) tail: Tail,
     pub(crate) purged: Option<(u64, Bytes)>,
     pub(crate) committed: Option<Bytes>,
@@ -66,7 +68,7 @@ pub(crate) struct State {
 /// Work for the writer, in order.
 #[derive(Default)]
 pub(crate) struct Staged {
-    pub(crate) operations: VecDeque<Operation>,
+    pub(crate) operations: VecDeque<DiskOperation>,
     pub(crate) completions: Vec<Completion>,
     /// Whether a caller waits until the work is durable.
     pub(crate) sync: bool,
@@ -75,7 +77,7 @@ pub(crate) struct Staged {
 }
 
 /// A disk operation.
-pub(crate) enum Operation {
+pub(crate) enum DiskOperation {
     /// Write records at a position of the current segment.
     Write { position: u64, bytes: Bytes },
     /// Begin the next segment with this header, because the current one is full.
@@ -85,7 +87,7 @@ pub(crate) enum Operation {
 }
 
 /// Everything staged, as taken by the writer.
-pub(crate) struct Batch {
+pub(crate) struct WriteBatch {
     pub(crate) staged: Staged,
     /// Log offset at which the batch ends.
     pub(crate) end: u64,
@@ -94,9 +96,9 @@ pub(crate) struct Batch {
     pub(crate) remove_before: Option<u64>,
 }
 
-impl State {
+impl LogBuffer {
     pub(crate) fn new(
-        index: Index,
+        index: EntryIndex,
         header: SegmentHeader,
         header_crc: u32,
         position: u64,
@@ -135,7 +137,7 @@ impl State {
     }
 
     /// Takes everything staged; `None` if there is nothing.
-    pub(crate) fn take(&mut self) -> Option<Batch> {
+    pub(crate) fn take(&mut self) -> Option<WriteBatch> {
         if self.staged.operations.is_empty() && self.staged.completions.is_empty() && self.buffer.is_empty() {
             return None;
         }
@@ -147,7 +149,7 @@ impl State {
         let staged = std::mem::take(&mut self.staged);
         let needed = self.index.first_segment().unwrap_or(self.header.sequence).min(self.header.sequence);
         let remove_before = staged.purge.then_some(needed);
-        Some(Batch { staged, end: self.end(), bytes: self.queued, remove_before })
+        Some(WriteBatch { staged, end: self.end(), bytes: self.queued, remove_before })
     }
 
     /// Whether the writer has something to do.
@@ -208,12 +210,19 @@ impl State {
         self.segment_bytes.saturating_sub(FILE_HEADER as u64).saturating_sub(marks).saturating_sub(SEAL_ROOM)
     }
 
-    pub(crate) fn stage(&mut self, kind: Kind, index: u64, term: u64, payload: &[u8], payload_crc: u32) {
+    pub(crate) fn stage(
+        &mut self,
+        kind: RecordKind,
+        index: u64,
+        term: u64,
+        payload: &[u8],
+        payload_crc: u32,
+    ) {
         let size = record_size(payload.len());
         if self.position.saturating_add(size).saturating_add(SEAL_ROOM) > self.header.file_len {
             self.roll();
         }
-        let record = Record {
+        let record = RecordHeader {
             kind,
             group: 0,
             index,
@@ -228,7 +237,7 @@ impl State {
             let block = STAGE_BLOCK.min(usize::try_from(self.header.file_len).unwrap_or(usize::MAX));
             self.buffer = BytesMut::with_capacity(block.max(size as usize));
         }
-        if kind == Kind::Entry {
+        if kind == RecordKind::Entry {
             if self.payloads.is_empty() {
                 self.first_payload = index;
             }
@@ -253,7 +262,7 @@ impl State {
         let position = std::mem::replace(&mut self.buffer_position, self.position);
         let payloads = std::mem::take(&mut self.payloads);
         self.tail.push(Piece { first: self.first_payload, payloads, bytes: bytes.clone(), end: self.end() });
-        self.staged.operations.push_back(Operation::Write { position, bytes });
+        self.staged.operations.push_back(DiskOperation::Write { position, bytes });
     }
 
     /// Begins the next segment. Repeats the purge and commit records there, which must survive the removal of older
@@ -275,9 +284,9 @@ impl State {
         self.buffer_position = self.position;
         self.starts.push_back((header.sequence, header.start));
         self.lengths.push_back(header.file_len);
-        self.staged.operations.push_back(Operation::Roll { header, block });
+        self.staged.operations.push_back(DiskOperation::Roll { header, block });
         if let Some((upto, id)) = self.purged.clone() {
-            self.stage(Kind::Purge, upto, 0, &id, crc32c::crc32c(&id));
+            self.stage(RecordKind::Purge, upto, 0, &id, crc32c::crc32c(&id));
         }
         if self.committed.is_some() {
             self.stage_committed();
@@ -290,7 +299,7 @@ impl State {
         // The index tells a cleared committed id (0) from an empty one (1).
         let index = u64::from(id.is_some());
         let id = id.unwrap_or_default();
-        self.stage(Kind::Committed, index, 0, &id, crc32c::crc32c(&id));
+        self.stage(RecordKind::Committed, index, 0, &id, crc32c::crc32c(&id));
     }
 
     /// Stops the log permanently. Returns all waiting completions, to be called outside the lock.

@@ -45,7 +45,7 @@ const BATCH_KEEP_BYTES: usize = 1024 * 1024;
 /// entries may reappear. Dropping the store blocks until all writes are durable.
 ///
 /// A full disk is not reported as an error, because an error would stop the node. Appended entries wait until there is
-/// space; see [`Log::room`].
+/// space; see [`Log::available_bytes`].
 pub struct LogStore<C: RaftTypeConfig, K = Postcard, D: Directory = DiskDirectory> {
     log: Log<D>,
     thread: Option<WriterThread<D>>,
@@ -211,9 +211,9 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> RaftLogStorage<C> for LogStor
         I::IntoIter: OptionalSend,
     {
         // One batch may exceed the queue limit; the next one waits.
-        if !self.log.has_room()? {
+        if !self.log.is_ready()? {
             durable::<C>(|ready| {
-                self.log.when_room(ready);
+                self.log.when_ready(ready);
                 Ok(())
             })
             .await?;

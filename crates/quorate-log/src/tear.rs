@@ -2,7 +2,7 @@
 
 use crate::error::LogError;
 use crate::files::StoredFile;
-use crate::format::{FILE_HEADER, Kind, RECORD_HEADER, Record};
+use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind};
 use crate::segment::SegmentReader;
 
 /// Smallest unit that a disk writes atomically, in bytes.
@@ -118,7 +118,7 @@ fn lost_sector<F: StoredFile>(
     let offset = reader.offset_of(from);
     // The mark was written when everything before it was durable, or after records that were not synced.
     let marks = [offset, durable.min(offset)]
-        .map(|durable| Record::bare(Kind::Mark, 0, offset, durable).encode(reader.seed()));
+        .map(|durable| RecordHeader::bare(RecordKind::Mark, 0, offset, durable).encode(reader.seed()));
     let mut sector = from.checked_div(SECTOR).unwrap_or(0).saturating_mul(SECTOR).max(FILE_HEADER as u64);
     while sector.saturating_add(SECTOR) <= to {
         let start = sector.max(from);

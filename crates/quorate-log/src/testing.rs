@@ -1,6 +1,6 @@
 //! Repairs the checksums of a modified file. Fuzzers need this, because otherwise every change would fail the checksum.
 
-use crate::format::{FILE_HEADER, Kind, RECORD_HEADER, SegmentHeader, record_size, seed_of};
+use crate::format::{FILE_HEADER, RECORD_HEADER, RecordKind, SegmentHeader, record_size, seed_of};
 use crate::segment::parse_segment_name;
 use crate::snapshot;
 
@@ -50,7 +50,7 @@ fn seal_records(name: &str, bytes: &mut [u8]) {
         let body = rest.get(4..RECORD_HEADER).unwrap_or_default();
         let crc = crc32c::crc32c_append(seed_of(header.log_id), body);
         put(rest, 0..4, crc);
-        let is_mark = rest.get(44) == Some(&(Kind::Mark as u8));
+        let is_mark = rest.get(44) == Some(&(RecordKind::Mark as u8));
         let next = usize::try_from(record_size(length as usize)).unwrap_or(usize::MAX);
         match std::mem::take(&mut rest).get_mut(next..) {
             Some(behind) if !is_mark => rest = behind,

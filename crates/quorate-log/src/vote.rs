@@ -44,7 +44,7 @@ pub(crate) struct StoredVote {
 }
 
 /// A copy as found on opening.
-enum Copy {
+enum FoundVote {
     Missing,
     Bad(LogError),
     Good(StoredVote),
@@ -66,8 +66,8 @@ impl<D: Directory> VoteFiles<D> {
         let [first_name, second_name] = NAMES;
         let (first, second) = (read_copy(directory, first_name)?, read_copy(directory, second_name)?);
         let (best, bad) = match (first, second) {
-            (Copy::Missing, Copy::Missing) => return Ok(None),
-            (Copy::Good(a), Copy::Good(b)) => {
+            (FoundVote::Missing, FoundVote::Missing) => return Ok(None),
+            (FoundVote::Good(a), FoundVote::Good(b)) => {
                 if a.log_id != b.log_id {
                     return Err(LogError::SegmentForeign {
                         file: second_name.into(),
@@ -82,10 +82,10 @@ impl<D: Directory> VoteFiles<D> {
                 };
                 (if a.sequence >= b.sequence { a } else { b }, behind)
             }
-            (Copy::Good(a), _) => (a, Some(second_name)),
-            (_, Copy::Good(b)) => (b, Some(first_name)),
+            (FoundVote::Good(a), _) => (a, Some(second_name)),
+            (_, FoundVote::Good(b)) => (b, Some(first_name)),
             // After an I/O error the vote is not lost: a later attempt may read it.
-            (Copy::Bad(error), _) | (_, Copy::Bad(error))
+            (FoundVote::Bad(error), _) | (_, FoundVote::Bad(error))
                 if matches!(error, LogError::Io { .. } | LogError::Shortage { .. }) =>
             {
                 return Err(error);
@@ -160,7 +160,7 @@ impl StoredVote {
     }
 }
 
-impl Copy {
+impl FoundVote {
     fn describe(&self, name: &str) -> String {
         match self {
             Self::Missing => format!("{name} is missing"),
@@ -171,22 +171,22 @@ impl Copy {
 }
 
 /// Reads a copy. A newer format is an error, because the file must not be overwritten.
-fn read_copy<D: Directory>(directory: &D, name: &str) -> Result<Copy, LogError> {
+fn read_copy<D: Directory>(directory: &D, name: &str) -> Result<FoundVote, LogError> {
     let file = match directory.open(name) {
         Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Copy::Missing),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(FoundVote::Missing),
         Err(error) => return Err(LogError::io("opening", name, &error)),
     };
     let mut block = vec![0u8; FILE_HEADER];
     let len = match file.read_at(&mut block, 0) {
         Ok(len) => len,
-        Err(error) => return Ok(Copy::Bad(LogError::io(READING, name, &error))),
+        Err(error) => return Ok(FoundVote::Bad(LogError::io(READING, name, &error))),
     };
     block.truncate(len);
     match StoredVote::decode(name, &block) {
-        Ok(vote) => Ok(Copy::Good(vote)),
+        Ok(vote) => Ok(FoundVote::Good(vote)),
         Err(error @ (LogError::FormatTooNew { .. } | LogError::UnknownFeatures { .. })) => Err(error),
-        Err(error) => Ok(Copy::Bad(error)),
+        Err(error) => Ok(FoundVote::Bad(error)),
     }
 }
 

@@ -421,7 +421,7 @@ fn limits_are_typed_and_leave_the_log_as_it_was() {
     assert!(matches!(log.append(&batch, ignore()), Err(LogError::QueueFull { max: 10_000, .. })));
     let ready = Arc::new(Mutex::new(false));
     let told = Arc::clone(&ready);
-    log.when_room(Box::new(move |_| *told.lock().unwrap() = true));
+    log.when_ready(Box::new(move |_| *told.lock().unwrap() = true));
     assert!(!*ready.lock().unwrap());
     writer.step().unwrap();
     assert!(*ready.lock().unwrap());

@@ -136,9 +136,9 @@ fn a_writer_that_waits_for_room_learns_at_once_if_there_is_some_or_never_will_be
         let told = Arc::clone(&told);
         Box::new(move |outcome| told.lock().unwrap().push(outcome)) as quorate_log::Completion
     };
-    log.when_room(tell());
+    log.when_ready(tell());
     log.close();
-    log.when_room(tell());
+    log.when_ready(tell());
     assert_eq!(*told.lock().unwrap(), [Ok(()), Err(LogError::Closed)]);
     writer.finish().unwrap();
 }

@@ -45,7 +45,7 @@ fn what_finds_no_space_waits_in_memory_and_is_written_when_there_is_some() {
     let Opened { log, mut writer, .. } = open(&disk).unwrap();
     disk.set_capacity(Some(used(&disk) + SEGMENT / 2));
     writer.step().unwrap();
-    let fits = log.room() / 2100;
+    let fits = log.available_bytes() / 2100;
     assert!((25..32).contains(&fits), "only whole segments count: {fits}");
     let told = Arc::new(AtomicU64::new(0));
     for index in 0..fits + 10 {
@@ -150,20 +150,20 @@ fn space_that_others_need_is_left_free() {
     assert!(log.leave_free(move || asked.load(Ordering::Relaxed)));
     assert!(!log.leave_free(|| 0), "the first one stays");
     writer.step().unwrap();
-    assert!(log.room() > 9 * SEGMENT);
+    assert!(log.available_bytes() > 9 * SEGMENT);
     needed.store(10 * SEGMENT, Ordering::Relaxed);
     for index in 0..25 {
         append(&log, index, ignore());
         writer.step().unwrap();
     }
-    assert!(log.room() < SEGMENT && writer.is_waiting());
-    assert!(log.room_max() > 8 * SEGMENT, "in need, the log can use it");
+    assert!(log.available_bytes() < SEGMENT && writer.is_waiting());
+    assert!(log.available_bytes_max() > 8 * SEGMENT, "in need, the log can use it");
     assert_eq!(disk.free().unwrap(), 10 * SEGMENT, "no spare was made");
     needed.store(0, Ordering::Relaxed);
     writer.idle().unwrap();
     let end = disk.contents("end").unwrap().len() as u64;
     assert_eq!(disk.free().unwrap(), 9 * SEGMENT - end);
-    assert!(log.room() > 8 * SEGMENT - end);
+    assert!(log.available_bytes() > 8 * SEGMENT - end);
 }
 
 #[test]

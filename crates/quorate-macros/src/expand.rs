@@ -14,14 +14,14 @@ mod keyword {
 }
 
 /// A template and its rows.
-pub(crate) struct Table {
+pub(crate) struct Expansion {
     is_keyed: bool,
     parameters: Vec<Ident>,
     template: TokenStream,
     rows: Vec<Vec<TokenStream>>,
 }
 
-impl Table {
+impl Expansion {
     /// Repeats the template for each row.
     pub(crate) fn filled_in(self) -> Result<TokenStream> {
         let mut keys = BTreeSet::new();
@@ -50,7 +50,7 @@ fn fill_in(template: TokenStream, parameters: &[Ident], row: &[TokenStream]) -> 
     template.into_iter().flat_map(fill).collect()
 }
 
-impl Parse for Table {
+impl Parse for Expansion {
     fn parse(input: ParseStream<'_>) -> Result<Self> {
         let is_keyed = input.parse::<Option<Token![!]>>()?.is_none();
         input.parse::<keyword::KEYED>()?;
@@ -137,7 +137,7 @@ mod tests {
 
     /// The generated code or the error, as text.
     fn made(table: &str) -> String {
-        match syn::parse_str(table).and_then(Table::filled_in) {
+        match syn::parse_str(table).and_then(Expansion::filled_in) {
             Ok(tokens) => tokens.to_string(),
             Err(error) => format!("error: {error}"),
         }

@@ -106,7 +106,7 @@ pub fn since(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// ```
 #[proc_macro]
 pub fn expand(input: TokenStream) -> TokenStream {
-    or_error(syn::parse(input).and_then(expand::Table::filled_in))
+    or_error(syn::parse(input).and_then(expand::Expansion::filled_in))
 }
 
 /// Lists, numbers and names the variants of an enum.

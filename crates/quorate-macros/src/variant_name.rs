@@ -17,7 +17,7 @@ pub(crate) fn derive(input: DeriveInput) -> Result<TokenStream> {
     let variants = of.variants.iter().map(kind).collect::<Result<Vec<_>>>()?;
     let of = &input.ident;
     let (all, index, names) = (all(of, &variants), index(&variants), names(&variants, &prefix));
-    let counts = variants.iter().map(Kind::count);
+    let counts = variants.iter().map(VariantKind::count);
     Ok(quote! {
         impl #of {
             /// Number of variants, including each variant of nested enums.
@@ -61,17 +61,17 @@ fn prefix(input: &DeriveInput) -> Result<String> {
 }
 
 /// A plain variant, or one that contains another enum.
-enum Kind<'a> {
+enum VariantKind<'a> {
     One(&'a Ident),
     Many(&'a Ident, &'a Type),
 }
 
-fn kind(variant: &Variant) -> Result<Kind<'_>> {
+fn kind(variant: &Variant) -> Result<VariantKind<'_>> {
     match &variant.fields {
-        Fields::Unit => Ok(Kind::One(&variant.ident)),
+        Fields::Unit => Ok(VariantKind::One(&variant.ident)),
         Fields::Unnamed(fields) if fields.unnamed.len() == 1 => {
             let inner = fields.unnamed.iter().map(|field| &field.ty);
-            inner.map(|inner| Kind::Many(&variant.ident, inner)).next().ok_or_else(|| no_kind(variant))
+            inner.map(|inner| VariantKind::Many(&variant.ident, inner)).next().ok_or_else(|| no_kind(variant))
         }
         _ => Err(no_kind(variant)),
     }
@@ -82,7 +82,7 @@ fn no_kind(variant: &Variant) -> Error {
     Error::new_spanned(variant, message)
 }
 
-impl Kind<'_> {
+impl VariantKind<'_> {
     fn name(&self) -> &Ident {
         match self {
             Self::One(name) | Self::Many(name, _) => name,
@@ -98,17 +98,17 @@ impl Kind<'_> {
 }
 
 /// The slice of all variants.
-fn all(of: &Ident, variants: &[Kind<'_>]) -> TokenStream {
-    if variants.iter().all(|variant| matches!(variant, Kind::One(_))) {
-        let names = variants.iter().map(Kind::name);
+fn all(of: &Ident, variants: &[VariantKind<'_>]) -> TokenStream {
+    if variants.iter().all(|variant| matches!(variant, VariantKind::One(_))) {
+        let names = variants.iter().map(VariantKind::name);
         return quote!(&[#(Self::#names),*]);
     }
     // The macro does not know the variants of other enums, so the array is filled by constant evaluation.
     let steps = variants.iter().map(|variant| {
         let count = variant.count();
         let value = match variant {
-            Kind::One(name) => quote!(#of::#name),
-            Kind::Many(name, inner) => quote!(#of::#name(<#inner>::ALL[place])),
+            VariantKind::One(name) => quote!(#of::#name),
+            VariantKind::Many(name, inner) => quote!(#of::#name(<#inner>::ALL[place])),
         };
         quote! {
             if place < #count {
@@ -134,13 +134,13 @@ fn all(of: &Ident, variants: &[Kind<'_>]) -> TokenStream {
 }
 
 /// The position of `self` in the slice.
-fn index(variants: &[Kind<'_>]) -> TokenStream {
+fn index(variants: &[VariantKind<'_>]) -> TokenStream {
     let mut before = quote!(0);
     let mut arms = Vec::new();
     for variant in variants {
         arms.push(match variant {
-            Kind::One(name) => quote!(Self::#name => #before),
-            Kind::Many(name, _) => quote!(Self::#name(ref inner) => #before + inner.index()),
+            VariantKind::One(name) => quote!(Self::#name => #before),
+            VariantKind::Many(name, _) => quote!(Self::#name(ref inner) => #before + inner.index()),
         });
         let count = variant.count();
         before = quote!(#before + #count);
@@ -149,13 +149,13 @@ fn index(variants: &[Kind<'_>]) -> TokenStream {
 }
 
 /// The name of `self`.
-fn names(variants: &[Kind<'_>], prefix: &str) -> TokenStream {
+fn names(variants: &[VariantKind<'_>], prefix: &str) -> TokenStream {
     let arms = variants.iter().map(|variant| match variant {
-        Kind::One(name) => {
+        VariantKind::One(name) => {
             let text = format!("{prefix}{}", name.unraw());
             quote!(Self::#name => #text)
         }
-        Kind::Many(name, _) => quote!(Self::#name(ref inner) => inner.as_str()),
+        VariantKind::Many(name, _) => quote!(Self::#name(ref inner) => inner.as_str()),
     });
     quote!(match *self { #(#arms),* })
 }

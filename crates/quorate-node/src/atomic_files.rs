@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::api::error::StartError;
 use crate::input;
 use quorate_host::file_system::write_in_place;
-use quorate_host::fs::{self, Entry, File, OpenOptions};
+use quorate_host::fs::{self, DirEntry, File, OpenOptions};
 pub(crate) use quorate_host::fs::{parent, sync, sync_parent};
-use quorate_host::locked::Locked;
+use quorate_host::locked::FileLock;
 
 /// Maximum size in bytes of a file that is read whole, such as the copy of the vote. Only damage makes one as large.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -76,16 +76,16 @@ fn is_free(dir: &Path) -> io::Result<bool> {
 }
 
 /// Creates an empty directory, or empties what an earlier process left behind. Returns its lock.
-fn open_unfinished(dir: &Path) -> Result<Locked, StartError> {
+fn open_unfinished(dir: &Path) -> Result<FileLock, StartError> {
     let failed = |error: io::Error| StartError::io("create", dir, &error);
     loop {
         create_private_dir(dir)?;
-        let Ok(lock) = File::open(dir).and_then(Locked::try_new).map_err(failed)? else {
+        let Ok(lock) = File::open(dir).and_then(FileLock::try_new).map_err(failed)? else {
             return Err(StartError::DataDirLocked { dir: dir.to_owned(), pid: None });
         };
         // The previous owner of the lock may have renamed or removed the directory since it was opened.
         if lock.has_name(dir).map_err(failed)? {
-            for Entry { path, is_dir, .. } in fs::list(dir).map_err(failed)? {
+            for DirEntry { path, is_dir, .. } in fs::list(dir).map_err(failed)? {
                 let removed = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
                 removed.map_err(failed)?;
             }

@@ -12,14 +12,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::error::StartError;
-use crate::cluster::wire::{Call, Response};
+use crate::cluster::wire::{PeerCall, PeerResponse};
 pub use crate::fleet::decoders::groups;
-use crate::state::application::State;
-use crate::state::command::{Command, decode, encode};
+use crate::state::application::ApplicationState;
+use crate::state::command::{LogCommand, decode, encode};
 use crate::state::header::read_header;
 use crate::state::old_formats::EntryCodec;
 use crate::state::raft_types::NodeConfig;
-use crate::state::replicated::Shared;
+use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
 use crate::storage::identity;
 
@@ -41,7 +41,7 @@ pub fn checksum(bytes: &[u8]) -> u32 {
 /// # Errors
 /// What is wrong with the bytes.
 pub fn asked(bytes: &[u8]) -> Result<Bytes, String> {
-    again::<Call>(bytes)
+    again::<PeerCall>(bytes)
 }
 
 /// Decodes a response of another node, and encodes it again.
@@ -49,7 +49,7 @@ pub fn asked(bytes: &[u8]) -> Result<Bytes, String> {
 /// # Errors
 /// What is wrong with the bytes.
 pub fn answer(bytes: &[u8]) -> Result<Bytes, String> {
-    again::<Response>(bytes)
+    again::<PeerResponse>(bytes)
 }
 
 /// Decodes an envelope and the application's command in it.
@@ -57,7 +57,7 @@ pub fn answer(bytes: &[u8]) -> Result<Bytes, String> {
 /// # Errors
 /// What is wrong with the bytes.
 pub fn command<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    decode::<Command>(bytes)?.decode()
+    decode::<LogCommand>(bytes)?.decode()
 }
 
 /// Encodes a command in its envelope, as in a log entry.
@@ -65,7 +65,7 @@ pub fn command<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 /// # Errors
 /// If it cannot be encoded.
 pub fn envelope<T: Serialize>(command: &T) -> Result<Bytes, String> {
-    encode(&Command::new(encode(command)?))
+    encode(&LogCommand::new(encode(command)?))
 }
 
 /// Replaces the state `machine` with a snapshot, and writes the state as a snapshot again.
@@ -74,7 +74,7 @@ pub fn envelope<T: Serialize>(command: &T) -> Result<Bytes, String> {
 /// Why the snapshot cannot be installed.
 pub fn snapshot<S: StateMachine>(machine: S, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let position = read_header::<NodeConfig>(&mut &*bytes)?;
-    let shared: Arc<Shared> = Shared::new(State::new(machine));
+    let shared: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(machine));
     shared.install(position.applied, &mut &*bytes)?;
     let mut written = Vec::new();
     shared.freeze().write(&mut written)?;
@@ -89,7 +89,7 @@ pub fn apply<'a, S: StateMachine>(
     machine: S,
     entries: impl IntoIterator<Item = &'a [u8]>,
 ) -> io::Result<Vec<u8>> {
-    let shared: Arc<Shared> = Shared::new(State::new(machine));
+    let shared: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(machine));
     for bytes in entries {
         let entry = EntryCodec::decode_shared(&Bytes::copy_from_slice(bytes));
         if entry.and_then(|entry| shared.apply(entry, false)).is_err() {

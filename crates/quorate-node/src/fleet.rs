@@ -72,24 +72,24 @@ pub use self::backup::SavedGroup;
 pub use self::backup::restore::{Origin, SavedGroups};
 pub use self::backup::restore::{Restored, recover, rejoin};
 use self::catalog::placements::CatalogPlacements;
-use self::catalog::{Catalog, CatalogMachine, Change, Plan};
-use self::client::{Client, Patience};
-use self::driver::{Order, Seed};
-use self::entry::{LeaderId, LogId, Seat};
+use self::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
+use self::client::{FleetClient, RetryBudget};
+use self::driver::{DriverRequest, InitialSnapshot};
+use self::entry::{LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
 pub use self::group::Group;
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
-use self::replica_state::{Machine, NewState};
+use self::replica_state::{NewState, ReplicaState};
 pub use self::types::{
-    Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, Illness, Limits, Placement,
+    Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem, Limits, Placement,
 };
-use self::wire::Call;
+use self::wire::LeaderCall;
 use crate::api::builder::Builder;
 use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::node::Node;
-use crate::node::untyped::Engine;
-use crate::state::application::State;
+use crate::node::untyped::UntypedNode;
+use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
 
 /// Indexes that a group skips when it continues the state of another one. That one may have gone on after the snapshot.
@@ -103,14 +103,14 @@ const SEED_INDEX_MAX: u64 = 1 << 62;
 /// Cheap to clone. The node stops when its last handle is dropped, those of its groups included. A call may be dropped at any time; the
 /// change may then still take effect.
 pub struct Fleet<S> {
-    client: Arc<Client>,
+    client: Arc<FleetClient>,
     timeout: Duration,
     state: PhantomData<fn() -> S>,
 }
 
 /// A handle for background work, which does not keep the node running.
 struct WeakFleet {
-    client: Weak<Client>,
+    client: Weak<FleetClient>,
     timeout: Duration,
 }
 
@@ -147,20 +147,20 @@ impl<S: StateMachine> Fleet<S> {
             return Err(ConfigError::NotForGroups { what: "a state with a clock" }.into());
         }
         let new_state: NewState = Arc::new(move |group| {
-            let state = State::new(new_state(group));
+            let state = ApplicationState::new(new_state(group));
             (state.clone(), state)
         });
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
         let node = Builder { has_groups: true, ..builder.clone() }.start(machine).await?.untyped();
-        if builder.members.is_empty() && node.engine().is_rejoining() {
+        if builder.members.is_empty() && node.inner().is_rejoining() {
             node.shutdown().await;
             return Err(ConfigError::RejoinsWithoutAddress.into());
         }
         let (started, starting) = quorate::watch::channel(None);
         let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
-        node.engine().replica().fleet().set_placements(Box::new(placements));
-        node.engine().backups().leave_to_fleet();
+        node.inner().local.fleet().set_placements(Box::new(placements));
+        node.inner().backups.leave_to_fleet();
         let dir = builder.data_dir.clone();
         match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
             Ok(client) => {
@@ -170,8 +170,8 @@ impl<S: StateMachine> Fleet<S> {
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();
                 fleet.untyped().save_superseded(dir);
-                if let Some(within) = node.engine().joining().deferred_promotion() {
-                    node.engine().vote_when_ready(within).await;
+                if let Some(within) = node.inner().joining.deferred_promotion() {
+                    node.inner().vote_when_ready(within).await;
                 }
                 Ok(fleet)
             }
@@ -213,7 +213,7 @@ impl<S: StateMachine> Fleet<S> {
     pub async fn create(&self, id: GroupId, placement: Placement) -> Result<Group<S>, GroupError> {
         let mut patience = self.client.patience(self.timeout);
         self.check(&placement, &patience).await?;
-        let change = Change::Create { group: id, placement, seeded_on: None };
+        let change = CatalogCommand::Create { group: id, placement, seeded_on: None };
         let revision = self.client.change(&change, &patience).await?;
         self.client.until((id, revision), &mut patience, |_| Some(())).await;
         Ok(self.group(id))
@@ -226,7 +226,7 @@ impl<S: StateMachine> Fleet<S> {
     /// # Errors
     ///
     /// As for [`create`](Self::create) and [`place`](Self::place), and [`GroupError::NoSpace`] if the state does not fit on this node. If this node fails before it has stored the state, or the call is
-    /// dropped, the group is left with [`Illness::NoReplica`]: [abandon](Self::abandon) it, and create it again.
+    /// dropped, the group is left with [`HealthProblem::NoReplica`]: [abandon](Self::abandon) it, and create it again.
     pub async fn create_from(
         &self,
         id: GroupId,
@@ -240,7 +240,7 @@ impl<S: StateMachine> Fleet<S> {
     /// its nodes that were not asked for their logs.
     async fn create_in_place_of(
         &self,
-        old: Option<(&Plan, BTreeSet<NodeId>)>,
+        old: Option<(&GroupPlan, BTreeSet<NodeId>)>,
         id: GroupId,
         placement: Placement,
         snapshot: GroupSnapshot,
@@ -250,34 +250,34 @@ impl<S: StateMachine> Fleet<S> {
         self.check(&placement, &patience).await?;
         let mut replaced = 0;
         if let Some(seat) = old.and_then(|plan| plan.seat(client.setup.node)) {
-            let status = client.order(|caller| Order::GroupStatus(seat.since, caller)).await;
+            let status = client.order(|caller| DriverRequest::GroupStatus(seat.since, caller)).await;
             replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
         }
         if !client.setup.log.has_space_for_snapshot(snapshot.state.len() as u64, replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node) = (client.setup.clone(), client.setup.node);
-        let loaded = client.setup.site.blocking(move || Self::load(&setup.new_state, id, &snapshot)).await;
+        let loaded = client.setup.host.blocking(move || Self::load(&setup.new_state, id, &snapshot)).await;
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
         let change = match old {
-            None => Change::Create { group: id, placement: placement.clone(), seeded_on: Some(node) },
-            Some(&Plan { generation, .. }) => {
+            None => CatalogCommand::Create { group: id, placement: placement.clone(), seeded_on: Some(node) },
+            Some(&GroupPlan { generation, .. }) => {
                 let (placement, unasked) = (placement.clone(), unasked.unwrap_or_default());
-                Change::Replace { group: id, generation, placement, seeded_on: node, unasked }
+                CatalogCommand::Replace { group: id, generation, placement, seeded_on: node, unasked }
             }
         };
         let since = client.change(&change, &patience).await?;
         client.until((id, since), &mut patience, |_| Some(())).await.ok_or_else(|| patience.unknown(id))?;
-        let label = Plan::new(since, placement, Some(node)).label(id, Seat { node, since });
+        let label = GroupPlan::new(since, placement, Some(node)).label(id, ReplicaId { node, since });
         let snapshots = client.setup.snapshots.clone();
-        let stored = client.setup.site.blocking(move || {
+        let stored = client.setup.host.blocking(move || {
             let last = LogId::new(LeaderId { term: 0, node_id: label.seat }, index);
             machine.begin(last, label.founders.clone());
             let bytes = machine.freeze()?.snapshot()?;
             snapshots.save(since, &bytes).map_err(|error| error.to_string())?;
-            Ok(Box::new(Seed { label, machine, snapshot: (last, bytes.len() as u64) }))
+            Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes.len() as u64) }))
         });
         let seed = match stored.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(seed) => seed,
@@ -285,11 +285,11 @@ impl<S: StateMachine> Fleet<S> {
             Err(cause) if old.is_some() => return Err(GroupError::Failed { group: id, cause }),
             Err(cause) => {
                 let removed =
-                    client.change(&Change::Remove { group: id, generation: since }, &patience).await;
+                    client.change(&CatalogCommand::Remove { group: id, generation: since }, &patience).await;
                 return Err(removed.map_or_else(|_| patience.unknown(id), |_| GroupError::Invalid { cause }));
             }
         };
-        client.orders.send(Order::Seed(seed)).await.map_err(|_| patience.unknown(id))?;
+        client.orders.send(DriverRequest::Seed(seed)).await.map_err(|_| patience.unknown(id))?;
         self.until_placed(id, since, &mut patience).await.map(|()| self.group(id))
     }
 
@@ -305,7 +305,7 @@ impl<S: StateMachine> Fleet<S> {
     pub async fn place(&self, id: GroupId, placement: Placement) -> Result<(), GroupError> {
         let mut patience = self.client.patience(self.timeout);
         self.check(&placement, &patience).await?;
-        let revision = self.client.change(&Change::Place { group: id, placement }, &patience).await?;
+        let revision = self.client.change(&CatalogCommand::Place { group: id, placement }, &patience).await?;
         self.until_placed(id, revision, &mut patience).await
     }
 
@@ -317,7 +317,7 @@ impl<S: StateMachine> Fleet<S> {
     pub async fn remove(&self, id: GroupId) -> Result<(), GroupError> {
         let mut patience = self.client.patience(self.timeout);
         let plan = self.client.fresh_plan(id, &patience).await?;
-        let sealed = self.client.call(id, plan.clone(), &Call::Seal, &mut patience).await;
+        let sealed = self.client.call(id, plan.clone(), &LeaderCall::Seal, &mut patience).await;
         // The leader removes a sealed group too, and may be gone before it has responded.
         let is_gone = || self.client.catalog.plan(id).is_none_or(|now| now.generation != plan.generation);
         if let Some(error) = sealed.err().filter(|_| !is_gone()) {
@@ -367,13 +367,13 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// [`GroupError::Stopped`].
     pub async fn status(&self) -> Result<FleetStatus, GroupError> {
-        self.client.order(Order::Status).await.ok_or_else(|| self.client.stopped())
+        self.client.order(DriverRequest::Status).await.ok_or_else(|| self.client.stopped())
     }
 
     /// Hands all leaderships over, for up to an election timeout, and then stops the node.
     pub async fn shutdown(&self) {
         let mut patience = self.client.patience(self.client.setup.options.election_timeout_max);
-        while self.client.order(Order::Leave).await == Some(true) && patience.pause().await {}
+        while self.client.order(DriverRequest::Leave).await == Some(true) && patience.pause().await {}
         self.node().shutdown().await;
         self.stopped().await;
     }
@@ -392,8 +392,8 @@ impl<S: StateMachine> Fleet<S> {
         reason
     }
 
-    fn engine(&self) -> &Engine {
-        self.node().engine()
+    fn inner(&self) -> &UntypedNode {
+        self.node().inner()
     }
 
     fn catalog(&self) -> &Catalog {
@@ -409,14 +409,14 @@ impl<S: StateMachine> Fleet<S> {
         self.client.refresh(&self.client.patience(self.timeout)).await
     }
 
-    async fn check(&self, placement: &Placement, patience: &Patience) -> Result<(), GroupError> {
-        if let Some(cause) = placement.flaw() {
+    async fn check(&self, placement: &Placement, patience: &RetryBudget) -> Result<(), GroupError> {
+        if let Some(cause) = placement.condition() {
             return Err(GroupError::Invalid { cause });
         }
         // A node that lags could otherwise place a group on a member that is removed already.
         self.client.refresh(patience).await?;
         self.untyped().confirm_catalog().await;
-        let members = self.engine().replica().state().members();
+        let members = self.inner().local.state().members();
         let Some(node) = placement.nodes().find(|node| members.membership.get_node(node).is_none()) else {
             return Ok(());
         };
@@ -426,11 +426,15 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     /// Reads the first state of a group, and returns it with its index. Blocks.
-    fn load(new_state: &NewState, id: GroupId, snapshot: &GroupSnapshot) -> Result<(Machine, u64), String> {
+    fn load(
+        new_state: &NewState,
+        id: GroupId,
+        snapshot: &GroupSnapshot,
+    ) -> Result<(ReplicaState, u64), String> {
         if snapshot.index > SEED_INDEX_MAX {
             return Err(format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index));
         }
-        let machine = Machine::new(new_state, id, Default::default())?;
+        let machine = ReplicaState::new(new_state, id, Default::default())?;
         machine.install_state(&snapshot.state)?;
         if snapshot.index == 0 {
             return Ok((machine, 0));
@@ -443,7 +447,7 @@ impl<S: StateMachine> Fleet<S> {
         &self,
         id: GroupId,
         revision: u64,
-        patience: &mut Patience,
+        patience: &mut RetryBudget,
     ) -> Result<(), GroupError> {
         let ended = self.client.until((id, revision), patience, |plan| match plan {
             Some(plan) if plan.revision == revision => (!plan.is_moving).then_some(true),
@@ -456,8 +460,13 @@ impl<S: StateMachine> Fleet<S> {
         }
     }
 
-    async fn drop_plan(&self, id: GroupId, plan: &Plan, patience: &mut Patience) -> Result<(), GroupError> {
-        let change = Change::Remove { group: id, generation: plan.generation };
+    async fn drop_plan(
+        &self,
+        id: GroupId,
+        plan: &GroupPlan,
+        patience: &mut RetryBudget,
+    ) -> Result<(), GroupError> {
+        let change = CatalogCommand::Remove { group: id, generation: plan.generation };
         let revision = self.client.change(&change, patience).await?;
         self.client.until((id, revision), patience, |_| Some(())).await;
         Ok(())
@@ -481,3 +490,7 @@ impl<S> fmt::Debug for Fleet<S> {
         f.debug_struct("Fleet").field("node", &self.client.setup.node).finish_non_exhaustive()
     }
 }
+
+/// Former name of [`HealthProblem`].
+#[deprecated(note = "renamed to `HealthProblem`")]
+pub use HealthProblem as Illness;

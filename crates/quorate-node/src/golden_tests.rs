@@ -18,16 +18,16 @@ use serde::de::DeserializeOwned;
 use crate::api::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::api::error::{MembershipError, NotAccepted, OutcomeUnknown, ProposeError, StopReason};
 use crate::api::member::{ClusterId, EntryId, Member, Uid};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
 use crate::api::time::Time;
-use crate::cluster::peers::{Objection, Reading, Told};
-use crate::cluster::wire::{CALL_KIND, Call, Outcome, Request, Response};
-use crate::state::command::{Command, ENVELOPE, Format, Request as Once, decode, encode};
+use crate::cluster::peers::{Objection, TimeBroadcast, TimeReply};
+use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
+use crate::state::command::{CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
-use crate::state::replicated_metadata::{Annex, Extras};
-use crate::state::settings::Settings;
+use crate::state::replicated_metadata::{Extras, ReplicatedMetadata};
+use crate::state::settings::ClusterSettings;
 
 /// The folder of the golden files of a version, such as `identity-1`.
 pub(crate) fn folder(version: &str) -> PathBuf {
@@ -87,15 +87,15 @@ fn log_id(index: u64) -> LogId {
     LogId::<NodeConfig> { leader_id: quorate::vote::leader_id_adv::LeaderId { term: 2, node_id: 1 }, index }
 }
 
-fn command(format: Format) -> Command {
-    let mut command = Command::new(Bytes::from_static(b"payload"));
+fn command(format: Format) -> LogCommand {
+    let mut command = LogCommand::new(Bytes::from_static(b"payload"));
     (command.format, command.version) = (format, 3);
     command
 }
 
 /// The commands of version 2 have no request.
 fn entries(envelope: u8) -> Vec<Value> {
-    let command = |format| Command { envelope, ..command(format) };
+    let command = |format| LogCommand { envelope, ..command(format) };
     let nodes: BTreeMap<u64, Member> = (1..=4).map(|id| (id, member(id))).collect();
     let joint = Membership::new(vec![[1, 2].into(), [2, 3].into()], nodes).unwrap();
     let mut payloads = vec![
@@ -117,25 +117,25 @@ fn entries(envelope: u8) -> Vec<Value> {
 
 fn requests() -> Vec<Value> {
     let changes = vec![
-        Change::AddLearner { id: 4, member: member(4) },
-        Change::Promote { id: 4 },
-        Change::Remove { id: 4 },
-        Change::Swap { old: 3, new: 4 },
-        Change::SetVoters { voters: [1, 2].into() },
+        MembershipChange::AddLearner { id: 4, member: member(4) },
+        MembershipChange::Promote { id: 4 },
+        MembershipChange::Remove { id: 4 },
+        MembershipChange::Swap { old: 3, new: 4 },
+        MembershipChange::SetVoters { voters: [1, 2].into() },
     ];
     let mut requests = vec![
-        Request::ReadIndex,
-        Request::Members,
-        Request::TransferLeader { to: 2 },
-        Request::Join { id: 4, member: member(4) },
-        Request::ProposeMany(vec![command(Format::Json); 2]),
-        Request::Bootstrap { id: 4 },
-        Request::HasRoom,
-        Request::Clock,
+        PeerRequest::ReadIndex,
+        PeerRequest::Members,
+        PeerRequest::TransferLeader { to: 2 },
+        PeerRequest::Join { id: 4, member: member(4) },
+        PeerRequest::ProposeMany(vec![command(Format::Json); 2]),
+        PeerRequest::Bootstrap { id: 4 },
+        PeerRequest::HasRoom,
+        PeerRequest::Clock,
     ];
-    requests.extend(changes.into_iter().map(Request::Change));
+    requests.extend(changes.into_iter().map(PeerRequest::Change));
     let within = Duration::from_millis(2500);
-    numbered("request", requests.into_iter().map(|request| Call { within, request }).collect())
+    numbered("request", requests.into_iter().map(|request| PeerCall { within, request }).collect())
 }
 
 fn members() -> Members {
@@ -154,20 +154,20 @@ fn members() -> Members {
 
 fn responses() -> Vec<Value> {
     let done = || Bytes::from_static(b"done");
-    let elsewhere = Outcome::Elsewhere { leader: Some((2, member(2))), cause: text() };
+    let elsewhere = CommandOutcome::Elsewhere { leader: Some((2, member(2))), cause: text() };
     let responses = vec![
-        Response::Elsewhere { leader: None, cause: text() },
-        Response::Proposed(Ok(done())),
-        Response::ReadIndex(log_id(9)),
-        Response::Members(members()),
-        Response::Changed(Ok(())),
-        Response::Joined(ClusterId(7)),
-        Response::Many(vec![elsewhere, Outcome::Proposed(Ok(done()))]),
-        Response::MayBootstrap(Ok(())),
-        Response::MayBootstrap(Err(Objection::Bootstrapping)),
-        Response::MayBootstrap(Err(Objection::Member(ClusterId(7)))),
-        Response::HasRoom(true),
-        Response::Clock(Duration::from_millis(5)),
+        PeerResponse::Elsewhere { leader: None, cause: text() },
+        PeerResponse::Proposed(Ok(done())),
+        PeerResponse::ReadIndex(log_id(9)),
+        PeerResponse::Members(members()),
+        PeerResponse::Changed(Ok(())),
+        PeerResponse::Joined(ClusterId(7)),
+        PeerResponse::Many(vec![elsewhere, CommandOutcome::Proposed(Ok(done()))]),
+        PeerResponse::MayBootstrap(Ok(())),
+        PeerResponse::MayBootstrap(Err(Objection::Bootstrapping)),
+        PeerResponse::MayBootstrap(Err(Objection::Member(ClusterId(7)))),
+        PeerResponse::HasRoom(true),
+        PeerResponse::Clock(Duration::from_millis(5)),
     ];
     numbered("response", responses)
 }
@@ -216,7 +216,7 @@ fn refused_commands() -> Vec<Value> {
         ProposeError::NoResponse { cause: text() },
         ProposeError::Expired { index: 7 },
     ]);
-    numbered("refused-command", errors.into_iter().map(|error| Response::Proposed(Err(error))).collect())
+    numbered("refused-command", errors.into_iter().map(|error| PeerResponse::Proposed(Err(error))).collect())
 }
 
 fn refused_changes() -> Vec<Value> {
@@ -239,7 +239,7 @@ fn refused_changes() -> Vec<Value> {
         MembershipError::Uninitialized,
         MembershipError::Stopped(StopReason::Shutdown),
     ];
-    numbered("refused-change", errors.into_iter().map(|error| Response::Changed(Err(error))).collect())
+    numbered("refused-change", errors.into_iter().map(|error| PeerResponse::Changed(Err(error))).collect())
 }
 
 fn calls() -> Vec<Value> {
@@ -255,15 +255,16 @@ fn entries_and_calls_are_written_as_their_golden_files() {
 /// What only members of later versions than the first release read.
 fn settings() -> Vec<Value> {
     let attributes = Attributes { zone: "b".to_owned(), priority: 2, log_only: true };
-    let settings = Settings { rule: QuorumRule::Copies(2), ..Settings::default() }.with(2, attributes);
+    let settings =
+        ClusterSettings { rule: QuorumRule::Copies(2), ..ClusterSettings::default() }.with(2, attributes);
     let payload = EntryPayload::Normal(settings.to_command().unwrap());
     let change = AttributesChange { zone: Some("b".to_owned()), priority: Some(2), log_only: Some(true) };
-    let call = |request| Call { within: Duration::from_millis(2500), request };
-    let change = Change::SetAttributes(4, change);
+    let call = |request| PeerCall { within: Duration::from_millis(2500), request };
+    let change = MembershipChange::SetAttributes(4, change);
     vec![
         value("entry", StoredEntry::new(log_id(7), payload)),
-        value("reads-settings", call(Request::ReadsSettings)),
-        value("set-attributes", call(Request::Change(change))),
+        value("reads-settings", call(PeerRequest::ReadsSettings)),
+        value("set-attributes", call(PeerRequest::Change(change))),
     ]
 }
 
@@ -275,24 +276,27 @@ fn settings_are_written_and_read_as_their_golden_files() {
 
 /// A time and an annex.
 pub(crate) fn used_extras() -> Extras {
-    let annex = Annex { revision: 5, bytes: Bytes::from_static(b"annex") };
-    Extras { time: Some(Time::from_millis(1_800_000_000_250)), annex }
+    let metadata = ReplicatedMetadata { revision: 5, bytes: Bytes::from_static(b"annex") };
+    Extras { time: Some(Time::from_millis(1_800_000_000_250)), metadata }
 }
 
 /// What only members read that know of time.
 fn extras() -> Vec<Value> {
     let time = Time::from_millis(1_800_000_000_250);
-    let entry = |mut command: Command| {
+    let entry = |mut command: LogCommand| {
         command.set_stamp(time);
         StoredEntry::new(log_id(7), EntryPayload::Normal(command))
     };
-    let told = Some(Told { term: 2, time });
+    let told = Some(TimeBroadcast { term: 2, time });
     vec![
         value("stamped", entry(command(Format::Postcard).with_room_for_stamp())),
-        value("wake", entry(Command::wake(3))),
-        value("annex", entry(Command::set_annex(5, b"annex"))),
-        value("tell-time", Call { within: Duration::from_millis(2500), request: Request::Time(told) }),
-        value("reading", Response::Time(Reading { calendar: time, running: told })),
+        value("wake", entry(LogCommand::wake(3))),
+        value("annex", entry(LogCommand::set_metadata(5, b"annex"))),
+        value(
+            "tell-time",
+            PeerCall { within: Duration::from_millis(2500), request: PeerRequest::Time(told) },
+        ),
+        value("reading", PeerResponse::Time(TimeReply { wall_clock: time, running: told })),
     ]
 }
 
@@ -317,6 +321,6 @@ fn calls_of_version_2_are_read() {
 fn a_command_in_a_newer_envelope_is_refused() {
     let mut newer = encode(&command(Format::Postcard)).unwrap().to_vec();
     newer[0] = 9;
-    let error = decode::<Command>(&newer).unwrap().decode::<u64>().unwrap_err();
+    let error = decode::<LogCommand>(&newer).unwrap().decode::<u64>().unwrap_err();
     assert_eq!(error, "its envelope has version 9, this program reads 2 to 4");
 }

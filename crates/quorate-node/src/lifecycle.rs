@@ -10,11 +10,11 @@ use crate::api::leadership_watch::stopping;
 
 /// Whether a node runs. All clones stop together.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Life {
+pub(crate) struct Lifecycle {
     stopped: watch::Sender<Option<StopReason>>,
 }
 
-impl Life {
+impl Lifecycle {
     /// Stops the node. Only the first reason counts.
     pub(crate) fn stop(&self, reason: StopReason) {
         self.stopped.send_if_modified(|stopped| {
@@ -39,11 +39,11 @@ impl Life {
 
     /// Runs a task in the background. It is dropped when the node stops, and goes on when its handle is dropped.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        let life = self.clone();
+        let lifecycle = self.clone();
         TokioRuntime::spawn(async move {
             tokio::select! {
                 biased;
-                _ = life.stopping() => {}
+                _ = lifecycle.stopping() => {}
                 () = task => {}
             }
         })
@@ -56,11 +56,11 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_end_with_the_first_reason_to_stop() {
-        let life = Life::default();
-        let task = life.spawn(std::future::pending());
-        life.stop(StopReason::Removed { index: 7 });
-        life.stop(StopReason::Shutdown);
+        let lifecycle = Lifecycle::default();
+        let task = lifecycle.spawn(std::future::pending());
+        lifecycle.stop(StopReason::Removed { index: 7 });
+        lifecycle.stop(StopReason::Shutdown);
         task.await.unwrap();
-        assert_eq!(life.stopping().await, StopReason::Removed { index: 7 });
+        assert_eq!(lifecycle.stopping().await, StopReason::Removed { index: 7 });
     }
 }

@@ -14,24 +14,24 @@ use quorate::watch;
 use quorate_grpc::{Incoming, Transport};
 use tokio::sync::oneshot;
 
-use self::call_handler::{Answers, Reporter};
+use self::call_handler::{PeerCallHandler, Reporter};
 use self::raft_handler::RaftRequests;
 use crate::api::alarm::Checks;
 use crate::api::attributes::AttributesChange;
 use crate::api::builder::Builder;
 use crate::api::error::StopReason;
-use crate::cluster::backups::Backups;
+use crate::cluster::backups::BackupTaker;
 use crate::cluster::compaction::SpaceKeeper;
-use crate::cluster::eligibility::Fitness;
-use crate::cluster::foreign_nodes::Strangers;
+use crate::cluster::eligibility::Eligibility;
+use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::history_store::Records;
 use crate::cluster::joining::Joining;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::leadership::transfer::HandOver;
-use crate::cluster::local_member::Replica;
-use crate::cluster::members::Changes;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::members::MembershipChanger;
 use crate::cluster::peers::Peers;
-use crate::cluster::purge_watermark::Copies;
+use crate::cluster::purge_watermark::PurgeWatermarks;
 use crate::cluster::roster::Reports;
 use crate::cluster::time::ClusterTime;
 use crate::cluster::time::drift::Clocks;
@@ -45,16 +45,16 @@ use crate::requests::queries::Questions;
 use crate::requests::reads::Reads;
 use crate::state::apply::LogReader;
 use crate::state::raft_types::NodeConfig;
-use crate::state::snapshots::Snapshots;
+use crate::state::snapshots::NodeSnapshots;
 use crate::storage::space::Space;
 use crate::storage::time_file::TimeRecord;
 use quorate_host::probe::Probes;
 
 /// What a start has opened for a group. The library does not run yet.
-pub(crate) struct Parts {
-    pub(crate) replica: Replica,
+pub(crate) struct OpenedResources {
+    pub(crate) local: LocalMember,
     pub(crate) log: LogReader,
-    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) snapshots: Arc<NodeSnapshots>,
     pub(crate) space: Arc<Space>,
     pub(crate) repair: Arc<Repair>,
     pub(crate) probes: Probes,
@@ -65,22 +65,22 @@ pub(crate) struct Parts {
 }
 
 /// The rooms of one group.
-pub(crate) struct Group {
-    pub(crate) replica: Arc<Replica>,
+pub(crate) struct MainGroup {
+    pub(crate) local: Arc<LocalMember>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) leadership: Arc<Leadership>,
-    pub(crate) strangers: Arc<Strangers>,
-    pub(crate) fitness: Arc<Fitness>,
+    pub(crate) foreign_nodes: Arc<ForeignNodes>,
+    pub(crate) eligibility: Arc<Eligibility>,
     pub(crate) hand_over: Arc<HandOver>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) time: Arc<ClusterTime>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) timers: Timers,
-    pub(crate) members: Arc<Changes>,
+    pub(crate) members: Arc<MembershipChanger>,
     pub(crate) joining: Arc<Joining>,
-    pub(crate) backups: Arc<Backups>,
+    pub(crate) backups: Arc<BackupTaker>,
     pub(crate) space: SpaceKeeper,
-    pub(crate) copies: Arc<Copies>,
+    pub(crate) copies: Arc<PurgeWatermarks>,
     pub(crate) repair: Arc<Repairs>,
     pub(crate) damage: Arc<StateRepair>,
     pub(crate) clocks: Clocks,
@@ -89,30 +89,31 @@ pub(crate) struct Group {
     pub(crate) records: Arc<Records>,
 }
 
-/// Lets callers and observers reach rooms.
-macro_rules! doors {
-    ($($room:ident: $type:ty),* $(,)?) => {
-        $(pub(crate) fn $room(&self) -> &$type {
-            &self.$room
-        })*
-    };
-}
-
-impl Group {
+impl MainGroup {
     /// Builds the rooms, and starts the library.
-    pub(crate) fn new(parts: Parts, options: &Builder) -> Arc<Self> {
-        let Parts { replica, log, snapshots, space, repair, probes, transport, reports, certificates, clock } =
-            parts;
-        let (replica, limits, dir) = (Arc::new(replica), options.limits, &options.data_dir);
+    pub(crate) fn new(parts: OpenedResources, options: &Builder) -> Arc<Self> {
+        let OpenedResources {
+            local,
+            log,
+            snapshots,
+            space,
+            repair,
+            probes,
+            transport,
+            reports,
+            certificates,
+            clock,
+        } = parts;
+        let (local, limits, dir) = (Arc::new(local), options.limits, &options.data_dir);
         let given =
-            || options.members.iter().filter(|addr| **addr != replica.member().peer_addr).cloned().collect();
+            || options.members.iter().filter(|addr| **addr != local.member().peer_addr).cloned().collect();
 
-        let peers = Arc::new(Peers::new(transport, replica.timeouts().election_max));
-        let leadership = Arc::new(Leadership::new(replica.clone(), limits.learner_lag));
-        let (me, leader, others) = (|| replica.clone(), || leadership.clone(), || peers.clone());
-        let strangers = Arc::new(Strangers::new(me(), others(), reports, given()));
+        let peers = Arc::new(Peers::new(transport, local.timeouts().election_max));
+        let leadership = Arc::new(Leadership::new(local.clone(), limits.learner_lag));
+        let (me, leader, others) = (|| local.clone(), || leadership.clone(), || peers.clone());
+        let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), reports, given()));
         let records = Arc::new(Records::new(me(), others(), space.clone()));
-        let fitness = Arc::new(Fitness::new(
+        let eligibility = Arc::new(Eligibility::new(
             me(),
             leader(),
             others(),
@@ -122,30 +123,37 @@ impl Group {
             certificates,
             records.clone(),
         ));
-        let hand_over = Arc::new(HandOver::new(me(), leader(), others(), fitness.clone()));
+        let hand_over = Arc::new(HandOver::new(me(), leader(), others(), eligibility.clone()));
         let reads = Arc::new(Reads::new(me(), leader(), others()));
         let time = Arc::new(ClusterTime::new(me(), leader(), others(), reads.clone(), dir.clone(), clock));
         let proposals =
             Proposals::new(me(), leader(), others(), reads.clone(), time.clone(), space.clone(), limits);
         let proposals = Arc::new(proposals);
-        let members = Arc::new(Changes::new(
+        let members = Arc::new(MembershipChanger::new(
             me(),
             leader(),
             others(),
-            fitness.clone(),
+            eligibility.clone(),
             hand_over.clone(),
             reads.clone(),
         ));
-        let joining =
-            Joining::new(me(), leader(), others(), members.clone(), strangers.clone(), dir.clone(), given());
+        let joining = Joining::new(
+            me(),
+            leader(),
+            others(),
+            members.clone(),
+            foreign_nodes.clone(),
+            dir.clone(),
+            given(),
+        );
         let backups =
-            Arc::new(Backups::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
-        let copies = Arc::new(Copies::new(me(), leader(), others()));
+            Arc::new(BackupTaker::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
+        let copies = Arc::new(PurgeWatermarks::new(me(), leader(), others()));
         let damage = StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
 
         // The library must know before whether this node is log-only.
-        fitness.tell_standings();
-        replica.raft().run();
+        eligibility.tell_standings();
+        local.raft().run();
         Arc::new(Self {
             joining: Arc::new(joining),
             space: SpaceKeeper::new(me(), others(), space, snapshots),
@@ -155,11 +163,11 @@ impl Group {
             repair: Arc::new(Repairs::new(me(), leader(), members.clone(), copies.clone(), repair)),
             timers: Timers::new(me(), leader(), time.clone(), proposals.clone()),
             checks: Checks::default(),
-            replica,
+            local,
             peers,
             leadership,
-            strangers,
-            fitness,
+            foreign_nodes,
+            eligibility,
             hand_over,
             reads,
             time,
@@ -171,27 +179,6 @@ impl Group {
         })
     }
 
-    doors! {
-        replica: Replica,
-        peers: Peers,
-        leadership: Leadership,
-        strangers: Strangers,
-        fitness: Fitness,
-        hand_over: HandOver,
-        reads: Reads,
-        time: ClusterTime,
-        proposals: Proposals,
-        members: Changes,
-        joining: Arc<Joining>,
-        backups: Backups,
-        space: SpaceKeeper,
-        repair: Repairs,
-        clocks: Clocks,
-        questions: Questions,
-        checks: Checks,
-        records: Records,
-    }
-
     /// Serves other nodes until this one stops, or the sender of `handles` is dropped. The result turns true when all is closed.
     pub(crate) fn serve(
         self: &Arc<Self>,
@@ -201,15 +188,15 @@ impl Group {
     ) -> watch::Receiver<bool> {
         let (stop_serving, stopped_serving) = oneshot::channel::<()>();
         let raft = Arc::new(RaftRequests::new(
-            self.replica.clone(),
+            self.local.clone(),
             self.leadership.clone(),
-            self.fitness.clone(),
+            self.eligibility.clone(),
             self.repair.clone(),
             self.damage.clone(),
             self.space.disk().clone(),
         ));
         let (transport, snapshots) = (self.peers.transport().clone(), self.backups.snapshots().clone());
-        let answers = Arc::new(Answers::new(Arc::downgrade(self), report));
+        let answers = Arc::new(PeerCallHandler::new(Arc::downgrade(self), report));
         let serving = TokioRuntime::spawn(async move {
             let stop = async move { drop(stopped_serving.await) };
             transport.serve::<NodeConfig, _, _, _>(incoming, raft, snapshots, answers, stop).await
@@ -225,7 +212,7 @@ impl Group {
                 Err(error) => tracing::warn!(%error, "the server for peers failed while stopping"),
             }
             group.joining.note_replacement().await;
-            group.replica.close().await;
+            group.local.close().await;
             down.send_replace(true);
         });
         is_down
@@ -234,22 +221,22 @@ impl Group {
     /// Starts the work that begins before the node has entered its cluster.
     pub(crate) fn start_work(self: &Arc<Self>) {
         self.spawn(|group| async move { group.space.keep_space().await });
-        self.spawn(|group| async move { group.fitness.certificates().keep_current().await });
+        self.spawn(|group| async move { group.eligibility.certificates().keep_current().await });
         self.spawn(|group| async move { group.clocks.compare().await });
-        self.spawn(|group| async move { group.fitness.keep_current().await });
+        self.spawn(|group| async move { group.eligibility.keep_current().await });
         self.spawn(|group| async move { group.hand_over.keep_leader_fit().await });
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.copies.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
         self.spawn(|group| async move { group.time.keep_stored().await });
-        if self.replica.state().application.wake_version().is_some() {
+        if self.local.state().application.wake_version().is_some() {
             self.spawn(|group| async move { group.time.keep_time().await });
             self.spawn(|group| async move { group.timers.wake_state().await });
         }
         if self.repair.is_running() {
             self.spawn(|group| async move { group.repair.finish().await });
         }
-        if self.replica.state().on_disk.is_some() {
+        if self.local.state().on_disk.is_some() {
             self.spawn(|group| async move { group.damage.keep_state_intact().await });
         }
     }
@@ -262,19 +249,19 @@ impl Group {
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) {
-        self.replica.life().spawn(work(self.clone()));
+        self.local.lifecycle().spawn(work(self.clone()));
     }
 
     /// Publishes the leader until there is a reason to stop.
     async fn supervise(&self, mut handles: watch::Receiver<()>) {
-        let life = self.replica.life();
-        life.stop(tokio::select! {
+        let lifecycle = self.local.lifecycle();
+        lifecycle.stop(tokio::select! {
             biased;
-            reason = life.stopping() => reason,
+            reason = lifecycle.stopping() => reason,
             // Nothing is ever sent. The channel closes when the last handle is dropped.
             _ = handles.changed() => StopReason::Shutdown,
-            reason = self.replica.death() => reason,
-            reason = self.strangers.until_left_behind() => reason,
+            reason = self.local.death() => reason,
+            reason = self.foreign_nodes.until_left_behind() => reason,
             never = self.leadership.follow() => match never {},
         });
     }
@@ -282,16 +269,16 @@ impl Group {
     /// Shuts down the library and all connections.
     async fn take_down(&self) {
         if let Some(reason) =
-            self.replica.life().stop_reason().filter(|reason| *reason != StopReason::Shutdown)
+            self.local.lifecycle().stop_reason().filter(|reason| *reason != StopReason::Shutdown)
         {
             tracing::error!(%reason, "stopping the node");
         }
         self.backups.snapshots().close_views();
-        if let Err(error) = self.replica.raft().shutdown().await {
+        if let Err(error) = self.local.raft().shutdown().await {
             tracing::warn!(%error, "the Raft library failed while stopping");
         }
         self.leadership.close();
-        self.fitness.probes().stop();
+        self.eligibility.probes().stop();
         self.proposals.close();
         self.peers.transport().close();
     }

@@ -22,31 +22,31 @@ use crate::api::error::{
 use crate::api::history::History;
 use crate::api::leadership_watch::{Leader, LeadershipWatch};
 use crate::api::member::{ClusterId, Member, NodeId};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::metrics::Metrics;
 use crate::api::status::{Members, PeerCounters, QuorumStatus, Role, Status};
 use crate::api::time::Time;
-use crate::node::start::Running;
+use crate::node::start::RunningNode;
 use crate::node::subscription::Subscription;
-use crate::node::untyped::Engine;
+use crate::node::untyped::UntypedNode;
 use crate::observe::alarms::limits;
 use crate::observe::ready::NotReady;
 use crate::observe::survey::{ClusterStatus, survey};
 use crate::observe::{node_status, prometheus, quorum};
-use crate::state::application::State;
+use crate::state::application::ApplicationState;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::feed::Feed;
-use crate::state::on_disk::{Machines, Opener};
-use crate::state::replicated_metadata::Annex;
+use crate::state::on_disk::{Opener, StoreFactory};
+use crate::state::replicated_metadata::ReplicatedMetadata;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{Backup, BackupError, BackupInfo};
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// A running node. Clones are handles of the same node. When the last handle is dropped, the node stops at once, as in
 /// a crash. To stop it in order, call [`shutdown`](Self::shutdown).
 pub struct Node<S> {
-    engine: Engine,
-    state: Arc<State<S>>,
+    inner: UntypedNode,
+    state: Arc<ApplicationState<S>>,
     /// Nothing is sent. The channel closes when the last handle is dropped, and then the node stops.
     _handles: Arc<watch::Sender<()>>,
     down: watch::Receiver<bool>,
@@ -64,13 +64,13 @@ impl Node<()> {
 }
 
 impl<S: StateMachine> Node<S> {
-    pub(crate) fn new(running: Running, state: Arc<State<S>>) -> Self {
-        let Running { group, handles, down } = running;
-        Self { engine: Engine(group), state, _handles: Arc::new(handles), down, timeout: Duration::MAX }
+    pub(crate) fn new(running: RunningNode, state: Arc<ApplicationState<S>>) -> Self {
+        let RunningNode { group, handles, down } = running;
+        Self { inner: UntypedNode(group), state, _handles: Arc::new(handles), down, timeout: Duration::MAX }
     }
 
-    pub(crate) fn engine(&self) -> &Engine {
-        &self.engine
+    pub(crate) fn inner(&self) -> &UntypedNode {
+        &self.inner
     }
 
     /// Returns a handle of the same node whose requests take at most `timeout`, and never longer than the builder's
@@ -83,8 +83,8 @@ impl<S: StateMachine> Node<S> {
     /// commands and read the state. For code that serves nodes with different state machines.
     pub fn untyped(&self) -> Node<()> {
         Node {
-            engine: self.engine.clone(),
-            state: State::new(()),
+            inner: self.inner.clone(),
+            state: ApplicationState::new(()),
             _handles: self._handles.clone(),
             down: self.down.clone(),
             timeout: self.timeout,
@@ -92,12 +92,12 @@ impl<S: StateMachine> Node<S> {
     }
 
     fn request_timeout(&self) -> Duration {
-        self.timeout.min(self.engine.replica().timeouts().request)
+        self.timeout.min(self.inner.local.timeouts().request)
     }
 
     /// The uid of this node and the addresses that it advertises, with the actual port.
     pub fn member(&self) -> &Member {
-        self.engine.replica().member()
+        self.inner.local.member()
     }
 
     /// Proposes a command, and returns the response of the state machine. By then, a quorum has stored the command on
@@ -153,7 +153,7 @@ impl<S: StateMachine> Node<S> {
     ) -> Result<S::Response, ProposeError> {
         let encoded = self.state.command(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
         drop(command);
-        let response = self.engine.propose(encoded, id, within).await?;
+        let response = self.inner.propose(encoded, id, within).await?;
         S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause })
     }
 
@@ -190,7 +190,7 @@ impl<S: StateMachine> Node<S> {
             (id, encoded.map_err(|cause| NotAccepted::Invalid { cause }.into()))
         };
         let encoded = commands.into_iter().map(encode).collect();
-        let results = self.engine.propose_many(encoded, self.request_timeout()).await;
+        let results = self.inner.propose_many(encoded, self.request_timeout()).await;
         let decode =
             |response: Bytes| S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause });
         results.into_iter().map(|result| result.and_then(decode)).collect()
@@ -215,7 +215,7 @@ impl<S: StateMachine> Node<S> {
         command: S::Command,
     ) -> Result<S::Response, ProposeError> {
         let encoded = self.state.command(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
-        let response = self.engine.propose_as(leader, encoded, self.request_timeout()).await?;
+        let response = self.inner.propose_as(leader, encoded, self.request_timeout()).await?;
         S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause })
     }
 
@@ -238,12 +238,10 @@ impl<S: StateMachine> Node<S> {
     ///
     /// As [`read`](Self::read).
     pub async fn read_within<T>(&self, read: impl FnOnce(&S) -> T, within: Duration) -> Result<T, ReadError> {
-        self.engine.wait_linearizable(within).await?;
+        self.inner.wait_linearizable(within).await?;
         match self.state.read_whole() {
             Some(state) => Ok(read(&state)),
-            None => {
-                Err(ReadError::Stopped(self.engine.replica().cause_of_stop("the state machine panicked")))
-            }
+            None => Err(ReadError::Stopped(self.inner.local.cause_of_stop("the state machine panicked"))),
         }
     }
 
@@ -272,38 +270,50 @@ impl<S: StateMachine> Node<S> {
     /// Each event comes once, in the order of the log, after its command is applied: on disk, after the transaction. If this member
     /// does not have them all, the subscription fails. Then begin again with [`read_at`](Self::read_at).
     pub fn subscribe<E: Clone + 'static>(&self, feed: fn(&S) -> &Feed<E>, after: u64) -> Subscription<E> {
-        let (state, replica) = (self.state.clone(), self.engine.replica());
+        let (state, local) = (self.state.clone(), &self.inner.local);
         let batches = Box::new(move |after, last| feed(&state.read()).batch(after, last));
-        Subscription::new(batches, replica.state().clone(), replica.life().clone(), after)
+        Subscription::new(batches, local.state().clone(), local.lifecycle().clone(), after)
     }
 
     /// The cluster's time as far as this member knows, to show it. `None` until the state has used it.
     ///
     /// It relies on the clocks of this machine alone. Only the time in [`StateMachine::clock`] can decide anything.
     pub fn time(&self) -> Option<Time> {
-        self.engine.time().estimate()
+        self.inner.time.estimate()
     }
 
     /// The annex as it is applied here: a few bytes that all members hold beside the state, also in snapshots and backups. For
     /// code that serves any application, which keeps its access tokens there.
-    pub fn annex(&self) -> Annex {
-        self.engine.replica().state().annex()
+    pub fn metadata(&self) -> ReplicatedMetadata {
+        self.inner.local.state().metadata()
     }
 
-    /// Replaces the [`annex`](Self::annex) if it still has this revision. Returns whether it has this content then.
+    /// Former name of [`metadata`](Self::metadata).
+    #[deprecated(note = "renamed to `metadata`")]
+    pub fn annex(&self) -> ReplicatedMetadata {
+        self.metadata()
+    }
+
+    /// Replaces the [`metadata`](Self::metadata) if it still has this revision. Returns whether it has this content then.
     ///
     /// The first change fails unless all members respond and know of the annex: earlier versions do not.
     ///
     /// # Errors
     ///
     /// As [`propose`](Self::propose).
+    pub async fn set_metadata(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
+        self.inner.set_metadata(revision, bytes.into(), self.request_timeout()).await
+    }
+
+    /// Former name of [`set_metadata`](Self::set_metadata).
+    #[deprecated(note = "renamed to `set_metadata`")]
     pub async fn set_annex(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
-        self.engine.set_annex(revision, bytes.into(), self.request_timeout()).await
+        self.set_metadata(revision, bytes).await
     }
 
     /// The status of this node.
     pub fn status(&self) -> Status {
-        node_status::status(&self.engine)
+        node_status::status(&self.inner)
     }
 
     /// Waits until this node does its part: it has caught up with a leader, and none of its disks hangs. For readiness
@@ -316,22 +326,22 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`NotReady`], at the latest after `within`.
     pub async fn ready(&self, within: Duration) -> Result<(), NotReady> {
-        self.engine.ready(within).await
+        self.inner.ready(within).await
     }
 
     /// The cluster of this node, if it belongs to one.
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.engine.replica().cluster_id()
+        self.inner.local.cluster_id()
     }
 
     /// What this node does in its cluster now.
     pub fn role(&self) -> Role {
-        self.engine.leadership().role(&self.engine.replica().metrics())
+        self.inner.leadership.role(&self.inner.local.metrics())
     }
 
     /// Whether this node is [log-only](Builder::log_only): it votes, but holds no state.
     pub fn is_log_only(&self) -> bool {
-        self.engine.replica().is_log_only()
+        self.inner.local.is_log_only()
     }
 
     /// Asks the other voters with a state, the leader first, until one [answers](Self::answer_with). Each has `within`
@@ -340,31 +350,31 @@ impl<S: StateMachine> Node<S> {
     /// For a log-only node that needs something from the state, such as whether a client may see its metrics. The answer
     /// is as recent as a [stale read](Self::read_stale) on that voter.
     pub async fn ask_voters(&self, question: &[u8], within: Duration) -> Option<Vec<u8>> {
-        self.engine.ask_voters(Bytes::copy_from_slice(question), within).await.map(Vec::from)
+        self.inner.ask_voters(Bytes::copy_from_slice(question), within).await.map(Vec::from)
     }
 
     /// Sets how this node answers the [questions](Self::ask_voters) of other members.
     ///
     /// `answer` must not block. It must not own a handle of this node, which would then never be dropped.
     pub fn answer_with(&self, answer: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
-        self.engine.questions().answer_with(Arc::new(answer));
+        self.inner.questions.answer_with(Arc::new(answer));
     }
 
     /// The index of the last log entry that is applied here.
     pub fn applied(&self) -> Option<u64> {
-        self.engine.replica().state().applied()
+        self.inner.local.state().applied()
     }
 
     /// Why this node has stopped, if it has. [`stopped`](Self::stopped) waits for it.
     pub fn stop_reason(&self) -> Option<StopReason> {
-        self.engine.replica().life().stop_reason()
+        self.inner.local.lifecycle().stop_reason()
     }
 
     /// Raises an alarm of the application while `check` returns a text for it: what is wrong, and what to do.
     ///
     /// `check` is called whenever the [status](Self::status) is read, and once a second, so it must not block.
     pub fn raise_while(&self, kind: AlarmKind, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
-        self.engine.checks().add(kind, Arc::new(check));
+        self.inner.checks.add(kind, Arc::new(check));
     }
 
     /// Shows a limit of the application in the metrics `quorate_limit_used` and `quorate_limit_max`, and raises
@@ -381,22 +391,22 @@ impl<S: StateMachine> Node<S> {
             let (used, max) = usage();
             LimitUsage { name, advice, used, max }
         };
-        self.engine.checks().add_limit(name, Arc::new(gauge));
+        self.inner.checks.add_limit(name, Arc::new(gauge));
     }
 
     /// Counters of this node's connections to other nodes.
     pub fn peer_counters(&self) -> PeerCounters {
-        PeerCounters::from(self.engine.peers().transport().metrics().as_ref())
+        PeerCounters::from(self.inner.peers.transport().metrics().as_ref())
     }
 
     /// Latencies and counts of this node's operations.
     pub fn metrics(&self) -> Metrics {
-        node_status::operations(&self.engine)
+        node_status::operations(&self.inner)
     }
 
     /// The membership as known to this node. Only the leader knows the progress of each member.
     pub fn members(&self) -> Members {
-        self.engine.leadership().members()
+        self.inner.leadership.members()
     }
 
     /// The membership as known to the leader, with the progress of each member.
@@ -405,7 +415,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`ReadError`], as for a linearizable read.
     pub async fn fetch_members(&self) -> Result<Members, ReadError> {
-        self.engine.fetch_members(self.request_timeout()).await
+        self.inner.fetch_members(self.request_timeout()).await
     }
 
     /// Former name of [`fetch_members`](Self::fetch_members).
@@ -428,25 +438,25 @@ impl<S: StateMachine> Node<S> {
 
     /// As [`cluster_status`](Self::cluster_status), together with the quorums as the leader sees them.
     pub async fn survey(&self) -> (ClusterStatus, QuorumStatus) {
-        survey(&self.engine).await
+        survey(&self.inner).await
     }
 
     /// What the members remember of the last `span`. `Duration::MAX` gives all: ten minutes of load, and a hundred events.
     ///
     /// Works on any node, also without a leader. Waits up to two seconds for members that do not respond. Cancellation safe.
     pub async fn history(&self, span: Duration) -> History {
-        self.engine.history(span).await
+        self.inner.history(span).await
     }
 
     /// Tells this node that a [`backup`](Self::backup) was stored `age` ago, for its [`history`](Self::history).
     /// [`backup_to`](Self::backup_to) does this itself.
     pub fn note_backup(&self, age: Duration) {
-        self.engine.records().note_backup(age);
+        self.inner.records.note_backup(age);
     }
 
     /// Which voters must agree, as known to this node. Only the leader knows whether enough of them respond.
     pub fn quorum(&self) -> QuorumStatus {
-        quorum::status(&self.engine, &self.engine.replica().metrics())
+        quorum::status(&self.inner, &self.inner.local.metrics())
     }
 
     /// Says in sentences which losses of nodes and zones the present voters survive.
@@ -456,7 +466,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// Tries all combinations of up to 16 voters, so call it where blocking is allowed.
     pub fn explain_quorum(&self) -> Vec<String> {
-        quorum::explained(&self.engine)
+        quorum::explained(&self.inner)
     }
 
     /// The leader, if this node had contact with it within an election timeout.
@@ -464,13 +474,13 @@ impl<S: StateMachine> Node<S> {
     /// Send clients only to this one. [`leadership`](Self::leadership) keeps the last leader until there is another one, and at
     /// its address there may be a node of another cluster by then.
     pub fn leader(&self) -> Option<Leader> {
-        let leader = self.engine.leadership().confirmed(&self.engine.replica().metrics())?;
+        let leader = self.inner.leadership.confirmed(&self.inner.local.metrics())?;
         self.leadership().current().filter(|known| known.id == leader)
     }
 
     /// Watches which node leads. Each leader has a fencing token.
     pub fn leadership(&self) -> LeadershipWatch {
-        LeadershipWatch::new(self.engine.leadership().watch(), self.engine.replica().life().watch())
+        LeadershipWatch::new(self.inner.leadership.watch(), self.inner.local.lifecycle().watch())
     }
 
     /// Runs a task on the leader only: starts `task` each time this node becomes the leader, and drops it when this
@@ -491,7 +501,7 @@ impl<S: StateMachine> Node<S> {
             &self.members(),
             &self.metrics(),
             &self.peer_counters(),
-            &limits(&self.engine),
+            &limits(&self.inner),
         )
     }
 
@@ -504,7 +514,7 @@ impl<S: StateMachine> Node<S> {
     /// If the files cannot be used. The node then continues with the old ones.
     #[cfg(feature = "tls")]
     pub async fn reload_tls(&self) -> Result<(), crate::tls::TlsError> {
-        self.engine.fitness().certificates().reload().await
+        self.inner.eligibility.certificates().reload().await
     }
 
     /// Creates a cluster with this node as its only member, and returns when it leads.
@@ -517,7 +527,7 @@ impl<S: StateMachine> Node<S> {
     /// [`BootstrapError::AlreadyInitialized`] if this node joined a cluster, [`BootstrapError::OthersHaveCluster`] if
     /// one of the asked nodes belongs to a cluster, and the other variants of [`BootstrapError`].
     pub async fn bootstrap(&self) -> Result<(), BootstrapError> {
-        self.engine.bootstrap(self.timeout).await
+        self.inner.bootstrap(self.timeout).await
     }
 
     /// Former name of [`bootstrap`](Self::bootstrap).
@@ -540,14 +550,14 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`JoinError`].
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
-        self.engine.joining().set_joining(true).await.map_err(|error| {
-            match self.engine.replica().life().stop_reason() {
+        self.inner.joining.set_joining(true).await.map_err(|error| {
+            match self.inner.local.lifecycle().stop_reason() {
                 Some(reason) => JoinError::Stopped(reason),
                 None => JoinError::Io { cause: error.to_string() },
             }
         })?;
         self.join_as_learner(members).await?;
-        self.engine.vote_when_ready(self.timeout.min(self.engine.replica().timeouts().join)).await;
+        self.inner.vote_when_ready(self.timeout.min(self.inner.local.timeouts().join)).await;
         Ok(())
     }
 
@@ -557,7 +567,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`JoinError`].
     pub async fn join_as_learner(&self, members: &[String]) -> Result<(), JoinError> {
-        self.engine.join(members, self.timeout).await
+        self.inner.join(members, self.timeout).await
     }
 
     /// Adds a learner: a member that receives the log and does not vote. Works on any node; the leader decides.
@@ -569,7 +579,7 @@ impl<S: StateMachine> Node<S> {
     /// [`AddressInUse`](MembershipError::AddressInUse), [`Invalid`](MembershipError::Invalid),
     /// [`ChangeInProgress`](MembershipError::ChangeInProgress).
     pub async fn add_learner(&self, id: NodeId, member: Member) -> Result<(), MembershipError> {
-        self.engine.change(Change::AddLearner { id, member }, self.request_timeout()).await
+        self.inner.change(MembershipChange::AddLearner { id, member }, self.request_timeout()).await
     }
 
     /// Makes a learner a voter, if it has caught up. Works on any node; the leader decides. Idempotent.
@@ -579,7 +589,7 @@ impl<S: StateMachine> Node<S> {
     /// [`MembershipError::LearnerNotReady`], [`UnknownNode`](MembershipError::UnknownNode),
     /// [`ChangeInProgress`](MembershipError::ChangeInProgress).
     pub async fn promote(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.engine.change(Change::Promote { id }, self.request_timeout()).await
+        self.inner.change(MembershipChange::Promote { id }, self.request_timeout()).await
     }
 
     /// As [`promote`](Self::promote), but waits for the learner to catch up. Fails if the learner makes no progress
@@ -589,7 +599,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// As [`promote`](Self::promote); [`MembershipError::LearnerNotReady`] if the learner makes no progress in time.
     pub async fn promote_within(&self, id: NodeId, within: Duration) -> Result<(), MembershipError> {
-        self.engine.change_when_ready(Change::Promote { id }, within, self.timeout).await
+        self.inner.change_when_ready(MembershipChange::Promote { id }, within, self.timeout).await
     }
 
     /// Removes a voter or a learner permanently: its id can never be reused. Works on any node; the leader decides. A
@@ -603,7 +613,7 @@ impl<S: StateMachine> Node<S> {
     /// [`UnknownNode`](MembershipError::UnknownNode), [`ChangeInProgress`](MembershipError::ChangeInProgress),
     /// [`HasReplicas`](MembershipError::HasReplicas).
     pub async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.engine.change_when_drained(Change::Remove { id }, self.timeout).await
+        self.inner.change_when_drained(MembershipChange::Remove { id }, self.timeout).await
     }
 
     /// Like [`remove`](Self::remove), but the groups of a fleet lose their replicas on that node. **They may lose their quorum, or their
@@ -614,7 +624,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// As for [`remove`](Self::remove): the cluster itself must keep its quorum.
     pub async fn force_remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.engine.change(Change::ForceRemove { id }, self.request_timeout()).await
+        self.inner.change(MembershipChange::ForceRemove { id }, self.request_timeout()).await
     }
 
     /// Replaces member `old`, dead or alive, with member `new`: waits until `new` has caught up, and swaps the two in
@@ -626,7 +636,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// Those of [`promote`](Self::promote) and [`remove`](Self::remove).
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), MembershipError> {
-        self.engine.replace(old, new, None, self.timeout).await
+        self.inner.replace(old, new, None, self.timeout).await
     }
 
     /// As [`replace`](Self::replace), for a node that has not joined yet: adds it as a learner first. The new node can
@@ -644,7 +654,7 @@ impl<S: StateMachine> Node<S> {
         new: NodeId,
         member: Member,
     ) -> Result<(), MembershipError> {
-        self.engine.replace(old, new, Some(member), self.timeout).await
+        self.inner.replace(old, new, Some(member), self.timeout).await
     }
 
     /// Makes exactly these members the voters, in one joint change. All other voters are removed permanently; other
@@ -654,12 +664,12 @@ impl<S: StateMachine> Node<S> {
     ///
     /// Those of [`promote`](Self::promote) and [`remove`](Self::remove).
     pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
-        self.engine.change_when_drained(Change::SetVoters { voters }, self.timeout).await
+        self.inner.change_when_drained(MembershipChange::SetVoters { voters }, self.timeout).await
     }
 
     /// The attributes of each member, as known to this node. Members with default attributes are missing.
     pub fn attributes(&self) -> BTreeMap<NodeId, Attributes> {
-        self.engine.replica().state().members().settings.members.clone()
+        self.inner.local.state().members().settings.members.clone()
     }
 
     /// Changes attributes of a member, such as its zone. Works on any node; the leader decides. Idempotent.
@@ -678,7 +688,7 @@ impl<S: StateMachine> Node<S> {
             let cause = "a node is log-only from its first start; let a new one join, started with log_only";
             return Err(MembershipError::Invalid { cause: cause.to_owned() });
         }
-        self.engine.change(Change::SetAttributes(id, attributes), self.request_timeout()).await
+        self.inner.change(MembershipChange::SetAttributes(id, attributes), self.request_timeout()).await
     }
 
     /// Sets which voters must agree. Works on any node; the leader decides. Idempotent.
@@ -691,7 +701,7 @@ impl<S: StateMachine> Node<S> {
     /// [`MembershipError::RuleMismatch`], [`NoQuorum`](MembershipError::NoQuorum),
     /// [`ChangeInProgress`](MembershipError::ChangeInProgress), [`Invalid`](MembershipError::Invalid).
     pub async fn set_quorum_rule(&self, rule: QuorumRule) -> Result<(), MembershipError> {
-        self.engine.change(Change::SetRule(rule), self.request_timeout()).await
+        self.inner.change(MembershipChange::SetRule(rule), self.request_timeout()).await
     }
 
     /// Transfers leadership to a voter, and returns when that voter leads. Works on any node.
@@ -702,13 +712,13 @@ impl<S: StateMachine> Node<S> {
     /// [`Invalid`](MembershipError::Invalid) if the voter cannot lead, for example because its disk hangs, and
     /// [`NotTakenOver`](MembershipError::NotTakenOver) if the voter did not take over in time.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), MembershipError> {
-        self.engine.transfer_leader(to, self.request_timeout()).await
+        self.inner.transfer_leader(to, self.request_timeout()).await
     }
 
     /// Hands leadership to the best other voter, if this node has it. Returns whether this node is not the leader afterwards: it
     /// stays the leader if no other voter can take over. A node with the greatest [priority](Builder::priority) gets it back later.
     pub async fn step_down(&self) -> bool {
-        self.engine.step_down().await
+        self.inner.step_down().await
     }
 
     /// Takes a snapshot on this node. Returns the log index that it covers, once the snapshot is durable.
@@ -719,7 +729,7 @@ impl<S: StateMachine> Node<S> {
     /// continues in the background. [`ReadError::Uninitialized`] if the node has applied nothing yet.
     /// [`ReadError::Stopped`] if the node has stopped.
     pub async fn snapshot(&self) -> Result<u64, ReadError> {
-        self.engine.snapshot(self.request_timeout()).await
+        self.inner.snapshot(self.request_timeout()).await
     }
 
     /// Takes a backup on this node: a snapshot with every command that was acknowledged before this call. Works on any
@@ -732,7 +742,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`BackupError::NotTaken`], with the reasons of [`read`](Self::read) and [`snapshot`](Self::snapshot).
     pub async fn backup(&self) -> Result<Backup, BackupError> {
-        self.engine.backup(self.request_timeout()).await
+        self.inner.backup(self.request_timeout()).await
     }
 
     /// Takes a [`backup`](Self::backup), and writes it to this file, which appears once it is complete, verified and
@@ -745,7 +755,7 @@ impl<S: StateMachine> Node<S> {
     /// [`BackupError`]. An older file with this name is unchanged.
     pub async fn backup_to(&self, file: impl Into<PathBuf>) -> Result<BackupInfo, BackupError> {
         let (file, backup) = (file.into(), self.backup().await?);
-        let written = Site::default().blocking(move || backup.write_to(file)).await;
+        let written = Host::default().blocking(move || backup.write_to(file)).await;
         let info =
             written.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()));
         info.inspect(|_| self.note_backup(Duration::ZERO))
@@ -753,7 +763,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Waits until the node has stopped, and returns the reason. Cancellation safe.
     pub async fn stopped(&self) -> StopReason {
-        let reason = self.engine.replica().life().stopping().await;
+        let reason = self.inner.local.lifecycle().stopping().await;
         self.wait_down().await;
         reason
     }
@@ -762,14 +772,14 @@ impl<S: StateMachine> Node<S> {
     /// Takes about two election timeouts at most, plus the time to finish pending writes. Idempotent. Proposals in
     /// flight end with an unknown outcome.
     pub async fn shutdown(&self) {
-        self.engine.prepare_stop().await;
+        self.inner.prepare_stop().await;
         self.abort().await;
     }
 
     /// Stops the node at once, as a crash would, without handing leadership over. Returns when its files and its port
     /// are released. Idempotent.
     pub async fn abort(&self) {
-        self.engine.replica().life().stop(StopReason::Shutdown);
+        self.inner.local.lifecycle().stop(StopReason::Shutdown);
         self.wait_down().await;
     }
 
@@ -782,7 +792,7 @@ impl<S: StateMachine> Node<S> {
 impl<S> Clone for Node<S> {
     fn clone(&self) -> Self {
         Self {
-            engine: self.engine.clone(),
+            inner: self.inner.clone(),
             state: self.state.clone(),
             _handles: self._handles.clone(),
             down: self.down.clone(),
@@ -793,7 +803,7 @@ impl<S> Clone for Node<S> {
 
 impl<S> std::fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("id", &self.engine.replica().id()).finish_non_exhaustive()
+        f.debug_struct("Node").field("id", &self.inner.local.id()).finish_non_exhaustive()
     }
 }
 
@@ -813,8 +823,8 @@ impl Builder {
     /// [`StartError`]. No task keeps running after an error.
     pub async fn start<S: StateMachine>(self, machine: S) -> Result<Node<S>, StartError> {
         self.check()?;
-        let state = State::new(machine);
-        let running = Engine::start(self, Machines::Memory(state.clone())).await?;
+        let state = ApplicationState::new(machine);
+        let running = UntypedNode::start(self, StoreFactory::Memory(state.clone())).await?;
         Ok(Node::new(running, state))
     }
 
@@ -844,7 +854,7 @@ impl Builder {
     ) -> Result<Node<Disk<S>>, StartError> {
         self.check()?;
         let states = Opener::new(open);
-        let running = Engine::start(self, Machines::Disk(states.clone())).await?;
+        let running = UntypedNode::start(self, StoreFactory::Disk(states.clone())).await?;
         let unopened = || StartError::Storage { cause: "the state is not open".to_owned() };
         Ok(Node::new(running, states.shown().ok_or_else(unopened)?))
     }

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::api::membership_change::Change;
-use crate::main_group::Group;
-use crate::node::start::{Running, open, open_identity};
-use crate::state::application::State;
-use crate::state::command::{Command, decode, encode};
-use crate::state::on_disk::Machines;
+use crate::api::membership_change::MembershipChange;
+use crate::main_group::MainGroup;
+use crate::node::start::{RunningNode, open, open_identity};
+use crate::state::application::ApplicationState;
+use crate::state::command::{LogCommand, decode, encode};
+use crate::state::on_disk::StoreFactory;
 use crate::testing::{SimulatedMachine, World};
 use crate::{Batch, Builder, DiskStateMachine, Failed, NodeId, StopReason};
 use quorate_host::fs;
@@ -57,25 +57,25 @@ pub(crate) fn builder(id: NodeId) -> Builder {
 }
 
 /// A group that answers other nodes.
-pub(crate) struct Rig(Running);
+pub(crate) struct TestGroup(RunningNode);
 
-impl Deref for Rig {
-    type Target = Arc<Group>;
+impl Deref for TestGroup {
+    type Target = Arc<MainGroup>;
 
-    fn deref(&self) -> &Arc<Group> {
+    fn deref(&self) -> &Arc<MainGroup> {
         &self.0.group
     }
 }
 
-impl Rig {
+impl TestGroup {
     /// With a sum in memory, or without a state if the builder says so.
     pub(crate) async fn open(options: Builder) -> Self {
-        let machines = Machines::Memory(State::new(0u64));
+        let machines = StoreFactory::Memory(ApplicationState::new(0u64));
         let is_log_only = options.attributes.log_only == Some(true);
         Self::with(options, if is_log_only { machines.log_only() } else { machines }).await
     }
 
-    pub(crate) async fn with(options: Builder, machines: Machines) -> Self {
+    pub(crate) async fn with(options: Builder, machines: StoreFactory) -> Self {
         let identity = Arc::new(open_identity(options.clone()).await.unwrap());
         Self(open(&options, machines, identity).await.unwrap())
     }
@@ -83,7 +83,7 @@ impl Rig {
     /// The voters 1, 2, and so on. The first one leads.
     pub(crate) async fn voters<const N: usize>() -> [Self; N] {
         let mut all = vec![Self::open(builder(1)).await];
-        all[0].joining().bootstrap(LONG).await.unwrap();
+        all[0].joining.bootstrap(LONG).await.unwrap();
         for id in 2..=N as NodeId {
             all.push(Self::open(builder(id)).await.joined().await.promoted().await);
         }
@@ -92,26 +92,26 @@ impl Rig {
 
     /// Joins node 1 as a learner.
     pub(crate) async fn joined(self) -> Self {
-        self.joining().join(&[builder(1).listen_addr], LONG).await.unwrap();
+        self.joining.join(&[builder(1).listen_addr], LONG).await.unwrap();
         self
     }
 
     pub(crate) async fn promoted(self) -> Self {
-        let promote = Change::Promote { id: self.replica().id() };
-        self.members().change_when_ready(promote, LONG, LONG).await.unwrap();
+        let promote = MembershipChange::Promote { id: self.local.id() };
+        self.members.change_when_ready(promote, LONG, LONG).await.unwrap();
         self
     }
 
     pub(crate) async fn add(&self, number: u64) {
-        self.proposals().propose(Command::of::<u64>(&number, false).unwrap(), None, LONG).await.unwrap();
+        self.proposals.propose(LogCommand::of::<u64>(&number, false).unwrap(), None, LONG).await.unwrap();
     }
 
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.leadership().confirmed(&self.replica().metrics())
+        self.leadership.confirmed(&self.local.metrics())
     }
 
     pub(crate) async fn close(mut self) {
-        self.replica().life().stop(StopReason::Shutdown);
+        self.local.lifecycle().stop(StopReason::Shutdown);
         self.0.down.wait_for(|down| *down).await.unwrap();
     }
 }

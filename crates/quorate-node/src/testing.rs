@@ -21,14 +21,14 @@ pub use self::search::{Outcome, Search};
 // For our own simulators: whole machines, and the storage of a node.
 #[doc(hidden)]
 pub use crate::{
-    state::application::{LogOnly, State},
-    state::apply::Machine,
-    state::command::{Answer, Command, Reply, Request, decode, encode},
-    state::entry::Entry,
-    state::on_disk::Folders,
-    state::raft_types::{KnownMembers, NodeTypes, Position},
-    state::replicated::Shared,
-    state::snapshots::{SnapshotFile, Snapshots, Stored},
+    state::application::{ApplicationState, LogOnly},
+    state::apply::NodeApplier,
+    state::command::{ApplyReply, CallerRequest, LogCommand, SessionReply, decode, encode},
+    state::entry::NodeEntry,
+    state::on_disk::StoreFolders,
+    state::raft_types::{AppliedPosition, KnownMembers, NodeTypes},
+    state::replicated::ReplicatedState,
+    state::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile},
 };
 #[doc(hidden)]
 pub use quorate_host::simulated::{Machine as SimulatedMachine, Process, World};

@@ -67,10 +67,10 @@ use rustls::time_provider::TimeProvider;
 
 pub use self::authority::{Authority, Issued};
 pub use self::clients::{ClientTls, SecureStream, ServerTls};
-pub(crate) use self::files::Expiry;
+pub(crate) use self::files::CertificateExpiry;
 pub use self::files::{TlsError, TlsFiles};
 pub(crate) use self::peers::{PeerConnector, PeerTls};
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Interval at which the files are read again, and time for requests to finish before their connection is closed.
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -87,16 +87,16 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// The calendar of the site, for rustls.
 #[derive(Debug)]
-struct Calendar;
+struct HostClock;
 
-impl TimeProvider for Calendar {
+impl TimeProvider for HostClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(now())
     }
 }
 
 fn now() -> UnixTime {
-    UnixTime::since_unix_epoch(Site::default().now().duration_since(UNIX_EPOCH).unwrap_or_default())
+    UnixTime::since_unix_epoch(Host::default().now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

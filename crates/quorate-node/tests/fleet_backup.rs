@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use quorate_host::fs;
-use quorate_node::fleet::{Fleet, GroupId, GroupSnapshot, Illness, Limits, Placement};
+use quorate_node::fleet::{Fleet, GroupId, GroupSnapshot, HealthProblem, Limits, Placement};
 use quorate_node::testing::World;
 use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
 use tokio::time::Instant;
@@ -88,7 +88,7 @@ async fn a_group_that_is_created_from_a_state_during_the_backup_is_awaited() {
     world::machine().set_sync_time(place.dir(1).join("groups"), Duration::from_millis(300));
     let state = GroupSnapshot::of(&Lines(vec!["moved".to_owned()])).unwrap();
     let backup = async {
-        ill(&fleet, 2, |illness| *illness == Illness::NoReplica).await;
+        ill(&fleet, 2, |illness| *illness == HealthProblem::NoReplica).await;
         fleet.backup_to(place.path("backup")).await.unwrap();
     };
     tokio::join!(fleet.create_from(2, Placement::voters([1]), state), backup).0.unwrap();
@@ -246,7 +246,7 @@ async fn a_failed_replica_is_recovered_only_without_a_quorum_that_could_restart(
     for group in [1, 2] {
         hasty(&a).group(group).propose("panic".to_owned()).await.unwrap_err();
     }
-    ill(&b, 2, |illness| matches!(illness, Illness::Failed { .. })).await;
+    ill(&b, 2, |illness| matches!(illness, HealthProblem::Failed { .. })).await;
     c.abort().await;
     assert_eq!(a.recover(place.path("early")).await.unwrap(), Default::default());
     remove_lost(&a, &[3]).await;
@@ -440,7 +440,7 @@ async fn a_failed_read_fails_a_recovery_instead_of_giving_the_survivor_up() {
     }
     World::pass(Duration::from_secs(1)).await;
     hasty(&a).group(7).propose("panic".to_owned()).await.unwrap_err();
-    ill(&a, 7, |illness| matches!(illness, Illness::Failed { .. })).await;
+    ill(&a, 7, |illness| matches!(illness, HealthProblem::Failed { .. })).await;
     c.abort().await;
     remove_lost(&a, &[3]).await;
     let disk = world::machine().disk(place.dir(1));

@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt as _;
 use quorate_host::fs;
-use quorate_node::fleet::{Illness, Limits, Placement};
+use quorate_node::fleet::{HealthProblem, Limits, Placement};
 
 use crate::common::fleet::{fleets, fleets_with, ill, lines, start, write};
 use crate::common::recovery::{
@@ -33,7 +33,7 @@ async fn entries_behind_a_damaged_snapshot_continue_the_state_of_another_survivo
     };
     assert!(files.iter().any(|file| file.name().ends_with(".seg") && in_log(&file.path)));
     let (one, _two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    ill(&one, 7, |illness| matches!(illness, Illness::Damaged { .. })).await;
+    ill(&one, 7, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
     remove_lost(&one, 3).await;
     pass(5).await;
     let recovered = one.recover(place.path("survivors")).await.unwrap();
@@ -58,7 +58,7 @@ async fn a_recovery_does_not_prefer_uncommitted_entries_to_acknowledged_ones() {
     two.shutdown().await;
     rot(&place, 2, "groups", "rotten");
     let (one, two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    ill(&two, 7, |illness| matches!(illness, Illness::Damaged { .. })).await;
+    ill(&two, 7, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
     remove_lost(&one, 3).await;
     pass(5).await;
     let recovered = one.recover(place.path("survivors")).await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_log::Directory as _;
-use quorate_node::fleet::{Fleet, GroupError, GroupSnapshot, Illness, Limits, Placement};
+use quorate_node::fleet::{Fleet, GroupError, GroupSnapshot, HealthProblem, Limits, Placement};
 use quorate_node::testing::World;
 use quorate_node::{Builder, NodeId};
 
@@ -61,7 +61,7 @@ async fn a_group_whose_followers_are_full_can_still_be_emptied_moved_and_removed
     let propose = async || one.group(1).propose("b".to_owned()).await;
     let refused = eventually(propose, Result::is_err).await;
     assert_eq!(refused, Err(GroupError::NoSpace { group: 1 }));
-    ill(one, 1, |illness| matches!(illness, Illness::NoSpace { node: 2 | 3 })).await;
+    ill(one, 1, |illness| matches!(illness, HealthProblem::NoSpace { node: 2 | 3 })).await;
     fails!(one.group(4).propose("b".to_owned()), GroupError::NoSpace { group: 4 });
 
     assert_eq!(write(one, 1, "clear").await, 0);
@@ -82,7 +82,7 @@ async fn a_snapshot_that_does_not_fit_harms_only_its_group() {
         one.create_from(2, Placement::voters([1]), large(megabytes)).await.unwrap();
 
         fails!(hasty(&one).place(2, Placement::voters([1, 2])), GroupError::Timeout { .. });
-        ill(&one, 2, |illness| *illness == Illness::NoSpace { node: 2 }).await;
+        ill(&one, 2, |illness| *illness == HealthProblem::NoSpace { node: 2 }).await;
         assert_eq!(write(&two, 1, "a").await, 1);
         assert_eq!(write(&one, 2, "a").await, megabytes + 1);
         one.place(2, Placement::voters([1])).await.unwrap();
@@ -263,9 +263,10 @@ async fn a_damaged_entry_never_stops_the_collection_of_the_log() {
         if !is_damaged {
             // The entry has survived the failed reads, so the next start gets as far as the command that panics.
             one.shutdown().await;
-            ill(&start(place.builder(1)).await, 1, |illness| matches!(illness, Illness::Failed { .. })).await;
+            ill(&start(place.builder(1)).await, 1, |illness| matches!(illness, HealthProblem::Failed { .. }))
+                .await;
         } else if has_stopped {
-            ill(&one, 1, |illness| matches!(illness, Illness::Damaged { .. })).await;
+            ill(&one, 1, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
         } else {
             one.shutdown().await;
             assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["rarely read"]);
@@ -286,7 +287,7 @@ async fn a_replica_that_waits_for_its_repair_gives_no_empty_snapshot_and_is_reco
     one.abort().await;
     damage(&place, 1, ".snap", "in the snapshot");
     let one = start(short_log(place.builder(1))).await;
-    replica(&one, 1, |status| status.is_moving && status.illness == Some(Illness::NoLeader)).await;
+    replica(&one, 1, |status| status.is_moving && status.illness == Some(HealthProblem::NoLeader)).await;
     fails!(one.group(1).snapshot_stale(), GroupError::Failed { group: 1, .. });
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(lines(&one, 1).await, ["in the snapshot", "b", "c", "d", "in the log"]);

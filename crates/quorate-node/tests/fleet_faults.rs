@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_host::fs;
 use quorate_log::Directory as _;
-use quorate_node::fleet::{Fleet, GroupError, Illness, Limits, Placement};
+use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Limits, Placement};
 use quorate_node::testing::World;
 use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, Node, NodeId, StartError};
@@ -116,7 +116,7 @@ async fn a_group_without_a_quorum_says_so_and_is_recovered_from_a_survivor() {
     let hasty_group = hasty(&one).group(1);
     let error = fails!(hasty_group.propose("open".to_owned()), GroupError::OutcomeUnknown { group: 1, .. });
     assert!(error.may_have_effect());
-    ill(&one, 1, |illness| matches!(illness, Illness::NoLeader)).await;
+    ill(&one, 1, |illness| matches!(illness, HealthProblem::NoLeader)).await;
     assert_eq!(one.status().await.unwrap().without_leader, 1);
     for (fleet, group) in [(&one, 1), (&two, 1), (&two, 2)] {
         let error = fails!(hasty(fleet).group(group).propose("lost".to_owned()), GroupError::NoLeader { .. });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_host::{Site, fs};
+use quorate_host::{Host, fs};
 use quorate_node::fleet::{self, Fleet, GroupId, Placement};
 use quorate_node::testing::World;
 use quorate_node::{MembershipError, Node, NodeId, NotReady, StateMachine, id_on_machine};
@@ -174,7 +174,7 @@ async fn a_node_whose_id_is_used_again_after_a_recovery_has_a_session_of_its_own
             fleet.abort().await;
         }
         let dir = place.dir(1);
-        Site::default().blocking(move || fleet::recover::<Lines>(dir, &[], 0)).await.unwrap().unwrap();
+        Host::default().blocking(move || fleet::recover::<Lines>(dir, &[], 0)).await.unwrap().unwrap();
         let one = start(place.builder(1)).await;
         fs::remove_dir_all(place.dir(2)).unwrap();
         let two = start(place.builder(2).join(place.addr(1))).await;
@@ -201,7 +201,7 @@ async fn a_recovered_cluster_keeps_the_replicas_of_all_survivors() {
         let recovered = fleet::recover::<Lines>(first, &[], 0)?;
         fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)
     };
-    Site::default().blocking(recovery).await.unwrap().unwrap();
+    Host::default().blocking(recovery).await.unwrap().unwrap();
     let one = start(place.builder(1)).await;
     let refusal = Fleet::start(place.builder(2), |_| Lines::default()).await.err().unwrap();
     assert!(refusal.to_string().contains("(--join)"), "{refusal}");

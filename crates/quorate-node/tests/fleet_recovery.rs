@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_node::fleet::{self, Fleet, GroupError, Illness, Placement};
+use quorate_node::fleet::{self, Fleet, GroupError, HealthProblem, Placement};
 use quorate_node::testing::World;
 
 use crate::common::fleet::{Lines, fleets, hasty, ill, lines, replica, start, write};
@@ -84,7 +84,7 @@ async fn a_restore_does_not_overwrite_a_damaged_survivor() {
     one.shutdown().await;
     rot(&place, 1, "groups", "unreadable");
     let one = start(place.builder(1)).await;
-    ill(&one, 7, |illness| matches!(illness, Illness::Damaged { .. })).await;
+    ill(&one, 7, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
     pass(10).await;
     let restored = one.with_timeout(Duration::from_secs(5)).restore(place.path("backup")).await;
     one.recover(place.path("survivors")).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_host::fs;
 use quorate_node::StateMachine;
-use quorate_node::fleet::{self, Fleet, GroupId, Illness, Limits, Placement};
+use quorate_node::fleet::{self, Fleet, GroupId, HealthProblem, Limits, Placement};
 use quorate_node::testing::World;
 use serde::{Deserialize, Serialize};
 
@@ -270,7 +270,7 @@ async fn a_late_survivor_keeps_a_replica_with_a_damaged_snapshot_until_it_is_giv
     one.recover(place.path("survivors")).await.unwrap();
     let two = rejoin(&place, &recovered, 0).await;
     until_alarm(&two, "group 7: its snapshot", true).await;
-    assert_eq!(two.status().await.unwrap().ill[0].illness, Some(Illness::Superseded));
+    assert_eq!(two.status().await.unwrap().ill[0].illness, Some(HealthProblem::Superseded));
     two.shutdown().await;
     fs::remove_file(place.dir(2).join("returning")).unwrap();
     let two = start(place.builder(2)).await;

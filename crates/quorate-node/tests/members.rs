@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_grpc::{Identity, Roster, Standing, Transport, TransportOptions};
-use quorate_host::{Site, fs};
+use quorate_grpc::{Identity, PeerStatus, Roster, Transport, TransportOptions};
+use quorate_host::{Host, fs};
 use quorate_node::{
     AlarmKind, AttributesChange, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StopReason,
     Uid, restore,
@@ -30,8 +30,8 @@ impl Roster for Dying {
         Some(self.0.0)
     }
 
-    fn standing(&self, _node_id: &str) -> Standing {
-        Standing::Unknown
+    fn standing(&self, _node_id: &str) -> PeerStatus {
+        PeerStatus::Unknown
     }
 
     fn adopt_cluster(&self, _cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
@@ -42,7 +42,7 @@ impl Roster for Dying {
 /// Connects to a node as a leader that adds it, and dies.
 async fn begin_to_add(node: &Node<Words>, cluster: ClusterId) {
     let identity = Identity { node_id: "9".into(), uid: 9, incarnation: 1, address: "127.0.0.1:1".into() };
-    let (roster, connector) = (Arc::new(Dying(cluster)), Site::default().connector());
+    let (roster, connector) = (Arc::new(Dying(cluster)), Host::default().connector());
     let dying = Transport::with_connector(identity, roster, TransportOptions::default(), connector);
     let id = node.status().id;
     let called = dying.call::<Types>(&id, node.member(), 0, Bytes::new(), DEADLINE);

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::task::Poll;
 use std::time::Duration;
 
-use quorate_host::{Site, fs};
-use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Illness, Placement};
+use quorate_host::{Host, fs};
+use quorate_node::fleet::{self, Fleet, GroupError, GroupId, HealthProblem, Placement};
 use quorate_node::testing::World;
 use quorate_node::{AlarmKind, BackupError, BackupInfo, Builder, NodeId, StartError};
 
@@ -67,7 +67,7 @@ async fn any_node_finds_the_ill_groups_of_the_cluster() {
     until(|| has_alarm(&b)).await;
     let survey = a.survey().await;
     let ill: Vec<_> = survey.nodes[&2].ill.iter().map(|group| (group.id, group.illness.clone())).collect();
-    assert_eq!((ill, survey.unseen), (vec![(2, Some(Illness::NoLeader))], vec![3]));
+    assert_eq!((ill, survey.unseen), (vec![(2, Some(HealthProblem::NoLeader))], vec![3]));
     let group = a.survey_group(2).await.unwrap();
     assert!(group.replicas[&2].is_ok() && group.replicas[&3].is_err(), "{group:?}");
     assert_eq!(a.survey_group(4).await, Err(GroupError::NotFound { group: 4 }));
@@ -143,7 +143,7 @@ async fn a_backup_has_the_groups_of_all_nodes_and_is_restored_on_other_ones() {
     for word in &large {
         a.group(2).propose(word.clone()).await.unwrap();
     }
-    assert_eq!(a.node().set_annex(0, "tokens").await, Ok(true));
+    assert_eq!(a.node().set_metadata(0, "tokens").await, Ok(true));
     assert_eq!(a.node().backup().await.unwrap_err(), BackupError::HasGroups);
     let file = old.path("backup");
     let info = a.backup_to(&file).await.unwrap();
@@ -168,7 +168,7 @@ async fn a_backup_has_the_groups_of_all_nodes_and_is_restored_on_other_ones() {
     assert_eq!((voters(&e, 1), voters(&e, 2)), (vec![3, 4], vec![3]));
     assert!(words(&d, 2).await[1..] == large);
     assert!(e.group(1).status().await.unwrap().applied > index.map(|index| index + 999_999_000));
-    assert_eq!(e.node().annex().bytes, "tokens");
+    assert_eq!(e.node().metadata().bytes, "tokens");
 
     e.group(1).propose("later".to_owned()).await.unwrap();
     assert_eq!(d.restore(&file).await.unwrap().existing, 2);
@@ -234,7 +234,7 @@ async fn the_first_format_is_restored_and_any_damage_is_found() {
     assert!(error.to_string().contains("many groups"), "{error}");
     assert_eq!(a.restore(&file).await.unwrap().created, 2);
     assert_eq!((words(&a, 1).await, words(&a, 7).await), (vec!["1".to_owned()], vec!["7".to_owned()]));
-    assert_eq!(a.node().annex().bytes, "tokens");
+    assert_eq!(a.node().metadata().bytes, "tokens");
 }
 
 #[tokio::test(crate = "world")]
@@ -280,7 +280,7 @@ async fn the_only_survivor_of_a_cluster_recovers_its_groups() {
     words(&a, 1).await;
     tokio::join!(a.abort(), b.abort(), c.abort());
     let dir = place.dir(1);
-    Site::default().blocking(move || fleet::recover::<Words>(dir, &[], 0)).await.unwrap().unwrap();
+    Host::default().blocking(move || fleet::recover::<Words>(dir, &[], 0)).await.unwrap().unwrap();
     let a = start(place.builder(1)).await;
     // A new node has the id of a lost one, and none of its data.
     fs::remove_dir_all(place.dir(2)).unwrap();

@@ -216,7 +216,7 @@ fn tls_uses_the_files_and_the_calendar_of_its_machine() {
         builder.tls(TlsFiles { cert: "/cert".into(), key: "/key".into(), ca: "/ca".into(), crl: None })
     });
     assert_eq!(third.write(&world, "secret"), Some(13));
-    machine(&world, 3).set_calendar_offset(20 * DAY_MS + DAY_MS / 2);
+    machine(&world, 3).set_wall_clock_offset(20 * DAY_MS + DAY_MS / 2);
     let days_left = third.call(&world, |node| async move { node.metrics().certificates[0].days_left });
     assert_eq!(days_left, Some(9));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use quorate_grpc::Incoming;
-use quorate_host::{Site, fs};
+use quorate_host::{Host, fs};
 use quorate_node::Node;
 use quorate_node::testing::World;
 use tokio::io::{AsyncReadExt as _, copy, split};
@@ -55,7 +55,7 @@ struct Relay {
 
 impl Relay {
     async fn start(to: String) -> (String, Arc<Self>) {
-        let mut listener = Site::default().listen("127.0.0.1:0").await.unwrap();
+        let mut listener = Host::default().listen("127.0.0.1:0").await.unwrap();
         let addr = listener.address.to_string();
         let relay = Arc::new(Self { to, hangs: Notify::new(), may_go_on: Notify::new() });
         let accepting = relay.clone();
@@ -71,7 +71,7 @@ impl Relay {
     /// Ends with an error of either side.
     async fn carry(&self, from: Incoming) -> io::Result<()> {
         let (from, to) =
-            (from.connection.await?, Site::default().connector().connect(self.to.clone()).await?);
+            (from.connection.await?, Host::default().connector().connect(self.to.clone()).await?);
         let ((mut from, mut back), (mut answers, mut to)) = (split(from.stream), split(to.stream));
         let there = async {
             loop {

@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use quorate_host::Site;
+use quorate_host::Host;
 use quorate_node::testing::{Program, TestCluster};
-use quorate_node::{AlarmKind, Annex, Disk, NodeId, ProposeError, StateMachine, Time};
+use quorate_node::{AlarmKind, Disk, NodeId, ProposeError, ReplicatedMetadata, StateMachine, Time};
 
 use crate::common::timers::{FiledTimers, Timers, WithTimers};
 use crate::common::{Place, world};
@@ -173,7 +173,7 @@ fn commands_that_are_proposed_together_are_stamped() {
     for id in [1, 2] {
         cluster.pass(SECOND);
         let (now, results) =
-            cluster.run(id, async |node| (Site::default().now(), node.propose_many(vec![9, 9]).await));
+            cluster.run(id, async |node| (Host::default().now(), node.propose_many(vec![9, 9]).await));
         for (_, time) in results.into_iter().map(Result::unwrap) {
             assert!(SystemTime::from(time + SECOND / 10).duration_since(now).unwrap() < SECOND / 5);
         }
@@ -236,20 +236,20 @@ fn the_annex_changes_only_at_its_revision_and_reaches_all_members() {
     let program = Timers::program().options(|id, builder| if id == 3 { builder.log_only() } else { builder });
     let mut cluster = TestCluster::start(1, 3, program);
     let set = |cluster: &mut TestCluster<Timers>, revision, bytes: Vec<u8>| {
-        cluster.run(2, async |node| node.set_annex(revision, bytes).await)
+        cluster.run(2, async |node| node.set_metadata(revision, bytes).await)
     };
     cluster.kill(3);
     assert!(set(&mut cluster, 0, vec![1]).unwrap_err().to_string().contains("node 3 does not respond"));
     cluster.restart(3);
     cluster.pass(20 * SECOND);
     assert_eq!((set(&mut cluster, 0, vec![1]), set(&mut cluster, 0, vec![2])), (Ok(true), Ok(false)));
-    let too_large = set(&mut cluster, 0, vec![0; Annex::BYTES_MAX + 1]);
+    let too_large = set(&mut cluster, 0, vec![0; ReplicatedMetadata::BYTES_MAX + 1]);
     assert!(matches!(too_large, Err(ProposeError::TooLarge { .. })));
     cluster.settle().unwrap();
     cluster.run(1, async |node| node.snapshot().await).unwrap();
     cluster.restart(1);
     for id in cluster.ids() {
-        assert_eq!(cluster.run(id, async |node| node.annex().bytes), [1][..]);
+        assert_eq!(cluster.run(id, async |node| node.metadata().bytes), [1][..]);
     }
 }
 
@@ -258,15 +258,15 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery() {
     let place = Place::new();
     let node = place.builder(1).bootstrap().start(Timers::default()).await.unwrap();
     let (_, before) = node.propose(u64::MAX).await.unwrap();
-    node.set_annex(0, "annex").await.unwrap();
+    node.set_metadata(0, "annex").await.unwrap();
     node.backup_to(place.path("backup")).await.unwrap();
     node.shutdown().await;
-    world::machine().set_calendar_offset(-YEAR_MS);
+    world::machine().set_wall_clock_offset(-YEAR_MS);
     quorate_node::recover(place.dir(1), &[], 0, Timers::default()).unwrap();
     quorate_node::restore(place.path("backup"), place.dir(2), 2, Timers::default()).unwrap();
     for id in [1, 2] {
         let node = place.builder(id).start(Timers::default()).await.unwrap();
-        assert_eq!(node.annex().bytes, b"annex"[..]);
+        assert_eq!(node.metadata().bytes, b"annex"[..]);
         assert!((before..before + SECOND).contains(&node.time().unwrap()));
         assert!(node.propose(1).await.unwrap().1 >= before);
     }
@@ -278,14 +278,14 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery_on_disk() {
     let place = Place::new();
     let node = place.builder(1).bootstrap().start_on_disk(FiledTimers::open).await.unwrap();
     let (_, before) = node.propose(u64::MAX).await.unwrap();
-    node.set_annex(0, "annex").await.unwrap();
+    node.set_metadata(0, "annex").await.unwrap();
     node.backup_to(place.path("backup")).await.unwrap();
     node.shutdown().await;
     quorate_node::recover_on_disk(place.dir(1), &[], 0, FiledTimers::open).unwrap();
     quorate_node::restore_on_disk(place.path("backup"), place.dir(2), 2, FiledTimers::open).unwrap();
     for id in [1, 2] {
         let node = place.builder(id).start_on_disk(FiledTimers::open).await.unwrap();
-        assert!(node.annex().bytes == "annex" && node.time() >= Some(before));
+        assert!(node.metadata().bytes == "annex" && node.time() >= Some(before));
         node.shutdown().await;
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
-use quorate_host::{Site, fs};
+use quorate_host::{Host, fs};
 use quorate_node::tls::{Authority, ServerTls, TlsFiles};
 use quorate_node::{AlarmKind, Builder, Node, NodeId, Role, StartError};
 use rustls::pki_types::pem::PemObject as _;
@@ -163,7 +163,7 @@ async fn a_node_does_not_start_with_files_that_its_peers_would_reject() {
 async fn a_silent_connection_is_closed() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let node = place.start(certificates.node(&place, 1).bootstrap()).await;
-    let mut silent = Site::default().connector().connect(place.addr(1)).await.unwrap().stream;
+    let mut silent = Host::default().connector().connect(place.addr(1)).await.unwrap().stream;
     assert_eq!(within(silent.read(&mut [0; 64])).await.unwrap(), 0);
     until(|| refusals(&node, "timed_out") == 1).await;
 }
@@ -199,7 +199,7 @@ struct Calendar;
 
 impl TimeProvider for Calendar {
     fn current_time(&self) -> Option<UnixTime> {
-        Site::default().now().duration_since(UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
+        Host::default().now().duration_since(UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
     }
 }
 
@@ -221,7 +221,7 @@ async fn a_revoked_certificate_does_not_get_in_with_an_old_session() {
     let connector = TlsConnector::from(Arc::new(config));
     // The first bytes of an HTTP/2 connection, to which the node responds.
     let greet = async || {
-        let tcp = Site::default().connector().connect(place.addr(1)).await.unwrap().stream;
+        let tcp = Host::default().connector().connect(place.addr(1)).await.unwrap().stream;
         let mut tls = connector.connect("node.quorate".try_into().unwrap(), tcp).await.unwrap();
         tls.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
         tls.read_u8().await?;

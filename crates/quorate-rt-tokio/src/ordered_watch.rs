@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 pub struct Sender<T> {
     // Fields are dropped in this order, so that a woken receiver finds the channel closed.
     channel: watch::Sender<T>,
-    waiters: Waiters,
+    waiters: WaitingReceivers,
 }
 
 /// Reads the value, and waits for changes.
@@ -26,7 +26,7 @@ pub struct Receiver<T> {
 
 /// The waiting receivers in a simulation. Dropping this wakes them.
 #[derive(Debug, Clone)]
-struct Waiters(Option<Arc<Notify>>);
+struct WaitingReceivers(Option<Arc<Notify>>);
 
 /// A channel with a first value.
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
@@ -40,7 +40,7 @@ impl<T> Sender<T> {
     pub fn new(value: T) -> Self {
         Self {
             channel: watch::Sender::new(value),
-            waiters: Waiters(crate::RANDOM.get().map(|_| Arc::default())),
+            waiters: WaitingReceivers(crate::RANDOM.get().map(|_| Arc::default())),
         }
     }
 
@@ -153,7 +153,7 @@ impl<T> Clone for Receiver<T> {
     }
 }
 
-impl Waiters {
+impl WaitingReceivers {
     fn wake(&self) {
         if let Some(waiters) = &self.0 {
             waiters.notify_waiters();
@@ -161,7 +161,7 @@ impl Waiters {
     }
 }
 
-impl Drop for Waiters {
+impl Drop for WaitingReceivers {
     fn drop(&mut self) {
         self.wake();
     }

@@ -20,13 +20,13 @@ pub struct TokioWatch;
 /// Replaces the value of a tokio channel.
 pub struct TokioWatchSender<T> {
     channel: Arc<watch::Sender<Arc<T>>>,
-    views: Arc<Views>,
+    views: Arc<Borrows>,
 }
 
 /// Reads the value of a tokio channel and waits for changes.
 pub struct TokioWatchReceiver<T> {
     channel: watch::Receiver<Arc<T>>,
-    views: Arc<Views>,
+    views: Arc<Borrows>,
 }
 
 /// The value at the time of the read.
@@ -37,26 +37,26 @@ pub struct TokioWatchRef<'a, T> {
     // Fields are dropped in this order, so that a woken sender finds the value released.
     value: Arc<T>,
     changed: bool,
-    _view: View<'a>,
+    _view: BorrowGuard<'a>,
 }
 
 /// A reference that is being held.
-struct View<'a>(&'a Views);
+struct BorrowGuard<'a>(&'a Borrows);
 
 /// Wakes senders that wait for references to be dropped.
 #[derive(Default)]
-struct Views {
-    counts: Mutex<Counts>,
+struct Borrows {
+    counts: Mutex<BorrowCounts>,
     waker: Condvar,
 }
 
 #[derive(Default)]
-struct Counts {
+struct BorrowCounts {
     dropped: u64,
     waiting: usize,
 }
 
-impl Views {
+impl Borrows {
     /// Number of references dropped so far.
     fn dropped(&self) -> u64 {
         self.lock().dropped
@@ -70,12 +70,12 @@ impl Views {
         woken.unwrap_or_else(PoisonError::into_inner).waiting -= 1;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Counts> {
+    fn lock(&self) -> MutexGuard<'_, BorrowCounts> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for View<'_> {
+impl Drop for BorrowGuard<'_> {
     fn drop(&mut self) {
         let mut counts = self.0.lock();
         counts.dropped = counts.dropped.wrapping_add(1);
@@ -87,8 +87,8 @@ impl Drop for View<'_> {
 }
 
 impl<'a, T> TokioWatchRef<'a, T> {
-    fn new(value: &tokio::sync::watch::Ref<'_, Arc<T>>, views: &'a Views) -> Self {
-        Self { value: Arc::clone(value), changed: value.has_changed(), _view: View(views) }
+    fn new(value: &tokio::sync::watch::Ref<'_, Arc<T>>, views: &'a Borrows) -> Self {
+        Self { value: Arc::clone(value), changed: value.has_changed(), _view: BorrowGuard(views) }
     }
 
     /// Whether the value was unseen by the receiver when it was read.
@@ -130,7 +130,7 @@ impl Watch for TokioWatch {
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Self::Sender<T>, Self::Receiver<T>) {
         let (tx, rx) = watch::channel(Arc::new(init));
-        let views = Arc::new(Views::default());
+        let views = Arc::new(Borrows::default());
         let receiver = TokioWatchReceiver { channel: rx, views: views.clone() };
         (TokioWatchSender { channel: Arc::new(tx), views }, receiver)
     }

@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 /// State shared between the thread and the waiting future.
-struct Slot<T> {
+struct BlockingResult<T> {
     result: Option<Result<T, io::Error>>,
     waker: Option<Waker>,
 }
 
-fn lock<T>(slot: &Mutex<Slot<T>>) -> MutexGuard<'_, Slot<T>> {
+fn lock<T>(slot: &Mutex<BlockingResult<T>>) -> MutexGuard<'_, BlockingResult<T>> {
     slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -22,7 +22,7 @@ where
     F: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
 {
-    let slot = Arc::new(Mutex::new(Slot { result: None, waker: None }));
+    let slot = Arc::new(Mutex::new(BlockingResult { result: None, waker: None }));
     let filled = slot.clone();
     std::thread::Builder::new().name("quorate-blocking".into()).spawn(move || {
         let result = catch_unwind(AssertUnwindSafe(f));

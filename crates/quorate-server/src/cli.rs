@@ -32,18 +32,18 @@ use crate::node::KeyValueApplication;
 /// Replicated key-value store that survives the loss of any minority of its nodes
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, subcommand_help_heading = "Keys and values")]
-struct Cli {
+struct ServerCli {
     #[command(flatten)]
     global: service::Global,
     #[command(subcommand)]
-    command: Command,
+    command: ServerCommand,
 }
 
 /// Options for requests to a cluster.
-struct Global(service::Global);
+struct ServerGlobal(service::Global);
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum ServerCommand {
     #[command(flatten)]
     Service(service::Command),
     /// Set a key
@@ -84,7 +84,7 @@ enum Command {
     Demo(demo::DemoArgs),
 }
 
-impl Command {
+impl ServerCommand {
     fn reach(&self) -> Reach {
         match self {
             Self::Service(command) => command.reach(),
@@ -96,14 +96,14 @@ impl Command {
     }
 }
 
-impl Global {
+impl ServerGlobal {
     /// Creates a client for `--server`. Its request timeout is `--timeout`, or `default` if that is not given.
     fn client(&self, default: Duration) -> Client {
         Client::over(self.0.client(default))
     }
 }
 
-impl Deref for Global {
+impl Deref for ServerGlobal {
     type Target = service::Global;
 
     fn deref(&self) -> &service::Global {
@@ -113,32 +113,33 @@ impl Deref for Global {
 
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {
-    let cli: Cli = parse::main(Cli::command());
+    let cli: ServerCli = parse::main(ServerCli::command());
     service::finish(cli.global.json, run(cli))
 }
 
-async fn run(Cli { global, command }: Cli) -> Result<(), Failure> {
-    service::run(global, command.reach(), |global| async { carry_out(&Global(global), command).await }).await
+async fn run(ServerCli { global, command }: ServerCli) -> Result<(), Failure> {
+    service::run(global, command.reach(), |global| async { carry_out(&ServerGlobal(global), command).await })
+        .await
 }
 
-async fn carry_out(global: &Global, command: Command) -> Result<(), Failure> {
+async fn carry_out(global: &ServerGlobal, command: ServerCommand) -> Result<(), Failure> {
     match command {
-        Command::Service(command) => command.carry_out(global, Arc::new(KeyValueApplication)).await,
-        Command::Put(args) => kv::put(global, args).await,
-        Command::Get(args) => kv::get(global, args).await,
-        Command::Delete(args) => kv::delete(global, args).await,
-        Command::Range(args) => kv::range(global, args).await,
-        Command::Cas(args) => kv::cas(global, args).await,
-        Command::Transaction(args) => kv::transaction(global, args).await,
-        Command::Lease(command) => leases::run(global, command).await,
-        Command::Lock(args) => lock::run(global, args).await,
-        Command::LockGuard => Ok(process_group::guard().await?),
-        Command::Watch(args) => kv::watch(global, args).await,
-        Command::Dump(args) => dump::dump(global, args).await,
-        Command::Load(args) => dump::load(global, args).await,
-        Command::Bench(args) => bench::run(global, args).await,
-        Command::Migrate(args) => migrate::run(global, args).await,
-        Command::Demo(args) => demo::run(global, args).await,
+        ServerCommand::Service(command) => command.carry_out(global, Arc::new(KeyValueApplication)).await,
+        ServerCommand::Put(args) => kv::put(global, args).await,
+        ServerCommand::Get(args) => kv::get(global, args).await,
+        ServerCommand::Delete(args) => kv::delete(global, args).await,
+        ServerCommand::Range(args) => kv::range(global, args).await,
+        ServerCommand::Cas(args) => kv::cas(global, args).await,
+        ServerCommand::Transaction(args) => kv::transaction(global, args).await,
+        ServerCommand::Lease(command) => leases::run(global, command).await,
+        ServerCommand::Lock(args) => lock::run(global, args).await,
+        ServerCommand::LockGuard => Ok(process_group::guard().await?),
+        ServerCommand::Watch(args) => kv::watch(global, args).await,
+        ServerCommand::Dump(args) => dump::dump(global, args).await,
+        ServerCommand::Load(args) => dump::load(global, args).await,
+        ServerCommand::Bench(args) => bench::run(global, args).await,
+        ServerCommand::Migrate(args) => migrate::run(global, args).await,
+        ServerCommand::Demo(args) => demo::run(global, args).await,
     }
 }
 
@@ -150,16 +151,17 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        ServerCli::command().debug_assert();
     }
 
     #[test]
     fn servers_and_flags_stand_before_or_after_the_command() {
-        let cli = Cli::try_parse_from(["quorate", "get", "k", "--stale", "-s", "a:1,b:2", "--json"]).unwrap();
+        let cli =
+            ServerCli::try_parse_from(["quorate", "get", "k", "--stale", "-s", "a:1,b:2", "--json"]).unwrap();
         assert_eq!(cli.global.server, ["a:1", "b:2"]);
         assert!(cli.global.json);
-        assert!(matches!(cli.command, Command::Get(_)));
-        assert!(Cli::try_parse_from(["quorate", "--timeout", "0", "status"]).is_err());
+        assert!(matches!(cli.command, ServerCommand::Get(_)));
+        assert!(ServerCli::try_parse_from(["quorate", "--timeout", "0", "status"]).is_err());
     }
 
     #[test]
@@ -183,7 +185,7 @@ mod tests {
             ("init -s a:1,b:1", "--server"),
             ("snapshot -s a:1,b:1", "--server"),
         ] {
-            let cli = Cli::try_parse_from(["quorate"].into_iter().chain(line.split(' '))).unwrap();
+            let cli = ServerCli::try_parse_from(["quorate"].into_iter().chain(line.split(' '))).unwrap();
             let warnings = service::ignored::of_command(&cli.global, cli.command.reach());
             let names: Vec<_> = warnings.iter().filter_map(|warning| warning.split(' ').next()).collect();
             assert_eq!(names.join(" "), ignored, "{line}");
@@ -209,7 +211,7 @@ mod tests {
     }
 
     fn accepts_all_of(release: &str) {
-        let mut all = Cli::command();
+        let mut all = ServerCli::command();
         all.build();
         let mut released = BTreeMap::<_, Vec<_>>::new();
         for line in release.lines() {

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
-use quorate_service::client::http::{NoResponse, Response};
-use quorate_service::client::{self as service, Attempt, Call, Kind, decode};
+use quorate_service::client::http::{HttpResponse, NoResponse};
+use quorate_service::client::{self as service, Attempt, Call, CallKind, decode};
 pub use quorate_service::client::{BackupStream, ClientError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::gather::{Lanes, Operation, Way};
+use self::gather::{BatchOperation, Lanes, Way};
 pub use self::kept_lease::KeptLease;
 pub use self::lock::Lock;
 pub use self::watch::WatchStream;
@@ -87,8 +87,11 @@ impl Client {
         let write = Command::Put { key: key.to_owned(), value: value.clone() };
         let body = Some((value, "application/octet-stream"));
         let (method, path, query) = (Method::PUT, "/v1/kv", vec![("key", key)]);
-        self.json(&Call { method, path, query, body, kind: Kind::Write }, Some(Operation::Write(&write)))
-            .await
+        self.json(
+            &Call { method, path, query, body, kind: CallKind::Write },
+            Some(BatchOperation::Write(&write)),
+        )
+        .await
     }
 
     /// Deletes a key.
@@ -100,8 +103,8 @@ impl Client {
         let write = Command::Delete { key: key.to_owned() };
         let (method, path, query) = (Method::DELETE, "/v1/kv", vec![("key", key)]);
         self.json(
-            &Call { method, path, query, body: None, kind: Kind::Write },
-            Some(Operation::Write(&write)),
+            &Call { method, path, query, body: None, kind: CallKind::Write },
+            Some(BatchOperation::Write(&write)),
         )
         .await
     }
@@ -115,7 +118,7 @@ impl Client {
         let request = CasRequest { key: key.to_owned(), expect: expect.into(), value: value.into() };
         let (expect, value) = (expect.clone(), Bytes::copy_from_slice(value));
         let write = Command::Cas { key: key.to_owned(), expect, value };
-        self.post("/v1/cas", &request, Kind::Write, Some(Operation::Write(&write))).await
+        self.post("/v1/cas", &request, CallKind::Write, Some(BatchOperation::Write(&write))).await
     }
 
     /// Returns the value of a key, if it exists.
@@ -126,9 +129,9 @@ impl Client {
     pub async fn get(&self, key: &str, consistency: Consistency) -> Result<Option<Value>, ClientError> {
         let mut query = vec![("key", key)];
         query.extend(consistency.param());
-        let operation = (consistency == Consistency::Linearizable).then_some(Operation::Read(key));
-        let call = Call { method: Method::GET, path: "/v1/kv", query, body: None, kind: Kind::Read };
-        let read = |_: &str, response: Response| {
+        let operation = (consistency == Consistency::Linearizable).then_some(BatchOperation::Read(key));
+        let call = Call { method: Method::GET, path: "/v1/kv", query, body: None, kind: CallKind::Read };
+        let read = |_: &str, response: HttpResponse| {
             if let Some(revision) = response.header(REVISION_HEADER).and_then(|value| value.parse().ok()) {
                 return Ok(Value { bytes: response.content(), revision });
             }
@@ -189,7 +192,7 @@ impl Client {
             true => (Method::GET, query, None),
             false => (Method::POST, Vec::new(), Some((form.into(), "application/x-www-form-urlencoded"))),
         };
-        self.json(&Call { method, path: "/v1/range", query, body, kind: Kind::Read }, None).await
+        self.json(&Call { method, path: "/v1/range", query, body, kind: CallKind::Read }, None).await
     }
 
     /// Watches changes to keys with a prefix: those after the given revision, or from now on if `None`.
@@ -210,8 +213,8 @@ impl Client {
         &self,
         path: &str,
         body: &impl Serialize,
-        kind: Kind,
-        operation: Option<Operation<'_>>,
+        kind: CallKind,
+        operation: Option<BatchOperation<'_>>,
     ) -> Result<T, ClientError> {
         self.json(&Call::post(path, body, kind)?, operation).await
     }
@@ -219,7 +222,7 @@ impl Client {
     async fn json<T: DeserializeOwned>(
         &self,
         call: &Call<'_>,
-        operation: Option<Operation<'_>>,
+        operation: Option<BatchOperation<'_>>,
     ) -> Result<T, ClientError> {
         self.send(call, operation, |_, response| decode(&response)).await
     }
@@ -228,8 +231,8 @@ impl Client {
     async fn send<T>(
         &self,
         call: &Call<'_>,
-        operation: Option<Operation<'_>>,
-        read: impl Fn(&str, Response) -> Result<T, String>,
+        operation: Option<BatchOperation<'_>>,
+        read: impl Fn(&str, HttpResponse) -> Result<T, String>,
     ) -> Result<T, ClientError> {
         check_url(call)?;
         self.service.send_with(call, |attempt| self.deliver(call, operation, attempt), read).await
@@ -239,9 +242,9 @@ impl Client {
     async fn deliver(
         &self,
         call: &Call<'_>,
-        operation: Option<Operation<'_>>,
+        operation: Option<BatchOperation<'_>>,
         attempt: Attempt,
-    ) -> Result<Response, NoResponse> {
+    ) -> Result<HttpResponse, NoResponse> {
         let lane = operation.and_then(|operation| {
             self.lanes.of(self.service.http(), &attempt.server, operation).map(|lane| (operation, lane))
         });

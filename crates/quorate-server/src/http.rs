@@ -23,7 +23,7 @@ use std::sync::Arc;
 use quorate_node::Node;
 use quorate_node::tls::ServerTls;
 use quorate_service::http::{
-    self as service, Port, RETRY_AFTER_MS, UNBUFFERED, closed, headers, json, memory,
+    self as service, ClientPort, RETRY_AFTER_MS, UNBUFFERED, closed, headers, json, memory,
 };
 use tokio::net::TcpListener;
 
@@ -44,12 +44,12 @@ pub struct Server {
 impl Server {
     /// Serves clients on this socket, over HTTP.
     pub fn start(listener: TcpListener) -> Self {
-        Self { service: service::Server::start_with(Port::Tcp(listener), None, &PROFILE) }
+        Self { service: service::Server::start_with(ClientPort::Tcp(listener), None, &PROFILE) }
     }
 
     /// Serves clients on this socket, over HTTPS.
     pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self { service: service::Server::start_with(Port::Tcp(listener), Some(tls), &PROFILE) }
+        Self { service: service::Server::start_with(ClientPort::Tcp(listener), Some(tls), &PROFILE) }
     }
 
     /// Passes requests to the node from now on. Only the first call has an effect.

@@ -7,7 +7,7 @@ use std::io::{self, Read, Write};
 
 use quorate_node::Time;
 
-use crate::leases::{End, ExpiringKey, Lease, Leases, Usage};
+use crate::leases::{ExpiringKey, ExpiringUsage, KeyLifetime, Lease, Leases};
 use crate::machine::KEY_BYTES_MAX;
 use crate::tokens::{TokenId, array, invalid, length};
 
@@ -55,21 +55,27 @@ pub(crate) fn encode_lease(lease: &Lease, owners: Owners) -> Vec<u8> {
 pub(crate) fn read_lease(input: &mut dyn Read, owners: Owners) -> io::Result<Lease> {
     let (ttl_ms, end, prefix) = (read_number(input)?, read_number(input)?, read_text(input)?);
     let owner = read_owner(input, owners)?;
-    Ok(Lease { ttl_ms, end: Time::from_millis(end), prefix: prefix.into(), owner, keys: Usage::default() })
+    Ok(Lease {
+        ttl_ms,
+        end: Time::from_millis(end),
+        prefix: prefix.into(),
+        owner,
+        keys: ExpiringUsage::default(),
+    })
 }
 
 pub(crate) fn encode_expiry(expiring: &ExpiringKey, owners: Owners) -> Vec<u8> {
     let (kind, number) = match expiring.end {
-        End::At(time) => (0, time.as_millis()),
-        End::Lease(id) => (1, id),
+        KeyLifetime::At(time) => (0, time.as_millis()),
+        KeyLifetime::Lease(id) => (1, id),
     };
     [&[kind][..], &number.to_le_bytes(), &encode_owner(expiring.owner, owners)].concat()
 }
 
 pub(crate) fn read_expiry(input: &mut dyn Read, owners: Owners) -> io::Result<ExpiringKey> {
     let end = match (array(input)?, read_number(input)?) {
-        ([0], time) => End::At(Time::from_millis(time)),
-        ([1], id) => End::Lease(id),
+        ([0], time) => KeyLifetime::At(Time::from_millis(time)),
+        ([1], id) => KeyLifetime::Lease(id),
         _ => return Err(damaged(())),
     };
     Ok(ExpiringKey { end, owner: read_owner(input, owners)? })

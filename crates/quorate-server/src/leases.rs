@@ -36,15 +36,15 @@ pub(crate) struct Leases {
     due: OrdSet<(Time, u64)>,
     keys: OrdMap<Arc<str>, ExpiringKey>,
     /// The same pairs: first the keys with a time, by that time, then the keys of each lease.
-    by_end: OrdSet<(End, Arc<str>)>,
-    total: Usage,
+    by_end: OrdSet<(KeyLifetime, Arc<str>)>,
+    total: ExpiringUsage,
     /// What each token holds, also after it was revoked.
-    shares: OrdMap<TokenId, Usage>,
+    shares: OrdMap<TokenId, ExpiringUsage>,
 }
 
 /// What counts for [`EXPIRING_MAX`] and [`EXPIRING_BYTES_MAX`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub(crate) struct ExpiringUsage {
     pub(crate) count: usize,
     pub(crate) bytes: usize,
 }
@@ -63,18 +63,18 @@ pub(crate) struct Lease {
     /// The token for whose share it counts.
     pub(crate) owner: Option<TokenId>,
     /// Its keys.
-    pub(crate) keys: Usage,
+    pub(crate) keys: ExpiringUsage,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ExpiringKey {
-    pub(crate) end: End,
+    pub(crate) end: KeyLifetime,
     pub(crate) owner: Option<TokenId>,
 }
 
 /// When a key is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum End {
+pub(crate) enum KeyLifetime {
     At(Time),
     Lease(u64),
 }
@@ -97,8 +97,8 @@ impl Leases {
     #[cfg(feature = "http")]
     pub(crate) fn end_of(&self, key: &str) -> Option<(Time, Option<u64>)> {
         match self.keys.get(key)?.end {
-            End::At(end) => Some((end, None)),
-            End::Lease(id) => Some((self.get(id)?.end, Some(id))),
+            KeyLifetime::At(end) => Some((end, None)),
+            KeyLifetime::Lease(id) => Some((self.get(id)?.end, Some(id))),
         }
     }
 
@@ -115,14 +115,14 @@ impl Leases {
     }
 
     /// What all hold, and what each token holds.
-    pub(crate) fn usage(&self) -> (Usage, &OrdMap<TokenId, Usage>) {
+    pub(crate) fn usage(&self) -> (ExpiringUsage, &OrdMap<TokenId, ExpiringUsage>) {
         (self.total, &self.shares)
     }
 
     /// The keys of a lease, in order.
     pub(crate) fn keys_of(&self, id: u64) -> Vec<Arc<str>> {
-        let from = self.by_end.range((End::Lease(id), Arc::from(""))..);
-        from.take_while(|(end, _)| *end == End::Lease(id)).map(|(_, key)| key.clone()).collect()
+        let from = self.by_end.range((KeyLifetime::Lease(id), Arc::from(""))..);
+        from.take_while(|(end, _)| *end == KeyLifetime::Lease(id)).map(|(_, key)| key.clone()).collect()
     }
 
     /// The earliest end of a lease or a key.
@@ -146,18 +146,18 @@ impl Leases {
                 end: now + Duration::from_millis(ttl_ms),
                 prefix: prefix.into(),
                 owner,
-                keys: Usage::default(),
+                keys: ExpiringUsage::default(),
             },
         )?;
         self.check_share(owner, before).inspect_err(|_| drop(self.revoke(id)))
     }
 
-    pub(crate) fn share_of(&self, owner: Option<TokenId>) -> Usage {
+    pub(crate) fn share_of(&self, owner: Option<TokenId>) -> ExpiringUsage {
         owner.and_then(|owner| self.shares.get(&owner).copied()).unwrap_or_default()
     }
 
     /// Fails if a token holds more than `before`, and more than its share. So it can always write the same keys again.
-    pub(crate) fn check_share(&self, owner: Option<TokenId>, before: Usage) -> Result<(), Rejection> {
+    pub(crate) fn check_share(&self, owner: Option<TokenId>, before: ExpiringUsage) -> Result<(), Rejection> {
         let (own, total) = (self.share_of(owner), self.total);
         let exceeds = |own: usize, before, free: usize| own > before && own > free * SHARE_TIMES;
         let is_over = exceeds(own.count, before.count, EXPIRING_MAX - total.count)
@@ -204,8 +204,8 @@ impl Leases {
         now: Time,
     ) -> Result<(), Rejection> {
         let end = match expiry {
-            Expiry::AfterMs(ms) => End::At(now + Duration::from_millis(ms)),
-            Expiry::Lease(id) if self.get(id).is_some_and(|lease| now < lease.end) => End::Lease(id),
+            Expiry::AfterMs(ms) => KeyLifetime::At(now + Duration::from_millis(ms)),
+            Expiry::Lease(id) if self.get(id).is_some_and(|lease| now < lease.end) => KeyLifetime::Lease(id),
             Expiry::Lease(_) => return Err(Rejection::NoLease),
         };
         self.add_key(key, ExpiringKey { end, owner })
@@ -215,7 +215,7 @@ impl Leases {
     pub(crate) fn detach(&mut self, key: &str) {
         let Some((key, ExpiringKey { end, owner })) = self.keys.remove_with_key(key) else { return };
         self.release(&key, owner);
-        if let End::Lease(id) = end
+        if let KeyLifetime::Lease(id) = end
             && let Some(lease) = self.leases.get_mut(&id)
         {
             lease.keys = lease.keys.without(&key);
@@ -226,8 +226,8 @@ impl Leases {
     /// The key whose time to live ends first.
     fn first_key(&self) -> Option<(Time, &Arc<str>)> {
         match self.by_end.get_min()? {
-            (End::At(end), key) => Some((*end, key)),
-            (End::Lease(_), _) => None,
+            (KeyLifetime::At(end), key) => Some((*end, key)),
+            (KeyLifetime::Lease(_), _) => None,
         }
     }
 
@@ -241,7 +241,7 @@ impl Leases {
 
     pub(crate) fn add_key(&mut self, key: &str, expiring: ExpiringKey) -> Result<(), Rejection> {
         self.check_room(key, self.expires(key))?;
-        if let End::Lease(id) = expiring.end {
+        if let KeyLifetime::Lease(id) = expiring.end {
             let lease = self.leases.get_mut(&id).ok_or(Rejection::NoLease)?;
             if !key.starts_with(&*lease.prefix) {
                 return Err(Rejection::OutsideLease);
@@ -264,7 +264,7 @@ impl Leases {
         if is_duplicate || text.len() > KEY_BYTES_MAX {
             return Err(Rejection::Invalid);
         }
-        let Usage { count, bytes } = self.total.with(text);
+        let ExpiringUsage { count, bytes } = self.total.with(text);
         if count <= EXPIRING_MAX && bytes <= EXPIRING_BYTES_MAX { Ok(()) } else { Err(Rejection::TooMany) }
     }
 
@@ -279,13 +279,13 @@ impl Leases {
         self.total = self.total.without(text);
         let Some(id) = owner else { return };
         match self.share_of(owner).without(text) {
-            Usage { count: 0, .. } => self.shares.remove(&id),
+            ExpiringUsage { count: 0, .. } => self.shares.remove(&id),
             share => self.shares.insert(id, share),
         };
     }
 }
 
-impl Usage {
+impl ExpiringUsage {
     fn with(self, text: &str) -> Self {
         Self { count: self.count + 1, bytes: self.bytes + text.len() }
     }
@@ -304,9 +304,9 @@ impl UsageGauge {
     }
 
     #[cfg(feature = "http")]
-    pub(crate) fn get(&self) -> Usage {
+    pub(crate) fn get(&self) -> ExpiringUsage {
         let [count, bytes, _] = self.0.each_ref().map(|value| value.load(Ordering::Relaxed));
-        Usage { count, bytes }
+        ExpiringUsage { count, bytes }
     }
 
     #[cfg(feature = "http")]

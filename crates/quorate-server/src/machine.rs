@@ -24,7 +24,7 @@ use crate::tokens::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
 pub use crate::transaction::{
     Comparison, Expiry, OPERATIONS_MAX, Operation, Rejection, TRANSACTION_BYTES_MAX, Transaction,
 };
-use crate::watch::{Change, Feed, Watcher};
+use crate::watch::{Change, ChangeFeed, Watcher};
 
 /// Maximum length of a key in bytes. Such a key fits into a request line even if every byte is percent-encoded.
 pub const KEY_BYTES_MAX: usize = 16 * 1024;
@@ -46,7 +46,7 @@ pub struct KeyValue {
     now: Time,
     /// The changes of the entry that is being applied.
     changes: Vec<Change>,
-    feed: Feed,
+    feed: ChangeFeed,
     /// The access tokens, for all who have to check them.
     tokens: Arc<watch::Sender<Tokens>>,
     pub(crate) lease_usage: UsageGauge,
@@ -359,7 +359,7 @@ impl KeyValue {
     pub fn of_pairs(pairs: impl IntoIterator<Item = (String, String)>, revision: u64) -> Self {
         let value = |value: String| Value { bytes: value.into(), revision };
         let map = pairs.into_iter().map(|(key, bytes)| (Arc::from(key), value(bytes))).collect();
-        Self { map, revision, feed: Feed::starting_after(revision), ..Self::default() }
+        Self { map, revision, feed: ChangeFeed::starting_after(revision), ..Self::default() }
     }
 
     /// Returns the value of a key.

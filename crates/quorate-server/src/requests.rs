@@ -24,7 +24,7 @@ pub struct TransactionRequest {
     #[serde(default, deserialize_with = "operations")]
     pub(crate) expect: Vec<Compared>,
     #[serde(default, deserialize_with = "operations")]
-    pub(crate) writes: Vec<Step>,
+    pub(crate) writes: Vec<RequestStep>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub(crate) struct Compared {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum Step {
+pub(crate) enum RequestStep {
     Put {
         key: String,
         value: Blob,
@@ -195,7 +195,12 @@ impl TransactionRequest {
 
     /// Sets a key.
     pub fn put(mut self, key: &str, value: &[u8]) -> Self {
-        self.writes.push(Step::Put { key: key.to_owned(), value: value.into(), ttl_ms: None, lease: None });
+        self.writes.push(RequestStep::Put {
+            key: key.to_owned(),
+            value: value.into(),
+            ttl_ms: None,
+            lease: None,
+        });
         self
     }
 
@@ -205,13 +210,13 @@ impl TransactionRequest {
             Expiry::AfterMs(ms) => (Some(ms), None),
             Expiry::Lease(id) => (None, Some(id)),
         };
-        self.writes.push(Step::Put { key: key.to_owned(), value: value.into(), ttl_ms, lease });
+        self.writes.push(RequestStep::Put { key: key.to_owned(), value: value.into(), ttl_ms, lease });
         self
     }
 
     /// Deletes a key, if it exists.
     pub fn delete(mut self, key: &str) -> Self {
-        self.writes.push(Step::Delete { key: key.to_owned() });
+        self.writes.push(RequestStep::Delete { key: key.to_owned() });
         self
     }
 }

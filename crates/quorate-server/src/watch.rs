@@ -17,7 +17,7 @@ pub const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Recent changes, filled by the state machine. Clones share them.
 #[derive(Debug, Clone)]
-pub(crate) struct Feed(Arc<quorate_node::Feed<Change>>);
+pub(crate) struct ChangeFeed(Arc<quorate_node::Feed<Change>>);
 
 /// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub enum WatchError {
     Stopped,
 }
 
-impl Feed {
+impl ChangeFeed {
     /// Creates an empty feed. It has no changes up to this revision.
     pub(crate) fn starting_after(revision: u64) -> Self {
         let feed = quorate_node::Feed::default();
@@ -97,7 +97,7 @@ impl Feed {
     }
 }
 
-impl Default for Feed {
+impl Default for ChangeFeed {
     fn default() -> Self {
         Self::starting_after(0)
     }

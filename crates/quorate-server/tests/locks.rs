@@ -321,7 +321,7 @@ fn an_operator_finds_and_revokes_the_leases_of_a_revoked_token() {
 fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
     let cluster = Cluster::start(11);
     let set_clocks =
-        |offset| (1..=4).for_each(|id| cluster.world.machine([10, 0, 0, id]).set_calendar_offset(offset));
+        |offset| (1..=4).for_each(|id| cluster.world.machine([10, 0, 0, id]).set_wall_clock_offset(offset));
     set_clocks(-7_200_000);
     cluster.world.block_on(cluster.client.grant_lease(TTL)).unwrap();
     set_clocks(0);

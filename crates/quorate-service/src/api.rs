@@ -7,7 +7,7 @@ use quorate_node::{AttributesChange, Members, NodeId, QuorumRule, Status, Uid};
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Token, TokenRole};
-pub use crate::groups::{GroupsReply, IllGroup};
+pub use crate::groups::{GroupsReply, UnhealthyGroup};
 
 /// Response header: client address of the leader, sent by nodes that are not the leader.
 pub const LEADER_HEADER: &str = "quorate-leader";
@@ -231,3 +231,7 @@ impl From<&Token> for TokenInfo {
         Self { id: token.digest.id().to_string(), role: token.role, prefix: token.prefix.clone() }
     }
 }
+
+/// Former name of [`UnhealthyGroup`].
+#[deprecated(note = "renamed to `UnhealthyGroup`")]
+pub type IllGroup = UnhealthyGroup;

@@ -75,7 +75,7 @@ pub trait Hosted: Send + Sync + 'static {
 
     /// Maximum number of access tokens.
     fn tokens_max(&self) -> usize {
-        crate::service::ANNEX_TOKENS_MAX
+        crate::service::METADATA_TOKENS_MAX
     }
 
     /// Changes the access tokens, if the tokens of that moment allow it.

@@ -38,11 +38,11 @@ pub struct Backups {
     newest: AtomicU64,
     failures: AtomicU64,
     /// `None` while no backups are scheduled, or the node belongs to no cluster.
-    progress: Mutex<Option<Progress>>,
+    progress: Mutex<Option<BackupProgress>>,
 }
 
 #[derive(Debug)]
-struct Progress {
+struct BackupProgress {
     /// When the newest backup was taken, or else when the first one was due.
     since: Instant,
     /// Time without a new backup after which an operator should know.
@@ -74,7 +74,7 @@ impl Backups {
 
     fn alarm_at(&self, now: Instant) -> Option<String> {
         let progress = self.progress();
-        let Progress { since, patience, failure } = progress.as_ref()?;
+        let BackupProgress { since, patience, failure } = progress.as_ref()?;
         if let Some(cause) = failure {
             return Some(format!("the last scheduled backup failed: {cause}"));
         }
@@ -111,7 +111,7 @@ impl Backups {
             }
         };
         let patience = schedule.every.saturating_mul(2).saturating_add(RETRY_MAX);
-        *self.progress() = Some(Progress { since: Instant::now(), patience, failure: None });
+        *self.progress() = Some(BackupProgress { since: Instant::now(), patience, failure: None });
         let dir = schedule.to.clone();
         // The directory may be on a file system that does not respond. Nothing else must wait for it.
         let newest = TokioRuntime::spawn_blocking(move || newest_in(&dir, cluster)).await.ok().flatten();
@@ -162,7 +162,7 @@ impl Backups {
         }
     }
 
-    fn progress(&self) -> MutexGuard<'_, Option<Progress>> {
+    fn progress(&self) -> MutexGuard<'_, Option<BackupProgress>> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -32,7 +32,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub use self::backup::BackupStream;
-use self::http::{Http, NoResponse, Response, unsent};
+use self::http::{Http, HttpResponse, NoResponse, unsent};
 use self::route::Route;
 use crate::api::{
     CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REQUEST_HEADER, StatusReply,
@@ -124,7 +124,7 @@ pub struct Call<'a> {
     pub path: &'a str,
     pub query: Vec<(&'a str, &'a str)>,
     pub body: Option<(Bytes, &'static str)>,
-    pub kind: Kind,
+    pub kind: CallKind,
 }
 
 /// One attempt to send a request.
@@ -138,7 +138,7 @@ pub struct Attempt {
 /// Whether a request may be sent again, and whether its response ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
-pub enum Kind {
+pub enum CallKind {
     /// Changes nothing; may be sent again.
     Read,
     /// Changes data. It has an id, so it may be sent again.
@@ -150,7 +150,7 @@ pub enum Kind {
 }
 
 /// How an attempt failed, and whether to retry.
-enum Failure {
+enum AttemptFailure {
     Final(ClientError),
     /// The server does not know the id of the write. Another id must name this log index.
     Expired {
@@ -159,20 +159,20 @@ enum Failure {
     },
     /// The response is that of another program, or of a node of another version.
     Unreadable {
-        stage: Stage,
+        stage: AttemptStage,
         cause: String,
         is_from_node: bool,
     },
     /// The request had no effect, or is idempotent.
     Retry {
-        stage: Stage,
+        stage: AttemptStage,
         cause: String,
     },
 }
 
 /// How far an attempt got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum AttemptStage {
     /// No connection was established.
     Unreachable,
     /// The request was sent, but no response arrived.
@@ -183,7 +183,7 @@ enum Stage {
 
 /// Results of the attempts of one request.
 #[derive(Debug, Default)]
-struct Attempts {
+struct AttemptResults {
     count: u32,
     /// The servers that were tried.
     tried: Vec<String>,
@@ -303,7 +303,7 @@ impl<S> Client<S> {
     }
 
     async fn status_with(&self, query: Vec<(&str, &str)>) -> Result<StatusReply, ClientError> {
-        self.json(&Call { method: Method::GET, path: "/v1/status", query, body: None, kind: Kind::Read })
+        self.json(&Call { method: Method::GET, path: "/v1/status", query, body: None, kind: CallKind::Read })
             .await
     }
 
@@ -314,7 +314,7 @@ impl<S> Client<S> {
     /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
     pub async fn quorum(&self, explain: bool) -> Result<QuorumStatus, ClientError> {
         let query = if explain { vec![("explain", "true")] } else { Vec::new() };
-        self.json(&Call { method: Method::GET, path: "/v1/quorum", query, body: None, kind: Kind::Read })
+        self.json(&Call { method: Method::GET, path: "/v1/quorum", query, body: None, kind: CallKind::Read })
             .await
     }
 
@@ -324,7 +324,7 @@ impl<S> Client<S> {
     ///
     /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
     pub async fn groups(&self) -> Result<GroupsReply, ClientError> {
-        self.json(&backup::get("/v1/groups", Kind::Read)).await
+        self.json(&backup::get("/v1/groups", CallKind::Read)).await
     }
 
     /// Returns where one of these groups should be, and the status of each of its replicas.
@@ -333,7 +333,7 @@ impl<S> Client<S> {
     ///
     /// As [`groups`](Self::groups).
     pub async fn group(&self, id: GroupId) -> Result<GroupSurvey, ClientError> {
-        self.json(&backup::get(&format!("/v1/groups/{id}"), Kind::Read)).await
+        self.json(&backup::get(&format!("/v1/groups/{id}"), CallKind::Read)).await
     }
 
     /// Sends the admin request with this name under `/v1/admin/`. Admin requests are idempotent, so they are retried.
@@ -346,14 +346,14 @@ impl<S> Client<S> {
         name: &str,
         body: &impl Serialize,
     ) -> Result<T, ClientError> {
-        self.post(&format!("/v1/admin/{name}"), body, Kind::Change).await
+        self.post(&format!("/v1/admin/{name}"), body, CallKind::Change).await
     }
 
     async fn post<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
-        kind: Kind,
+        kind: CallKind,
     ) -> Result<T, ClientError> {
         self.json(&Call::post(path, body, kind)?).await
     }
@@ -365,7 +365,7 @@ impl<S> Client<S> {
     async fn send<T>(
         &self,
         call: &Call<'_>,
-        read: impl Fn(&str, Response) -> Result<T, String>,
+        read: impl Fn(&str, HttpResponse) -> Result<T, String>,
     ) -> Result<T, ClientError> {
         self.send_with(call, |attempt| self.deliver(call, attempt), read).await
     }
@@ -375,16 +375,16 @@ impl<S> Client<S> {
     /// `read` gets the server and its successful response. If it fails, another program may have that address by now, while the nodes
     /// at the others are only away. So the request goes on there.
     #[doc(hidden)]
-    pub async fn send_with<T, F: Future<Output = Result<Response, NoResponse>>>(
+    pub async fn send_with<T, F: Future<Output = Result<HttpResponse, NoResponse>>>(
         &self,
         call: &Call<'_>,
         deliver: impl Fn(Attempt) -> F,
-        read: impl Fn(&str, Response) -> Result<T, String>,
+        read: impl Fn(&str, HttpResponse) -> Result<T, String>,
     ) -> Result<T, ClientError> {
         let (started, deadline) = (Instant::now(), self.deadline());
-        let mut attempts = Attempts::default();
+        let mut attempts = AttemptResults::default();
         let mut write =
-            (call.kind == Kind::Write).then(|| self.sessions.begin(self.applied.load(Ordering::Relaxed)));
+            (call.kind == CallKind::Write).then(|| self.sessions.begin(self.applied.load(Ordering::Relaxed)));
         loop {
             let server = self.route().current();
             let begun = Instant::now();
@@ -398,27 +398,27 @@ impl<S> Client<S> {
                 deadline: self.end_of_attempt(call, deadline, &attempts),
             };
             let delivered = match call.kind {
-                Kind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
+                CallKind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
                 _ => deliver(attempt).await,
             };
             let mut is_final = false;
             let (stage, cause) = match self.answered(call, &server, delivered, &read).await {
                 Ok(value) => return Ok(value),
-                Err(Failure::Unreadable { stage, cause, is_from_node }) => {
+                Err(AttemptFailure::Unreadable { stage, cause, is_from_node }) => {
                     attempts.foreign.insert(server.clone(), cause.clone());
                     is_final = is_from_node
                         || self.servers().iter().all(|known| attempts.foreign.contains_key(known));
                     (stage, cause)
                 }
-                Err(Failure::Final(error)) => return Err(error.after(write.as_ref())),
-                Err(Failure::Expired { index, cause }) => {
+                Err(AttemptFailure::Final(error)) => return Err(error.after(write.as_ref())),
+                Err(AttemptFailure::Expired { index, cause }) => {
                     self.applied.fetch_max(index, Ordering::Relaxed);
                     if write.as_mut().is_some_and(|write| write.expired(index)) && begun < deadline {
                         continue;
                     }
                     return Err(ClientError::OutcomeUnknown { cause });
                 }
-                Err(Failure::Retry { stage, cause }) => (stage, cause),
+                Err(AttemptFailure::Retry { stage, cause }) => (stage, cause),
             };
             let took = begun.elapsed();
             attempts.note(call.kind, &server, stage, took, &cause);
@@ -430,7 +430,7 @@ impl<S> Client<S> {
                 return Err(protocol(&server, cause).after(write.as_ref()));
             }
             let is_in_doubt =
-                write.as_ref().map_or(call.kind == Kind::Change, sessions::Request::is_in_doubt);
+                write.as_ref().map_or(call.kind == CallKind::Change, sessions::Request::is_in_doubt);
             let (pause, waited) = (self.move_on(&server, stage, &attempts), started.elapsed());
             let needed = if self.needs_whole_attempt(call.kind, is_in_doubt, &attempts) {
                 pause + took
@@ -448,41 +448,42 @@ impl<S> Client<S> {
     ///
     /// Reads check this from the second round on. Writes check it before every retry: a response that came too late would leave the
     /// outcome unknown. If it is unknown already, they use all of the time.
-    fn needs_whole_attempt(&self, kind: Kind, is_in_doubt: bool, attempts: &Attempts) -> bool {
+    fn needs_whole_attempt(&self, kind: CallKind, is_in_doubt: bool, attempts: &AttemptResults) -> bool {
         let route = self.route();
-        let is_repeated = attempts.rounds(route.len()) > 0 || !matches!(kind, Kind::Read | Kind::Stream);
-        let is_open = kind == Kind::Write && is_in_doubt;
+        let is_repeated =
+            attempts.rounds(route.len()) > 0 || !matches!(kind, CallKind::Read | CallKind::Stream);
+        let is_open = kind == CallKind::Write && is_in_doubt;
         is_repeated && attempts.reached && !is_open && route.untried(&attempts.tried) == 0
     }
 
     /// Whether no server belongs to a cluster, or none could be reached for too long.
-    fn is_hopeless(&self, attempts: &Attempts, waited: Duration) -> bool {
+    fn is_hopeless(&self, attempts: &AttemptResults, waited: Duration) -> bool {
         let route = self.route();
         attempts.uninitialized >= route.len()
             || (!attempts.reached && route.untried(&attempts.tried) == 0 && waited >= self.unreachable_max)
     }
 
     /// Leaves a server that has failed, and returns the pause before the next attempt.
-    fn move_on(&self, server: &str, stage: Stage, attempts: &Attempts) -> Duration {
+    fn move_on(&self, server: &str, stage: AttemptStage, attempts: &AttemptResults) -> Duration {
         let mut route = self.route();
         let moved = match stage {
-            Stage::Answered { .. } => route.leave(server),
-            Stage::Unreachable | Stage::Silent => route.leave_silent(server, &attempts.tried),
+            AttemptStage::Answered { .. } => route.leave(server),
+            AttemptStage::Unreachable | AttemptStage::Silent => route.leave_silent(server, &attempts.tried),
         };
         // Back off once every known server was tried, or at once if there is only one.
         let rounds = attempts.rounds(route.len());
         match stage {
-            Stage::Answered { pause: Some(pause), .. } => pause,
+            AttemptStage::Answered { pause: Some(pause), .. } => pause,
             _ if moved && rounds == 0 => Duration::ZERO,
             _ => backoff(rounds).min(self.attempt_max / 4),
         }
     }
 
     /// Each server that the user has named gets a part of the time, also if all before it are silent.
-    fn end_of_attempt(&self, call: &Call<'_>, deadline: Instant, attempts: &Attempts) -> Instant {
+    fn end_of_attempt(&self, call: &Call<'_>, deadline: Instant, attempts: &AttemptResults) -> Instant {
         let (now, route) = (Instant::now(), self.route());
         let left = deadline.saturating_duration_since(now).max(Duration::from_millis(1));
-        if call.kind == Kind::Change || route.len() == 1 {
+        if call.kind == CallKind::Change || route.len() == 1 {
             return now + left;
         }
         let limit = self.attempt_max.saturating_mul(1 << attempts.rounds(route.len()).min(16));
@@ -493,8 +494,8 @@ impl<S> Client<S> {
     async fn unless_silent(
         &self,
         server: &str,
-        response: impl Future<Output = Result<Response, NoResponse>>,
-    ) -> Result<Response, NoResponse> {
+        response: impl Future<Output = Result<HttpResponse, NoResponse>>,
+    ) -> Result<HttpResponse, NoResponse> {
         let silence = async {
             loop {
                 tokio::time::sleep(self.attempt_max).await;
@@ -505,7 +506,7 @@ impl<S> Client<S> {
                 };
                 // A server that stops refuses connections, but still completes its requests.
                 if self.route().len() > 1
-                    && let Err(failure) = self.deliver(&backup::get("/healthz", Kind::Read), check).await
+                    && let Err(failure) = self.deliver(&backup::get("/healthz", CallKind::Read), check).await
                     && !failure.is_unseen
                 {
                     return failure;
@@ -521,21 +522,21 @@ impl<S> Client<S> {
 
     /// Sends the request once.
     #[doc(hidden)]
-    pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<Response, NoResponse> {
+    pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<HttpResponse, NoResponse> {
         let within = served_within(attempt.deadline.saturating_duration_since(Instant::now()));
         let request = call.request(attempt.id, &attempt.server, within).map_err(unsent)?;
-        self.http.send(request, attempt.deadline, call.kind == Kind::Stream).await
+        self.http.send(request, attempt.deadline, call.kind == CallKind::Stream).await
     }
 
     async fn answered<T>(
         &self,
         call: &Call<'_>,
         server: &str,
-        delivered: Result<Response, NoResponse>,
-        read: impl Fn(&str, Response) -> Result<T, String>,
-    ) -> Result<T, Failure> {
-        let response = delivered.map_err(|NoResponse { is_unseen, cause }| Failure::Retry {
-            stage: if is_unseen { Stage::Unreachable } else { Stage::Silent },
+        delivered: Result<HttpResponse, NoResponse>,
+        read: impl Fn(&str, HttpResponse) -> Result<T, String>,
+    ) -> Result<T, AttemptFailure> {
+        let response = delivered.map_err(|NoResponse { is_unseen, cause }| AttemptFailure::Retry {
+            stage: if is_unseen { AttemptStage::Unreachable } else { AttemptStage::Silent },
             cause,
         })?;
         self.route().note_response(server);
@@ -549,15 +550,19 @@ impl<S> Client<S> {
         }
         let (is_success, is_from_node) = (response.status.is_success(), response.has_header_of_node());
         // A leader sends no such header, and has applied the request.
-        let unreadable = |cause| Failure::Unreadable { stage: Stage::Silent, cause, is_from_node };
-        if is_success && call.kind == Kind::Stream {
+        let unreadable =
+            |cause| AttemptFailure::Unreadable { stage: AttemptStage::Silent, cause, is_from_node };
+        if is_success && call.kind == CallKind::Stream {
             return read(server, response).map_err(unreadable);
         }
         let status = response.status;
         match response.complete().await {
             Ok(response) if is_success => read(server, response).map_err(unreadable),
             Ok(response) => Err(failed(&response)),
-            Err(cause) => Err(Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") }),
+            Err(cause) => Err(AttemptFailure::Retry {
+                stage: AttemptStage::Silent,
+                cause: format!("{status} ({cause})"),
+            }),
         }
     }
 
@@ -608,7 +613,7 @@ impl ClientError {
             }
             Self::Protocol { server, cause } if write.is_some_and(sessions::Request::is_in_doubt) => {
                 Self::OutcomeUnknown {
-                    cause: doubt(Kind::Write, &server, &format!("unexpected response ({cause})")),
+                    cause: doubt(CallKind::Write, &server, &format!("unexpected response ({cause})")),
                 }
             }
             other => other,
@@ -616,7 +621,7 @@ impl ClientError {
     }
 }
 
-impl Stage {
+impl AttemptStage {
     /// Whether the request may have had an effect.
     fn is_in_doubt(self) -> bool {
         matches!(self, Self::Silent | Self::Answered { in_doubt: true, .. })
@@ -625,7 +630,7 @@ impl Stage {
 
 impl<'a> Call<'a> {
     /// A request with a body in JSON.
-    pub fn post(path: &'a str, body: &impl Serialize, kind: Kind) -> Result<Self, ClientError> {
+    pub fn post(path: &'a str, body: &impl Serialize, kind: CallKind) -> Result<Self, ClientError> {
         let json = serde_json::to_vec(body).map_err(|error| {
             let (code, error) = ("invalid".to_owned(), format!("the request has no form in JSON: {error}"));
             let body =
@@ -652,7 +657,7 @@ impl<'a> Call<'a> {
         if let Some(id) = id {
             request = request.header(REQUEST_HEADER, id.to_string());
         }
-        if self.kind == Kind::Stream {
+        if self.kind == CallKind::Stream {
             // Tells a watch from that of an older client, which cannot follow a revision with several changes.
             request = request.header(header::USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
         }
@@ -665,18 +670,18 @@ impl<'a> Call<'a> {
     }
 }
 
-impl Attempts {
-    fn note(&mut self, kind: Kind, server: &str, stage: Stage, took: Duration, cause: &str) {
+impl AttemptResults {
+    fn note(&mut self, kind: CallKind, server: &str, stage: AttemptStage, took: Duration, cause: &str) {
         self.count = self.count.saturating_add(1);
-        self.reached |= stage != Stage::Unreachable;
-        let is_uninitialized = matches!(stage, Stage::Answered { uninitialized: true, .. });
+        self.reached |= stage != AttemptStage::Unreachable;
+        let is_uninitialized = matches!(stage, AttemptStage::Answered { uninitialized: true, .. });
         self.uninitialized = if is_uninitialized { self.uninitialized.saturating_add(1) } else { 0 };
         match stage {
-            Stage::Silent => self.doubt = Some(doubt(kind, server, cause)),
-            Stage::Answered { in_doubt: true, .. } => self.doubt = Some(cause.to_owned()),
+            AttemptStage::Silent => self.doubt = Some(doubt(kind, server, cause)),
+            AttemptStage::Answered { in_doubt: true, .. } => self.doubt = Some(cause.to_owned()),
             _ => {}
         }
-        if matches!(stage, Stage::Answered { .. })
+        if matches!(stage, AttemptStage::Answered { .. })
             && self.told.as_ref().is_none_or(|(longest, _)| took >= *longest)
         {
             self.told = Some((took, cause.to_owned()));
@@ -711,7 +716,7 @@ impl Attempts {
 
 /// Reads the JSON in the response of a server.
 #[doc(hidden)]
-pub fn decode<T: DeserializeOwned>(response: &Response) -> Result<T, String> {
+pub fn decode<T: DeserializeOwned>(response: &HttpResponse) -> Result<T, String> {
     serde_json::from_slice(&response.content()).map_err(|error| misread(&error))
 }
 
@@ -731,9 +736,9 @@ fn asked(attempts: u32, waited: Duration) -> String {
 }
 
 /// Error text for a request without a response.
-fn doubt(kind: Kind, server: &str, cause: &str) -> String {
+fn doubt(kind: CallKind, server: &str, cause: &str) -> String {
     let advice = match kind {
-        Kind::Change => "check the status, or try again: that is safe",
+        CallKind::Change => "check the status, or try again: that is safe",
         _ => "read the state before trying again",
     };
     format!("outcome unknown: {server}: {cause}; {advice}")
@@ -745,35 +750,38 @@ pub fn protocol(server: &str, cause: String) -> ClientError {
 }
 
 /// Interprets a response with an error status.
-fn failed(response: &Response) -> Failure {
+fn failed(response: &HttpResponse) -> AttemptFailure {
     let status = response.status;
     let body: ErrorBody = match decode(response) {
         Ok(body) => body,
         // A proxy that cannot reach the server.
         Err(cause) if status.is_server_error() => {
-            return Failure::Retry { stage: Stage::Silent, cause: format!("{status} ({cause})") };
+            return AttemptFailure::Retry {
+                stage: AttemptStage::Silent,
+                cause: format!("{status} ({cause})"),
+            };
         }
         Err(cause) => {
-            return Failure::Unreadable {
+            return AttemptFailure::Unreadable {
                 is_from_node: false,
-                stage: Stage::Unreachable,
+                stage: AttemptStage::Unreachable,
                 cause: format!("{status}, {cause}"),
             };
         }
     };
     if let Some(index) = body.index {
-        return Failure::Expired { index, cause: body.error };
+        return AttemptFailure::Expired { index, cause: body.error };
     }
     let is_elsewhere = status == StatusCode::MISDIRECTED_REQUEST;
     if is_elsewhere || status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::GATEWAY_TIMEOUT {
         let pause = body.retry_after_ms.map(|ms| jitter(Duration::from_millis(ms)));
         let (in_doubt, uninitialized) = (body.outcome == Outcome::Unknown, body.code == "uninitialized");
-        return Failure::Retry {
-            stage: Stage::Answered { in_doubt, uninitialized, pause },
+        return AttemptFailure::Retry {
+            stage: AttemptStage::Answered { in_doubt, uninitialized, pause },
             cause: body.error,
         };
     }
-    Failure::Final(ClientError::Refused(Box::new(body)))
+    AttemptFailure::Final(ClientError::Refused(Box::new(body)))
 }
 
 /// Pause after this number of rounds: doubles up to a limit. Random jitter keeps clients from retrying in step.

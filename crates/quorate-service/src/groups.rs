@@ -27,7 +27,7 @@ pub struct GroupsReply {
     /// The totals of each member that responded. Their lists of ill groups are empty.
     pub nodes: BTreeMap<NodeId, FleetStatus>,
     /// Up to 100 ill groups of the whole cluster, worst first.
-    pub ill: Vec<IllGroup>,
+    pub ill: Vec<UnhealthyGroup>,
     /// Whether there are more.
     pub has_more: bool,
 }
@@ -35,7 +35,7 @@ pub struct GroupsReply {
 /// What is wrong with a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct IllGroup {
+pub struct UnhealthyGroup {
     /// The group.
     pub id: GroupId,
     /// The nodes that say so. Empty if no node with a replica responds.
@@ -87,7 +87,8 @@ pub(crate) struct RestoreGroup {
 #[serde(deny_unknown_fields)]
 pub(crate) struct RestoreTokens {
     /// In base64.
-    pub(crate) annex: String,
+    #[serde(rename = "annex")]
+    pub(crate) metadata: String,
 }
 
 impl GroupsReply {
@@ -116,7 +117,7 @@ impl From<FleetSurvey> for GroupsReply {
         has_more |= ill.len() > ILL_MAX;
         let ill = ill.into_iter().take(ILL_MAX).map(|((illness, id), nodes)| {
             let unseen = || "no node with a replica responds; start one, or if all are lost, see \"Recovery\" in the guide".to_owned();
-            IllGroup { id, nodes, text: illness.map_or_else(unseen, |illness| illness.to_string()) }
+            UnhealthyGroup { id, nodes, text: illness.map_or_else(unseen, |illness| illness.to_string()) }
         });
         Self { groups, without_quorum, under_replicated, nodes, ill: ill.collect(), has_more }
     }

@@ -10,6 +10,7 @@ pub mod app;
 pub mod authorize;
 mod backup;
 mod body;
+mod delegated_auth;
 pub mod error;
 mod groups;
 mod head;
@@ -23,7 +24,6 @@ mod page;
 pub mod query;
 mod reconnect;
 pub mod routes;
-mod vouch;
 mod websites;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,10 +45,10 @@ use tokio::task::JoinHandle;
 use self::app::App;
 use self::authorize::Authorizer;
 use self::error::ApiError;
-use self::listener::Limits;
-pub use self::listener::Port;
+pub use self::listener::ClientPort;
+use self::listener::ConnectionLimits;
 use self::memory::Memory;
-use self::websites::SiteGuard;
+use self::websites::OriginGuard;
 use crate::application::{Hosted, Profile};
 use crate::backups::Backups;
 use crate::threads::ProtocolThread;
@@ -80,7 +80,7 @@ pub struct Server {
 #[derive(Debug)]
 struct Routes {
     profile: &'static Profile,
-    node: OnceLock<(SiteGuard, Router)>,
+    node: OnceLock<(OriginGuard, Router)>,
     /// The thread that serves new connections while it has time.
     thread: OnceLock<Arc<ProtocolThread>>,
     connections: OnceLock<(Arc<Semaphore>, usize)>,
@@ -91,20 +91,20 @@ struct Routes {
 impl Server {
     /// Serves clients on this socket, over HTTP.
     pub fn start(listener: TcpListener) -> Self {
-        Self::start_with(Port::Tcp(listener), None, &Profile::PLAIN)
+        Self::start_with(ClientPort::Tcp(listener), None, &Profile::PLAIN)
     }
 
     /// Serves clients on this socket, over HTTPS.
     pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self::start_with(Port::Tcp(listener), Some(tls), &Profile::PLAIN)
+        Self::start_with(ClientPort::Tcp(listener), Some(tls), &Profile::PLAIN)
     }
 
     #[doc(hidden)]
-    pub fn start_with(listener: Port, tls: Option<ServerTls>, profile: &'static Profile) -> Self {
+    pub fn start_with(listener: ClientPort, tls: Option<ServerTls>, profile: &'static Profile) -> Self {
         let routes = Arc::new(Routes::new(profile));
         let is_local = listener.address().is_ok_and(|address| address.ip().is_loopback());
         let closing = Sender::new(false);
-        let limits = Limits::default();
+        let limits = ConnectionLimits::default();
         let memory = Memory::allowed();
         let serving =
             listener::serve(listener, tls, routes.clone(), limits, memory.clone(), closing.subscribe());
@@ -117,7 +117,7 @@ impl Server {
     #[doc(hidden)]
     pub fn host(&self, hosted: Arc<dyn Hosted>) {
         self.routes.node.get_or_init(|| {
-            let guard = SiteGuard::new(&hosted.node().member().client_addr, self.is_local);
+            let guard = OriginGuard::new(&hosted.node().member().client_addr, self.is_local);
             let authorizer = Authorizer::new(hosted.tokens(), self.is_locked.clone());
             let app = App::new(
                 hosted,
@@ -133,7 +133,8 @@ impl Server {
     }
 
     fn show_limits(&self, app: &App) {
-        let (places, max) = self.routes.connections.get_or_init(|| Limits::default().places()).clone();
+        let (places, max) =
+            self.routes.connections.get_or_init(|| ConnectionLimits::default().places()).clone();
         let advice = "let clients share connections, or raise the limit of open files";
         app.node.watch_limit("connections", advice, move || (max - places.available_permits(), max));
         let memory = self.memory.clone();

@@ -18,8 +18,8 @@ use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMac
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::storage::{InGroups, InMemory, OnDisk, Storage};
-pub(crate) use self::tokens::TOKENS_MAX as ANNEX_TOKENS_MAX;
+use self::storage::{DiskStorage, InGroups, InMemory, ServiceStorage};
+pub(crate) use self::tokens::TOKENS_MAX as METADATA_TOKENS_MAX;
 use crate::http::app::App;
 
 /// Creates a part of a service for a node that has started.
@@ -30,7 +30,7 @@ type ForNode<S, T> = Arc<dyn Fn(Node<S>) -> T + Send + Sync>;
 #[must_use = "a service does nothing until it is run"]
 pub struct Service<S: StateMachine> {
     name: &'static str,
-    storage: Arc<dyn Storage<S>>,
+    storage: Arc<dyn ServiceStorage<S>>,
     configure: Arc<dyn Fn(Builder) -> Builder + Send + Sync>,
     accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
     query: Option<ForNode<S, MethodRouter<App>>>,
@@ -46,7 +46,7 @@ impl<S: DiskStateMachine> Service<Disk<S>> {
         name: &'static str,
         open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
     ) -> Self {
-        Self::with_storage(name, Arc::new(OnDisk(Arc::new(open))))
+        Self::with_storage(name, Arc::new(DiskStorage(Arc::new(open))))
     }
 }
 
@@ -143,7 +143,7 @@ impl<S: StateMachine> Service<S> {
         Self { configure: Arc::new(move |builder| configure(before(builder))), ..self }
     }
 
-    fn with_storage(name: &'static str, storage: Arc<dyn Storage<S>>) -> Self {
+    fn with_storage(name: &'static str, storage: Arc<dyn ServiceStorage<S>>) -> Self {
         Self {
             name,
             storage,

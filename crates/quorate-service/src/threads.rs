@@ -154,7 +154,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(120);
+    const WAIT_MAX: Duration = Duration::from_secs(120);
 
     fn is_on_protocol_thread() -> bool {
         std::thread::current().name() == Some("node")
@@ -163,7 +163,7 @@ mod tests {
     async fn until(condition: impl Fn() -> bool) {
         let (waiting, mut looks) = (Instant::now(), tokio::time::interval(Duration::from_millis(5)));
         while !condition() {
-            assert!(waiting.elapsed() < PATIENCE);
+            assert!(waiting.elapsed() < WAIT_MAX);
             looks.tick().await;
         }
     }
@@ -198,7 +198,7 @@ mod tests {
                 returned.fetch_add(1, Ordering::SeqCst);
             })
         };
-        timeout(PATIENCE, async { tokio::join!(guest(), guest()) }).await.unwrap();
+        timeout(WAIT_MAX, async { tokio::join!(guest(), guest()) }).await.unwrap();
         assert_eq!(returned.load(Ordering::SeqCst), 2);
     }
 
@@ -237,7 +237,7 @@ mod tests {
         }
 
         let gate = GATE.write().unwrap();
-        let first = nodes[0].with_timeout(PATIENCE);
+        let first = nodes[0].with_timeout(WAIT_MAX);
         let proposed = test.spawn(async move { first.propose(()).await });
         test.block_on(until(|| STALLED.load(Ordering::SeqCst) == 3));
         let reader = nodes[0].clone();
@@ -248,7 +248,7 @@ mod tests {
             let node = node.with_timeout(Duration::from_millis(200));
             let confirmed =
                 async { while !matches!(node.read(|_| ()).await, Err(ReadError::Lagging { .. })) {} };
-            test.block_on(async { timeout(PATIENCE, confirmed).await }).unwrap();
+            test.block_on(async { timeout(WAIT_MAX, confirmed).await }).unwrap();
         }
         assert!(!read.is_finished() && !proposed.is_finished());
 

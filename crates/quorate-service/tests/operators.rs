@@ -101,7 +101,7 @@ async fn each_route_needs_its_role() {
 async fn tokens_that_cannot_be_read_admit_no_client() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = cluster::<Sum>(dir.path(), 1).await.remove(0);
-    assert_eq!(member.node().await.set_annex(0, "something else").await, Ok(true));
+    assert_eq!(member.node().await.set_metadata(0, "something else").await, Ok(true));
     assert_eq!(curl(&member.address, "GET /own", &[], "").await.0, 401);
     member.process.terminate().await;
 }

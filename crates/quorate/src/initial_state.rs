@@ -16,7 +16,7 @@ use crate::type_config::alias::{
     LogIdListOf, LogIdOf, MembershipStateOf, SnapshotMetaOf, StoredMembershipOf, VoteOf,
 };
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
-use crate::types::display::{List, Opt};
+use crate::types::display::{DisplayList, Opt};
 use crate::types::raft_state::{LogIdList, RaftState};
 use crate::types::snapshot::LogState;
 use crate::vote::{RaftLeaderIdExt, RaftVote};
@@ -281,7 +281,7 @@ where
         _ => true,
     };
     if found.first() < Some(&first) || found.last() != Some(&last) || !found.windows(2).all(grows) {
-        let found = List::short(found.iter());
+        let found = DisplayList::short(found.iter());
         let text = format!("the log store holds {first} to {last}, and says that its leaders end at {found}");
         return Err(StorageError::read_logs(C::err_from_string(text)));
     }

@@ -181,7 +181,7 @@ mod request_id_serde {
 /// be a field of the state in a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "serde", serde(into = "Stored<R>", from = "Stored<R>"))]
+#[cfg_attr(feature = "serde", serde(into = "StoredSessions<R>", from = "StoredSessions<R>"))]
 #[cfg_attr(feature = "serde", serde(bound(serialize = "R: Clone + serde::Serialize")))]
 pub struct Sessions<R> {
     sessions: BTreeMap<(u64, u32), Session<R>>,
@@ -189,7 +189,7 @@ pub struct Sessions<R> {
     removed: u64,
     /// The size of all responses.
     bytes: usize,
-    limits: Limits,
+    limits: SessionLimits,
 }
 
 /// The latest request of a session.
@@ -205,7 +205,7 @@ struct Session<R> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-struct Limits {
+struct SessionLimits {
     sessions: usize,
     bytes: usize,
 }
@@ -213,10 +213,10 @@ struct Limits {
 /// The stored form of a table. Formats such as JSON have no maps whose keys are pairs.
 #[cfg(feature = "serde")]
 #[derive(serde::Serialize, serde::Deserialize)]
-struct Stored<R> {
+struct StoredSessions<R> {
     sessions: Vec<(u64, u32, Session<R>)>,
     removed: u64,
-    limits: Limits,
+    limits: SessionLimits,
 }
 
 /// What to do with a request.
@@ -253,7 +253,7 @@ impl<R> Default for Sessions<R> {
 impl<R> Sessions<R> {
     /// An empty table with other limits. They must be the same on all replicas.
     pub fn with_limits(sessions: usize, response_bytes: usize) -> Self {
-        let limits = Limits { sessions, bytes: response_bytes };
+        let limits = SessionLimits { sessions, bytes: response_bytes };
         Self { sessions: BTreeMap::new(), removed: 0, bytes: 0, limits }
     }
 
@@ -341,7 +341,7 @@ impl<R> Sessions<R> {
     ///
     /// This is done before the next request, not after the last one, so that the newest response is always kept.
     fn enforce_limits(&mut self) {
-        let Limits { sessions, bytes } = self.limits;
+        let SessionLimits { sessions, bytes } = self.limits;
         if self.sessions.len() <= sessions && self.bytes <= bytes {
             return;
         }
@@ -381,7 +381,7 @@ impl<R> New<'_, R> {
 }
 
 #[cfg(feature = "serde")]
-impl<R> From<Sessions<R>> for Stored<R> {
+impl<R> From<Sessions<R>> for StoredSessions<R> {
     fn from(table: Sessions<R>) -> Self {
         let sessions =
             table.sessions.into_iter().map(|((client, session), latest)| (client, session, latest));
@@ -390,8 +390,8 @@ impl<R> From<Sessions<R>> for Stored<R> {
 }
 
 #[cfg(feature = "serde")]
-impl<R> From<Stored<R>> for Sessions<R> {
-    fn from(Stored { sessions, removed, limits }: Stored<R>) -> Self {
+impl<R> From<StoredSessions<R>> for Sessions<R> {
+    fn from(StoredSessions { sessions, removed, limits }: StoredSessions<R>) -> Self {
         let sessions: BTreeMap<_, _> =
             sessions.into_iter().map(|(client, session, latest)| ((client, session), latest)).collect();
         let bytes = sessions.values().fold(0_usize, |sum, session| sum.saturating_add(session.bytes));

@@ -9,7 +9,7 @@ use quorate::{BasicNode, Config, Raft};
 use quorate_guide::{LogStore, Network, Node, Router, StateMachine};
 
 /// Timeout for all waits: longer than any working example needs.
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(20));
+const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(20));
 
 /// Nodes with their stores, connected by a router.
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl Cluster {
         let founder = cluster.nodes.get(&1).ok_or("a cluster has a node")?;
         founder.initialize(members).await?;
         for node in cluster.nodes.values() {
-            node.wait(PATIENCE).applied_index_at_least(Some(1), "founded").await?;
+            node.wait(WAIT_MAX).applied_index_at_least(Some(1), "founded").await?;
         }
         Ok(cluster)
     }
@@ -62,7 +62,7 @@ impl Cluster {
         let nodes = self.nodes.iter().filter(|(id, _)| !self.router.is_cut_off(**id));
         let waits = nodes.map(|(_, node)| {
             Box::pin(async move {
-                let wait = node.wait(PATIENCE);
+                let wait = node.wait(WAIT_MAX);
                 wait.metrics(|m| m.state.is_leader() && m.cluster_committed.is_some(), "leads").await?;
                 Ok::<_, Box<dyn Error>>(node.clone())
             })

@@ -13,7 +13,7 @@ use crate::world::{Running, World};
 
 pub(crate) const KEYS: u64 = 3;
 
-const PATIENCE: Duration = Duration::from_millis(300);
+const WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// Runs until it is aborted. Asks any member that believes to lead, so deposed leaders get requests too.
 pub(crate) async fn client(world: Arc<World>, client: u64) {
@@ -38,7 +38,7 @@ pub(crate) async fn write(world: &World, client: u64, target: &Running) -> bool 
     // An entry may commit after any error, so the write counts as open until it is acknowledged.
     let place = world.lock().history.len();
     world.lock().history.push(Operation { client, key, began, ended: None, what: What::Put(began) });
-    let answer = timeout(PATIENCE, target.member.write(Put { key, value: began })).await;
+    let answer = timeout(WAIT_MAX, target.member.write(Put { key, value: began })).await;
     let (Ok(Some(previous)), true) = (answer, target.process.is_alive()) else { return false };
     target.process.count("writes");
     target.process.has_written.store(true, Ordering::Relaxed);
@@ -58,7 +58,7 @@ async fn read(world: &World, client: u64, target: &Running) {
     }
     let (key, began) = (world.below(KEYS), world.moment());
     let confirmed = world.settings.takes(Risk::LocalReads)
-        || timeout(PATIENCE, target.member.confirm_read()).await == Ok(true);
+        || timeout(WAIT_MAX, target.member.confirm_read()).await == Ok(true);
     if confirmed && target.process.is_alive() {
         target.process.count("reads");
         let what = What::Get(target.disk.state().registers.get(&key).copied());

@@ -16,7 +16,7 @@ use crate::{clients, openraft_09, openraft_010, quorate_09, quorate_010};
 pub(crate) const MACHINES: [u64; 5] = [1, 2, 3, 4, 5];
 
 /// Maximum time for anything that must succeed.
-const PATIENCE_MS: u64 = 30_000;
+const WAIT_MAX_MS: u64 = 30_000;
 
 pub(crate) struct Cluster {
     pub(crate) world: Arc<World>,
@@ -80,7 +80,7 @@ impl Cluster {
     pub(crate) async fn stop(&mut self, id: u64) {
         let Some(running) = self.world.running(id) else { return };
         self.check_health(&running);
-        if timeout(Duration::from_millis(PATIENCE_MS), running.member.obey(Order::Shutdown)).await != Ok(true)
+        if timeout(Duration::from_millis(WAIT_MAX_MS), running.member.obey(Order::Shutdown)).await != Ok(true)
         {
             self.world.problem(format!("{:?} {id} does not shut down", running.process.library));
         }
@@ -100,7 +100,7 @@ impl Cluster {
     /// Waits until a new write is acknowledged and all members have applied it. Returns the members.
     pub(crate) async fn settle(&self) -> Option<Vec<Running>> {
         let world = &self.world;
-        let deadline = world.now_ms() + PATIENCE_MS;
+        let deadline = world.now_ms() + WAIT_MAX_MS;
         while world.now_ms() < deadline && world.lock().problems.is_empty() {
             world.pause(20, 20).await;
             let Some(leader) = world.leaders().pop() else { continue };

@@ -24,7 +24,7 @@ use quorate_legacy::prelude::*;
 type Node = Raft<TypeConfig, Arc<MemStateMachine>>;
 
 /// A timeout that only a hang can exceed.
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
+const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Advances the paused clock by this many seconds and runs all resulting work.
 async fn elapse(seconds: u64) {
@@ -261,23 +261,23 @@ async fn caught_up_over(lose_every: u64) -> Traffic {
     };
     let (leader, machine) = start(&router, 1, config()).await;
     leader.initialize(BTreeMap::from([(1, ())])).await.unwrap();
-    leader.wait(PATIENCE).current_leader(1, "is the leader").await.unwrap();
+    leader.wait(WAIT_MAX).current_leader(1, "is the leader").await.unwrap();
     for client in 0..20 {
         leader.client_write(ClientRequest::make_request(client, 1)).await.unwrap();
     }
     let last = leader.metrics().borrow_watched().last_applied.unwrap();
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(PATIENCE).snapshot(last, "a snapshot").await.unwrap();
+    leader.wait(WAIT_MAX).snapshot(last, "a snapshot").await.unwrap();
     leader.trigger().purge_log(last.index).await.unwrap();
-    leader.wait(PATIENCE).purged(Some(last), "the entries are purged").await.unwrap();
+    leader.wait(WAIT_MAX).purged(Some(last), "the entries are purged").await.unwrap();
 
     router.traffic.lock().unwrap().lose_every = lose_every;
     let (learner, copy) = start(&router, 2, config()).await;
     leader.add_learner(2, (), true).await.unwrap();
     let snapshot = |m: &RaftMetrics<TypeConfig>| m.snapshot == Some(last);
-    learner.wait(PATIENCE).metrics(snapshot, "the snapshot was installed").await.unwrap();
+    learner.wait(WAIT_MAX).metrics(snapshot, "the snapshot was installed").await.unwrap();
     learner
-        .wait(PATIENCE)
+        .wait(WAIT_MAX)
         .applied_index_at_least(Some(last.index + 1), "later entries are applied")
         .await
         .unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{Config, Raft, SnapshotPolicy};
-use quorate_kit::PATIENCE;
+use quorate_kit::WAIT_MAX;
 use quorate_memstore::{
     ClientRequest, ClientResponse, IntoMemClientRequest, MemLogStore, MemNodeId, MemStateMachine, TypeConfig,
     new_mem_store,
@@ -31,7 +31,7 @@ async fn write(node: &Node, client: &str, serial: u64) -> ClientResponse {
 
 async fn caught_up(node: &Node, with: &Node) {
     let index = with.metrics().borrow_watched().last_applied.map(|applied| applied.index);
-    node.wait(PATIENCE).applied_index_at_least(index, "caught up").await.unwrap();
+    node.wait(WAIT_MAX).applied_index_at_least(index, "caught up").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +49,7 @@ async fn three_nodes_agree_also_after_a_restart_and_a_snapshot() {
         nodes.insert(id, start(&router, id, stores, &config).await);
     }
     nodes[&1].initialize(BTreeMap::from([(1, ()), (2, ()), (3, ())])).await.unwrap();
-    let metrics = nodes[&1].wait(PATIENCE).metrics(|m| m.current_leader.is_some(), "a leader").await.unwrap();
+    let metrics = nodes[&1].wait(WAIT_MAX).metrics(|m| m.current_leader.is_some(), "a leader").await.unwrap();
     let leader = nodes[&metrics.current_leader.unwrap()].clone();
     assert_eq!(write(&leader, "a", 1).await, ClientResponse(None));
     assert_eq!(write(&leader, "a", 2).await, ClientResponse(Some("request-1".to_string())));
@@ -62,7 +62,7 @@ async fn three_nodes_agree_also_after_a_restart_and_a_snapshot() {
         write(&leader, "a", serial).await;
     }
     let purged = |m: &openraft::RaftMetrics<TypeConfig>| m.purged.is_some_and(|purged| purged.index > 20);
-    leader.wait(PATIENCE).metrics(purged, "the log is purged").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(purged, "the log is purged").await.unwrap();
     nodes.insert(away, start(&router, away, &stores[&away], &config).await);
 
     for (id, node) in &nodes {
@@ -83,7 +83,7 @@ async fn a_state_machine_that_panics_stops_its_node() {
     let stores = new_mem_store();
     let node = start(&router, 1, &stores, &config).await;
     node.initialize(BTreeMap::from([(1, ())])).await.unwrap();
-    node.wait(PATIENCE).current_leader(1, "is the leader").await.unwrap();
+    node.wait(WAIT_MAX).current_leader(1, "is the leader").await.unwrap();
     write(&node, "a", 1).await;
 
     stores.1.panic_on_apply(true);

@@ -24,7 +24,7 @@ type Group = &'static str;
 type Data = Cursor<Vec<u8>>;
 
 /// A timeout that only a hang can exceed.
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
+const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(60));
 const GROUPS: [Group; 2] = ["users", "orders"];
 
 // --- A connection that carries the calls of all groups in order, and the process at its end.
@@ -222,7 +222,7 @@ impl Cluster {
     /// The leader of a group.
     async fn leader(&self, group: Group) -> Node {
         let led = |m: &openraft::RaftMetrics<TypeConfig>| m.current_leader.is_some();
-        let metrics = self.node(1, group).wait(PATIENCE).metrics(led, "a leader").await.unwrap();
+        let metrics = self.node(1, group).wait(WAIT_MAX).metrics(led, "a leader").await.unwrap();
         self.node(metrics.current_leader.unwrap(), group)
     }
 
@@ -232,7 +232,7 @@ impl Cluster {
         let index = applied.map(|applied| applied.index);
         let mut held = Vec::new();
         for id in 1..=3 {
-            self.node(id, group).wait(PATIENCE).applied_index_at_least(index, "applied").await.unwrap();
+            self.node(id, group).wait(WAIT_MAX).applied_index_at_least(index, "applied").await.unwrap();
             let state = self.machines[&(id, group)].get_state_machine().await;
             held.push(state.client_status.get(client).cloned());
         }
@@ -291,7 +291,7 @@ async fn leadership_moves_in_one_group_alone() {
     cluster.agreed(GROUPS[0], "a").await;
     let to = first.node_id() % 3 + 1;
     first.trigger().transfer_leader(to).await.unwrap();
-    cluster.node(to, GROUPS[0]).wait(PATIENCE).current_leader(to, "the target takes over").await.unwrap();
+    cluster.node(to, GROUPS[0]).wait(WAIT_MAX).current_leader(to, "the target takes over").await.unwrap();
     assert_eq!(second.current_leader().await, Some(*second.node_id()), "the other group keeps its leader");
 }
 
@@ -305,13 +305,13 @@ async fn a_snapshot_goes_to_its_group() {
     }
     let last = leader.metrics().borrow_watched().last_applied.unwrap();
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(PATIENCE).snapshot(last, "a snapshot").await.unwrap();
+    leader.wait(WAIT_MAX).snapshot(last, "a snapshot").await.unwrap();
     leader.trigger().purge_log(last.index).await.unwrap();
-    leader.wait(PATIENCE).purged(Some(last), "the entries are purged").await.unwrap();
+    leader.wait(WAIT_MAX).purged(Some(last), "the entries are purged").await.unwrap();
 
     cluster.start(4, group, cluster.routers[&1].clone()).await;
     leader.add_learner(4, (), true).await.unwrap();
-    cluster.node(4, group).wait(PATIENCE).snapshot(last, "the snapshot was installed").await.unwrap();
+    cluster.node(4, group).wait(WAIT_MAX).snapshot(last, "the snapshot was installed").await.unwrap();
     let state = cluster.machines[&(4, group)].get_state_machine().await;
     assert_eq!(state.client_status["a"], "request-5");
 }

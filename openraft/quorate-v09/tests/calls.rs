@@ -11,7 +11,7 @@ use quorate_v09::{
     AnyError, Config, ConfigError, LogId, ServerState, SnapshotPolicy, StorageError, StorageIOError, Vote,
 };
 
-use crate::cluster::{Cluster, PATIENCE, Store, set};
+use crate::cluster::{Cluster, Store, WAIT_MAX, set};
 
 #[test]
 fn a_store_of_the_single_trait_passes_the_suite_and_a_wrong_one_fails() {
@@ -115,7 +115,7 @@ async fn a_sole_voter_takes_a_write_at_once_after_a_restart() {
 async fn a_leader_without_heartbeats_takes_writes_after_a_pause() {
     let config = Config { enable_heartbeat: false, enable_elect: false, ..Config::default() };
     let raft = Cluster::of(3, config).await.node(1);
-    raft.wait(PATIENCE).metrics(|_| false, "a pause").await.unwrap_err();
+    raft.wait(WAIT_MAX).metrics(|_| false, "a pause").await.unwrap_err();
     raft.client_write(set(1)).await.unwrap();
 }
 

@@ -23,7 +23,7 @@ use quorate_v09::{
 use raft_kv_v09::{LogStore, Raft, Request, Response, SnapshotBuilder, StateMachine, TypeConfig};
 
 /// Timeout on the paused clock.
-pub(crate) const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
+pub(crate) const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(60));
 
 type Stored<T> = Result<T, StorageError<u64>>;
 type Sent<T, E = Infallible> = Result<T, RPCError<u64, BasicNode, RaftError<u64, E>>>;
@@ -181,7 +181,7 @@ impl Cluster {
 
     pub(crate) async fn applied(&self, ids: impl IntoIterator<Item = u64>, index: u64) {
         for id in ids {
-            self.node(id).wait(PATIENCE).applied_index_at_least(Some(index), id).await.unwrap();
+            self.node(id).wait(WAIT_MAX).applied_index_at_least(Some(index), id).await.unwrap();
         }
     }
 }

@@ -20,7 +20,7 @@ use quorate_v09::{
 };
 use tokio::sync::oneshot;
 
-use crate::cluster::PATIENCE;
+use crate::cluster::WAIT_MAX;
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Add(u64);
@@ -189,7 +189,7 @@ async fn writes_pass_through_the_responder_and_a_store_has_one_append_at_a_time(
     let raft =
         Raft::<Own>::new(id.clone(), Arc::default(), alone.clone(), alone.clone(), alone).await.unwrap();
     raft.initialize(BTreeSet::from([id.clone()])).await.unwrap();
-    raft.wait(PATIENCE).current_leader(id, "it leads").await.unwrap();
+    raft.wait(WAIT_MAX).current_leader(id, "it leads").await.unwrap();
     let first = raft.client_write_ff(Add(1)).await.unwrap();
     tokio::task::yield_now().await;
     assert_eq!(raft.client_write(Add(10)).await.unwrap().data, 44);

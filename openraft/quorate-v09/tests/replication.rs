@@ -10,7 +10,7 @@ use quorate_v09::{Config, LogId, Snapshot, Vote};
 use raft_kv_v09::TypeConfig;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, PATIENCE, Store, set};
+use crate::cluster::{Cluster, Store, WAIT_MAX, set};
 
 #[tokio::test(start_paused = true)]
 async fn a_truncation_names_the_first_entry_that_goes_and_its_writer_learns_the_leader() {
@@ -55,9 +55,9 @@ async fn compacted(config: Config) -> (Cluster, LogId<u64>, Snapshot<TypeConfig>
     let raft = cluster.node(1);
     let last = raft.client_write(set("in the snapshot")).await.unwrap().log_id;
     raft.trigger().snapshot().await.unwrap();
-    raft.wait(PATIENCE).snapshot(last, "built").await.unwrap();
+    raft.wait(WAIT_MAX).snapshot(last, "built").await.unwrap();
     raft.trigger().purge_log(last.index).await.unwrap();
-    raft.wait(PATIENCE).purged(Some(last), "purged").await.unwrap();
+    raft.wait(WAIT_MAX).purged(Some(last), "purged").await.unwrap();
     let snapshot = raft.get_snapshot().await.unwrap().unwrap();
     (cluster, last, snapshot)
 }

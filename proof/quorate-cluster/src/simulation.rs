@@ -63,7 +63,7 @@ pub(crate) fn impose(world: &World, faults: &Faults, usual: Timing, machines: &[
         );
         machine.disk(folder).set_out_of_descriptors(condition.lacks_descriptors);
         machine.set_step_time(condition.step_time);
-        machine.set_calendar_offset(i64::from(faults.days_ahead) * DAY_MS + condition.clock_error_ms);
+        machine.set_wall_clock_offset(i64::from(faults.days_ahead) * DAY_MS + condition.clock_error_ms);
         for (other, _) in machines {
             match faults.is_blocked(*number, *other) {
                 true => world.cut(machine.address(), address(*other)),

@@ -11,8 +11,8 @@ use quorate::raft::{
     AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use quorate_grpc::testing::{self, Door, SnapshotPart};
-use quorate_grpc::{Connection, Identity, MESSAGE_SIZE_MAX, NodeTag, Roster, Standing};
+use quorate_grpc::testing::{self, HandshakeAcceptor, SnapshotPart};
+use quorate_grpc::{Connection, Identity, MESSAGE_SIZE_MAX, NodeTag, PeerStatus, Roster};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -155,7 +155,7 @@ async fn shake_hands(kind: u8, bytes: &[u8]) {
     let roster = Arc::new(Known { cluster, is_member: kind & 2 == 2 });
     let identity =
         Identity { node_id: "2".to_owned(), uid: 2, incarnation: 1, address: "host-2:1".to_owned() };
-    let door = Door::new(identity, roster, MESSAGE_SIZE_MAX);
+    let door = HandshakeAcceptor::new(identity, roster, MESSAGE_SIZE_MAX);
     let expected = NodeTag { node_id: "1".to_owned(), uid: Some(1) };
     for _ in 0..2 {
         let stream = tokio::io::join(Cursor::new(bytes.to_vec()), tokio::io::sink());
@@ -190,11 +190,11 @@ impl Roster for Known {
         self.cluster
     }
 
-    fn standing(&self, node_id: &str) -> Standing {
+    fn standing(&self, node_id: &str) -> PeerStatus {
         match node_id {
-            "1" if self.is_member => Standing::Member { uid: Some(1) },
-            "3" => Standing::Removed { uid: Some(3), index: 7 },
-            _ => Standing::Unknown,
+            "1" if self.is_member => PeerStatus::Member { uid: Some(1) },
+            "3" => PeerStatus::Removed { uid: Some(3), index: 7 },
+            _ => PeerStatus::Unknown,
         }
     }
 

@@ -9,7 +9,7 @@ use quorate::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};
 use quorate::{EntryPayload, LogId};
 use quorate_grpc::{SnapshotFiles as _, SnapshotSink as _, SnapshotSource as _};
 use quorate_log::sim_disk::{Left, PowerCut, SimDisk};
-use quorate_node::testing::{Command, encode};
+use quorate_node::testing::{LogCommand, encode};
 use quorate_sim::library::engine::{Engine, SimFolders};
 use quorate_sim::library::types::{Adv, Machine, Shared, Snapshots};
 use quorate_sim::library::world::{self, World};
@@ -87,7 +87,7 @@ impl Node {
                 value: index.to_string().into(),
             };
             let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
-            let payload = EntryPayload::Normal(Command::new(encode(&put).unwrap()));
+            let payload = EntryPayload::Normal(LogCommand::new(encode(&put).unwrap()));
             Ok((quorate::entry::RaftEntry::new(LogId::new(leader_id, index), payload), None))
         };
         finish(self.machine.apply(stream::iter((self.applied() + 1..=last).map(entry))))

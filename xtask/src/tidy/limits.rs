@@ -43,7 +43,7 @@ const INTERNAL: &[&str] = &[
     "service/http/listener.rs BUFFER_BYTES_MAX",
     "service/http/listener.rs UNSENT_BYTES_MAX",
     "service/http/reconnect.rs ID_BYTES_MAX",
-    "service/http/vouch.rs",
+    "service/http/delegated_auth.rs",
     "service/service/state.rs DISK_QUERIES_MAX",
 ];
 

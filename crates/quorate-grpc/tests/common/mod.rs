@@ -22,9 +22,9 @@ use quorate::raft::{
 use quorate::type_config::alias::{LogIdOf, SnapshotOf, VoteOf};
 use quorate::{Entry, EntryPayload, LogId, RaftNetworkFactory, RaftNetworkV2, Vote, declare_raft_types};
 use quorate_grpc::{
-    CallHandler, CallRefusal, Caller, Connection, Connector, Duplex, GrpcNetwork, HandshakeError, Identity,
-    Incoming, Lane, PeerAddress, PeerService, Pipe, Roster, SnapshotFiles, SnapshotSink, SnapshotSource,
-    Standing, TcpConnector, Transport, TransportOptions, tcp_incoming,
+    CallHandler, CallRefusal, Caller, Connection, Connector, Duplex, FrameStream, GrpcNetwork,
+    HandshakeError, Identity, Incoming, Lane, PeerAddress, PeerService, PeerStatus, Roster, SnapshotFiles,
+    SnapshotSink, SnapshotSource, TcpConnector, Transport, TransportOptions, tcp_incoming,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -33,7 +33,7 @@ use tokio::task::JoinHandle;
 
 pub const CLUSTER: u128 = 0xc1;
 /// Long enough for anything that works, even on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct TestNode {
@@ -438,10 +438,10 @@ impl Roster for TestRoster {
         *self.cluster.lock().unwrap()
     }
 
-    fn standing(&self, node_id: &str) -> Standing {
+    fn standing(&self, node_id: &str) -> PeerStatus {
         match self.removed.lock().unwrap().as_deref() == Some(node_id) {
-            true => Standing::Removed { uid: None, index: 9 },
-            false => Standing::Unknown,
+            true => PeerStatus::Removed { uid: None, index: 9 },
+            false => PeerStatus::Unknown,
         }
     }
 
@@ -457,7 +457,7 @@ impl Roster for TestRoster {
 
 /// Answers kind 1 with the body, 2 with the caller, 3 never, 4 with more than fits into a message, 5 with a refusal.
 /// Accepts pipes of kind 1.
-pub struct Echo(mpsc::UnboundedSender<(Caller, Lane, Pipe)>);
+pub struct Echo(mpsc::UnboundedSender<(Caller, Lane, FrameStream)>);
 
 impl CallHandler for Echo {
     fn call(&self, caller: Caller, kind: u32, body: Bytes) -> BoxFuture<'_, Result<Bytes, CallRefusal>> {
@@ -473,9 +473,15 @@ impl CallHandler for Echo {
         })
     }
 
-    fn accept_pipe(&self, caller: Caller, kind: u32, lane: Lane, pipe: Pipe) -> Result<(), CallRefusal> {
+    fn accept_frame_stream(
+        &self,
+        caller: Caller,
+        kind: u32,
+        lane: Lane,
+        pipe: FrameStream,
+    ) -> Result<(), CallRefusal> {
         if kind != 1 {
-            return quorate_grpc::NoCalls.accept_pipe(caller, kind, lane, pipe);
+            return quorate_grpc::NoCalls.accept_frame_stream(caller, kind, lane, pipe);
         }
         self.0.send((caller, lane, pipe)).unwrap();
         Ok(())
@@ -490,7 +496,7 @@ pub struct Node {
     pub snapshots: Arc<TestSnapshots>,
     pub roster: Arc<TestRoster>,
     pub seen: mpsc::UnboundedReceiver<Seen>,
-    pub pipes: mpsc::UnboundedReceiver<(Caller, Lane, Pipe)>,
+    pub pipes: mpsc::UnboundedReceiver<(Caller, Lane, FrameStream)>,
     shutdown: Option<oneshot::Sender<()>>,
     serving: JoinHandle<io::Result<()>>,
 }
@@ -520,11 +526,11 @@ pub fn options() -> TransportOptions {
         message_size_max: 1024 * 1024,
         reconnect_delay_min: Duration::from_millis(1),
         reconnect_delay_max: Duration::from_millis(2),
-        connect_timeout: PATIENCE,
-        handshake_timeout: PATIENCE,
-        append_stall_timeout: PATIENCE,
-        snapshot_stall_timeout: PATIENCE,
-        keep_alive_timeout: PATIENCE,
+        connect_timeout: WAIT_MAX,
+        handshake_timeout: WAIT_MAX,
+        append_stall_timeout: WAIT_MAX,
+        snapshot_stall_timeout: WAIT_MAX,
+        keep_alive_timeout: WAIT_MAX,
         ..Default::default()
     }
 }

@@ -14,7 +14,7 @@ use quorate_log::sim_disk::{Left, PowerCut, SimDisk, SimFile};
 use quorate_log::{Directory as _, StoredFile};
 
 use super::process::{Kernel, SLOW_SYNC};
-use crate::fs::{Entry, Metadata, OpenOptions};
+use crate::fs::{DirEntry, Metadata, OpenOptions};
 use crate::system::Handle;
 
 /// Size of a new disk in bytes.
@@ -110,7 +110,7 @@ impl Disks {
         self.open(path).map(|(_, metadata)| metadata)
     }
 
-    pub(super) fn list(&mut self, dir: &Path) -> io::Result<Vec<Entry>> {
+    pub(super) fn list(&mut self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         let found = self.metadata(dir)?;
         if !found.is_dir {
             return Err(ErrorKind::NotADirectory.into());
@@ -119,7 +119,7 @@ impl Disks {
         let entry = |name: &String| {
             let path = dir.join(name.strip_prefix(&prefix)?);
             let is_dir = volume.folders.contains(&volume.disk.open(name).ok()?.inode());
-            Some(Entry { path, is_dir, is_file: !is_dir })
+            Some(DirEntry { path, is_dir, is_file: !is_dir })
         };
         Ok(volume.disk.list()?.iter().filter_map(entry).collect())
     }

@@ -10,13 +10,13 @@ use rand::RngExt as _;
 
 use super::clocks::MachineClocks;
 use super::disk::Disks;
-use super::process::{Kernel, Process, Running};
-use super::{ROUND_MIN, Shared, State};
+use super::process::{Kernel, Process, ProcessRuntime};
+use super::{ROUND_MIN, SharedWorld, WorldState};
 
 /// A machine of a [`World`](super::World). Clones refer to the same one.
 #[derive(Clone)]
 pub struct Machine {
-    state: Shared,
+    state: SharedWorld,
     address: IpAddr,
 }
 
@@ -28,11 +28,11 @@ pub(super) struct Hardware {
     /// Number of writes, syncs and changes of names so far.
     changes: u64,
     /// At which change the machine crashes instead of making it, and how.
-    crash: Option<(u64, fn(&mut State, IpAddr))>,
+    crash: Option<(u64, fn(&mut WorldState, IpAddr))>,
 }
 
 impl Machine {
-    pub(super) fn of(state: &Shared, address: IpAddr) -> Self {
+    pub(super) fn of(state: &SharedWorld, address: IpAddr) -> Self {
         state.lock().hardware(address);
         Self { state: state.clone(), address }
     }
@@ -44,7 +44,7 @@ impl Machine {
 
     /// Starts a process, and turns the power on if needed.
     pub fn start(&self) -> Process {
-        let running = Running::new(Kernel::new(&self.state, self.address));
+        let running = ProcessRuntime::new(Kernel::new(&self.state, self.address));
         let process = running.handle();
         let mut state = self.state.lock();
         state.network.set_on(self.address, true);
@@ -69,12 +69,12 @@ impl Machine {
 
     /// Lets this many [changes](Self::changes) pass. Then the power fails in place of the next one. `None` cancels that.
     pub fn fail_power_after(&self, changes: Option<u64>) {
-        self.crash_after(changes, State::fail_power);
+        self.crash_after(changes, WorldState::fail_power);
     }
 
     /// As [`fail_power_after`](Self::fail_power_after), but only kills all processes.
     pub fn kill_after(&self, changes: Option<u64>) {
-        self.crash_after(changes, State::kill_all);
+        self.crash_after(changes, WorldState::kill_all);
     }
 
     /// Whether the power is on.
@@ -126,7 +126,7 @@ impl Machine {
     }
 
     /// Sets how far the calendar is ahead of that of the world, in milliseconds.
-    pub fn set_calendar_offset(&self, offset_ms: i64) {
+    pub fn set_wall_clock_offset(&self, offset_ms: i64) {
         self.hardware(|hardware| hardware.clocks.wall_offset_ms = offset_ms);
     }
 
@@ -142,7 +142,7 @@ impl Machine {
         self.hardware(|hardware| hardware.clocks.jump(by));
     }
 
-    fn crash_after(&self, changes: Option<u64>, crash: fn(&mut State, IpAddr)) {
+    fn crash_after(&self, changes: Option<u64>, crash: fn(&mut WorldState, IpAddr)) {
         self.hardware(|hardware| {
             hardware.crash = changes.map(|changes| (hardware.changes.saturating_add(changes), crash));
         });
@@ -171,7 +171,7 @@ impl Hardware {
     }
 
     /// Counts a change. Returns the crash that is due in its place.
-    pub(super) fn count_change(&mut self) -> Option<fn(&mut State, IpAddr)> {
+    pub(super) fn count_change(&mut self) -> Option<fn(&mut WorldState, IpAddr)> {
         let due = self.crash.take_if(|(at, _)| *at <= self.changes);
         self.changes += 1;
         due.map(|(_, crash)| crash)

@@ -37,25 +37,25 @@ pub(super) struct Network {
     /// Whether each machine has power.
     machines: BTreeMap<IpAddr, bool>,
     cuts: BTreeSet<(IpAddr, IpAddr)>,
-    ports: BTreeMap<SocketAddr, Port>,
+    ports: BTreeMap<SocketAddr, ListeningPort>,
     /// The open ends of connections. The other end of `id` is `id ^ 1`.
-    ends: BTreeMap<u64, End>,
+    ends: BTreeMap<u64, SocketEnd>,
     connections: u64,
     /// Packets on their way, by the end that they go to.
-    flights: BTreeMap<u64, Flight>,
+    flights: BTreeMap<u64, PacketInFlight>,
     /// Whether a packet was sent, and who waits for that.
     sent: (bool, Option<Waker>),
     digest: u64,
 }
 
-struct Port {
+struct ListeningPort {
     process: u32,
     /// Ends that were not accepted yet.
     backlog: VecDeque<u64>,
     waker: Option<Waker>,
 }
 
-struct End {
+struct SocketEnd {
     process: u32,
     /// This machine, and that of the other end.
     route: (IpAddr, IpAddr),
@@ -70,7 +70,7 @@ struct End {
     writer: Option<Waker>,
 }
 
-struct Flight {
+struct PacketInFlight {
     route: (IpAddr, IpAddr),
     /// Each with the time at which it is due.
     packets: VecDeque<(Duration, Packet)>,
@@ -151,7 +151,7 @@ impl Network {
     /// Delivers the packets that are due, and returns whether there were any. Answers wait for the next call.
     pub(super) fn deliver(&mut self, now: Duration) -> bool {
         self.now = now;
-        let is_due = |(_, flight): &(_, &Flight)| self.due(flight).is_some_and(|due| due <= now);
+        let is_due = |(_, flight): &(_, &PacketInFlight)| self.due(flight).is_some_and(|due| due <= now);
         let due: Vec<u64> = self.flights.iter().filter(is_due).map(|(id, _)| *id).collect();
         for id in &due {
             let Some(mut flight) = self.flights.remove(id) else { continue };
@@ -164,7 +164,7 @@ impl Network {
         !due.is_empty()
     }
 
-    fn due(&self, flight: &Flight) -> Option<Duration> {
+    fn due(&self, flight: &PacketInFlight) -> Option<Duration> {
         let is_passable = !self.cuts.contains(&flight.route) && self.is_on(flight.route.1);
         flight.packets.front().filter(|_| is_passable).map(|(due, _)| *due)
     }
@@ -175,7 +175,7 @@ impl Network {
         {
             port.backlog.push_back(id);
             wake(&mut port.waker);
-            self.ends.insert(id, End { is_open: true, ..End::new(port.process, (to, from)) });
+            self.ends.insert(id, SocketEnd { is_open: true, ..SocketEnd::new(port.process, (to, from)) });
             return self.send(id, (to, from), Packet::Accept);
         }
         let end = match (self.ends.get_mut(&id), &packet) {
@@ -198,7 +198,8 @@ impl Network {
     /// Sends a packet from the end `id` to the other one.
     fn send(&mut self, id: u64, route: (IpAddr, IpAddr), packet: Packet) {
         let due = self.now + Duration::from_millis(self.random.random_range(0..=self.delay_max_ms));
-        let flight = self.flights.entry(id ^ 1).or_insert_with(|| Flight { route, packets: VecDeque::new() });
+        let flight =
+            self.flights.entry(id ^ 1).or_insert_with(|| PacketInFlight { route, packets: VecDeque::new() });
         flight.packets.push_back((due, packet));
         self.digest =
             (self.digest.rotate_left(23) ^ (id << 40) ^ due.as_millis() as u64).wrapping_mul(DIGEST_FACTOR);
@@ -217,12 +218,12 @@ impl Network {
         }
     }
 
-    fn end(&mut self, id: u64) -> io::Result<&mut End> {
+    fn end(&mut self, id: u64) -> io::Result<&mut SocketEnd> {
         Ok(self.ends.get_mut(&id).ok_or(ErrorKind::NotConnected)?)
     }
 }
 
-impl End {
+impl SocketEnd {
     fn new(process: u32, route: (IpAddr, IpAddr)) -> Self {
         let (is_open, inbox, has_ended, is_reset, unread, reader, writer) = Default::default();
         Self { process, route, is_open, inbox, has_ended, is_reset, unread, reader, writer }
@@ -255,7 +256,7 @@ pub(super) fn listen(kernel: &Kernel, addr: &str) -> io::Result<Listener> {
     let free =
         ports.map(|port| SocketAddr::new(kernel.address, port)).find(|at| !network.ports.contains_key(at));
     let free = free.ok_or(ErrorKind::AddrInUse)?;
-    network.ports.insert(free, Port { process: kernel.id, backlog: VecDeque::new(), waker: None });
+    network.ports.insert(free, ListeningPort { process: kernel.id, backlog: VecDeque::new(), waker: None });
     address.set_port(free.port());
     let listening = Listening(kernel.clone(), free);
     let incoming =
@@ -305,16 +306,16 @@ impl Socket {
         let network = &mut kernel.state()?.network;
         network.connections += 1;
         let (id, route) = (network.connections * 2, (kernel.address, to.ip()));
-        network.ends.insert(id, End::new(kernel.id, route));
+        network.ends.insert(id, SocketEnd::new(kernel.id, route));
         network.send(id, route, Packet::Open { port: to.port() });
         Ok(Self(kernel.clone(), id))
     }
 
     fn poll_open(&self, context: &Context<'_>) -> Poll<io::Result<()>> {
         match self.0.state()?.network.end(self.1)? {
-            End { is_open: true, .. } => Poll::Ready(Ok(())),
-            End { is_reset: true, .. } => Poll::Ready(Err(ErrorKind::ConnectionRefused.into())),
-            End { reader, .. } => wait(reader, context),
+            SocketEnd { is_open: true, .. } => Poll::Ready(Ok(())),
+            SocketEnd { is_reset: true, .. } => Poll::Ready(Err(ErrorKind::ConnectionRefused.into())),
+            SocketEnd { reader, .. } => wait(reader, context),
         }
     }
 }

@@ -20,11 +20,11 @@ use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, advance, sleep, sleep_until, timeout};
 
 use super::disk::{Disks, OpenFile};
-use super::{ROUND_MIN, Shared, State, network};
-use crate::fs::{Entry, Metadata, OpenOptions};
-use crate::probe::{self, Probe};
-use crate::system::{Handle, Host};
-use crate::{Listener, SiteDirectory};
+use super::{ROUND_MIN, SharedWorld, WorldState, network};
+use crate::fs::{DirEntry, Metadata, OpenOptions};
+use crate::probe::{self, DiskProbe};
+use crate::system::{Handle, System};
+use crate::{HostDirectory, Listener};
 
 /// Interval between checks whether a disk still hangs.
 const HANG_INTERVAL: Duration = Duration::from_millis(50);
@@ -50,7 +50,7 @@ pub struct Process {
 }
 
 /// The runtime of a process.
-pub(super) struct Running {
+pub(super) struct ProcessRuntime {
     process: Process,
     /// `None` while it is dropped.
     runtime: Option<Runtime>,
@@ -61,7 +61,7 @@ pub(super) struct Running {
 /// The operating system, as one process sees it. Once the process is dead, all calls fail.
 #[derive(Clone)]
 pub(crate) struct Kernel {
-    state: Shared,
+    state: SharedWorld,
     pub(super) id: u32,
     pub(super) address: IpAddr,
     cpu: Arc<Cpu>,
@@ -139,7 +139,7 @@ impl fmt::Debug for Process {
     }
 }
 
-impl Running {
+impl ProcessRuntime {
     #[expect(clippy::expect_used, reason = "a runtime without I/O needs nothing from the operating system")]
     pub(super) fn new(kernel: Arc<Kernel>) -> Self {
         let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -204,7 +204,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ProcessRuntime {
     /// Destructors of the tasks must meet the dead process, and not the real disk.
     fn drop(&mut self) {
         self.process.kernel.enter(|| drop(self.runtime.take()));
@@ -212,7 +212,7 @@ impl Drop for Running {
 }
 
 impl Kernel {
-    pub(super) fn new(shared: &Shared, address: IpAddr) -> Arc<Self> {
+    pub(super) fn new(shared: &SharedWorld, address: IpAddr) -> Arc<Self> {
         let mut state = shared.lock();
         state.last_process += 1;
         let id = state.last_process;
@@ -255,7 +255,7 @@ impl Kernel {
     }
 
     /// The state of the world, unless the process is dead.
-    pub(super) fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+    pub(super) fn state(&self) -> io::Result<MutexGuard<'_, WorldState>> {
         let state = self.state.lock();
         if state.processes.contains_key(&self.id) {
             Ok(state)
@@ -327,7 +327,7 @@ fn spawn_blocking(work: Work) -> JoinHandle<Box<dyn Any + Send>> {
     })
 }
 
-impl Host for Kernel {
+impl System for Kernel {
     fn is_simulated(&self) -> bool {
         true
     }
@@ -389,7 +389,7 @@ impl Host for Kernel {
         self.metadata(path, true).map(|_| super::disk::absolute(path))
     }
 
-    fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
+    fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         self.look(|disks| disks.list(dir))
     }
 
@@ -416,13 +416,13 @@ impl Host for Kernel {
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        for Entry { path, is_dir, .. } in self.list(dir)? {
+        for DirEntry { path, is_dir, .. } in self.list(dir)? {
             if is_dir { self.remove_dir_all(&path) } else { self.remove_file(&path) }?;
         }
         self.change(|disks| disks.remove(dir))
     }
 
-    fn run_writer(&self, folder: &Path, writer: Writer<SiteDirectory>) -> io::Result<Box<dyn Send + Sync>> {
+    fn run_writer(&self, folder: &Path, writer: Writer<HostDirectory>) -> io::Result<Box<dyn Send + Sync>> {
         let work = Arc::new(Notify::new());
         let woken = work.clone();
         writer.on_work(move || woken.notify_one());
@@ -431,7 +431,7 @@ impl Host for Kernel {
         Ok(Box::new(WriterTask { writer, work }))
     }
 
-    fn run_probe(&self, folder: &Path, probe: Probe) -> io::Result<()> {
+    fn run_probe(&self, folder: &Path, probe: DiskProbe) -> io::Result<()> {
         let (kernel, folder) = (self.clone(), folder.to_owned());
         let interval = probe::INTERVAL.saturating_mul(self.pace());
         tokio::spawn(async move {
@@ -447,7 +447,7 @@ impl Host for Kernel {
 }
 
 /// The writer of a log. `None` once it has failed or finished.
-type SharedWriter = Arc<Mutex<Option<Writer<SiteDirectory>>>>;
+type SharedWriter = Arc<Mutex<Option<Writer<HostDirectory>>>>;
 
 /// Finishes a writer when it is dropped.
 struct WriterTask {

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use super::record::{Change, Place, stage};
-use super::{Position, SharedLog, Table, read};
+use super::record::{LogChange, RecordPosition, stage};
+use super::{GroupTable, Position, SharedLog, read};
 use crate::error::LogError;
 use crate::files::Directory;
 use crate::format::{FILE_HEADER, record_size};
-use crate::state::State;
+use crate::state::LogBuffer;
 use crate::writer::Layer;
 
 /// Minimum size limit, in segments.
@@ -51,7 +51,7 @@ struct Item {
     key: u64,
     /// The index of an entry; `None` for the description of the group.
     index: Option<u64>,
-    place: Place,
+    place: RecordPosition,
     /// Size of the copy, in bytes.
     size: u64,
 }
@@ -216,8 +216,8 @@ impl<D: Directory> Collector<D> {
     }
 
     /// Lists the records of the oldest segment that are still needed.
-    fn plan(&mut self, table: &Table, newest: u64) {
-        let is_old = |place: Place| place.segment(newest) == self.oldest;
+    fn plan(&mut self, table: &GroupTable, newest: u64) {
+        let is_old = |place: RecordPosition| place.segment(newest) == self.oldest;
         for (&key, group) in &table.groups {
             if is_old(group.home) {
                 let size = record_size(group.description().encode().len());
@@ -248,11 +248,11 @@ impl<D: Directory> Collector<D> {
         let queued = self.log.queued_bytes();
         let taken = if queued == 0 { 0 } else { queued.saturating_add(self.segment_bytes) };
         let fits = |room: u64| room.saturating_sub(taken) >= needed;
-        if fits(self.log.log.room()) {
+        if fits(self.log.log.available_bytes()) {
             return u64::MAX;
         }
         // Snapshots may take the last free space at any time. So copy only what the spare can hold.
-        if self.has_spare && taken == 0 && fits(self.log.log.room_max()) {
+        if self.has_spare && taken == 0 && fits(self.log.log.available_bytes_max()) {
             self.segment_bytes / STEPS
         } else {
             0
@@ -295,7 +295,7 @@ impl<D: Directory> Collector<D> {
                 if let (Some(group), Some(index)) = (table.groups.get_mut(&key), index)
                     && group.place(index) == Some(place)
                 {
-                    group.relocate(index, stage(state, key, Change::Copy(index, &entry)));
+                    group.relocate(index, stage(state, key, LogChange::Copy(index, &entry)));
                 }
             }
             copied = state.end().saturating_sub(before);
@@ -337,7 +337,7 @@ impl Layout {
     }
 }
 
-fn survey(table: &Table, layout: &Layout, limit: u64, is_short: bool) -> Survey {
+fn survey(table: &GroupTable, layout: &Layout, limit: u64, is_short: bool) -> Survey {
     let Layout { starts, newest, end } = layout;
     let oldest = starts.first().map_or(*newest, |(segment, _)| *segment);
     // Segments before this one are old: half of the limit was written after them.
@@ -370,16 +370,16 @@ fn survey(table: &Table, layout: &Layout, limit: u64, is_short: bool) -> Survey 
 }
 
 /// Whether a group has entries in a segment.
-fn holds(table: &Table, key: u64, segment: u64, newest: u64) -> bool {
+fn holds(table: &GroupTable, key: u64, segment: u64, newest: u64) -> bool {
     table.groups.get(&key).is_some_and(|group| group.shares(newest).any(|(held, _)| held == segment))
 }
 
 /// Writes the description of a group or the note again, as it is now.
-fn copy_description(table: &mut Table, state: &mut State, item: &Item) {
+fn copy_description(table: &mut GroupTable, state: &mut LogBuffer, item: &Item) {
     if let Some(group) = table.groups.get_mut(&item.key).filter(|group| group.home == item.place) {
         group.describe(state, item.key);
     }
     if let Some((note, place)) = table.note.as_mut().filter(|(_, place)| *place == item.place) {
-        *place = stage(state, 0, Change::Note(note));
+        *place = stage(state, 0, LogChange::Note(note));
     }
 }

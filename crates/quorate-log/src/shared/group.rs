@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::StoredGroup;
-use super::record::{Change, Marks, Place, stage};
-use crate::state::State;
+use super::record::{GroupMarks, LogChange, RecordPosition, stage};
+use crate::state::LogBuffer;
 
 #[derive(Debug, Default)]
-pub(super) struct Group {
-    pub(super) marks: Marks,
+pub(super) struct GroupIndex {
+    pub(super) marks: GroupMarks,
     /// The newest record that describes the group.
-    pub(super) home: Place,
+    pub(super) home: RecordPosition,
     /// Index of the first entry.
     pub(super) first: u64,
-    entries: VecDeque<Place>,
+    entries: VecDeque<RecordPosition>,
     /// One element for each segment with entries.
     shares: Vec<Share>,
 }
@@ -24,23 +24,23 @@ pub(super) struct Group {
 #[derive(Debug)]
 struct Share {
     /// Any place in that segment.
-    place: Place,
+    place: RecordPosition,
     /// Size of their records.
     bytes: u32,
 }
 
-impl Group {
+impl GroupIndex {
     /// Index of the next entry.
     pub(super) fn end(&self) -> u64 {
         self.first.saturating_add(self.entries.len() as u64)
     }
 
-    pub(super) fn place(&self, index: u64) -> Option<Place> {
+    pub(super) fn place(&self, index: u64) -> Option<RecordPosition> {
         self.entries.get(self.slot(index)?).copied()
     }
 
     /// Index and place of each entry.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (u64, Place)> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (u64, RecordPosition)> {
         (self.first..self.end()).zip(self.entries.iter().copied())
     }
 
@@ -55,35 +55,35 @@ impl Group {
     }
 
     pub(super) fn stored(&self, key: u64) -> StoredGroup {
-        let Marks { label, vote, purged, committed } = self.marks.clone();
+        let GroupMarks { label, vote, purged, committed } = self.marks.clone();
         let (vote, purged) = (vote.map(Bytes::from), purged.map(|(upto, id)| (upto, id.into())));
         StoredGroup { key, label: label.into(), vote, purged, committed, first: self.first, end: self.end() }
     }
 
     /// The record that describes the group.
-    pub(super) fn description(&self) -> Change<'static> {
-        Change::Group(self.end(), self.marks.clone())
+    pub(super) fn description(&self) -> LogChange<'static> {
+        LogChange::Group(self.end(), self.marks.clone())
     }
 
     /// Stages that record.
-    pub(super) fn describe(&mut self, state: &mut State, key: u64) {
+    pub(super) fn describe(&mut self, state: &mut LogBuffer, key: u64) {
         self.home = stage(state, key, self.description());
     }
 
-    pub(super) fn push(&mut self, place: Place) {
+    pub(super) fn push(&mut self, place: RecordPosition) {
         self.entries.push_back(place);
         self.hold(place);
     }
 
     /// Adds the entry before the first one.
-    pub(super) fn push_front(&mut self, place: Place) {
+    pub(super) fn push_front(&mut self, place: RecordPosition) {
         self.first = self.first.saturating_sub(1);
         self.entries.push_front(place);
         self.hold(place);
     }
 
     /// Gives an entry the place of its copy. Returns whether there is such an entry.
-    pub(super) fn relocate(&mut self, index: u64, place: Place) -> bool {
+    pub(super) fn relocate(&mut self, index: u64, place: RecordPosition) -> bool {
         let Some(entry) = self.slot(index).and_then(|slot| self.entries.get_mut(slot)) else { return false };
         let old = std::mem::replace(entry, place);
         self.release(old);
@@ -119,7 +119,7 @@ impl Group {
         usize::try_from(index.checked_sub(self.first)?).ok()
     }
 
-    fn hold(&mut self, place: Place) {
+    fn hold(&mut self, place: RecordPosition) {
         let bytes = place.size() as u32;
         match self.shares.iter_mut().rfind(|share| share.place.is_beside(place)) {
             Some(share) => share.bytes = share.bytes.saturating_add(bytes),
@@ -127,7 +127,7 @@ impl Group {
         }
     }
 
-    fn release(&mut self, place: Place) {
+    fn release(&mut self, place: RecordPosition) {
         let found = self.shares.iter_mut().enumerate().find(|(_, share)| share.place.is_beside(place));
         let Some((at, share)) = found else { return };
         share.bytes = share.bytes.saturating_sub(place.size() as u32);

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::record::{PREFIX, Place};
+use super::record::{PREFIX, RecordPosition};
 use crate::error::{LogError, READING};
 use crate::files::{Directory, StoredFile};
-use crate::format::{FILE_HEADER, RECORD_HEADER, Record};
-use crate::log::Shared;
+use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader};
+use crate::log::LogInner;
 use crate::segment::segment_name;
-use crate::state::State;
+use crate::state::LogBuffer;
 
 /// Maximum bytes of other records between two entries of one read.
 const GAP_MAX: u64 = 4096;
@@ -16,7 +16,7 @@ const GAP_MAX: u64 = 4096;
 const READ_MAX: u64 = 1024 * 1024;
 
 /// The entry at a place, if it is in memory.
-pub(super) fn cached(state: &mut State, place: Place) -> Option<Bytes> {
+pub(super) fn cached(state: &mut LogBuffer, place: RecordPosition) -> Option<Bytes> {
     if place.len == 0 {
         return Some(Bytes::new());
     }
@@ -29,8 +29,8 @@ pub(super) fn cached(state: &mut State, place: Place) -> Option<Bytes> {
 
 /// The entries at these places. An error comes with the number of entries before the one that failed. Holds no lock while it reads.
 pub(super) fn entries<D: Directory>(
-    shared: &Shared<D>,
-    places: &[Place],
+    shared: &LogInner<D>,
+    places: &[RecordPosition],
 ) -> Result<Vec<Bytes>, (usize, LogError)> {
     let (mut entries, mut count_max) = (Vec::with_capacity(places.len()), places.len());
     while let Some(rest) = places.get(entries.len()..).filter(|rest| !rest.is_empty()) {
@@ -47,8 +47,8 @@ pub(super) fn entries<D: Directory>(
 
 /// Adds at least the entry at the first place.
 fn read_some<D: Directory>(
-    shared: &Shared<D>,
-    places: &[Place],
+    shared: &LogInner<D>,
+    places: &[RecordPosition],
     entries: &mut Vec<Bytes>,
 ) -> Result<(), LogError> {
     let Some(first) = places.first().copied() else { return Ok(()) };
@@ -78,7 +78,7 @@ fn read_some<D: Directory>(
 }
 
 /// The places that one read from `first` on covers, and its size. Only `written` bytes from there are in the file.
-fn neighbours(first: Place, places: &[Place], written: u64) -> (&[Place], u64) {
+fn neighbours(first: RecordPosition, places: &[RecordPosition], written: u64) -> (&[RecordPosition], u64) {
     let (mut count, mut len) = (1, first.size());
     for place in places.iter().skip(1).take_while(|place| place.is_beside(first)) {
         let skip = u64::from(place.position.saturating_sub(first.position));
@@ -93,13 +93,13 @@ fn neighbours(first: Place, places: &[Place], written: u64) -> (&[Place], u64) {
 
 /// The entry in the record that begins `bytes`, if it is intact and has this log offset.
 pub(super) fn checked(bytes: &[u8], seed: u32, offset: u64) -> Option<&[u8]> {
-    let record = Record::decode(bytes, seed, offset)?;
+    let record = RecordHeader::decode(bytes, seed, offset)?;
     let payload = bytes.get(RECORD_HEADER..)?.get(..record.payload_len as usize)?;
     payload.get(PREFIX..).filter(|_| crc32c::crc32c(payload) == record.payload_crc)
 }
 
 /// The log offset of a place; `None` if its segment is removed.
-fn offset_of(state: &State, place: Place) -> Option<u64> {
+fn offset_of(state: &LogBuffer, place: RecordPosition) -> Option<u64> {
     let at = place.segment(state.header.sequence).checked_sub(state.starts.front()?.0)?;
     let (_, start) = state.starts.get(usize::try_from(at).ok()?)?;
     Some(start.saturating_add(u64::from(place.position).saturating_sub(FILE_HEADER as u64)))

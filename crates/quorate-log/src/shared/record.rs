@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Owner;
 use crate::error::LogError;
-use crate::format::{Kind, record_size, take_u32, take_u64, take_u128};
+use crate::format::{RecordKind, record_size, take_u32, take_u64, take_u128};
 use crate::recover::SEGMENT_MAX;
-use crate::state::State;
+use crate::state::LogBuffer;
 
 /// The newest version of the format of a shared log that this release reads and writes.
 pub const FORMAT_VERSION: u32 = 1;
@@ -23,9 +23,9 @@ const MAGIC: [u8; 8] = *b"QRTMANY\n";
 
 /// A change of a group, or of the whole log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Change<'a> {
+pub(super) enum LogChange<'a> {
     /// The group exists, with this end and these marks. Replaces all its earlier records but those of its entries.
-    Group(u64, Marks),
+    Group(u64, GroupMarks),
     Remove,
     /// An entry at the end of the group.
     Entry(u64, &'a [u8]),
@@ -43,7 +43,7 @@ pub(super) enum Change<'a> {
 
 /// What a group stores beside its entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Marks {
+pub(super) struct GroupMarks {
     pub(super) label: Vec<u8>,
     pub(super) vote: Option<Vec<u8>>,
     pub(super) purged: Option<(u64, Vec<u8>)>,
@@ -52,7 +52,7 @@ pub(super) struct Marks {
 
 /// Where a record is. The index has one for each entry, so it is packed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct RecordPosition {
     /// The lower half of the segment's number. The numbers in a log lie far less than 2³² apart.
     segment: u32,
     /// Position in the file.
@@ -61,7 +61,7 @@ pub(super) struct Place {
     pub(super) len: u32,
 }
 
-impl Place {
+impl RecordPosition {
     pub(super) fn new(segment: u64, position: u64, payload: &[u8]) -> Self {
         let len = payload.len().saturating_sub(PREFIX) as u32;
         Self { segment: segment as u32, position: position as u32, len }
@@ -82,7 +82,7 @@ impl Place {
     }
 }
 
-impl<'a> Change<'a> {
+impl<'a> LogChange<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let join = |kind: u8, index: u64, value: &[u8]| [&[kind][..], &index.to_le_bytes(), value].concat();
         // Encoding numbers and bytes into a vector cannot fail.
@@ -118,16 +118,16 @@ impl<'a> Change<'a> {
 }
 
 /// Stages a change as the next entry of the log.
-pub(super) fn stage(state: &mut State, key: u64, change: Change<'_>) -> Place {
+pub(super) fn stage(state: &mut LogBuffer, key: u64, change: LogChange<'_>) -> RecordPosition {
     let payload = change.encode();
     let (size, usual) = (record_size(payload.len()), state.segment_bytes);
     if size > state.record_max() {
         state.segment_bytes = usual.saturating_add(size).min(SEGMENT_MAX);
     }
     let index = state.index.next().unwrap_or(0);
-    state.stage(Kind::Entry, index, key, &payload, crc32c::crc32c(&payload));
+    state.stage(RecordKind::Entry, index, key, &payload, crc32c::crc32c(&payload));
     state.segment_bytes = usual;
-    Place::new(state.header.sequence, state.position.saturating_sub(size), &payload)
+    RecordPosition::new(state.header.sequence, state.position.saturating_sub(size), &payload)
 }
 
 pub(super) fn encode_head(owner: Owner) -> Vec<u8> {
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn a_place_finds_its_segment_beyond_32_bits() {
         for segment in [1, (1 << 32) - 1, 1 << 32, 5 << 40] {
-            assert_eq!(Place::new(segment, 0, &[]).segment(segment + 70_000), segment);
+            assert_eq!(RecordPosition::new(segment, 0, &[]).segment(segment + 70_000), segment);
         }
-        assert_eq!(size_of::<Place>(), 12);
+        assert_eq!(size_of::<RecordPosition>(), 12);
     }
 }

@@ -8,40 +8,40 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::group::Group;
-use super::record::{Change, Place, decode_head};
-use super::{Owner, Table};
+use super::group::GroupIndex;
+use super::record::{LogChange, RecordPosition, decode_head};
+use super::{GroupTable, Owner};
 use crate::error::LogError;
 use crate::recover::Visitor;
 use crate::segment::segment_name;
 
-pub(super) struct Replay {
+pub(super) struct RecordReplay {
     directory: String,
     owner: Owner,
     has_head: bool,
-    groups: BTreeMap<u64, Partial>,
-    note: Option<(Bytes, Place)>,
+    groups: BTreeMap<u64, PartialGroup>,
+    note: Option<(Bytes, RecordPosition)>,
 }
 
 /// A group, as far as the records have shown it.
 #[derive(Default)]
-struct Partial {
-    group: Group,
+struct PartialGroup {
+    group: GroupIndex,
     is_described: bool,
     /// Whether a record has shown where the group ends.
     has_end: bool,
     /// Copies of entries before `group.first`. A truncation moves `first` below the copies that it deletes, so those are never used.
-    copies: BTreeMap<u64, Place>,
+    copies: BTreeMap<u64, RecordPosition>,
 }
 
-impl Replay {
+impl RecordReplay {
     pub(super) fn new(directory: String, owner: Owner) -> Self {
         Self { directory, owner, has_head: false, groups: BTreeMap::new(), note: None }
     }
 
     /// The groups, and the owner that the log names.
-    pub(super) fn finish(self) -> Result<(Table, Owner), LogError> {
-        let mut table = Table { note: self.note, ..Table::default() };
+    pub(super) fn finish(self) -> Result<(GroupTable, Owner), LogError> {
+        let mut table = GroupTable { note: self.note, ..GroupTable::default() };
         for (key, partial) in self.groups {
             let lacking = |what| {
                 LogError::corrupt(&self.directory, 0, format!("the group with key {key} lacks {what}"))
@@ -56,44 +56,44 @@ impl Replay {
     }
 
     /// `None` if the change does not continue its group.
-    fn apply(&mut self, key: u64, change: Change<'_>, place: Place) -> Option<()> {
+    fn apply(&mut self, key: u64, change: LogChange<'_>, place: RecordPosition) -> Option<()> {
         match change {
-            Change::Group(end, marks) => {
+            LogChange::Group(end, marks) => {
                 let partial = self.partial(key);
                 partial.expect_end(end)?;
                 (partial.group.marks, partial.group.home, partial.is_described) = (marks, place, true);
             }
-            Change::Remove => _ = self.groups.remove(&key),
-            Change::Entry(index, _) => self.partial(key).expect_end(index)?.push(place),
-            Change::Copy(index, _) => {
+            LogChange::Remove => _ = self.groups.remove(&key),
+            LogChange::Entry(index, _) => self.partial(key).expect_end(index)?.push(place),
+            LogChange::Copy(index, _) => {
                 let partial = self.partial(key);
                 if !partial.group.relocate(index, place) {
                     partial.copies.insert(index, place);
                 }
             }
-            Change::Truncate(from) => {
+            LogChange::Truncate(from) => {
                 let partial = self.partial(key);
                 partial.group.truncate(from);
                 partial.expect_end(from)?;
             }
-            Change::Purge(upto, id) => self.partial(key).group.purge(upto, id),
-            Change::Vote(vote) => self.partial(key).group.marks.vote = Some(vote.to_vec()),
-            Change::Commits(commits) => {
+            LogChange::Purge(upto, id) => self.partial(key).group.purge(upto, id),
+            LogChange::Vote(vote) => self.partial(key).group.marks.vote = Some(vote.to_vec()),
+            LogChange::Commits(commits) => {
                 for (key, index) in commits {
                     self.partial(key).group.marks.committed = Some(index);
                 }
             }
-            Change::Note(note) => self.note = Some((Bytes::copy_from_slice(note), place)),
+            LogChange::Note(note) => self.note = Some((Bytes::copy_from_slice(note), place)),
         }
         Some(())
     }
 
-    fn partial(&mut self, key: u64) -> &mut Partial {
+    fn partial(&mut self, key: u64) -> &mut PartialGroup {
         self.groups.entry(key).or_default()
     }
 }
 
-impl Visitor for Replay {
+impl Visitor for RecordReplay {
     fn vote(&mut self, head: Option<&[u8]>) -> Result<(), LogError> {
         let Owner { id, openings } = self.owner;
         let Some(head) = head else {
@@ -115,17 +115,17 @@ impl Visitor for Replay {
         if !self.has_head {
             return Err(self.wrong("holds the log of a single group"));
         }
-        let place = Place::new(segment, position, payload);
-        Change::decode(payload).and_then(|change| self.apply(key, change, place)).ok_or_else(|| {
+        let place = RecordPosition::new(segment, position, payload);
+        LogChange::decode(payload).and_then(|change| self.apply(key, change, place)).ok_or_else(|| {
             let what = format!("a record does not continue the group with key {key}");
             LogError::corrupt(segment_name(segment), position, what)
         })
     }
 }
 
-impl Partial {
+impl PartialGroup {
     /// The group, if it ends at `end` or its end was unknown.
-    fn expect_end(&mut self, end: u64) -> Option<&mut Group> {
+    fn expect_end(&mut self, end: u64) -> Option<&mut GroupIndex> {
         if !std::mem::replace(&mut self.has_end, true) {
             self.group.first = end;
         }
@@ -133,7 +133,7 @@ impl Partial {
     }
 
     /// The whole group, or what it lacks.
-    fn finish(mut self) -> Result<Group, String> {
+    fn finish(mut self) -> Result<GroupIndex, String> {
         let purged = self.group.marks.purged.as_ref();
         let first = purged.map_or(Some(0), |(upto, _)| upto.checked_add(1));
         let Some(first) = first.filter(|first| self.is_described && *first <= self.group.first) else {

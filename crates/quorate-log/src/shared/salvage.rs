@@ -17,7 +17,7 @@ use std::io;
 
 use self::groups::{SalvagedGroup, SalvagedGroups, SalvagedLog};
 use self::scan::DamagedLog;
-use super::record::{Change, encode_head, stage};
+use super::record::{LogChange, encode_head, stage};
 use super::{Opened, Options, Owner, open};
 use crate::end;
 use crate::error::LogError;
@@ -102,7 +102,7 @@ pub fn open_or_salvage<D: Directory>(
 /// [`LogError::WrongLog`] if the directory holds a log, and those of [`open`].
 pub fn create_incomplete<D: Directory>(directory: D, owner: Owner, options: Options) -> Result<(), LogError> {
     let mut new = NewLog::create(directory, &options)?;
-    new.push(0, Change::Note(&[]));
+    new.push(0, LogChange::Note(&[]));
     new.finish(owner)
 }
 
@@ -151,14 +151,14 @@ fn write<D: Directory>(
 ) -> Result<(), LogError> {
     let mut new = NewLog::create(Prefixed(directory.clone()), options)?;
     if let Some(note) = note {
-        new.push(0, Change::Note(note));
+        new.push(0, LogChange::Note(note));
     }
     for SalvagedGroup { key, marks, first, entries, .. } in groups {
-        new.push(*key, Change::Group(*first, marks.clone()));
+        new.push(*key, LogChange::Group(*first, marks.clone()));
         new = new.write_if_full()?;
         for (index, place) in (*first..u64::MAX).zip(entries) {
             let entry = place.map(|place| old.entry(place)).transpose()?;
-            new.push(*key, Change::Entry(index, &entry.unwrap_or_default()));
+            new.push(*key, LogChange::Entry(index, &entry.unwrap_or_default()));
             new = new.write_if_full()?;
         }
     }
@@ -220,7 +220,7 @@ impl<D: Directory> NewLog<D> {
         Ok(Self { log, writer })
     }
 
-    fn push(&mut self, key: u64, change: Change<'_>) {
+    fn push(&mut self, key: u64, change: LogChange<'_>) {
         let mut state = self.log.shared.lock();
         stage(&mut state, key, change);
         state.staged.sync = true;

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 
-use super::{SimDisk, World, put};
+use super::{SimDisk, SimDiskState, put};
 
 /// A fault in one operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +127,7 @@ impl SimDisk {
     }
 }
 
-impl World {
+impl SimDiskState {
     /// Returns the fault of the current operation: a planned one for which `applies` holds, otherwise a random one.
     fn meet(&mut self, applies: impl Fn(Fault) -> bool, lots: &[(u32, Fault)]) -> Option<Fault> {
         let number = self.changes.saturating_sub(1);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{SimDisk, World, put};
+use super::{SimDisk, SimDiskState, put};
 
 /// What a restart of the machine, or of the process alone, does to unsynced writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl SimDisk {
     }
 }
 
-impl World {
+impl SimDiskState {
     /// Applies a random number of the writes to each sector, oldest first. Sectors reach the disk in any order, but
     /// each one as it was at some moment.
     fn tear(&mut self, file: &mut Vec<u8>, writes: &[(u64, Vec<u8>)], sector: usize, left: Left) {

@@ -7,7 +7,7 @@ use crate::address::{check_address, check_client_address};
 use crate::api::attributes::AttributesChange;
 use crate::api::error::ConfigError;
 use crate::api::member::{EntryId, NodeId};
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Minimum number of heartbeats in the shortest election timeout.
 const ELECTION_HEARTBEATS_MIN: u32 = 5;
@@ -27,7 +27,7 @@ pub(crate) enum Fresh {
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder {
-    pub(crate) site: Site,
+    pub(crate) host: Host,
     pub(crate) id: NodeId,
     pub(crate) data_dir: PathBuf,
     pub(crate) listen_addr: String,
@@ -41,7 +41,7 @@ pub struct Builder {
     /// Whether the node becomes a voter once it has caught up.
     pub(crate) votes: bool,
     pub(crate) timeouts: Timeouts,
-    pub(crate) limits: Limits,
+    pub(crate) limits: GroupLimits,
     pub(crate) bind_timeout: Duration,
     pub(crate) snapshot_every: u64,
     pub(crate) snapshot_keep: u64,
@@ -69,7 +69,7 @@ pub(crate) struct Timeouts {
 
 /// The limits of a group. The methods of [`Builder`] explain them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct GroupLimits {
     pub(crate) command_bytes: usize,
     pub(crate) in_flight: usize,
     pub(crate) in_flight_bytes: usize,
@@ -79,7 +79,7 @@ pub(crate) struct Limits {
 impl Builder {
     pub(crate) fn new(id: NodeId, data_dir: PathBuf, listen_addr: String) -> Self {
         Self {
-            site: Site::default(),
+            host: Host::default(),
             id,
             data_dir,
             listen_addr,
@@ -96,7 +96,7 @@ impl Builder {
                 request: Duration::from_secs(10),
                 join: Duration::from_secs(30),
             },
-            limits: Limits {
+            limits: GroupLimits {
                 command_bytes: 2 * 1024 * 1024,
                 in_flight: 16_384,
                 in_flight_bytes: 64 * 1024 * 1024,

@@ -222,7 +222,7 @@ pub enum ReadError {
     #[error("cannot read: {0}")]
     NoLeader(NotAccepted),
     /// The leader answered, but this node did not catch up in time.
-    #[error("cannot read: index {wanted} was not applied here within {} ms (applied: {}); read elsewhere, or stale", waited.as_millis(), Known(applied))]
+    #[error("cannot read: index {wanted} was not applied here within {} ms (applied: {}); read elsewhere, or stale", waited.as_millis(), DisplayIndex(applied))]
     Lagging {
         /// The index that must be applied before the read.
         wanted: u64,
@@ -350,7 +350,7 @@ pub enum StopReason {
     /// As [`LeftBehind`](Self::LeftBehind), for a node that skips log entries. They may be the reason.
     #[error(
         "a majority of the voters that this node knows belongs to cluster {cluster}, and this node skips log entries ({}); if the others do not skip them, start it without skip_entry (--skip-entry), which takes back all entries that it has not met; if the others skip more entries, name all of them; else join them with a fresh data directory and a new id",
-        List(entries)
+        DisplayEntries(entries)
     )]
     SkipsAlone {
         /// Their cluster.
@@ -436,7 +436,7 @@ pub enum MembershipError {
     /// Another change is not finished.
     #[error(
         "refused: the membership change at log index {} is not finished; try again when it is",
-        Known(index)
+        DisplayIndex(index)
     )]
     ChangeInProgress {
         /// The log index of the unfinished change.
@@ -582,9 +582,9 @@ fn advice_for_replicas(is_moving: bool) -> &'static str {
 }
 
 /// Formats an optional log index.
-struct Known<'a>(&'a Option<u64>);
+struct DisplayIndex<'a>(&'a Option<u64>);
 
-impl fmt::Display for Known<'_> {
+impl fmt::Display for DisplayIndex<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(index) => index.fmt(f),
@@ -594,9 +594,9 @@ impl fmt::Display for Known<'_> {
 }
 
 /// Formats the names of log entries.
-struct List<'a>(&'a [EntryId]);
+struct DisplayEntries<'a>(&'a [EntryId]);
 
-impl fmt::Display for List<'_> {
+impl fmt::Display for DisplayEntries<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, entry) in self.0.iter().enumerate() {
             write!(f, "{}{entry}", if at == 0 { "" } else { ", " })?;

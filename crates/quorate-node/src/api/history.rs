@@ -28,20 +28,20 @@ const RUNS_MAX: usize = 64;
 pub struct History {
     /// The present, on the clock of the node that holds this history.
     pub(crate) now_ms: u64,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<ProcessHistory>,
     /// Only of members that have just responded.
     pub(crate) resources: BTreeMap<NodeId, Resources>,
 }
 
 /// The records of one process of a node. Their times are milliseconds since its start, in ascending order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Run {
+pub(crate) struct ProcessHistory {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u64,
     /// The start, on the clock of [`History::now_ms`].
     pub(crate) start_ms: i64,
     pub(crate) samples: Vec<Sample>,
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<HistoryEvent>,
 }
 
 /// One second of a node, or many seconds in which it was idle.
@@ -65,17 +65,17 @@ pub(crate) struct Sample {
 
 /// A change that a node has noticed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Event {
+pub(crate) struct HistoryEvent {
     /// Counts the events of a run.
     pub(crate) number: u64,
     pub(crate) at_ms: u64,
     #[serde(flatten)]
-    pub(crate) what: Happened,
+    pub(crate) what: EventKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-pub(crate) enum Happened {
+pub(crate) enum EventKind {
     Started,
     Elected {
         member: NodeId,
@@ -138,7 +138,8 @@ impl History {
         let shift = signed(self.now_ms).saturating_sub(signed(told.now_ms));
         for mut run in told.runs {
             run.start_ms = run.start_ms.saturating_add(shift);
-            let is_same = |known: &&mut Run| (known.node, known.incarnation) == (run.node, run.incarnation);
+            let is_same =
+                |known: &&mut ProcessHistory| (known.node, known.incarnation) == (run.node, run.incarnation);
             match self.runs.iter_mut().find(is_same) {
                 Some(known) => known.merge(run),
                 None => self.runs.push(run),
@@ -159,7 +160,7 @@ impl History {
     }
 }
 
-impl Run {
+impl ProcessHistory {
     /// Adds a sample. If it says nothing new, the last one is extended, and the result is `false`.
     pub(crate) fn sample(&mut self, sample: Sample) -> bool {
         let is_idle = (sample.commits, sample.failures) == (0, 0)
@@ -175,9 +176,9 @@ impl Run {
         false
     }
 
-    pub(crate) fn note(&mut self, at_ms: u64, what: Happened) {
+    pub(crate) fn note(&mut self, at_ms: u64, what: EventKind) {
         let number = self.events.last().map_or(0, |last| last.number.saturating_add(1));
-        self.events.push(Event { number, at_ms, what });
+        self.events.push(HistoryEvent { number, at_ms, what });
     }
 
     pub(crate) fn trim(&mut self, now_ms: u64) {
@@ -210,7 +211,7 @@ impl Run {
         self.samples.sort_by_key(|sample| (sample.from_ms, u64::MAX - sample.until_ms));
         self.samples.dedup_by_key(|sample| sample.from_ms);
         self.events.extend(other.events);
-        self.events.sort_by_key(|event| (event.number, event.what == Happened::Unknown));
+        self.events.sort_by_key(|event| (event.number, event.what == EventKind::Unknown));
         self.events.dedup_by_key(|event| event.number);
     }
 
@@ -249,10 +250,10 @@ mod tests {
 
     /// The history of a node after this many seconds, each with this many commits and one event.
     fn of(node: NodeId, seconds: u64, commits: u64) -> History {
-        let mut run = Run { node, ..Run::default() };
+        let mut run = ProcessHistory { node, ..ProcessHistory::default() };
         for number in 0..seconds {
             run.sample(second(number, commits));
-            run.note(number * 1000, Happened::Started);
+            run.note(number * 1000, EventKind::Started);
             run.trim((number + 1) * 1000);
         }
         History { now_ms: seconds * 1000, runs: vec![run], ..History::default() }
@@ -274,7 +275,7 @@ mod tests {
         for _ in 0..2 {
             history.merge(of(2, 30, 1));
         }
-        assert_eq!(history.runs, [Run { start_ms: -15_000, ..of(2, 30, 1).runs.remove(0) }]);
+        assert_eq!(history.runs, [ProcessHistory { start_ms: -15_000, ..of(2, 30, 1).runs.remove(0) }]);
     }
 
     #[test]
@@ -297,6 +298,6 @@ mod tests {
         let told = format!(r#"{{"now_ms":{},"runs":[{run}],"resources":{{"2":{{}}}}}}"#, u64::MAX);
         let mut history = History::default();
         history.merge(serde_json::from_str(&told).unwrap());
-        assert_eq!(history.last(Duration::MAX).runs[0].events[0].what, Happened::Unknown);
+        assert_eq!(history.last(Duration::MAX).runs[0].events[0].what, EventKind::Unknown);
     }
 }

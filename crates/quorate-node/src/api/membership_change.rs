@@ -11,7 +11,7 @@ use crate::api::member::{Member, NodeId};
 
 /// What an operator or a joining node requests. Add new variants at the end: the position is the number on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub(crate) enum MembershipChange {
     AddLearner {
         id: NodeId,
         member: Member,
@@ -37,7 +37,7 @@ pub(crate) enum Change {
     },
 }
 
-impl Change {
+impl MembershipChange {
     /// Checks all text that this change would write to the log.
     pub(crate) fn check(&self) -> Result<(), MembershipError> {
         let checked = match self {

@@ -10,35 +10,35 @@ use quorate::metrics::WaitError;
 
 use crate::api::error::{ReadError, StopReason};
 use crate::api::member::ClusterId;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::time::ClusterTime;
 use crate::repair::damage::is_damage;
 use crate::requests::reads::Reads;
-use crate::state::snapshots::{Snapshots, Stored};
-use crate::state::transfers::Written;
+use crate::state::snapshots::{DurableSnapshot, NodeSnapshots};
+use crate::state::transfers::SerializedView;
 use crate::storage::backup_file::{Backup, BackupError};
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Takes snapshots and backups.
-pub(crate) struct Backups {
-    replica: Arc<Replica>,
+pub(crate) struct BackupTaker {
+    local: Arc<LocalMember>,
     reads: Arc<Reads>,
     time: Arc<ClusterTime>,
-    snapshots: Arc<Snapshots>,
+    snapshots: Arc<NodeSnapshots>,
     data_dir: PathBuf,
     /// Whether the state is only the catalog of many groups.
     has_groups: AtomicBool,
 }
 
-impl Backups {
+impl BackupTaker {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         reads: Arc<Reads>,
         time: Arc<ClusterTime>,
-        snapshots: Arc<Snapshots>,
+        snapshots: Arc<NodeSnapshots>,
         data_dir: PathBuf,
     ) -> Self {
-        Self { replica, reads, time, snapshots, data_dir, has_groups: AtomicBool::new(false) }
+        Self { local, reads, time, snapshots, data_dir, has_groups: AtomicBool::new(false) }
     }
 
     /// Refuses backups from now on. One of the catalog would pass for a backup of the groups' data.
@@ -47,7 +47,7 @@ impl Backups {
     }
 
     /// The stored snapshots.
-    pub(crate) fn snapshots(&self) -> &Arc<Snapshots> {
+    pub(crate) fn snapshots(&self) -> &Arc<NodeSnapshots> {
         &self.snapshots
     }
 
@@ -57,18 +57,18 @@ impl Backups {
             return Err(BackupError::HasGroups);
         }
         self.reads.wait_linearizable(within).await?;
-        let (Some(cluster_id), Some(wanted)) = (self.replica.cluster_id(), self.replica.state().applied())
-        else {
+        let (Some(cluster_id), Some(wanted)) = (self.local.cluster_id(), self.local.state().applied()) else {
             return Err(ReadError::Uninitialized.into());
         };
-        if self.replica.state().on_disk.is_some() {
+        if self.local.state().on_disk.is_some() {
             return self.backup_from_disk(cluster_id).await;
         }
         loop {
             let newest = self.snapshots.newest();
-            let covers = |stored: &Stored| stored.position.applied.is_some_and(|last| last.index >= wanted);
+            let covers =
+                |stored: &DurableSnapshot| stored.position.applied.is_some_and(|last| last.index >= wanted);
             if let Some(stored) = newest.filter(covers) {
-                return Backup::of(&Written::File(stored), cluster_id, self.time.dated());
+                return Backup::of(&SerializedView::File(stored), cluster_id, self.time.dated());
             }
             match self.snapshot(within).await {
                 // A large state takes longer.
@@ -80,11 +80,10 @@ impl Backups {
 
     /// Takes a view of a state on disk, and writes it.
     async fn backup_from_disk(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
-        let view = self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.view() })).await;
-        let view =
-            view.map_err(|error| ReadError::Stopped(self.replica.cause_of_stop(&error.to_string())))?;
+        let view = self.local.raft().with_state_machine(|machine| Box::pin(async { machine.view() })).await;
+        let view = view.map_err(|error| ReadError::Stopped(self.local.cause_of_stop(&error.to_string())))?;
         let snapshots = self.snapshots.clone();
-        let written = Site::default().blocking(move || snapshots.write_view(view)).await;
+        let written = Host::default().blocking(move || snapshots.write_view(view)).await;
         let failed = |error: io::Error| match is_damage(&error) {
             true => BackupError::unreadable(&error),
             false => BackupError::io("write a copy of the state in", &self.data_dir, &error),
@@ -95,12 +94,12 @@ impl Backups {
     /// Takes a snapshot on this node, and returns the index that it covers.
     pub(crate) async fn snapshot(&self, waited: Duration) -> Result<u64, ReadError> {
         let stopped = |cause: String| {
-            ReadError::Stopped(self.replica.life().stop_reason().unwrap_or(StopReason::Fatal { cause }))
+            ReadError::Stopped(self.local.lifecycle().stop_reason().unwrap_or(StopReason::Fatal { cause }))
         };
-        let Some(wanted) = self.replica.state().applied() else { return Err(ReadError::Uninitialized) };
+        let Some(wanted) = self.local.state().applied() else { return Err(ReadError::Uninitialized) };
         self.snapshots.request();
-        self.replica.raft().trigger().snapshot().await.map_err(|error| stopped(error.to_string()))?;
-        let wait = self.replica.raft().wait(Some(waited));
+        self.local.raft().trigger().snapshot().await.map_err(|error| stopped(error.to_string()))?;
+        let wait = self.local.raft().wait(Some(waited));
         let taken = wait.metrics(
             |metrics| metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index >= wanted),
             "the snapshot is taken",

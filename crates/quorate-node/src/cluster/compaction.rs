@@ -11,13 +11,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::api::error::StopReason;
 use crate::api::member::{Member, NodeId};
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
-use crate::state::snapshots::Snapshots;
+use crate::state::snapshots::NodeSnapshots;
 use crate::storage::space::Space;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Interval between checks of the disk space.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,18 +33,18 @@ const QUORUM_INTERVAL: Duration = Duration::from_secs(1);
 const ASKS_UNTIL_FULL: u32 = 2;
 
 /// The results of snapshots that were taken to free space.
-struct Attempts {
+struct CompactionAttempts {
     next: Instant,
     pause: Duration,
     /// Bytes of the log that the last one had to cover.
     grown: u64,
     /// Number of successive checks that found no room.
     failed_checks: u32,
-    quorum: Quorum,
+    quorum: VoterSpace,
 }
 
 /// What a leader knows about the disks of the voters.
-struct Quorum {
+struct VoterSpace {
     /// When to ask next.
     next: Instant,
     /// The last log entry when they were asked. Without new entries, there is no reason to ask again.
@@ -55,20 +55,20 @@ struct Quorum {
 
 /// Keeps space free on the disk of this node.
 pub(crate) struct SpaceKeeper {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     peers: Arc<Peers>,
     space: Arc<Space>,
-    snapshots: Arc<Snapshots>,
+    snapshots: Arc<NodeSnapshots>,
 }
 
 impl SpaceKeeper {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         peers: Arc<Peers>,
         space: Arc<Space>,
-        snapshots: Arc<Snapshots>,
+        snapshots: Arc<NodeSnapshots>,
     ) -> Self {
-        Self { replica, peers, space, snapshots }
+        Self { local, peers, space, snapshots }
     }
 
     /// The space that there is.
@@ -79,25 +79,26 @@ impl SpaceKeeper {
     /// Takes snapshots and purges the log to keep space free.
     pub(crate) async fn keep_space(&self) {
         let now = Instant::now();
-        let quorum = Quorum { next: now, last: None, failed_checks: 0 };
-        let mut attempts = Attempts { next: now, pause: PAUSE_MIN, grown: 0, failed_checks: 0, quorum };
-        let interval = Site::default().paced(CHECK_INTERVAL);
+        let quorum = VoterSpace { next: now, last: None, failed_checks: 0 };
+        let mut attempts =
+            CompactionAttempts { next: now, pause: PAUSE_MIN, grown: 0, failed_checks: 0, quorum };
+        let interval = Host::default().paced(CHECK_INTERVAL);
         loop {
             sleep(interval).await;
-            if let Some(missing) = self.replica.identity().missing() {
+            if let Some(missing) = self.local.identity().missing() {
                 let missing = missing.display();
                 let cause = format!(
                     "{missing} was removed or moved while the node was running, or a disk was mounted over it; put it back and restart \
                      the node, or replace the member (member replace) by a new node"
                 );
-                return self.replica.life().stop(StopReason::Fatal { cause });
+                return self.local.lifecycle().stop(StopReason::Fatal { cause });
             }
             self.check_space(&mut attempts).await;
             self.snapshots.age(interval, self.space.is_full());
         }
     }
 
-    async fn check_space(&self, attempts: &mut Attempts) {
+    async fn check_space(&self, attempts: &mut CompactionAttempts) {
         let (space, now) = (&self.space, Instant::now());
         let (usage, has_room, is_building) = (space.usage(), space.has_room(), space.is_building_snapshot());
         if has_room {
@@ -117,15 +118,15 @@ impl SpaceKeeper {
             attempts.pause = attempts.pause.saturating_mul(2).min(pause_max);
             space.ask_for_snapshot();
             // An error means that the node is stopping.
-            let _ = self.replica.raft().trigger().snapshot().await;
+            let _ = self.local.raft().trigger().snapshot().await;
         }
         space.set_tight(usage.is_tight());
         let (kept, kept_max) = usage.kept();
         if let Some(last) = space.last_before(kept_max) {
-            let _ = self.replica.raft().trigger().purge_log(last).await;
+            let _ = self.local.raft().trigger().purge_log(last).await;
         }
         if let Some(last) = space.last_before(kept) {
-            let _ = self.replica.raft().trigger().purge_unneeded_log(last).await;
+            let _ = self.local.raft().trigger().purge_unneeded_log(last).await;
         }
         space.set_full(attempts.failed_checks >= CHECKS_UNTIL_FULL);
         self.check_quorum(attempts).await;
@@ -133,8 +134,8 @@ impl SpaceKeeper {
 
     /// Finds out whether so many voters are without space that nothing can be committed. Writes are then rejected.
     /// Otherwise they would wait in the log, and their outcome would be unknown.
-    async fn check_quorum(&self, attempts: &mut Attempts) {
-        let (metrics, now, quorum) = (self.replica.metrics(), Instant::now(), &mut attempts.quorum);
+    async fn check_quorum(&self, attempts: &mut CompactionAttempts) {
+        let (metrics, now, quorum) = (self.local.metrics(), Instant::now(), &mut attempts.quorum);
         if metrics.state.is_leader() {
             if now < quorum.next || (quorum.failed_checks == 0 && quorum.last == metrics.last_log_index) {
                 return;
@@ -159,10 +160,10 @@ impl SpaceKeeper {
 
     /// Whether a voter has space for commands; `None` if it does not respond.
     async fn has_space(&self, id: NodeId, member: &Member) -> Option<bool> {
-        if id == self.replica.id() {
+        if id == self.local.id() {
             return Some(self.space.has_room());
         }
-        self.peers.has_room((id, member), self.replica.timeouts().election_max).await
+        self.peers.has_room((id, member), self.local.timeouts().election_max).await
     }
 }
 
@@ -170,7 +171,7 @@ impl SpaceKeeper {
 mod tests {
     use super::*;
     use crate::state::quorums::Rule;
-    use crate::test_group::{Rig, brings, dir, run};
+    use crate::test_group::{TestGroup, brings, dir, run};
 
     #[test]
     fn a_full_disk_counts_if_the_others_that_respond_cannot_commit() {
@@ -185,7 +186,7 @@ mod tests {
     #[test]
     fn a_disk_counts_as_full_until_it_has_room_again() {
         run(async |machine| {
-            let [only] = Rig::voters().await;
+            let [only] = TestGroup::voters().await;
             machine.disk(dir(1)).set_capacity(Some(0));
             brings(only.space.keep_space(), || only.space.disk().is_full()).await;
             machine.disk(dir(1)).set_capacity(None);
@@ -196,10 +197,11 @@ mod tests {
     #[test]
     fn a_node_stops_when_its_directory_is_gone() {
         run(async |_| {
-            let [only] = Rig::voters().await;
+            let [only] = TestGroup::voters().await;
             quorate_host::fs::rename(dir(1), dir(9)).unwrap();
             let is_told = |reason: StopReason| reason.to_string().contains("was removed or moved");
-            brings(only.space.keep_space(), || only.replica.life().stop_reason().is_some_and(is_told)).await;
+            brings(only.space.keep_space(), || only.local.lifecycle().stop_reason().is_some_and(is_told))
+                .await;
         });
     }
 }

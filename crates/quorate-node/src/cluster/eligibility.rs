@@ -13,25 +13,25 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::conditions::{Flaw, Flaws, Grade};
+pub(crate) use self::conditions::{Grade, HealthCondition, HealthConditions};
 use crate::api::member::NodeId;
 use crate::cluster::history_store::Records;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Miss, Peers, To, Topic};
 use crate::network::certificates::Certificates;
 use crate::repair::quarantine::Repair;
-use crate::state::settings::Settings;
+use crate::state::settings::ClusterSettings;
 use crate::storage::space::Space;
-use quorate_host::Site;
+use quorate_host::Host;
 use quorate_host::probe::Probes;
 
 /// Maximum interval at which a leader asks for the flaws of the others, and at which changes of attributes take effect.
 pub(crate) const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The fitness of this node, and on a leader that of the other members.
-pub(crate) struct Fitness {
-    replica: Arc<Replica>,
+pub(crate) struct Eligibility {
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     probes: Probes,
@@ -39,15 +39,15 @@ pub(crate) struct Fitness {
     repair: Arc<Repair>,
     certificates: Arc<Certificates>,
     records: Arc<Records>,
-    marks: Mutex<Flaws>,
+    marks: Mutex<HealthConditions>,
     /// The last answer of each member.
-    others: Mutex<BTreeMap<NodeId, Flaws>>,
+    others: Mutex<BTreeMap<NodeId, HealthConditions>>,
 }
 
-impl Fitness {
+impl Eligibility {
     #[expect(clippy::too_many_arguments, reason = "a room names the rooms that it uses")]
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
         probes: Probes,
@@ -57,7 +57,7 @@ impl Fitness {
         records: Arc<Records>,
     ) -> Self {
         Self {
-            replica,
+            local,
             leadership,
             peers,
             probes,
@@ -80,63 +80,66 @@ impl Fitness {
     }
 
     /// Sets or clears a flaw of this node that is not derived here. A leader with a flaw soon hands over.
-    pub(crate) fn mark(&self, flaw: Flaw, is_present: bool) {
-        lock(&self.marks).set(flaw, is_present);
+    pub(crate) fn mark(&self, condition: HealthCondition, is_present: bool) {
+        lock(&self.marks).set(condition, is_present);
     }
 
     /// The present flaws of this node.
-    pub(crate) fn own(&self) -> Flaws {
-        let mut flaws = lock(&self.marks).clone();
+    pub(crate) fn own(&self) -> HealthConditions {
+        let mut conditions = lock(&self.marks).clone();
         let hanging = self.probes.hanging();
         let log_hangs = hanging.iter().any(|folder| folder.is_for_votes);
         let derived = [
-            (Flaw::LogHangs, log_hangs),
-            (Flaw::StateHangs, !log_hangs && !hanging.is_empty()),
-            (Flaw::Repairing, self.repair.is_running()),
-            (Flaw::CertificateExpired, self.certificates.has_expired()),
-            (Flaw::LogOnly, self.replica.is_log_only()),
-            (Flaw::StateDamaged, self.replica.state().damage().is_some()),
-            (Flaw::StateHalted, self.replica.state().is_halted()),
-            (Flaw::DiskFull, self.space.is_full()),
+            (HealthCondition::LogHangs, log_hangs),
+            (HealthCondition::StateHangs, !log_hangs && !hanging.is_empty()),
+            (HealthCondition::Repairing, self.repair.is_running()),
+            (HealthCondition::CertificateExpired, self.certificates.has_expired()),
+            (HealthCondition::LogOnly, self.local.is_log_only()),
+            (HealthCondition::StateDamaged, self.local.state().damage().is_some()),
+            (HealthCondition::StateHalted, self.local.state().is_halted()),
+            (HealthCondition::DiskFull, self.space.is_full()),
         ];
-        for (flaw, _) in derived.into_iter().filter(|(_, is_present)| *is_present) {
-            flaws.set(flaw, true);
+        for (condition, _) in derived.into_iter().filter(|(_, is_present)| *is_present) {
+            conditions.set(condition, true);
         }
-        flaws
+        conditions
     }
 
     /// What this node tells the leader. Disks often fill up together, and one without room will soon count as full.
-    pub(crate) fn told(&self) -> Flaws {
-        let mut flaws = self.own();
-        flaws.set(Flaw::DiskFull, flaws.has(Flaw::DiskFull) || !self.space.has_room());
-        flaws
+    pub(crate) fn told(&self) -> HealthConditions {
+        let mut conditions = self.own();
+        conditions.set(
+            HealthCondition::DiskFull,
+            conditions.has(HealthCondition::DiskFull) || !self.space.has_room(),
+        );
+        conditions
     }
 
     /// The flaws that another member has told this leader; none until it has answered. Whether it is log-only must not
     /// depend on who leads, so the settings decide that.
-    fn of(&self, id: NodeId, settings: &Settings) -> Flaws {
-        let mut flaws = lock(&self.others).get(&id).cloned().unwrap_or_default();
-        flaws.set(Flaw::LogOnly, settings.of(id).log_only);
-        flaws
+    fn of(&self, id: NodeId, settings: &ClusterSettings) -> HealthConditions {
+        let mut conditions = lock(&self.others).get(&id).cloned().unwrap_or_default();
+        conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
+        conditions
     }
 
     /// The flaws of this node, or those of another member as far as this leader knows them.
-    pub(crate) fn flaws_of(&self, id: NodeId) -> Flaws {
-        match id == self.replica.id() {
+    pub(crate) fn conditions_of(&self, id: NodeId) -> HealthConditions {
+        match id == self.local.id() {
             true => self.own(),
-            false => self.of(id, &self.replica.state().members().settings),
+            false => self.of(id, &self.local.state().members().settings),
         }
     }
 
     /// Keeps the flaws of the others current, and the library informed.
     pub(crate) async fn keep_current(&self) {
         // The library hands over to a preferred voter after some election timeouts. Its flaws must be known by then.
-        let interval_max = Site::default().paced(ASK_INTERVAL_MAX);
-        let interval = interval_max.min(self.replica.timeouts().election_max);
+        let interval_max = Host::default().paced(ASK_INTERVAL_MAX);
+        let interval = interval_max.min(self.local.timeouts().election_max);
         let asking = async {
             loop {
                 sleep(interval).await;
-                self.ask_members(self.replica.timeouts().election_max).await;
+                self.ask_members(self.local.timeouts().election_max).await;
                 self.tell_standings();
             }
         };
@@ -152,9 +155,9 @@ impl Fitness {
 
     /// Asks the members that respond to this leader how fit they are. Returns those that the question did not reach.
     pub(crate) async fn ask_members(&self, within: Duration) -> BTreeSet<NodeId> {
-        let metrics = self.replica.metrics();
+        let metrics = self.local.metrics();
         let (membership, silent) = (&metrics.membership_config, self.leadership.silent(&metrics));
-        let is_asked = |id| metrics.state.is_leader() && id != self.replica.id();
+        let is_asked = |id| metrics.state.is_leader() && id != self.local.id();
         lock(&self.others).retain(|id, _| is_asked(*id) && membership.get_node(id).is_some());
         let asked = membership.nodes().filter(|(id, _)| is_asked(**id) && !silent.contains(id));
         let answers = join_all(asked.map(async |(id, member)| {
@@ -167,32 +170,33 @@ impl Fitness {
 
     /// The other voters that answer this node, and would vote.
     pub(crate) async fn voters_in_reach(&self) -> BTreeSet<NodeId> {
-        let membership = self.replica.metrics().membership_config;
-        self.would_vote(membership.voter_ids().filter(|id| *id != self.replica.id()).collect()).await
+        let membership = self.local.metrics().membership_config;
+        self.would_vote(membership.voter_ids().filter(|id| *id != self.local.id()).collect()).await
     }
 
     /// The same among these members.
     pub(crate) async fn would_vote(&self, members: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let membership = self.replica.metrics().membership_config;
+        let membership = self.local.metrics().membership_config;
         let answers = join_all(members.into_iter().map(async |id| {
-            let flaws = self.ask((id, membership.get_node(&id)?), self.replica.timeouts().election_min).await;
-            flaws.is_ok_and(|flaws| flaws.votes()).then_some(id)
+            let conditions =
+                self.ask((id, membership.get_node(&id)?), self.local.timeouts().election_min).await;
+            conditions.is_ok_and(|conditions| conditions.votes()).then_some(id)
         }));
         answers.await.into_iter().flatten().collect()
     }
 
     /// Asks a member for its flaws, and notes them. The question carries the newest records of this node.
-    pub(crate) async fn ask(&self, to: To<'_>, within: Duration) -> Result<Flaws, Miss> {
-        let flaws = match self.peers.ask_with(to, Topic::Fitness, self.records.news(), within).await {
+    pub(crate) async fn ask(&self, to: To<'_>, within: Duration) -> Result<HealthConditions, Miss> {
+        let conditions = match self.peers.ask_with(to, Topic::Fitness, self.records.news(), within).await {
             // An earlier version tells at most whether its disk is full.
             Err(Miss::Unknown(_)) => {
                 let is_full = self.peers.has_room(to, within).await == Some(false);
-                is_full.then_some(Flaw::DiskFull).into_iter().collect()
+                is_full.then_some(HealthCondition::DiskFull).into_iter().collect()
             }
             answer => answer?,
         };
-        lock(&self.others).insert(to.0, flaws);
-        Ok(self.flaws_of(to.0))
+        lock(&self.others).insert(to.0, conditions);
+        Ok(self.conditions_of(to.0))
     }
 }
 
@@ -203,16 +207,16 @@ fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{Rig, brings, run};
+    use crate::test_group::{TestGroup, brings, run};
 
     #[test]
     fn a_leader_learns_the_flaws_of_the_others() {
         run(async |_| {
-            let [leader, second] = Rig::voters().await;
+            let [leader, second] = TestGroup::voters().await;
             for is_full in [true, false] {
-                second.fitness.mark(Flaw::DiskFull, is_full);
-                brings(leader.fitness.keep_current(), || {
-                    leader.fitness.flaws_of(2).has(Flaw::DiskFull) == is_full
+                second.eligibility.mark(HealthCondition::DiskFull, is_full);
+                brings(leader.eligibility.keep_current(), || {
+                    leader.eligibility.conditions_of(2).has(HealthCondition::DiskFull) == is_full
                 })
                 .await;
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::api::error::StopReason;
 use crate::api::member::ClusterId;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::cluster::roster::Reports;
 
@@ -14,27 +14,27 @@ use crate::cluster::roster::Reports;
 const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
 /// What nodes of other clusters mean for this one.
-pub(crate) struct Strangers {
-    replica: Arc<Replica>,
+pub(crate) struct ForeignNodes {
+    local: Arc<LocalMember>,
     peers: Arc<Peers>,
     reports: Arc<Reports>,
     /// The addresses of the other members that this node was started with.
     given: Vec<String>,
 }
 
-impl Strangers {
+impl ForeignNodes {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         peers: Arc<Peers>,
         reports: Arc<Reports>,
         given: Vec<String>,
     ) -> Self {
-        Self { replica, peers, reports, given }
+        Self { local, peers, reports, given }
     }
 
     /// When each member that knows this node has had time to connect to it.
     pub(crate) fn all_connected_at(&self) -> tokio::time::Instant {
-        self.peers.listening_since() + self.replica.timeouts().election_max.saturating_add(RECONNECT_MAX)
+        self.peers.listening_since() + self.local.timeouts().election_max.saturating_add(RECONNECT_MAX)
     }
 
     /// Why this node, which has no cluster, must not bootstrap one.
@@ -44,14 +44,13 @@ impl Strangers {
 
     /// The addresses of voters at which nodes of other clusters answer. Does not count voters that are connected.
     pub(crate) fn at_members(&self) -> Vec<(String, ClusterId)> {
-        let (membership, transport) = (&self.replica.state().members().membership, self.peers.transport());
+        let (membership, transport) = (&self.local.state().members().membership, self.peers.transport());
         let mut voters = membership.voter_ids().peekable();
         let addresses: Vec<String> = if voters.peek().is_some() {
-            let others =
-                voters.filter(|id| *id != self.replica.id()).filter_map(|id| membership.get_node(&id));
+            let others = voters.filter(|id| *id != self.local.id()).filter_map(|id| membership.get_node(&id));
             let silent = others.filter(|member| !transport.is_connected(Some(member.uid.0)));
             silent.map(|member| member.peer_addr.clone()).collect()
-        } else if self.replica.cluster_id().is_none() || transport.is_connected(None) {
+        } else if self.local.cluster_id().is_none() || transport.is_connected(None) {
             Vec::new()
         } else {
             // A node that has not received the membership knows only the members that it was given.
@@ -78,12 +77,12 @@ impl Strangers {
         if tokio::time::Instant::now() < self.all_connected_at() {
             return None;
         }
-        let voters = self.replica.state().members().membership.voter_ids().count();
+        let voters = self.local.state().members().membership.voter_ids().count();
         let others = if voters == 0 { self.given.len() } else { voters };
-        let strangers = self.at_members();
-        let (_, cluster) = strangers.first().filter(|_| strangers.len() > others / 2)?.clone();
+        let foreign_nodes = self.at_members();
+        let (_, cluster) = foreign_nodes.first().filter(|_| foreign_nodes.len() > others / 2)?.clone();
         // The others may have continued without this node, or this node skips entries that they do not skip.
-        let entries = self.replica.identity().skipped_entries();
+        let entries = self.local.identity().skipped_entries();
         Some(match entries.is_empty() {
             true => StopReason::LeftBehind { cluster },
             false => StopReason::SkipsAlone { cluster, entries },

@@ -12,18 +12,18 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::api::builder::millis;
-use crate::api::history::{Happened, History, Resources, Run, Sample};
-use crate::cluster::local_member::Replica;
+use crate::api::history::{EventKind, History, ProcessHistory, Resources, Sample};
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, Topic};
 use crate::storage::space::Space;
-use quorate_host::{Site, fs};
+use quorate_host::{Host, fs};
 
 /// Time for which the leader repeats a record. A member that misses a question still gets it.
 const NEWS_SPAN: Duration = Duration::from_secs(3);
 
 /// The history on this node.
 pub(crate) struct Records {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     peers: Arc<Peers>,
     space: Arc<Space>,
     start: Instant,
@@ -32,7 +32,7 @@ pub(crate) struct Records {
 
 #[derive(Default)]
 struct Kept {
-    own: Run,
+    own: ProcessHistory,
     /// The runs of other processes.
     others: History,
     /// When `own` got a record for the last time.
@@ -42,17 +42,14 @@ struct Kept {
 }
 
 impl Records {
-    pub(crate) fn new(replica: Arc<Replica>, peers: Arc<Peers>, space: Arc<Space>) -> Self {
-        let mut own =
-            Run { node: replica.id(), incarnation: replica.identity().incarnation(), ..Run::default() };
-        own.note(0, Happened::Started);
-        Self {
-            replica,
-            peers,
-            space,
-            start: Instant::now(),
-            kept: Mutex::new(Kept { own, ..Kept::default() }),
-        }
+    pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>, space: Arc<Space>) -> Self {
+        let mut own = ProcessHistory {
+            node: local.id(),
+            incarnation: local.identity().incarnation(),
+            ..ProcessHistory::default()
+        };
+        own.note(0, EventKind::Started);
+        Self { local, peers, space, start: Instant::now(), kept: Mutex::new(Kept { own, ..Kept::default() }) }
     }
 
     /// Milliseconds since the start of this run.
@@ -69,7 +66,7 @@ impl Records {
         kept.others.trim();
     }
 
-    pub(crate) fn note(&self, what: Happened) {
+    pub(crate) fn note(&self, what: EventKind) {
         let (mut kept, now_ms) = (self.kept(), self.now_ms());
         kept.own.note(now_ms, what);
         kept.own.trim(now_ms);
@@ -104,7 +101,7 @@ impl Records {
     /// The newest records of this node, for the other members. Empty while it is idle.
     pub(crate) fn news(&self) -> Bytes {
         let (kept, now_ms) = (self.kept(), self.now_ms());
-        let since = kept.own.before(now_ms, Site::default().paced(NEWS_SPAN));
+        let since = kept.own.before(now_ms, Host::default().paced(NEWS_SPAN));
         if kept.changed_ms < since {
             return Bytes::new();
         }
@@ -140,8 +137,8 @@ impl Records {
 
     /// Members of earlier versions do not know the question.
     async fn ask_members(&self, span: Duration, within: Duration) -> Vec<History> {
-        let (membership, question) = (self.replica.metrics().membership_config, millis(span).to_string());
-        let others = membership.nodes().filter(|(id, _)| **id != self.replica.id());
+        let (membership, question) = (self.local.metrics().membership_config, millis(span).to_string());
+        let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
         let answers = join_all(others.map(async |(id, member)| {
             let told =
                 self.peers.ask_with((*id, member), Topic::History, question.clone().into(), within).await;
@@ -160,7 +157,7 @@ impl Records {
         Resources {
             data_bytes: usage.data(),
             free_bytes: Some(usage.least_free()).filter(|free| *free < u64::MAX),
-            memory_bytes: if Site::default().is_simulated() { None } else { resident_bytes() },
+            memory_bytes: if Host::default().is_simulated() { None } else { resident_bytes() },
             backup_age_ms: self.kept().backup_age().map(millis),
         }
     }

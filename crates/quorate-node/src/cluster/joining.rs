@@ -17,16 +17,16 @@ use tokio::time::{Instant, timeout};
 use self::bootstrap::Bootstrapping;
 use crate::api::error::{JoinError, MembershipError, StopReason};
 use crate::api::member::ClusterId;
-use crate::api::membership_change::Change;
-use crate::cluster::foreign_nodes::Strangers;
+use crate::api::membership_change::MembershipChange;
+use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::local_member::Replica;
-use crate::cluster::members::Changes;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::members::MembershipChanger;
 use crate::cluster::peers::{Elsewhere, Joined, Miss, Peers};
 use crate::cluster::roster::{adopt, stop_reason};
 use crate::secret::HIDDEN;
 use crate::storage::join_file;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Pause before the first retry. It doubles with each retry.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -39,11 +39,11 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
 /// The way of this node into its cluster.
 pub(crate) struct Joining {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
-    members: Arc<Changes>,
-    strangers: Arc<Strangers>,
+    members: Arc<MembershipChanger>,
+    foreign_nodes: Arc<ForeignNodes>,
     data_dir: PathBuf,
     /// The addresses of the other members that this node was started with.
     given: Vec<String>,
@@ -58,20 +58,20 @@ pub(crate) struct Joining {
 
 impl Joining {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
-        members: Arc<Changes>,
-        strangers: Arc<Strangers>,
+        members: Arc<MembershipChanger>,
+        foreign_nodes: Arc<ForeignNodes>,
         data_dir: PathBuf,
         given: Vec<String>,
     ) -> Self {
         Self {
-            replica,
+            local,
             leadership,
             peers,
             members,
-            strangers,
+            foreign_nodes,
             data_dir,
             given,
             promotion_refusal: Mutex::default(),
@@ -92,15 +92,15 @@ impl Joining {
         let hidden = |addr: String| if addr.contains('@') { HIDDEN.to_owned() } else { addr };
         let others: Vec<String> = members
             .iter()
-            .filter(|addr| **addr != self.replica.member().peer_addr)
+            .filter(|addr| **addr != self.local.member().peer_addr)
             .cloned()
             .map(hidden)
             .collect();
         if others.is_empty() {
-            return Err(JoinError::SelfConnection { addr: self.replica.member().peer_addr.clone() });
+            return Err(JoinError::SelfConnection { addr: self.local.member().peer_addr.clone() });
         }
-        let (addr, theirs) = self.ask_to_join(&others, within.min(self.replica.timeouts().join)).await?;
-        let adopted = adopt(self.replica.identity(), theirs, false).await;
+        let (addr, theirs) = self.ask_to_join(&others, within.min(self.local.timeouts().join)).await?;
+        let adopted = adopt(self.local.identity(), theirs, false).await;
         let ours = adopted.map_err(|error| JoinError::Io { cause: error.to_string() })?;
         if ours != theirs {
             return Err(JoinError::WrongCluster { addr, ours, theirs });
@@ -117,13 +117,13 @@ impl Joining {
     ) -> Result<(String, ClusterId), JoinError> {
         let started = Instant::now();
         let deadline = started + within;
-        let had_cluster = self.replica.cluster_id().is_some();
+        let had_cluster = self.local.cluster_id().is_some();
         let mut hopeless = Hopeless { members, errors: BTreeMap::new() };
         let mut pause = PAUSE_MIN;
         let mut turn = 0usize;
         let (mut leader, mut told) = (None, String::new());
         loop {
-            if let Some(reason) = self.replica.life().stop_reason() {
+            if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(JoinError::Stopped(reason));
             }
             // The list may name this node in another way, which must not be reported as a member that is missing.
@@ -134,7 +134,7 @@ impl Joining {
                 member.cloned()
             });
             let addr = addr.unwrap_or_default();
-            if let Some(cluster) = self.replica.cluster_id().filter(|_| !had_cluster && self.is_member()) {
+            if let Some(cluster) = self.local.cluster_id().filter(|_| !had_cluster && self.is_member()) {
                 // This node has bootstrapped a cluster since, or a member added it. The id of a cluster alone is not enough:
                 // the leader that told it may have died before the other members knew this node.
                 return Ok((addr, cluster));
@@ -145,13 +145,13 @@ impl Joining {
                 Err(Miss::Elsewhere(Elsewhere { leader: next, cause })) => {
                     // The named leader may be this node itself, if it led before it lost its disk.
                     let next = next.map(|next| next.1.peer_addr);
-                    leader = next.filter(|addr| *addr != self.replica.member().peer_addr);
+                    leader = next.filter(|addr| *addr != self.local.member().peer_addr);
                     cause
                 }
                 Ok(Err(error)) if is_busy(&error) => error.to_string(),
                 // The member at this node's address died a moment ago, and counts as alive for an election timeout.
                 Ok(Err(error @ MembershipError::AddressInUse { .. }))
-                    if started.elapsed() < self.replica.timeouts().election_max.saturating_mul(4) =>
+                    if started.elapsed() < self.local.timeouts().election_max.saturating_mul(4) =>
                 {
                     error.to_string()
                 }
@@ -180,12 +180,12 @@ impl Joining {
 
     /// Whether this node knows itself as a member.
     fn is_member(&self) -> bool {
-        self.replica.metrics().membership_config.get_node(&self.replica.id()).is_some()
+        self.local.metrics().membership_config.get_node(&self.local.id()).is_some()
     }
 
     /// Sends one join request.
     async fn join_at(&self, addr: &str, within: Duration) -> Result<Joined, Miss> {
-        self.peers.join_at(addr, (self.replica.id(), self.replica.member()), within.min(ATTEMPT_MAX)).await
+        self.peers.join_at(addr, (self.local.id(), self.local.member()), within.min(ATTEMPT_MAX)).await
     }
 
     /// The error if the connection was refused and waiting does not help.
@@ -198,7 +198,7 @@ impl Joining {
                 Some(JoinError::WrongCluster { addr, ours: ClusterId(expected), theirs: ClusterId(found) })
             }
             HandshakeError::DuplicateNode { addr_a, addr_b, .. } => {
-                Some(MembershipError::DuplicateNode { id: self.replica.id(), addr_a, addr_b }.into())
+                Some(MembershipError::DuplicateNode { id: self.local.id(), addr_a, addr_b }.into())
             }
             refusal @ (HandshakeError::WrongProtocol { .. } | HandshakeError::VersionSkew { .. }) => {
                 Some(JoinError::Unreachable { addr, waited, cause: refusal.to_string() })
@@ -210,7 +210,7 @@ impl Joining {
     /// Requests promotion until this node is a voter or stops. Returns after `within`, and continues in the background.
     pub(crate) async fn vote_when_ready(self: &Arc<Self>, within: Duration) {
         let joining = self.clone();
-        let voting = self.replica.life().spawn(async move { joining.become_voter().await });
+        let voting = self.local.lifecycle().spawn(async move { joining.become_voter().await });
         // The task continues when its handle is dropped.
         let _ = timeout(within, voting).await;
     }
@@ -226,10 +226,9 @@ impl Joining {
     }
 
     async fn become_voter(&self) {
-        let promote = || Change::Promote { id: self.replica.id() };
+        let promote = || MembershipChange::Promote { id: self.local.id() };
         // The leader must know that this node holds no state before it counts its vote.
-        while self.replica.is_log_only()
-            && !self.replica.state().members().settings.of(self.replica.id()).log_only
+        while self.local.is_log_only() && !self.local.state().members().settings.of(self.local.id()).log_only
         {
             tokio::time::sleep(PAUSE_MIN).await;
         }
@@ -259,7 +258,7 @@ impl Joining {
     /// Whether this node has asked to join as a voter, and has not seen its promotion.
     pub(crate) async fn is_joining(&self) -> bool {
         let dir = self.data_dir.clone();
-        let found = Site::default().blocking(move || join_file::is_joining(&dir)).await;
+        let found = Host::default().blocking(move || join_file::is_joining(&dir)).await;
         found.and_then(|found| found).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot tell whether a join was interrupted; if this node is a learner, it stays one");
             false
@@ -269,14 +268,14 @@ impl Joining {
     /// Stores whether this node [is joining](Self::is_joining).
     pub(crate) async fn set_joining(&self, wanted: bool) -> io::Result<()> {
         let dir = self.data_dir.clone();
-        self.replica.change_directory(move || join_file::set_joining(&dir, wanted)).await
+        self.local.change_directory(move || join_file::set_joining(&dir, wanted)).await
     }
 
     /// Lets the data directory join again under a new id, if this node has stopped because its machine replaced it.
     pub(crate) async fn note_replacement(&self) {
-        let Some(StopReason::Replaced { .. }) = self.replica.life().stop_reason() else { return };
-        let (dir, id) = (self.data_dir.clone(), self.replica.id());
-        if let Err(error) = self.replica.change_directory(move || join_file::note_replaced(&dir, id)).await {
+        let Some(StopReason::Replaced { .. }) = self.local.lifecycle().stop_reason() else { return };
+        let (dir, id) = (self.data_dir.clone(), self.local.id());
+        if let Err(error) = self.local.change_directory(move || join_file::note_replaced(&dir, id)).await {
             tracing::warn!(%error, "cannot store that this node was replaced");
         }
     }

@@ -18,12 +18,12 @@ use quorate::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::Instant;
 
 use self::contact::Contact;
-pub(crate) use self::progress::Progress;
-pub(crate) use self::retry::{Asked, Attempts};
+pub(crate) use self::progress::MemberProgress;
+pub(crate) use self::retry::{RequestAttempts, RequestEffect};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::api::status::Role;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Elsewhere;
 use crate::state::raft_types::{NodeConfig, StoredMembership, Vote};
 
@@ -34,7 +34,7 @@ pub(crate) const LOST_QUORUM: &str = "it has lost contact with a quorum of the v
 
 /// The leader that this node knows.
 pub(crate) struct Leadership {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leader: watch::Sender<Option<Leader>>,
     /// When that changed.
     since: Mutex<Instant>,
@@ -47,9 +47,9 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    pub(crate) fn new(replica: Arc<Replica>, lag_max: u64) -> Self {
+    pub(crate) fn new(local: Arc<LocalMember>, lag_max: u64) -> Self {
         Self {
-            replica,
+            local,
             leader: watch::Sender::new(None),
             since: Mutex::new(Instant::now()),
             contact: Contact::default(),
@@ -61,8 +61,7 @@ impl Leadership {
 
     /// Publishes each leader that the library reports.
     pub(crate) async fn follow(&self) -> Infallible {
-        let (mut server, mut leader) =
-            (self.replica.raft().server_metrics(), self.replica.raft().watch_leader());
+        let (mut server, mut leader) = (self.local.raft().server_metrics(), self.local.raft().watch_leader());
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
             self.contact.know(&membership);
@@ -78,9 +77,9 @@ impl Leadership {
 
     fn publish(&self, leader: Option<&LeaderIdOf<NodeConfig>>, members: &StoredMembership) {
         // A log-only member leads only until another one has caught up, and accepts nothing.
-        let (own, settings) = (self.replica.id(), &self.replica.state().members().settings);
+        let (own, settings) = (self.local.id(), &self.local.state().members().settings);
         let leader = leader.filter(|leader_id| match leader_id.node_id == own {
-            true => !self.replica.is_log_only(),
+            true => !self.local.is_log_only(),
             false => !settings.of(leader_id.node_id).log_only,
         });
         let leader = leader.map(|leader_id| Leader {
@@ -142,16 +141,16 @@ impl Leadership {
         } else {
             self.contact.last_request_of(metrics.current_term, leader).map(|heard| heard.elapsed())
         };
-        let is_confirmed = silence.is_some_and(|silence| silence <= self.replica.timeouts().election_max);
-        (is_confirmed && self.replica.life().stop_reason().is_none()).then_some(leader)
+        let is_confirmed = silence.is_some_and(|silence| silence <= self.local.timeouts().election_max);
+        (is_confirmed && self.local.lifecycle().stop_reason().is_none()).then_some(leader)
     }
 
     /// The present role of this node.
     pub(crate) fn role(&self, metrics: &RaftMetrics<NodeConfig>) -> Role {
         let has_leader = self.confirmed(metrics).is_some();
         match metrics.state {
-            _ if self.replica.life().stop_reason().is_some() => Role::Stopped,
-            _ if self.replica.cluster_id().is_none() => Role::Uninitialized,
+            _ if self.local.lifecycle().stop_reason().is_some() => Role::Stopped,
+            _ if self.local.cluster_id().is_none() => Role::Uninitialized,
             ServerState::Shutdown => Role::Stopped,
             ServerState::Learner => Role::Learner,
             ServerState::Leader if has_leader => Role::Leader,
@@ -162,13 +161,13 @@ impl Leadership {
 
     /// The answer to a request that this node does not handle.
     pub(crate) fn elsewhere(&self, cause: impl Into<String>) -> Elsewhere {
-        let leader = self.known().filter(|(id, _)| *id != self.replica.id());
+        let leader = self.known().filter(|(id, _)| *id != self.local.id());
         Elsewhere { leader: leader.map(Box::new), cause: cause.into() }
     }
 
     /// Number of elections after the first one that this node knows of.
     pub(crate) fn elections(&self) -> u64 {
-        self.first_term.get().map_or(0, |first| self.replica.metrics().current_term.saturating_sub(*first))
+        self.first_term.get().map_or(0, |first| self.local.metrics().current_term.saturating_sub(*first))
     }
 
     /// Number of requests to a leader that were repeated.

@@ -10,35 +10,35 @@ use crate::api::builder::Timeouts;
 use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::cluster::members::fleet_hooks::{FleetRole, Placements};
-use crate::lifecycle::Life;
+use crate::lifecycle::Lifecycle;
 use crate::state::apply::Raft;
 use crate::state::raft_types::NodeConfig;
-use crate::state::replicated::Shared;
-use crate::storage::identity::Identity;
-use quorate_host::Site;
+use crate::state::replicated::ReplicatedState;
+use crate::storage::identity::DirectoryIdentity;
+use quorate_host::Host;
 
 /// One member of a group, as it knows itself.
-pub(crate) struct Replica {
+pub(crate) struct LocalMember {
     member: Member,
-    identity: Arc<Identity>,
+    identity: Arc<DirectoryIdentity>,
     raft: Raft,
-    state: Arc<Shared>,
+    state: Arc<ReplicatedState>,
     timeouts: Timeouts,
-    life: Life,
+    lifecycle: Lifecycle,
     fleet: FleetRole,
 }
 
-impl Replica {
+impl LocalMember {
     pub(crate) fn new(
         member: Member,
-        identity: Arc<Identity>,
+        identity: Arc<DirectoryIdentity>,
         raft: Raft,
-        state: Arc<Shared>,
+        state: Arc<ReplicatedState>,
         timeouts: Timeouts,
-        life: Life,
+        lifecycle: Lifecycle,
         fleet: FleetRole,
     ) -> Self {
-        Self { member, identity, raft, state, timeouts, life, fleet }
+        Self { member, identity, raft, state, timeouts, lifecycle, fleet }
     }
 
     pub(crate) fn id(&self) -> NodeId {
@@ -50,7 +50,7 @@ impl Replica {
         &self.member
     }
 
-    pub(crate) fn identity(&self) -> &Arc<Identity> {
+    pub(crate) fn identity(&self) -> &Arc<DirectoryIdentity> {
         &self.identity
     }
 
@@ -58,7 +58,7 @@ impl Replica {
         &self.raft
     }
 
-    pub(crate) fn state(&self) -> &Arc<Shared> {
+    pub(crate) fn state(&self) -> &Arc<ReplicatedState> {
         &self.state
     }
 
@@ -66,8 +66,8 @@ impl Replica {
         &self.timeouts
     }
 
-    pub(crate) fn life(&self) -> &Life {
-        &self.life
+    pub(crate) fn lifecycle(&self) -> &Lifecycle {
+        &self.lifecycle
     }
 
     pub(crate) fn fleet(&self) -> &FleetRole {
@@ -99,12 +99,12 @@ impl Replica {
         change: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         let identity = self.identity.clone();
-        Site::default().blocking(move || identity.while_locked(change)).await?
+        Host::default().blocking(move || identity.while_locked(change)).await?
     }
 
     /// Why the node has stopped, or is stopping.
     pub(crate) fn cause_of_stop(&self, cause: &str) -> StopReason {
-        let reason = self.life.stop_reason().or_else(|| self.state.failure().cloned());
+        let reason = self.lifecycle.stop_reason().or_else(|| self.state.failure().cloned());
         reason.unwrap_or_else(|| StopReason::Fatal { cause: cause.to_owned() })
     }
 
@@ -128,16 +128,16 @@ impl Replica {
     pub(crate) async fn close(&self) {
         // A restarted node could otherwise serve requests until a member rejects it again.
         if let Some(reason @ (StopReason::Outdated { .. } | StopReason::UnknownNode { .. })) =
-            self.life.stop_reason()
+            self.lifecycle.stop_reason()
         {
             let identity = self.identity.clone();
-            let retired = Site::default().blocking(move || identity.retire(&reason.to_string())).await;
+            let retired = Host::default().blocking(move || identity.retire(&reason.to_string())).await;
             if let Err(error) = retired.and_then(|retired| retired) {
                 tracing::warn!(%error, "the data directory could not be marked as retired");
             }
         }
         if let Some(on_disk) = self.state.on_disk.clone()
-            && let Err(error) = Site::default().blocking(move || on_disk.close()).await
+            && let Err(error) = Host::default().blocking(move || on_disk.close()).await
         {
             tracing::warn!(%error, "the state was not closed in order");
         }

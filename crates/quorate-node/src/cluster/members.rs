@@ -13,15 +13,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(crate) use self::plan::MEMBERS_MAX;
-use self::plan::View;
+use self::plan::MembershipView;
 use crate::api::error::{MembershipError, Unanswered};
 use crate::api::member::{Member, NodeId};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
-use crate::cluster::eligibility::Fitness;
+use crate::cluster::eligibility::Eligibility;
 use crate::cluster::leadership::transfer::HandOver;
-use crate::cluster::leadership::{Asked, Attempts, Leadership};
-use crate::cluster::local_member::Replica;
+use crate::cluster::leadership::{Leadership, RequestAttempts, RequestEffect};
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Changed, Miss, Peers};
 use crate::requests::reads::Reads;
 
@@ -35,11 +35,11 @@ const READY_ATTEMPT_MIN: Duration = Duration::from_millis(500);
 const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
 
 /// Changes the members: asks the leader to, or does it as the leader.
-pub(crate) struct Changes {
-    replica: Arc<Replica>,
+pub(crate) struct MembershipChanger {
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
-    fitness: Arc<Fitness>,
+    eligibility: Arc<Eligibility>,
     hand_over: Arc<HandOver>,
     reads: Arc<Reads>,
     /// Held while this node bootstraps a cluster, or makes a change as the leader.
@@ -48,20 +48,20 @@ pub(crate) struct Changes {
     rule_refusal: Mutex<Option<MembershipError>>,
 }
 
-impl Changes {
+impl MembershipChanger {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
-        fitness: Arc<Fitness>,
+        eligibility: Arc<Eligibility>,
         hand_over: Arc<HandOver>,
         reads: Arc<Reads>,
     ) -> Self {
         Self {
-            replica,
+            local,
             leadership,
             peers,
-            fitness,
+            eligibility,
             hand_over,
             reads,
             turn: tokio::sync::Mutex::default(),
@@ -78,15 +78,19 @@ impl Changes {
     pub(crate) async fn list(&self, within: Duration) -> Result<Members, Unanswered> {
         let there = |id, member, within| async move { self.peers.members((id, &member), within).await };
         self.leadership
-            .ask(&mut Attempts::new(Asked::Question, within), |within| self.list_here(within), there)
+            .ask(
+                &mut RequestAttempts::new(RequestEffect::Question, within),
+                |within| self.list_here(within),
+                there,
+            )
             .await
     }
 
     /// Lets the leader make a change.
-    pub(crate) async fn change(&self, change: Change, within: Duration) -> Changed {
+    pub(crate) async fn change(&self, change: MembershipChange, within: Duration) -> Changed {
         // The leader may be of an earlier version, which does not check.
         change.check()?;
-        let (change, mut attempts) = (&change, Attempts::new(Asked::Change, within));
+        let (change, mut attempts) = (&change, RequestAttempts::new(RequestEffect::Change, within));
         let here = |within| self.change_here(change.clone(), within);
         let there = |id, member, within| async move {
             if let Err(error) = self.check_leader_drains((id, &member), change, within).await? {
@@ -94,8 +98,8 @@ impl Changes {
             }
             match (self.peers.change((id, &member), change.clone(), within).await, change) {
                 // A leader of an earlier version cannot read a forced removal. It ignores the groups in an ordinary one.
-                (Err(Miss::Unknown(_)), &Change::ForceRemove { id: removed }) => {
-                    self.peers.change((id, &member), Change::Remove { id: removed }, within).await
+                (Err(Miss::Unknown(_)), &MembershipChange::ForceRemove { id: removed }) => {
+                    self.peers.change((id, &member), MembershipChange::Remove { id: removed }, within).await
                 }
                 (changed, _) => changed,
             }
@@ -105,8 +109,8 @@ impl Changes {
 
     /// Lets the leader make a change once the replicas of a fleet have left the members that it removes. Fails if no group finishes its
     /// move for a request timeout.
-    pub(crate) async fn change_when_drained(&self, change: Change, within: Duration) -> Changed {
-        let (started, timeout) = (Instant::now(), self.replica.timeouts().request);
+    pub(crate) async fn change_when_drained(&self, change: MembershipChange, within: Duration) -> Changed {
+        let (started, timeout) = (Instant::now(), self.local.timeouts().request);
         let (mut left, mut progressed) = (None, started);
         loop {
             let changed =
@@ -128,7 +132,7 @@ impl Changes {
 
     /// Lets the leader hand over to a voter.
     pub(crate) async fn transfer_leader(&self, to: NodeId, within: Duration) -> Changed {
-        let mut attempts = Attempts::new(Asked::Change, within);
+        let mut attempts = RequestAttempts::new(RequestEffect::Change, within);
         let here = |within| self.hand_over.transfer_here(to, within);
         let there = |id, member, within| async move { self.peers.transfer((id, &member), to, within).await };
         after(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
@@ -143,30 +147,35 @@ impl Changes {
         member: Option<Member>,
         within: Duration,
     ) -> Changed {
-        let patience = within.min(self.replica.timeouts().request);
+        let patience = within.min(self.local.timeouts().request);
         if let Some(member) = member {
             self.check_swap(old, new, &member, patience).await?;
-            self.change_when_ready(Change::AddLearner { id: new, member }, patience, within).await?;
+            self.change_when_ready(MembershipChange::AddLearner { id: new, member }, patience, within)
+                .await?;
         }
-        self.change_when_ready(Change::Swap { old, new }, patience, within).await
+        self.change_when_ready(MembershipChange::Swap { old, new }, patience, within).await
     }
 
     /// Checks that `new` could replace `old` if it had caught up. Changes nothing.
     async fn check_swap(&self, old: NodeId, new: NodeId, member: &Member, within: Duration) -> Changed {
-        if self.replica.fleet().has_groups() && self.replica.state().members().tombstones.contains_key(&old) {
+        if self.local.fleet().has_groups() && self.local.state().members().tombstones.contains_key(&old) {
             // It was removed by force, and only its replicas are left to move.
             return Ok(());
         }
         // A leader that was just elected does not know yet which members answer.
-        let settled = Instant::now() + self.replica.timeouts().election_max.saturating_mul(2);
+        let settled = Instant::now() + self.local.timeouts().election_max.saturating_mul(2);
         loop {
             let members = self.list(within).await?;
             // The new node tells its zone once it is a member. Until then, that of the old one counts.
-            let settings = self.replica.state().members().settings.clone();
+            let settings = self.local.state().members().settings.clone();
             let settings = settings.with(new, settings.of(old));
-            let view =
-                View::with_candidate(&members, settings, (new, member), self.replica.timeouts().election_max);
-            match view.plan(&Change::Swap { old, new }) {
+            let view = MembershipView::with_candidate(
+                &members,
+                settings,
+                (new, member),
+                self.local.timeouts().election_max,
+            );
+            match view.plan(&MembershipChange::Swap { old, new }) {
                 Err(MembershipError::WouldLoseQuorum { .. } | MembershipError::NoQuorum { .. })
                     if Instant::now() < settled => {}
                 planned => return planned.map(drop),
@@ -179,7 +188,7 @@ impl Changes {
     /// ready `within`.
     pub(crate) async fn change_when_ready(
         &self,
-        change: Change,
+        change: MembershipChange,
         patience: Duration,
         within: Duration,
     ) -> Changed {
@@ -210,7 +219,7 @@ impl Changes {
 }
 
 /// Makes the duration in an error that of all attempts, instead of that of the last one.
-fn after(mut changed: Changed, attempts: &Attempts) -> Changed {
+fn after(mut changed: Changed, attempts: &RequestAttempts) -> Changed {
     match &mut changed {
         Err(MembershipError::NotAccepted(reason)) => reason.waited(attempts.elapsed()),
         Err(MembershipError::OutcomeUnknown(reason)) => reason.waited(attempts.elapsed()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::type_config::alias::LeaderIdOf;
-use quorate_grpc::{CallError, CallRefusal, HandshakeError, Lane, Pipe, Transport, TransportError};
+use quorate_grpc::{CallError, CallRefusal, FrameStream, HandshakeError, Lane, Transport, TransportError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -16,11 +16,11 @@ use tokio::time::Instant;
 
 use crate::api::error::{MembershipError, ProposeError};
 use crate::api::member::{ClusterId, Member, NodeId};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::time::Time;
-use crate::cluster::wire::{CALL_KIND, Call, Request, Response};
-use crate::state::command::{Command, decode, encode};
+use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
+use crate::state::command::{LogCommand, decode, encode};
 use crate::state::raft_types::{LogId, NodeConfig};
 use crate::storage::time_file::{Anchor, TimeRecord};
 use quorate_host::clock::ClockReading;
@@ -48,7 +48,7 @@ pub(crate) type Proposed = Result<Bytes, ProposeError>;
 /// The result of each of several commands, in order.
 pub(crate) type Outcomes = Vec<Result<Proposed, Elsewhere>>;
 /// The entries that members hold, as the leader with a vote says.
-pub(crate) type Held = quorate::raft::Held<LeaderIdOf<NodeConfig>>;
+pub(crate) type Held = quorate::raft::PurgeWatermark<LeaderIdOf<NodeConfig>>;
 /// The member that is asked.
 pub(crate) type To<'a> = (NodeId, &'a Member);
 
@@ -71,7 +71,7 @@ pub(crate) enum Topic {
 
 /// The kind of a pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum StreamPurpose {
     /// The messages of many groups.
     Groups = 1,
     /// One question about them, for an operator.
@@ -79,7 +79,7 @@ pub(crate) enum Purpose {
 }
 
 /// A pipe that a member has opened.
-type Accepted = (NodeId, Lane, Pipe);
+type Accepted = (NodeId, Lane, FrameStream);
 
 /// Where to send a request that a node did not handle, and never will: it does not lead, or cannot act as the leader now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,18 +107,18 @@ pub(crate) struct ClockReport {
 
 /// The cluster's time, as a leader of release acaaaa0 broadcasts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Told {
+pub(crate) struct TimeBroadcast {
     pub(crate) term: u64,
     pub(crate) time: Time,
 }
 
 /// The response to that broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Reading {
+pub(crate) struct TimeReply {
     /// Its system clock.
-    pub(crate) calendar: Time,
+    pub(crate) wall_clock: Time,
     /// What a leader has told it since it started, advanced by its monotonic clock.
-    pub(crate) running: Option<Told>,
+    pub(crate) running: Option<TimeBroadcast>,
 }
 
 /// Why a question has no answer.
@@ -164,26 +164,43 @@ impl Peers {
     }
 
     /// Opens a pipe. Returns once the member has accepted it.
-    pub(crate) async fn open_pipe(&self, id: NodeId, member: &Member, lane: Lane) -> Result<Pipe, CallError> {
+    pub(crate) async fn open_frame_stream(
+        &self,
+        id: NodeId,
+        member: &Member,
+        lane: Lane,
+    ) -> Result<FrameStream, CallError> {
         self.transport
-            .open_pipe::<NodeConfig>(&id, member, Purpose::Groups as u32, lane, PIPE_OPENS_WITHIN)
+            .open_frame_stream::<NodeConfig>(
+                &id,
+                member,
+                StreamPurpose::Groups as u32,
+                lane,
+                PIPE_OPENS_WITHIN,
+            )
             .await
     }
 
     /// The same for a question.
-    pub(crate) async fn open_question(&self, id: NodeId, member: &Member) -> Result<Pipe, CallError> {
+    pub(crate) async fn open_question(&self, id: NodeId, member: &Member) -> Result<FrameStream, CallError> {
         self.transport
-            .open_pipe::<NodeConfig>(&id, member, Purpose::Question as u32, Lane::Bulk, PIPE_OPENS_WITHIN)
+            .open_frame_stream::<NodeConfig>(
+                &id,
+                member,
+                StreamPurpose::Question as u32,
+                Lane::Bulk,
+                PIPE_OPENS_WITHIN,
+            )
             .await
     }
 
     /// Returns the pipes that members open from now on. They are refused before, and after the result is dropped.
     pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<Accepted> {
-        self.accept(Purpose::Groups)
+        self.accept(StreamPurpose::Groups)
     }
 
     /// The same for any purpose.
-    pub(crate) fn accept(&self, purpose: Purpose) -> mpsc::Receiver<Accepted> {
+    pub(crate) fn accept(&self, purpose: StreamPurpose) -> mpsc::Receiver<Accepted> {
         let (accepted, pipes) = mpsc::channel(PIPES_WAITING_MAX);
         self.pipes.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose as u32, accepted);
         pipes
@@ -195,7 +212,7 @@ impl Peers {
         from: NodeId,
         kind: u32,
         lane: Lane,
-        pipe: Pipe,
+        pipe: FrameStream,
     ) -> Result<(), CallRefusal> {
         let pipes = self.pipes.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
         let pipes = pipes.ok_or(CallRefusal::UnknownKind { kind })?;
@@ -206,15 +223,15 @@ impl Peers {
 
     /// The entry that must be applied before a linearizable read.
     pub(crate) async fn read_index(&self, leader: To<'_>, within: Duration) -> Result<LogId, Miss> {
-        match self.ask_leader(leader, Request::ReadIndex, within).await? {
-            Response::ReadIndex(entry) => Ok(entry),
+        match self.ask_leader(leader, PeerRequest::ReadIndex, within).await? {
+            PeerResponse::ReadIndex(entry) => Ok(entry),
             _ => Err(Miss::Unexpected),
         }
     }
 
     pub(crate) async fn members(&self, leader: To<'_>, within: Duration) -> Result<Members, Miss> {
-        match self.ask_leader(leader, Request::Members, within).await? {
-            Response::Members(members) => Ok(members),
+        match self.ask_leader(leader, PeerRequest::Members, within).await? {
+            PeerResponse::Members(members) => Ok(members),
             _ => Err(Miss::Unexpected),
         }
     }
@@ -222,10 +239,10 @@ impl Peers {
     pub(crate) async fn change(
         &self,
         leader: To<'_>,
-        change: Change,
+        change: MembershipChange,
         within: Duration,
     ) -> Result<Changed, Miss> {
-        changed(self.ask_leader(leader, Request::Change(change), within).await?)
+        changed(self.ask_leader(leader, PeerRequest::Change(change), within).await?)
     }
 
     pub(crate) async fn transfer(
@@ -234,7 +251,7 @@ impl Peers {
         to: NodeId,
         within: Duration,
     ) -> Result<Changed, Miss> {
-        changed(self.ask_leader(leader, Request::TransferLeader { to }, within).await?)
+        changed(self.ask_leader(leader, PeerRequest::TransferLeader { to }, within).await?)
     }
 
     /// Asks the leader to add this node as a learner, or to confirm that it is a member.
@@ -244,7 +261,7 @@ impl Peers {
         (id, member): To<'_>,
         within: Duration,
     ) -> Result<Joined, Miss> {
-        joined(self.ask_leader(leader, Request::Join { id, member: member.clone() }, within).await?)
+        joined(self.ask_leader(leader, PeerRequest::Join { id, member: member.clone() }, within).await?)
     }
 
     /// The same of the node at an address.
@@ -254,7 +271,7 @@ impl Peers {
         (id, member): To<'_>,
         within: Duration,
     ) -> Result<Joined, Miss> {
-        joined(self.ask_at(addr, Request::Join { id, member: member.clone() }, within).await?)
+        joined(self.ask_at(addr, PeerRequest::Join { id, member: member.clone() }, within).await?)
     }
 
     /// Asks whether this node, which has no cluster, may bootstrap one.
@@ -264,8 +281,8 @@ impl Peers {
         id: NodeId,
         within: Duration,
     ) -> Result<Result<(), Objection>, Miss> {
-        match self.ask_at(addr, Request::Bootstrap { id }, within).await? {
-            Response::MayBootstrap(answer) => Ok(answer),
+        match self.ask_at(addr, PeerRequest::Bootstrap { id }, within).await? {
+            PeerResponse::MayBootstrap(answer) => Ok(answer),
             _ => Err(Miss::Unexpected),
         }
     }
@@ -274,12 +291,12 @@ impl Peers {
     pub(crate) async fn propose(
         &self,
         leader: To<'_>,
-        commands: Vec<Command>,
+        commands: Vec<LogCommand>,
         within: Duration,
     ) -> Result<Outcomes, Miss> {
         let number = commands.len();
-        match self.ask(leader, Request::ProposeMany(commands), within).await {
-            Ok(Response::Many(outcomes)) if outcomes.len() == number => {
+        match self.ask(leader, PeerRequest::ProposeMany(commands), within).await {
+            Ok(PeerResponse::Many(outcomes)) if outcomes.len() == number => {
                 Ok(outcomes.into_iter().map(Into::into).collect())
             }
             Ok(_) | Err(Miss::Elsewhere(_)) => Err(Miss::Unanswered(UNEXPECTED_RESPONSE.to_owned())),
@@ -289,16 +306,16 @@ impl Peers {
 
     /// Whether the disk of a member has room for commands; `None` if it does not say.
     pub(crate) async fn has_room(&self, to: To<'_>, within: Duration) -> Option<bool> {
-        match self.ask(to, Request::HasRoom, within).await {
-            Ok(Response::HasRoom(has_room)) => Some(has_room),
+        match self.ask(to, PeerRequest::HasRoom, within).await {
+            Ok(PeerResponse::HasRoom(has_room)) => Some(has_room),
             _ => None,
         }
     }
 
     /// The time since a member was started, on its clock; `None` if it does not say.
     pub(crate) async fn clock(&self, to: To<'_>, within: Duration) -> Option<Duration> {
-        match self.ask(to, Request::Clock, within).await {
-            Ok(Response::Clock(there)) => Some(there),
+        match self.ask(to, PeerRequest::Clock, within).await {
+            Ok(PeerResponse::Clock(there)) => Some(there),
             _ => None,
         }
     }
@@ -327,9 +344,10 @@ impl Peers {
             Err(miss) => return Err(miss),
         }
         // A member of release acaaaa0 reports its wall clock, and the time by its monotonic one.
-        let told = record.map(|record| Told { term: record.term, time: Time::default() + record.confirmed });
-        let Reading { calendar, running } = self.time((id, member), told, within).await?;
-        let clocks = ClockReading::of_wall(Duration::from_millis(calendar.as_millis()));
+        let told = record
+            .map(|record| TimeBroadcast { term: record.term, time: Time::default() + record.confirmed });
+        let TimeReply { wall_clock, running } = self.time((id, member), told, within).await?;
+        let clocks = ClockReading::of_wall(Duration::from_millis(wall_clock.as_millis()));
         let anchor = |time: Time| Anchor::new(clocks, Duration::from_millis(time.as_millis()), Duration::MAX);
         let record =
             running.map(|told| TimeRecord { anchor: Some(anchor(told.time)), ..TimeRecord::default() });
@@ -340,33 +358,33 @@ impl Peers {
     pub(crate) async fn time(
         &self,
         to: To<'_>,
-        told: Option<Told>,
+        told: Option<TimeBroadcast>,
         within: Duration,
-    ) -> Result<Reading, Miss> {
-        match self.ask(to, Request::Time(told), within).await? {
-            Response::Time(reading) => Ok(reading),
+    ) -> Result<TimeReply, Miss> {
+        match self.ask(to, PeerRequest::Time(told), within).await? {
+            PeerResponse::Time(reading) => Ok(reading),
             _ => Err(Miss::Unexpected),
         }
     }
 
     /// Whether a member understands settings of the cluster, and these say what it is.
     pub(crate) async fn reads_settings(&self, to: To<'_>, within: Duration) -> Result<Changed, Miss> {
-        changed(self.ask(to, Request::ReadsSettings, within).await?)
+        changed(self.ask(to, PeerRequest::ReadsSettings, within).await?)
     }
 
     /// The entries that all members with a state hold.
     pub(crate) async fn held(&self, leader: To<'_>, within: Duration) -> Result<Held, Miss> {
-        held(self.ask(leader, Request::Held, within).await?)
+        held(self.ask(leader, PeerRequest::Held, within).await?)
     }
 
     /// The entries that members with a state hold that are a quorum without any other.
     pub(crate) async fn held_by_quorum(&self, leader: To<'_>, within: Duration) -> Result<Held, Miss> {
-        held(self.ask(leader, Request::HeldByQuorum, within).await?)
+        held(self.ask(leader, PeerRequest::HeldByQuorum, within).await?)
     }
 
     /// Whether a member says that it has an intact state.
     pub(crate) async fn holds_state(&self, to: To<'_>, within: Duration) -> bool {
-        self.ask(to, Request::HoldsState, within).await.and_then(changed) == Ok(Ok(()))
+        self.ask(to, PeerRequest::HoldsState, within).await.and_then(changed) == Ok(Ok(()))
     }
 
     /// Lets a member send its state to node `to`, once it has applied this index. Returns after the transfer.
@@ -377,7 +395,7 @@ impl Peers {
         applied: u64,
         within: Duration,
     ) -> Result<(), Miss> {
-        changed(self.ask(from, Request::SendState { to, applied }, within).await?)?
+        changed(self.ask(from, PeerRequest::SendState { to, applied }, within).await?)?
             .map_err(|_| Miss::Unexpected)
     }
 
@@ -413,17 +431,22 @@ impl Peers {
     }
 
     /// The leader gives up before its caller does. So the caller learns the reason, and the outcome is known.
-    async fn ask_leader(&self, leader: To<'_>, request: Request, within: Duration) -> Result<Response, Miss> {
+    async fn ask_leader(
+        &self,
+        leader: To<'_>,
+        request: PeerRequest,
+        within: Duration,
+    ) -> Result<PeerResponse, Miss> {
         let within = within.min(self.silence_max);
         let body = body(request, within.mul_f64(ANSWERED_WITHIN))?;
         response(&self.call(leader, CALL_KIND, body, within).await?)
     }
 
-    async fn ask(&self, to: To<'_>, request: Request, within: Duration) -> Result<Response, Miss> {
+    async fn ask(&self, to: To<'_>, request: PeerRequest, within: Duration) -> Result<PeerResponse, Miss> {
         response(&self.call(to, CALL_KIND, body(request, within)?, within).await?)
     }
 
-    async fn ask_at(&self, addr: &str, request: Request, within: Duration) -> Result<Response, Miss> {
+    async fn ask_at(&self, addr: &str, request: PeerRequest, within: Duration) -> Result<PeerResponse, Miss> {
         response(&self.transport.call_address(addr, CALL_KIND, body(request, within)?, within).await?)
     }
 
@@ -438,33 +461,37 @@ impl Peers {
     }
 }
 
-fn body(request: Request, within: Duration) -> Result<Bytes, Miss> {
-    encode(&Call { within, request }).map_err(Miss::Undelivered)
+fn body(request: PeerRequest, within: Duration) -> Result<Bytes, Miss> {
+    encode(&PeerCall { within, request }).map_err(Miss::Undelivered)
 }
 
-fn response(bytes: &[u8]) -> Result<Response, Miss> {
+fn response(bytes: &[u8]) -> Result<PeerResponse, Miss> {
     match decode(bytes).map_err(Miss::Unanswered)? {
-        Response::Elsewhere { leader, cause } => {
+        PeerResponse::Elsewhere { leader, cause } => {
             Err(Elsewhere { leader: leader.map(Box::new), cause }.into())
         }
         response => Ok(response),
     }
 }
 
-fn changed(response: Response) -> Result<Changed, Miss> {
-    if let Response::Changed(changed) = response { Ok(changed) } else { Err(Miss::Unexpected) }
+fn changed(response: PeerResponse) -> Result<Changed, Miss> {
+    if let PeerResponse::Changed(changed) = response { Ok(changed) } else { Err(Miss::Unexpected) }
 }
 
-fn joined(response: Response) -> Result<Joined, Miss> {
+fn joined(response: PeerResponse) -> Result<Joined, Miss> {
     match response {
-        Response::Joined(cluster) => Ok(Ok(cluster)),
-        Response::Changed(Err(error)) => Ok(Err(error)),
+        PeerResponse::Joined(cluster) => Ok(Ok(cluster)),
+        PeerResponse::Changed(Err(error)) => Ok(Err(error)),
         _ => Err(Miss::Unexpected),
     }
 }
 
-fn held(response: Response) -> Result<Held, Miss> {
-    if let Response::Held { vote, end } = response { Ok(Held { vote, end }) } else { Err(Miss::Unexpected) }
+fn held(response: PeerResponse) -> Result<Held, Miss> {
+    if let PeerResponse::Held { vote, end } = response {
+        Ok(Held { vote, end })
+    } else {
+        Err(Miss::Unexpected)
+    }
 }
 
 impl Miss {

@@ -7,45 +7,45 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::api::member::NodeId;
-use crate::cluster::leadership::{Leadership, Progress};
-use crate::cluster::local_member::Replica;
+use crate::cluster::leadership::{Leadership, MemberProgress};
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Elsewhere, Held, Miss, Peers};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::{SnapshotMetaOf, Vote};
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Interval at which a log-only node asks what it may purge.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The copies of entries on members with a state.
-pub(crate) struct Copies {
-    replica: Arc<Replica>,
+pub(crate) struct PurgeWatermarks {
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
 }
 
-impl Copies {
-    pub(crate) fn new(replica: Arc<Replica>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
-        Self { replica, leadership, peers }
+impl PurgeWatermarks {
+    pub(crate) fn new(local: Arc<LocalMember>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
+        Self { local, leadership, peers }
     }
 
     /// On a log-only node: tells the library again and again which entries it need not keep.
     pub(crate) async fn keep_current(&self) {
-        while self.replica.is_log_only() {
-            sleep(Site::default().paced(INTERVAL)).await;
-            if let Some((id, member)) = self.leadership.known().filter(|(id, _)| *id != self.replica.id())
-                && let Ok(held) = self.peers.held((id, &member), self.replica.timeouts().election_max).await
+        while self.local.is_log_only() {
+            sleep(Host::default().paced(INTERVAL)).await;
+            if let Some((id, member)) = self.leadership.known().filter(|(id, _)| *id != self.local.id())
+                && let Ok(held) = self.peers.held((id, &member), self.local.timeouts().election_max).await
             {
-                self.replica.raft().note_held(&held);
+                self.local.raft().set_purge_watermark(&held);
             }
         }
     }
 
     /// Whether the leader with this vote says that enough others hold the entries of a snapshot.
     pub(crate) async fn are_enough(&self, vote: &Vote, meta: &SnapshotMetaOf) -> bool {
-        let within = self.replica.timeouts().election_max;
+        let within = self.local.timeouts().election_max;
         // This node knows no members yet but those of the snapshot. The leader may have joined later, and then they know it.
-        let others = meta.last_membership.nodes().filter(|(id, _)| **id != self.replica.id());
+        let others = meta.last_membership.nodes().filter(|(id, _)| **id != self.local.id());
         let mut answers =
             join_all(others.map(|(id, member)| self.peers.held_by_quorum((*id, member), within))).await;
         let leader = answers.iter().find_map(|answer| match answer {
@@ -61,16 +61,16 @@ impl Copies {
 
     /// On a leader: the entries that all members with a state hold.
     pub(crate) fn held_by_all(&self) -> Result<Held, Elsewhere> {
-        self.replica.raft().held().ok_or_else(|| self.leadership.elsewhere("it does not lead"))
+        self.local.raft().purge_watermark().ok_or_else(|| self.leadership.elsewhere("it does not lead"))
     }
 
     /// On a leader: the entries that a quorum holds durably, of voters with a state alone.
     pub(crate) fn held_by_quorum(&self) -> Result<Held, Elsewhere> {
-        let (metrics, members) = (self.replica.metrics(), self.replica.state().members());
+        let (metrics, members) = (self.local.metrics(), self.local.state().members());
         if !metrics.state.is_leader() {
             return Err(self.leadership.elsewhere("it does not lead"));
         }
-        let matched = Progress::of(&metrics).matched;
+        let matched = MemberProgress::of(&metrics).matched;
         let end = |id: &NodeId| {
             let last = matched.get(id).filter(|_| !members.settings.of(*id).log_only);
             last.map_or(0, |last| last.saturating_add(1))
@@ -84,26 +84,26 @@ impl Copies {
 
 #[cfg(test)]
 mod tests {
-    use crate::test_group::{LONG, Rig, brings, builder, run};
+    use crate::test_group::{LONG, TestGroup, brings, builder, run};
 
     #[test]
     fn a_log_only_node_purges_only_what_the_others_hold() {
         run(async |_| {
-            let ([leader], options) = (Rig::voters().await, builder(2).log_only());
-            let small = Rig::open(options.clone()).await.joined().await;
+            let ([leader], options) = (TestGroup::voters().await, builder(2).log_only());
+            let small = TestGroup::open(options.clone()).await.joined().await;
             small.joining.announce_attributes(options.attributes).await;
             let small = small.promoted().await;
-            small.fitness.tell_standings();
+            small.eligibility.tell_standings();
             leader.add(1).await;
             small.reads.catch_up(LONG).await.unwrap();
             let last = small.backups.snapshot(LONG).await.unwrap();
             let purging = async {
                 loop {
-                    small.replica.raft().trigger().purge_log(last).await.unwrap();
+                    small.local.raft().trigger().purge_log(last).await.unwrap();
                     crate::testing::World::pass(super::INTERVAL).await;
                 }
             };
-            let is_purged = || small.replica.metrics().purged.is_some_and(|purged| purged.index == last);
+            let is_purged = || small.local.metrics().purged.is_some_and(|purged| purged.index == last);
             tokio::select! {
                 biased;
                 () = purging => {}

@@ -9,17 +9,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_grpc::{HandshakeError, NodeStart, PeerAddress, PeerIdentity, Roster, Standing};
+use quorate_grpc::{HandshakeError, NodeStart, PeerAddress, PeerIdentity, PeerStatus, Roster};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId, Uid};
-use crate::lifecycle::Life;
-use crate::state::replicated::Shared;
-use crate::storage::identity::{Identity, is_same_machine};
+use crate::lifecycle::Lifecycle;
+use crate::state::replicated::ReplicatedState;
+use crate::storage::identity::{DirectoryIdentity, is_same_machine};
 use crate::storage::incarnations::Starts;
-use quorate_host::Site;
+use quorate_host::Host;
 
 impl PeerAddress for Member {
     fn peer_address(&self) -> String {
@@ -36,25 +36,25 @@ const REPORT_COUNTS_FOR: Duration = Duration::from_secs(10);
 
 /// Answers the transport with the identity on disk and the applied membership.
 pub(crate) struct NodeRoster {
-    identity: Arc<Identity>,
-    shared: Arc<Shared>,
+    identity: Arc<DirectoryIdentity>,
+    shared: Arc<ReplicatedState>,
     starts: Arc<Starts>,
     reports: Arc<Reports>,
-    life: Life,
+    lifecycle: Lifecycle,
     /// Whether this node was given members to join. These decide whether it may.
     is_joining: bool,
 }
 
 impl NodeRoster {
     pub(crate) fn new(
-        identity: Arc<Identity>,
-        shared: Arc<Shared>,
+        identity: Arc<DirectoryIdentity>,
+        shared: Arc<ReplicatedState>,
         starts: Arc<Starts>,
         reports: Arc<Reports>,
-        life: Life,
+        lifecycle: Lifecycle,
         is_joining: bool,
     ) -> Self {
-        Self { identity, shared, starts, reports, life, is_joining }
+        Self { identity, shared, starts, reports, lifecycle, is_joining }
     }
 }
 
@@ -98,13 +98,13 @@ impl Reports {
 
 /// Stores the cluster of this node. Returns the stored cluster, which is another one if there was one before.
 pub(crate) async fn adopt(
-    identity: &Arc<Identity>,
+    identity: &Arc<DirectoryIdentity>,
     cluster_id: ClusterId,
     founder: bool,
 ) -> io::Result<ClusterId> {
     let identity = identity.clone();
     // This syncs a file, so it must not run on a thread of the runtime.
-    Site::default().blocking(move || identity.adopt(cluster_id, founder)).await?
+    Host::default().blocking(move || identity.adopt(cluster_id, founder)).await?
 }
 
 impl Roster for NodeRoster {
@@ -112,15 +112,15 @@ impl Roster for NodeRoster {
         self.identity.cluster_id().map(|id| id.0)
     }
 
-    fn standing(&self, node_id: &str) -> Standing {
-        let Ok(id) = node_id.parse::<NodeId>() else { return Standing::Unknown };
+    fn standing(&self, node_id: &str) -> PeerStatus {
+        let Ok(id) = node_id.parse::<NodeId>() else { return PeerStatus::Unknown };
         let members = self.shared.members();
         if let Some(member) = members.membership.get_node(&id) {
-            return Standing::Member { uid: Some(member.uid.0) };
+            return PeerStatus::Member { uid: Some(member.uid.0) };
         }
         match members.tombstones.get(&id) {
-            Some(tombstone) => Standing::Removed { uid: Some(tombstone.uid.0), index: tombstone.index },
-            None => Standing::Unknown,
+            Some(tombstone) => PeerStatus::Removed { uid: Some(tombstone.uid.0), index: tombstone.index },
+            None => PeerStatus::Unknown,
         }
     }
 
@@ -169,7 +169,7 @@ impl Roster for NodeRoster {
         let (starts, identity) = (self.starts.clone(), self.identity.clone());
         Box::pin(async move {
             let note = move || identity.while_locked(|| starts.note(uid, start, is_established, &members));
-            Site::default().blocking(note).await?
+            Host::default().blocking(note).await?
         })
     }
 
@@ -183,7 +183,7 @@ impl Roster for NodeRoster {
             self.reports.note_answer(address, ClusterId(*found));
         } else if let Some(reason) = stop_reason(error) {
             tracing::error!(%address, %error, "the cluster rejects this node; stopping");
-            self.life.stop(reason);
+            self.lifecycle.stop(reason);
         }
     }
 
@@ -201,7 +201,7 @@ impl Roster for NodeRoster {
             let mut claim = self.reports.claim.lock().unwrap_or_else(PoisonError::into_inner);
             *claim = Some((reason, Instant::now()));
         } else {
-            self.life.stop(reason);
+            self.lifecycle.stop(reason);
         }
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 pub(crate) use self::rounds::INTERVAL;
-use self::rounds::Rounds;
+use self::rounds::TimeRounds;
 pub(crate) use self::stopwatch::CORRECTION_PARTS;
 use self::stopwatch::{Readings, SLIP_STEP};
 use crate::api::error::{NotAccepted, ProposeError};
@@ -28,12 +28,12 @@ use crate::api::leadership_watch::Leader;
 use crate::api::member::NodeId;
 use crate::api::time::Time;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::local_member::Replica;
-use crate::cluster::peers::{ClockReport, Elsewhere, Miss, Peers, Reading, Told};
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::{ClockReport, Elsewhere, Miss, Peers, TimeBroadcast, TimeReply};
 use crate::requests::reads::Reads;
 use crate::state::raft_types::StoredMembership;
 use crate::storage::time_file::{Anchor, TimeRecord, WALL_STEP_MIN};
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Interval at which a member stores its record. After a stop of all members, the time may lose a fifth of it.
 const STORE_INTERVAL: Duration = Duration::from_secs(3);
@@ -52,7 +52,7 @@ type StampRequest = oneshot::Sender<Result<Time, ProposeError>>;
 
 /// The cluster's time, as this member knows it.
 pub(crate) struct ClusterTime {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     reads: Arc<Reads>,
@@ -71,7 +71,7 @@ pub(crate) struct ClusterTime {
 
 impl ClusterTime {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
         reads: Arc<Reads>,
@@ -81,7 +81,7 @@ impl ClusterTime {
         let (record, stored) = (watch::Sender::new(stored), watch::Sender::new(stored));
         let (has_failed, anchor_deadline, requests, requested, wrong_dates) = Default::default();
         let time = Self {
-            replica,
+            local,
             leadership,
             peers,
             reads,
@@ -100,7 +100,7 @@ impl ClusterTime {
 
     /// The time by the clocks of this member alone; `None` until the cluster uses it.
     pub(crate) fn estimate(&self) -> Option<Time> {
-        let (clocks, stamped) = (Site::default().clocks(), self.replica.state().time());
+        let (clocks, stamped) = (Host::default().clocks(), self.local.state().time());
         let estimate = match *self.record.borrow() {
             Some(TimeRecord { anchor: Some(anchor), confirmed, .. }) => {
                 anchor.time_at(&clocks).max(confirmed)
@@ -142,7 +142,7 @@ impl ClusterTime {
             tokio::select! {
                 biased;
                 () = async { drop(leader.wait_for(|leader| term_of(leader.as_ref()) != Some(term)).await) } => {}
-                never = Rounds::new(self, term).run() => match never {},
+                never = TimeRounds::new(self, term).run() => match never {},
             }
             drop(self.take_requests());
             lock(&self.wrong_dates).clear();
@@ -157,7 +157,7 @@ impl ClusterTime {
             let is_due = |record: &Option<TimeRecord>| {
                 record.is_some_and(|record| is_outdated(stored.as_ref(), &record))
             };
-            let interval = if stored.is_some() { Site::default().paced(INTERVAL) } else { Duration::MAX };
+            let interval = if stored.is_some() { Host::default().paced(INTERVAL) } else { Duration::MAX };
             if timeout(interval, records.wait_for(is_due)).await.is_err() {
                 self.note_wall_step();
             }
@@ -170,7 +170,7 @@ impl ClusterTime {
     pub(crate) async fn prepare_stop(&self) {
         self.note_wall_step();
         // The disk may hang.
-        drop(timeout(self.replica.timeouts().election_min, self.store()).await);
+        drop(timeout(self.local.timeouts().election_min, self.store()).await);
     }
 
     /// Writes the record, if the stored one is outdated or the last write has failed.
@@ -181,7 +181,7 @@ impl ClusterTime {
             return;
         };
         let dir = self.data_dir.clone();
-        let written = self.replica.change_directory(move || record.write(&dir)).await;
+        let written = self.local.change_directory(move || record.write(&dir)).await;
         if let Some(error) = written.as_ref().err().filter(|_| !*has_failed) {
             tracing::warn!(%error, "cannot write the file `clock`; after a stop of all voters, leases may end early or late");
         }
@@ -199,12 +199,12 @@ impl ClusterTime {
             record.and_then(|record| record.anchor).is_some_and(|anchor| anchor.downtime.is_none())
         };
         let deadline =
-            *self.anchor_deadline.get_or_init(|| Instant::now() + Site::default().paced(ANCHOR_WAIT_MAX));
+            *self.anchor_deadline.get_or_init(|| Instant::now() + Host::default().paced(ANCHOR_WAIT_MAX));
         if is_anchored(&self.stored.borrow()) || Instant::now() >= deadline {
             return;
         }
         let anchored = async {
-            if self.estimate().is_some() || (self.replica.is_log_only() && self.leader_uses_time().await) {
+            if self.estimate().is_some() || (self.local.is_log_only() && self.leader_uses_time().await) {
                 drop(self.stored.subscribe().wait_for(is_anchored).await);
             }
         };
@@ -213,7 +213,7 @@ impl ClusterTime {
 
     /// A log-only member applies no stamps, so it must ask.
     async fn leader_uses_time(&self) -> bool {
-        let (membership, within) = (self.membership(), self.replica.timeouts().election_max);
+        let (membership, within) = (self.membership(), self.local.timeouts().election_max);
         let leader = self.leadership.watch().borrow().as_ref().map(|leader| leader.id);
         let Some((id, member)) = membership.nodes().find(|(id, _)| Some(**id) == leader) else {
             return false;
@@ -231,28 +231,28 @@ impl ClusterTime {
         if self.record.borrow().and_then(|own| own.anchor).is_some_and(|anchor| anchor.downtime.is_some()) {
             self.note_wall_step();
         }
-        ClockReport { clocks: Site::default().clocks(), record: *self.record.borrow() }
+        ClockReport { clocks: Host::default().clocks(), record: *self.record.borrow() }
     }
 
     /// As [`receive`](Self::receive), from a leader of release acaaaa0.
-    pub(crate) fn receive_broadcast(&self, told: Option<Told>) -> Reading {
-        let (clocks, record) = (Site::default().clocks(), *self.record.borrow());
-        if let Some(Told { term, time }) = told {
+    pub(crate) fn receive_broadcast(&self, told: Option<TimeBroadcast>) -> TimeReply {
+        let (clocks, record) = (Host::default().clocks(), *self.record.borrow());
+        if let Some(TimeBroadcast { term, time }) = told {
             let (confirmed, slip) = (since_1970(time), record.unwrap_or_default().slip);
             let anchor = Some(Anchor::new(clocks, confirmed, slip));
             self.keep(TimeRecord { term, confirmed, date: clocks.wall, slip, anchor });
         }
         let running = record.and_then(|record| {
-            Some(Told { term: record.term, time: Time::default() + record.anchor?.time_at(&clocks) })
+            Some(TimeBroadcast { term: record.term, time: Time::default() + record.anchor?.time_at(&clocks) })
         });
-        Reading { calendar: Time::default() + clocks.wall, running }
+        TimeReply { wall_clock: Time::default() + clocks.wall, running }
     }
 
     /// Checks that every member reads stamps and the annex.
     pub(crate) async fn check_readers(&self, within: Duration) -> Result<(), ProposeError> {
         let membership = self.membership();
-        let others = membership.nodes().filter(|(id, _)| **id != self.replica.id());
-        let within = within.min(self.replica.timeouts().election_max);
+        let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
+        let within = within.min(self.local.timeouts().election_max);
         let ask =
             async |(id, member): (&NodeId, _)| (*id, self.peers.time((*id, member), None, within).await);
         match join_all(others.map(ask)).await.into_iter().find_map(|(id, answer)| Some((id, answer.err()?))) {
@@ -276,7 +276,7 @@ impl ClusterTime {
 
     /// Replaces the record, unless this one was delayed on its way.
     fn keep(&self, record: TimeRecord) {
-        let now = Site::default().clocks();
+        let now = Host::default().clocks();
         self.record.send_if_modified(|own| {
             let is_newest =
                 own.is_none_or(|own| (own.term, own.confirmed) <= (record.term, record.confirmed));
@@ -293,7 +293,7 @@ impl ClusterTime {
 
     /// Moves the anchor with a step of the wall clock. A leader would do that too, but there may be none before the next reboot.
     fn note_wall_step(&self) {
-        let now = Site::default().clocks();
+        let now = Host::default().clocks();
         self.record.send_if_modified(|record| {
             let anchor = record.as_mut().and_then(|record| record.anchor.as_mut());
             anchor.map(|anchor| anchor.follow_wall_clock(now)).is_some()
@@ -326,7 +326,7 @@ impl ClusterTime {
     }
 
     fn membership(&self) -> Arc<StoredMembership> {
-        self.replica.raft().server_metrics().borrow_watched().membership_config.clone()
+        self.local.raft().server_metrics().borrow_watched().membership_config.clone()
     }
 
     /// The term in which this node leads.
@@ -353,7 +353,7 @@ fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
         (Some(old), Some(new)) => {
             let passed = new.clocks.since(&old.clocks);
             let stepped = old.clocks.wall.saturating_add(passed).abs_diff(new.clocks.wall);
-            passed >= Site::default().paced(STORE_INTERVAL)
+            passed >= Host::default().paced(STORE_INTERVAL)
                 || stepped >= WALL_STEP_MIN
                 || old.clocks.boot != new.clocks.boot
                 || old.downtime != new.downtime

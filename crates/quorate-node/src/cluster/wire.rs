@@ -10,37 +10,37 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::error::{MembershipError, ProposeError};
 use crate::api::member::{ClusterId, Member, NodeId};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
-use crate::cluster::peers::{BATCH_MAX, Elsewhere, Objection, Proposed, Reading, Told};
-use crate::state::command::Command;
+use crate::cluster::peers::{BATCH_MAX, Elsewhere, Objection, Proposed, TimeBroadcast, TimeReply};
+use crate::state::command::LogCommand;
 use crate::state::raft_types::{LogId, Vote};
 
-/// The transport's kind of call for a [`Call`].
+/// The transport's kind of call for a [`PeerCall`].
 pub(crate) const CALL_KIND: u32 = 2;
 
 /// A request, and how long the caller waits for the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Call {
+pub(crate) struct PeerCall {
     pub(crate) within: Duration,
-    pub(crate) request: Request,
+    pub(crate) request: PeerRequest,
 }
 
 /// A request to another node. Add new variants at the end: the position of a variant is its number on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub(crate) enum PeerRequest {
     /// Get the entry that must be applied before a linearizable read.
     ReadIndex,
     /// Get the members and their progress.
     Members,
     /// Change the membership.
-    Change(Change),
+    Change(MembershipChange),
     /// Transfer leadership.
     TransferLeader { to: NodeId },
     /// Add this node as a learner, or confirm that it is a member.
     Join { id: NodeId, member: Member },
     /// Propose several commands, in order.
-    ProposeMany(#[serde(deserialize_with = "batch")] Vec<Command>),
+    ProposeMany(#[serde(deserialize_with = "batch")] Vec<LogCommand>),
     /// Ask whether a node without a cluster may bootstrap one.
     Bootstrap { id: NodeId },
     /// Ask whether the node's disk has room for commands.
@@ -58,12 +58,12 @@ pub(crate) enum Request {
     /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
     SendState { to: NodeId, applied: u64 },
     /// Ask for the node's clocks, and tell it the cluster's time. One that reads no stamps cannot read the question.
-    Time(Option<Told>),
+    Time(Option<TimeBroadcast>),
 }
 
-/// The response to a [`Request`]. Add new variants at the end.
+/// The response to a [`PeerRequest`]. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Response {
+pub(crate) enum PeerResponse {
     /// Not done, and will not be done: this node does not lead, or cannot act as the leader now. Retry at `leader`, if
     /// it is known.
     Elsewhere { leader: Option<(NodeId, Member)>, cause: String },
@@ -78,7 +78,7 @@ pub(crate) enum Response {
     /// The node is a member of this cluster.
     Joined(ClusterId),
     /// The result of each command, in order.
-    Many(#[serde(deserialize_with = "batch")] Vec<Outcome>),
+    Many(#[serde(deserialize_with = "batch")] Vec<CommandOutcome>),
     /// Whether the node agrees to a new cluster.
     MayBootstrap(Result<(), Objection>),
     /// Whether the node's disk has room for commands.
@@ -88,27 +88,27 @@ pub(crate) enum Response {
     /// The members in question hold the entries below `end`, as the leader with this vote says.
     Held { vote: Vote, end: u64 },
     /// The clocks of the node.
-    Time(Reading),
+    Time(TimeReply),
 }
 
-impl From<Elsewhere> for Response {
+impl From<Elsewhere> for PeerResponse {
     fn from(Elsewhere { leader, cause }: Elsewhere) -> Self {
         Self::Elsewhere { leader: leader.map(|leader| *leader), cause }
     }
 }
 
-/// The result of one of many commands. The variants have the same numbers on the wire as in [`Response`].
+/// The result of one of many commands. The variants have the same numbers on the wire as in [`PeerResponse`].
 ///
-/// [`Response::Many`] does not contain responses, because a peer could nest these until decoding overflows the stack.
+/// [`PeerResponse::Many`] does not contain responses, because a peer could nest these until decoding overflows the stack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Outcome {
-    /// As in [`Response`].
+pub(crate) enum CommandOutcome {
+    /// As in [`PeerResponse`].
     Elsewhere { leader: Option<(NodeId, Member)>, cause: String },
-    /// As in [`Response`].
+    /// As in [`PeerResponse`].
     Proposed(Result<Bytes, ProposeError>),
 }
 
-impl From<Result<Proposed, Elsewhere>> for Outcome {
+impl From<Result<Proposed, Elsewhere>> for CommandOutcome {
     fn from(proposed: Result<Proposed, Elsewhere>) -> Self {
         match proposed {
             Ok(result) => Self::Proposed(result),
@@ -119,11 +119,13 @@ impl From<Result<Proposed, Elsewhere>> for Outcome {
     }
 }
 
-impl From<Outcome> for Result<Proposed, Elsewhere> {
-    fn from(outcome: Outcome) -> Self {
+impl From<CommandOutcome> for Result<Proposed, Elsewhere> {
+    fn from(outcome: CommandOutcome) -> Self {
         match outcome {
-            Outcome::Proposed(result) => Ok(result),
-            Outcome::Elsewhere { leader, cause } => Err(Elsewhere { leader: leader.map(Box::new), cause }),
+            CommandOutcome::Proposed(result) => Ok(result),
+            CommandOutcome::Elsewhere { leader, cause } => {
+                Err(Elsewhere { leader: leader.map(Box::new), cause })
+            }
         }
     }
 }
@@ -164,17 +166,17 @@ mod tests {
 
     #[test]
     fn a_peer_cannot_ask_for_more_than_a_batch() {
-        let many = |count| vec![Command::new(Bytes::new()); count];
-        let most = encode(&Request::ProposeMany(many(BATCH_MAX))).unwrap();
-        assert!(decode::<Request>(&most).is_ok());
-        let more = encode(&Request::ProposeMany(many(BATCH_MAX + 1))).unwrap();
-        assert!(decode::<Request>(&more).is_err());
-        let outcomes = vec![Outcome::Proposed(Ok(Bytes::new())); BATCH_MAX + 1];
-        assert!(decode::<Response>(&encode(&Response::Many(outcomes)).unwrap()).is_err());
+        let many = |count| vec![LogCommand::new(Bytes::new()); count];
+        let most = encode(&PeerRequest::ProposeMany(many(BATCH_MAX))).unwrap();
+        assert!(decode::<PeerRequest>(&most).is_ok());
+        let more = encode(&PeerRequest::ProposeMany(many(BATCH_MAX + 1))).unwrap();
+        assert!(decode::<PeerRequest>(&more).is_err());
+        let outcomes = vec![CommandOutcome::Proposed(Ok(Bytes::new())); BATCH_MAX + 1];
+        assert!(decode::<PeerResponse>(&encode(&PeerResponse::Many(outcomes)).unwrap()).is_err());
     }
 
     #[test]
     fn answers_within_answers_are_refused() {
-        assert!(decode::<Response>(&[6, 1].repeat(500_000)).is_err());
+        assert!(decode::<PeerResponse>(&[6, 1].repeat(500_000)).is_err());
     }
 }

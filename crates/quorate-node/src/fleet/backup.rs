@@ -15,15 +15,15 @@ use tokio::sync::mpsc;
 
 use super::Fleet;
 use super::backup::ordered_reads::OrderedReads;
-use super::catalog::Plan;
+use super::catalog::GroupPlan;
 use super::observe::survey::{PIECE_BYTES, pieces};
-use super::replica_state::Position;
+use super::replica_state::ReplicaHeader;
 use super::types::{GroupId, Placement};
 use crate::api::error::{ReadError, StartError};
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, BackupInfo, PartialBackup};
-use crate::storage::group_backup_file::{Encoder, End, Head, Record};
-use quorate_host::Site;
+use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTrailer, Encoder};
+use quorate_host::Host;
 
 /// What a file says about a group, beside its state. Not a stable API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ enum Saving {
 
 /// When a complete backup counts as taken.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Counts {
+enum BackupCompletion {
     /// Once its bytes are passed on.
     WhenSent,
     /// Once its file is durable.
@@ -59,7 +59,7 @@ enum Counts {
 }
 
 /// Sends the records of a file.
-pub(crate) struct Writer {
+pub(crate) struct BackupWriter {
     encoder: Encoder,
     out: mpsc::Sender<Bytes>,
 }
@@ -92,7 +92,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// [`BackupError::NotTaken`] if the catalog cannot be read.
     pub async fn backup(&self) -> Result<BoxStream<'static, Bytes>, BackupError> {
-        self.untyped().save(Saving::Complete, Counts::WhenSent).await
+        self.untyped().save(Saving::Complete, BackupCompletion::WhenSent).await
     }
 
     /// Writes a [backup](Self::backup) to a file, which appears once it is complete and durable. See [`restore`](Self::restore).
@@ -102,7 +102,7 @@ impl<S: StateMachine> Fleet<S> {
     /// [`BackupError::Incomplete`] counts the missing groups, and names up to 100; [`partial_backup_to`](Self::partial_backup_to) saves
     /// the others. Also those of [`backup`](Self::backup) and of [`BackupFile`].
     pub async fn backup_to(&self, file: impl Into<PathBuf>) -> Result<BackupInfo, BackupError> {
-        let bytes = self.untyped().save(Saving::Complete, Counts::WhenStored).await?;
+        let bytes = self.untyped().save(Saving::Complete, BackupCompletion::WhenStored).await?;
         let info = store(bytes, file.into(), BackupFile::finish).await?;
         self.node().note_backup(Duration::ZERO);
         Ok(info)
@@ -115,7 +115,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// As for [`backup`](Self::backup).
     pub async fn partial_backup(&self) -> Result<BoxStream<'static, Bytes>, BackupError> {
-        self.untyped().save(Saving::Partial, Counts::WhenSent).await
+        self.untyped().save(Saving::Partial, BackupCompletion::WhenSent).await
     }
 
     /// Writes a [partial backup](Self::partial_backup) to a file. If groups are missing, its name gets the suffix `.partial`.
@@ -124,7 +124,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// Those of [`backup`](Self::backup) and of [`BackupFile`]. [`BackupError::Incomplete`] if the catalog loses its quorum.
     pub async fn partial_backup_to(&self, file: impl Into<PathBuf>) -> Result<PartialBackup, BackupError> {
-        let bytes = self.untyped().save(Saving::Partial, Counts::WhenStored).await?;
+        let bytes = self.untyped().save(Saving::Partial, BackupCompletion::WhenStored).await?;
         let backup = store(bytes, file.into(), BackupFile::finish_partial).await?;
         if backup.missing.is_empty() {
             self.node().note_backup(Duration::ZERO);
@@ -137,26 +137,31 @@ impl Fleet<()> {
     /// As [`backup`](Self::backup), of the groups that have lost their quorum. Not a stable API.
     #[doc(hidden)]
     pub async fn salvage(&self) -> Result<BoxStream<'static, Bytes>, BackupError> {
-        self.save(Saving::Survivors, Counts::WhenStored).await
+        self.save(Saving::Survivors, BackupCompletion::WhenStored).await
     }
 
     /// The first record of a file. Brings this node's catalog up to date.
-    pub(crate) async fn file_head(&self, is_stale: bool) -> Result<Head, BackupError> {
+    pub(crate) async fn file_head(&self, is_stale: bool) -> Result<BackupHeader, BackupError> {
         let ((), index) = self.node().read_at(|()| ()).await?;
         let cluster_id = self.node().cluster_id().ok_or(ReadError::Uninitialized)?;
-        let members = self.engine().replica().state().members();
+        let members = self.inner().local.state().members();
         let members =
             members.membership.nodes().map(|(id, member)| (*id, member.peer_addr.clone())).collect();
-        Ok(Head { cluster_id, index, members, is_stale })
+        Ok(BackupHeader { cluster_id, index, members, is_stale })
     }
 
-    async fn save(&self, saving: Saving, counts: Counts) -> Result<BoxStream<'static, Bytes>, BackupError> {
+    async fn save(
+        &self,
+        saving: Saving,
+        counts: BackupCompletion,
+    ) -> Result<BoxStream<'static, Bytes>, BackupError> {
         let head = self.file_head(saving == Saving::Survivors).await?;
-        let (fleet, (mut writer, bytes)) = (self.clone(), Writer::new());
-        self.engine().replica().life().spawn(async move {
-            let last = fleet.write_groups(saving, head, &mut writer).await.unwrap_or_else(Record::Failed);
+        let (fleet, (mut writer, bytes)) = (self.clone(), BackupWriter::new());
+        self.inner().local.lifecycle().spawn(async move {
+            let last =
+                fleet.write_groups(saving, head, &mut writer).await.unwrap_or_else(BackupRecord::Failed);
             let is_sent = writer.write(&last, Bytes::new()).await.is_ok();
-            if is_sent && counts == Counts::WhenSent && matches!(last, Record::End(_)) {
+            if is_sent && counts == BackupCompletion::WhenSent && matches!(last, BackupRecord::End(_)) {
                 fleet.node().note_backup(Duration::ZERO);
             }
         });
@@ -167,28 +172,28 @@ impl Fleet<()> {
     async fn write_groups(
         &self,
         saving: Saving,
-        head: Head,
-        writer: &mut Writer,
-    ) -> Result<Record<SavedGroup>, String> {
-        let annex = if head.is_stale { Bytes::new() } else { self.node().annex().bytes };
-        writer.write(&Record::Head(head), annex).await?;
+        head: BackupHeader,
+        writer: &mut BackupWriter,
+    ) -> Result<BackupRecord<SavedGroup>, String> {
+        let metadata = if head.is_stale { Bytes::new() } else { self.node().metadata().bytes };
+        writer.write(&BackupRecord::Head(head), metadata).await?;
         if saving == Saving::Survivors {
-            return self.write_survivors(writer).await.map(Record::End);
+            return self.write_survivors(writer).await.map(BackupRecord::End);
         }
         let (groups, missing) = OrderedReads::write_all(self, writer).await?;
         if missing.groups.is_empty() {
-            return Ok(Record::End(End { groups, ..End::default() }));
+            return Ok(BackupRecord::End(BackupTrailer { groups, ..BackupTrailer::default() }));
         }
-        let failed = Record::Failed(missing.to_string());
+        let failed = BackupRecord::Failed(missing.to_string());
         if saving == Saving::Complete {
             return Ok(failed);
         }
         writer.write(&failed, Bytes::new()).await?;
-        Ok(Record::Partial { groups, missing: missing.groups.into_iter().collect() })
+        Ok(BackupRecord::Partial { groups, missing: missing.groups.into_iter().collect() })
     }
 
     /// The groups that were created after a generation, oldest first.
-    pub(crate) fn plans_after(&self, generation: u64) -> Vec<(GroupId, Arc<Plan>)> {
+    pub(crate) fn plans_after(&self, generation: u64) -> Vec<(GroupId, Arc<GroupPlan>)> {
         let copy = self.catalog().lock();
         let newer = copy.plans.groups.iter().filter(|(_, plan)| plan.generation > generation);
         let mut plans: Vec<_> = newer.map(|(group, plan)| (*group, plan.clone())).collect();
@@ -198,12 +203,12 @@ impl Fleet<()> {
     }
 
     /// The plan of a group, unless this generation of it is removed.
-    pub(crate) fn plan_of(&self, group: GroupId, generation: u64) -> Option<Arc<Plan>> {
+    pub(crate) fn plan_of(&self, group: GroupId, generation: u64) -> Option<Arc<GroupPlan>> {
         self.catalog().plan(group).filter(|plan| plan.generation == generation)
     }
 }
 
-impl Writer {
+impl BackupWriter {
     /// A writer, and the bytes that it produces.
     pub(crate) fn new() -> (Self, BoxStream<'static, Bytes>) {
         let (out, mut bytes) = mpsc::channel(1);
@@ -217,17 +222,21 @@ impl Writer {
         placement: Placement,
         snapshot: &Bytes,
     ) -> Result<(), String> {
-        let (Position { applied, .. }, state) = Position::of(snapshot)?;
+        let (ReplicaHeader { applied, .. }, state) = ReplicaHeader::of(snapshot)?;
         let (index, term) = (applied.map_or(0, |last| last.index), applied.map(|last| last.leader_id.term));
         self.write_group(SavedGroup { id, generation, placement, index, term }, snapshot.slice_ref(state))
             .await
     }
 
     pub(crate) async fn write_group(&mut self, group: SavedGroup, state: Bytes) -> Result<(), String> {
-        self.write(&Record::Group(group), state).await
+        self.write(&BackupRecord::Group(group), state).await
     }
 
-    pub(crate) async fn write(&mut self, record: &Record<SavedGroup>, data: Bytes) -> Result<(), String> {
+    pub(crate) async fn write(
+        &mut self,
+        record: &BackupRecord<SavedGroup>,
+        data: Bytes,
+    ) -> Result<(), String> {
         let begin = self.encoder.begin(record, data.len()).map_err(|error| error.to_string())?;
         self.send(begin).await?;
         for piece in pieces(data) {
@@ -270,6 +279,6 @@ pub(crate) async fn store<T: Send + 'static>(
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
-    let done = Site::default().blocking(work).await;
+    let done = Host::default().blocking(work).await;
     done.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()))
 }

@@ -15,7 +15,7 @@ use std::task::Waker;
 
 use serde::{Deserialize, Serialize};
 
-use super::entry::{Label, Members, Seat};
+use super::entry::{GroupMembership, Label, ReplicaId};
 use super::error::GroupError;
 use super::types::{GroupId, Placement};
 use crate::api::member::NodeId;
@@ -25,7 +25,7 @@ use crate::state::state_machine::{Snapshot, StateMachine};
 /// Maximum groups in a cluster. Each node holds the plans of all.
 pub(crate) const GROUPS_MAX: usize = 1_000_000;
 
-/// The newest version of the catalog. Version 2 adds [`Change::Renew`] and [`Change::Replace`], and is written only after the first of these.
+/// The newest version of the catalog. Version 2 adds [`CatalogCommand::Renew`] and [`CatalogCommand::Replace`], and is written only after the first of these.
 pub(crate) const VERSION: u32 = 2;
 
 /// The first line of a snapshot of the catalog, in versions 1 and 2.
@@ -33,10 +33,10 @@ const SNAPSHOT_HEADS: [&[u8]; 2] = [b"quorate catalog 1\n", b"quorate catalog 2\
 
 /// This node's copy of the catalog.
 #[derive(Debug, Default)]
-pub(crate) struct Catalog(Mutex<Copy>);
+pub(crate) struct Catalog(Mutex<CatalogView>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Copy {
+pub(crate) struct CatalogView {
     pub(crate) plans: Plans,
     /// The groups that changed since the driver looked. `None` if any may have.
     pub(crate) changed: Option<BTreeSet<GroupId>>,
@@ -51,7 +51,7 @@ pub(crate) struct Plans {
     pub(crate) revision: u64,
     /// The index at which the catalog was restored or recovered. Older seats may have had a replica that is lost.
     pub(crate) restored: u64,
-    pub(crate) groups: BTreeMap<GroupId, Arc<Plan>>,
+    pub(crate) groups: BTreeMap<GroupId, Arc<GroupPlan>>,
     /// Whether a change of version 2 was applied. The head of a snapshot tells it.
     #[serde(skip)]
     pub(crate) is_version_2: bool,
@@ -59,7 +59,7 @@ pub(crate) struct Plans {
 
 /// One group in the catalog.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Plan {
+pub(crate) struct GroupPlan {
     /// The log index of its creation.
     pub(crate) generation: u64,
     /// The log index of its placement.
@@ -67,14 +67,14 @@ pub(crate) struct Plan {
     pub(crate) placement: Placement,
     /// The replicas of the placement. During a move, also those that the group may still count on. If a node has several, the
     /// last one is that of the placement.
-    pub(crate) seats: Vec<Seat>,
-    pub(crate) founders: Members,
+    pub(crate) seats: Vec<ReplicaId>,
+    pub(crate) founders: GroupMembership,
     /// Whether the only founder gets its first state from the caller.
     pub(crate) is_seeded: bool,
     pub(crate) is_moving: bool,
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
-    before_move: Option<Box<Members>>,
+    before_move: Option<Box<GroupMembership>>,
     /// The node on which a caller here found the leader last; 0 for none. Not replicated.
     #[serde(skip)]
     leader: Arc<AtomicU64>,
@@ -82,7 +82,7 @@ pub(crate) struct Plan {
 
 /// A command for the catalog. The result is the revision of the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub(crate) enum CatalogCommand {
     Create {
         group: GroupId,
         placement: Placement,
@@ -119,17 +119,17 @@ pub(crate) enum Change {
     },
 }
 
-impl Change {
+impl CatalogCommand {
     /// Changes nothing, since no group has this generation. Once it is applied, so is each change that the leader has accepted before.
     pub(crate) const BARRIER: Self = Self::Remove { group: 0, generation: 0 };
 }
 
 impl Catalog {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Copy> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, CatalogView> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn plan(&self, group: GroupId) -> Option<Arc<Plan>> {
+    pub(crate) fn plan(&self, group: GroupId) -> Option<Arc<GroupPlan>> {
         self.lock().plans.groups.get(&group).cloned()
     }
 
@@ -149,27 +149,27 @@ impl Catalog {
 }
 
 impl Plans {
-    fn apply(&mut self, index: u64, change: Change) -> Result<u64, GroupError> {
+    fn apply(&mut self, index: u64, change: CatalogCommand) -> Result<u64, GroupError> {
         self.revision = index;
         match change {
-            Change::Create { group, .. } if self.groups.contains_key(&group) => {
+            CatalogCommand::Create { group, .. } if self.groups.contains_key(&group) => {
                 Err(GroupError::Exists { group })
             }
-            Change::Create { .. } if self.groups.len() >= GROUPS_MAX => {
+            CatalogCommand::Create { .. } if self.groups.len() >= GROUPS_MAX => {
                 Err(GroupError::Invalid { cause: format!("a cluster has at most {GROUPS_MAX} groups") })
             }
-            Change::Create { group, placement, seeded_on } => {
-                self.groups.insert(group, Arc::new(Plan::new(index, placement, seeded_on)));
+            CatalogCommand::Create { group, placement, seeded_on } => {
+                self.groups.insert(group, Arc::new(GroupPlan::new(index, placement, seeded_on)));
                 Ok(index)
             }
-            Change::Place { group, placement } => {
+            CatalogCommand::Place { group, placement } => {
                 let plan = self.plan_mut(group)?;
                 if plan.placement != placement {
                     plan.place(index, placement);
                 }
                 Ok(plan.revision)
             }
-            Change::Settle { group, revision } => {
+            CatalogCommand::Settle { group, revision } => {
                 let plan = self.plan_mut(group)?;
                 if plan.revision == revision {
                     (plan.is_moving, plan.before_move) = (false, None);
@@ -178,44 +178,44 @@ impl Plans {
                 }
                 Ok(plan.revision)
             }
-            Change::Remove { group, generation } => {
+            CatalogCommand::Remove { group, generation } => {
                 if self.groups.get(&group).is_some_and(|plan| plan.generation == generation) {
                     self.groups.remove(&group);
                 }
                 Ok(index)
             }
-            Change::Renew { group, node, since } => {
+            CatalogCommand::Renew { group, node, since } => {
                 self.is_version_2 = true;
                 let plan = self.plan_mut(group)?;
-                if plan.is_placed(Seat { node, since }) {
+                if plan.is_placed(ReplicaId { node, since }) {
                     plan.revise(index);
-                    plan.seats.push(Seat { node, since: index });
+                    plan.seats.push(ReplicaId { node, since: index });
                 }
                 Ok(plan.revision)
             }
-            Change::Replace { group, generation, placement, seeded_on, .. } => {
+            CatalogCommand::Replace { group, generation, placement, seeded_on, .. } => {
                 self.is_version_2 = true;
-                self.apply(index, Change::Remove { group, generation })?;
-                self.apply(index, Change::Create { group, placement, seeded_on: Some(seeded_on) })
+                self.apply(index, CatalogCommand::Remove { group, generation })?;
+                self.apply(index, CatalogCommand::Create { group, placement, seeded_on: Some(seeded_on) })
             }
         }
     }
 
-    fn plan_mut(&mut self, group: GroupId) -> Result<&mut Plan, GroupError> {
+    fn plan_mut(&mut self, group: GroupId) -> Result<&mut GroupPlan, GroupError> {
         self.groups.get_mut(&group).map(Arc::make_mut).ok_or(GroupError::NotFound { group })
     }
 }
 
-impl Plan {
+impl GroupPlan {
     pub(crate) fn new(index: u64, placement: Placement, seeded_on: Option<NodeId>) -> Self {
         let first = seeded_on.map_or_else(|| placement.clone(), |node| Placement::voters([node]));
         let seats =
-            |nodes: &BTreeSet<NodeId>| nodes.iter().map(|&node| Seat { node, since: index }).collect();
+            |nodes: &BTreeSet<NodeId>| nodes.iter().map(|&node| ReplicaId { node, since: index }).collect();
         let mut plan = Self {
             generation: index,
             revision: index,
-            seats: first.nodes().map(|node| Seat { node, since: index }).collect(),
-            founders: Members {
+            seats: first.nodes().map(|node| ReplicaId { node, since: index }).collect(),
+            founders: GroupMembership {
                 voters: vec![seats(&first.voters)],
                 learners: seats(&first.learners),
                 plan: index,
@@ -236,7 +236,7 @@ impl Plan {
         self.revise(index);
         for node in placement.nodes() {
             if self.seat(node).is_none() {
-                self.seats.push(Seat { node, since: index });
+                self.seats.push(ReplicaId { node, since: index });
             }
         }
         self.placement = placement;
@@ -247,36 +247,36 @@ impl Plan {
         if !self.is_moving {
             let (voters, learners) =
                 (vec![self.seats_of(&self.placement.voters)], self.seats_of(&self.placement.learners));
-            self.before_move = Some(Box::new(Members { voters, learners, plan: self.revision }));
+            self.before_move = Some(Box::new(GroupMembership { voters, learners, plan: self.revision }));
         }
         (self.revision, self.is_moving) = (index, true);
     }
 
     /// The members before the move in progress. If the move began before this node's snapshot, it knows only the initial ones.
     /// So nodes may differ in this value, and applying a change must not depend on it.
-    pub(crate) fn before_move(&self) -> Option<&Members> {
+    pub(crate) fn before_move(&self) -> Option<&GroupMembership> {
         self.is_moving.then(|| self.before_move.as_deref().unwrap_or(&self.founders))
     }
 
-    pub(crate) fn seat(&self, node: NodeId) -> Option<Seat> {
+    pub(crate) fn seat(&self, node: NodeId) -> Option<ReplicaId> {
         self.seats.iter().rfind(|seat| seat.node == node).copied()
     }
 
     /// Whether a seat belongs to the placement, and is not one that the group is leaving.
-    pub(crate) fn is_placed(&self, seat: Seat) -> bool {
+    pub(crate) fn is_placed(&self, seat: ReplicaId) -> bool {
         self.seat(seat.node) == Some(seat) && self.placement.nodes().any(|node| node == seat.node)
     }
 
-    pub(crate) fn seats_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Seat> {
+    pub(crate) fn seats_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ReplicaId> {
         nodes.iter().filter_map(|&node| self.seat(node)).collect()
     }
 
-    pub(crate) fn label(&self, group: GroupId, seat: Seat) -> Label {
+    pub(crate) fn label(&self, group: GroupId, seat: ReplicaId) -> Label {
         Label { group, generation: self.generation, seat, founders: self.founders.clone() }
     }
 
     /// The seat on which a caller here found the leader last.
-    pub(crate) fn last_leader(&self) -> Option<Seat> {
+    pub(crate) fn last_leader(&self) -> Option<ReplicaId> {
         self.seat(self.leader.load(Ordering::Relaxed))
     }
 
@@ -298,24 +298,24 @@ impl<S> Default for CatalogMachine<S> {
 }
 
 impl<S: StateMachine> StateMachine for CatalogMachine<S> {
-    type Command = Change;
+    type Command = CatalogCommand;
     type Response = Result<u64, GroupError>;
 
     /// The commands of another application then fail to decode. In postcard, they might not.
     const FORMAT: Format = Format::Json;
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
 
-    fn command_version(_change: &Change) -> u32 {
+    fn command_version(_change: &CatalogCommand) -> u32 {
         0
     }
 
-    fn apply(&mut self, index: u64, change: Change) -> Self::Response {
-        let (Change::Create { group, .. }
-        | Change::Place { group, .. }
-        | Change::Settle { group, .. }
-        | Change::Remove { group, .. }
-        | Change::Renew { group, .. }
-        | Change::Replace { group, .. }) = change;
+    fn apply(&mut self, index: u64, change: CatalogCommand) -> Self::Response {
+        let (CatalogCommand::Create { group, .. }
+        | CatalogCommand::Place { group, .. }
+        | CatalogCommand::Settle { group, .. }
+        | CatalogCommand::Remove { group, .. }
+        | CatalogCommand::Renew { group, .. }
+        | CatalogCommand::Replace { group, .. }) = change;
         self.catalog.change(Some(group), |plans| plans.apply(index, change))
     }
 
@@ -324,8 +324,8 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
     }
 
     /// Moves and removals are how a full disk is emptied.
-    fn frees_space(change: &Change) -> bool {
-        !matches!(change, Change::Create { .. } | Change::Replace { .. })
+    fn frees_space(change: &CatalogCommand) -> bool {
+        !matches!(change, CatalogCommand::Create { .. } | CatalogCommand::Replace { .. })
     }
 }
 
@@ -359,19 +359,21 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
 mod tests {
     use super::*;
 
-    fn place(voters: [NodeId; 2]) -> Change {
-        Change::Place { group: 7, placement: Placement::voters(voters) }
+    fn place(voters: [NodeId; 2]) -> CatalogCommand {
+        CatalogCommand::Place { group: 7, placement: Placement::voters(voters) }
     }
 
-    fn seats_after(plans: &mut Plans, index: u64, change: Change) -> Vec<(NodeId, u64)> {
+    fn seats_after(plans: &mut Plans, index: u64, change: CatalogCommand) -> Vec<(NodeId, u64)> {
         plans.apply(index, change).unwrap();
         plans.groups[&7].seats.iter().map(|seat| (seat.node, seat.since)).collect()
     }
 
     #[test]
     fn a_seat_stays_until_the_newest_placement_is_reached_and_never_returns() {
-        let (plans, settle) = (&mut Plans::default(), |revision| Change::Settle { group: 7, revision });
-        let create = Change::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
+        let (plans, settle) =
+            (&mut Plans::default(), |revision| CatalogCommand::Settle { group: 7, revision });
+        let create =
+            CatalogCommand::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
         assert_eq!(seats_after(plans, 10, create), [(1, 10), (2, 10)]);
         assert_eq!(seats_after(plans, 11, place([1, 3])), [(1, 10), (2, 10), (3, 11)]);
         assert_eq!(seats_after(plans, 12, place([2, 3])), [(1, 10), (2, 10), (3, 11)]);
@@ -383,27 +385,33 @@ mod tests {
 
     #[test]
     fn a_damaged_seat_is_renewed_once_and_stays_until_the_group_has_left_it() {
-        let (plans, renew) = (&mut Plans::default(), |since| Change::Renew { group: 7, node: 2, since });
-        let create = Change::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
+        let (plans, renew) =
+            (&mut Plans::default(), |since| CatalogCommand::Renew { group: 7, node: 2, since });
+        let create =
+            CatalogCommand::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
         plans.apply(10, create).unwrap();
         assert_eq!(seats_after(plans, 11, renew(10)), [(1, 10), (2, 10), (2, 11)]);
         assert_eq!(seats_after(plans, 12, renew(10)), [(1, 10), (2, 10), (2, 11)]);
-        assert_eq!(seats_after(plans, 13, Change::Settle { group: 7, revision: 11 }), [(1, 10), (2, 11)]);
+        assert_eq!(
+            seats_after(plans, 13, CatalogCommand::Settle { group: 7, revision: 11 }),
+            [(1, 10), (2, 11)]
+        );
         plans.apply(14, place([1, 3])).unwrap();
         assert_eq!(seats_after(plans, 15, renew(11)), [(1, 10), (2, 11), (3, 14)], "it leaves anyway");
     }
 
     #[test]
     fn a_late_removal_or_replacement_leaves_the_next_group_of_that_id() {
-        let (plans, remove) = (&mut Plans::default(), || Change::Remove { group: 7, generation: 10 });
-        let create = || Change::Create { group: 7, placement: Placement::voters([1]), seeded_on: None };
+        let (plans, remove) = (&mut Plans::default(), || CatalogCommand::Remove { group: 7, generation: 10 });
+        let create =
+            || CatalogCommand::Create { group: 7, placement: Placement::voters([1]), seeded_on: None };
         plans.apply(10, create()).unwrap();
         assert_eq!(plans.apply(11, create()), Err(GroupError::Exists { group: 7 }));
         plans.apply(12, remove()).unwrap();
         assert_eq!(plans.apply(13, place([1, 2])), Err(GroupError::NotFound { group: 7 }));
         plans.apply(14, create()).unwrap();
         assert_eq!(seats_after(plans, 15, remove()), [(1, 14)]);
-        let replace = || Change::Replace {
+        let replace = || CatalogCommand::Replace {
             group: 7,
             generation: 14,
             placement: Placement::voters([2]),

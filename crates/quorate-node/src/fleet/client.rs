@@ -9,38 +9,38 @@ use quorate::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::catalog::{Catalog, CatalogMachine, Change, Plan};
+use super::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use super::context::Setup;
-use super::driver::Order;
-use super::entry::{Key, Proposal, Seat, extend};
+use super::driver::DriverRequest;
+use super::entry::{GroupProposal, Key, ReplicaId, extend};
 use super::error::GroupError;
-use super::replica_state::Machine;
+use super::replica_state::ReplicaState;
 use super::types::GroupId;
-use super::wire::{Call, Outcome};
-use crate::api::builder::Limits;
+use super::wire::{CallOutcome, LeaderCall};
+use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
 use crate::api::member::{NodeId, Uid};
 use crate::node::Node;
-use crate::state::command::{Command, Format};
+use crate::state::command::{Format, LogCommand};
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// What all handles of a fleet share. The node stops when it is dropped.
-pub(crate) struct Client {
+pub(crate) struct FleetClient {
     pub(crate) node: Node<()>,
     pub(crate) setup: Setup,
     pub(crate) catalog: Arc<Catalog>,
-    pub(crate) orders: mpsc::Sender<Order>,
-    pub(crate) limits: Limits,
-    pub(crate) in_flight: Mutex<InFlight>,
+    pub(crate) orders: mpsc::Sender<DriverRequest>,
+    pub(crate) limits: GroupLimits,
+    pub(crate) in_flight: Mutex<CommandsInFlight>,
     /// Turns true when the driver has ended and the log is closed.
     pub(crate) down: watch::Receiver<bool>,
 }
 
 /// The commands of this node's callers that have no result yet.
 #[derive(Default)]
-pub(crate) struct InFlight {
+pub(crate) struct CommandsInFlight {
     last_number: u64,
     all: Load,
     groups: BTreeMap<GroupId, (Load, BTreeSet<u64>)>,
@@ -53,8 +53,8 @@ struct Load {
 }
 
 /// A command in flight, until this is dropped.
-struct Admitted<'a> {
-    client: &'a Client,
+struct CommandPermit<'a> {
+    client: &'a FleetClient,
     group: GroupId,
     number: u64,
     floor: u64,
@@ -62,19 +62,19 @@ struct Admitted<'a> {
 }
 
 /// The time of one call, and its pauses.
-pub(crate) struct Patience {
+pub(crate) struct RetryBudget {
     began: Instant,
     pub(crate) deadline: Instant,
     pause: Duration,
     pause_max: Duration,
 }
 
-impl Client {
-    pub(crate) fn patience(&self, timeout: Duration) -> Patience {
+impl FleetClient {
+    pub(crate) fn patience(&self, timeout: Duration) -> RetryBudget {
         // The clock cannot count as far as a caller may like to wait.
         let (began, timeout) = (Instant::now(), timeout.min(Duration::from_secs(365 * 86_400)));
         let pause_max = self.setup.options.heartbeat_interval;
-        Patience { began, deadline: began + timeout, pause: PAUSE_MIN, pause_max }
+        RetryBudget { began, deadline: began + timeout, pause: PAUSE_MIN, pause_max }
     }
 
     pub(crate) fn stopped(&self) -> GroupError {
@@ -82,7 +82,10 @@ impl Client {
     }
 
     /// Sends an order to the driver, and waits for the response. `None` if the driver dropped it, or has ended.
-    pub(crate) async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
+    pub(crate) async fn order<T>(
+        &self,
+        order: impl FnOnce(oneshot::Sender<T>) -> DriverRequest,
+    ) -> Option<T> {
         let (sender, response) = oneshot::channel();
         self.orders.send(order(sender)).await.ok()?;
         response.await.ok()
@@ -91,8 +94,8 @@ impl Client {
     // --- The catalog.
 
     /// Waits until this node's catalog has all changes that were made before this call.
-    pub(crate) async fn refresh(&self, patience: &Patience) -> Result<(), GroupError> {
-        self.node.engine().wait_linearizable(patience.left()).await.map_err(|error| match error {
+    pub(crate) async fn refresh(&self, patience: &RetryBudget) -> Result<(), GroupError> {
+        self.node.inner().wait_linearizable(patience.left()).await.map_err(|error| match error {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
             ReadError::NoLeader(reason) => GroupError::Catalog(reason.into()),
@@ -101,7 +104,11 @@ impl Client {
     }
 
     /// The plan of a group, which may be outdated. Only the absence of a group is linearizable.
-    pub(crate) async fn plan(&self, group: GroupId, patience: &Patience) -> Result<Arc<Plan>, GroupError> {
+    pub(crate) async fn plan(
+        &self,
+        group: GroupId,
+        patience: &RetryBudget,
+    ) -> Result<Arc<GroupPlan>, GroupError> {
         match self.catalog.plan(group) {
             Some(plan) => Ok(plan),
             None => self.fresh_plan(group, patience).await,
@@ -111,17 +118,21 @@ impl Client {
     pub(crate) async fn fresh_plan(
         &self,
         group: GroupId,
-        patience: &Patience,
-    ) -> Result<Arc<Plan>, GroupError> {
+        patience: &RetryBudget,
+    ) -> Result<Arc<GroupPlan>, GroupError> {
         self.refresh(patience).await?;
         self.catalog.plan(group).ok_or(GroupError::NotFound { group })
     }
 
     /// Changes the catalog. Returns the revision of the plan.
-    pub(crate) async fn change(&self, change: &Change, patience: &Patience) -> Result<u64, GroupError> {
-        let command = Command::of::<CatalogMachine<()>>(change, false)
+    pub(crate) async fn change(
+        &self,
+        change: &CatalogCommand,
+        patience: &RetryBudget,
+    ) -> Result<u64, GroupError> {
+        let command = LogCommand::of::<CatalogMachine<()>>(change, false)
             .map_err(|cause| GroupError::Invalid { cause })?;
-        let response = self.node.engine().propose(command, None, patience.left()).await;
+        let response = self.node.inner().propose(command, None, patience.left()).await;
         let response = response.map_err(|error| match error {
             ProposeError::Stopped(reason) => GroupError::Stopped(reason),
             ProposeError::NotAccepted(NotAccepted::Invalid { cause }) => GroupError::Invalid { cause },
@@ -134,8 +145,8 @@ impl Client {
     pub(crate) async fn until<T>(
         &self,
         (group, revision): (GroupId, u64),
-        patience: &mut Patience,
-        look: impl Fn(Option<Arc<Plan>>) -> Option<T>,
+        patience: &mut RetryBudget,
+        look: impl Fn(Option<Arc<GroupPlan>>) -> Option<T>,
     ) -> Option<T> {
         loop {
             let is_current = self.catalog.lock().plans.revision >= revision;
@@ -152,22 +163,23 @@ impl Client {
     pub(crate) async fn propose(
         &self,
         group: GroupId,
-        command: Command,
+        command: LogCommand,
         frees_space: bool,
-        mut patience: Patience,
+        mut patience: RetryBudget,
     ) -> Result<Bytes, GroupError> {
         self.check(&command)?;
         let admitted = self.admit(group, command.payload.len())?;
-        let identity = self.node.engine().replica().identity();
+        let identity = self.node.inner().local.identity();
         let (node, start) = (session_of(identity.uid(), self.setup.node), identity.incarnation());
         let (number, floor) = (admitted.number, admitted.floor);
         let room = Vec::with_capacity(admitted.bytes + 32);
-        let proposal = extend(room, &Proposal { node, start, number, floor, command }).into();
-        let (call, mut plan) = (Call::Propose { proposal, frees_space }, self.plan(group, &patience).await?);
+        let proposal = extend(room, &GroupProposal { node, start, number, floor, command }).into();
+        let (call, mut plan) =
+            (LeaderCall::Propose { proposal, frees_space }, self.plan(group, &patience).await?);
         loop {
             match self.call(group, plan.clone(), &call, &mut patience).await? {
-                Outcome::Response(response) => return Ok(response),
-                Outcome::NoResponse(cause) => return Err(GroupError::NoResponse { cause }),
+                CallOutcome::Response(response) => return Ok(response),
+                CallOutcome::NoResponse(cause) => return Err(GroupError::NoResponse { cause }),
                 _ => plan = self.successor(group, &plan, &patience).await?,
             }
         }
@@ -178,23 +190,23 @@ impl Client {
         &self,
         group: GroupId,
         by_lease: bool,
-        patience: &mut Patience,
-    ) -> Result<Arc<Machine>, GroupError> {
+        patience: &mut RetryBudget,
+    ) -> Result<Arc<ReplicaState>, GroupError> {
         loop {
             let (plan, key) = self.seat(group, patience).await?;
-            let machine = match self.call(group, plan.clone(), &Call::ReadIndex { by_lease }, patience).await
-            {
-                Ok(Outcome::Index(index)) => {
-                    self.machine(group, key, index.saturating_add(1), patience).await?
-                }
-                Ok(_) => None,
-                // What has stopped this replica has most likely stopped the others too.
-                Err(error) => {
-                    let here = self.order(|reader| Order::Read { key, end: 0, reader }).await;
-                    let cause = here.and_then(Result::err);
-                    return Err(cause.map_or(error, |cause| GroupError::Failed { group, cause }));
-                }
-            };
+            let machine =
+                match self.call(group, plan.clone(), &LeaderCall::ReadIndex { by_lease }, patience).await {
+                    Ok(CallOutcome::Index(index)) => {
+                        self.machine(group, key, index.saturating_add(1), patience).await?
+                    }
+                    Ok(_) => None,
+                    // What has stopped this replica has most likely stopped the others too.
+                    Err(error) => {
+                        let here = self.order(|reader| DriverRequest::Read { key, end: 0, reader }).await;
+                        let cause = here.and_then(Result::err);
+                        return Err(cause.map_or(error, |cause| GroupError::Failed { group, cause }));
+                    }
+                };
             match machine {
                 Some(machine) if !machine.is_sealed() => return Ok(machine),
                 Some(_) => drop(self.successor(group, &plan, patience).await?),
@@ -208,8 +220,8 @@ impl Client {
     pub(crate) async fn read_stale(
         &self,
         group: GroupId,
-        patience: &mut Patience,
-    ) -> Result<Arc<Machine>, GroupError> {
+        patience: &mut RetryBudget,
+    ) -> Result<Arc<ReplicaState>, GroupError> {
         loop {
             let (_, key) = self.seat(group, patience).await?;
             match self.machine(group, key, 0, patience).await? {
@@ -224,9 +236,9 @@ impl Client {
     pub(crate) async fn seat(
         &self,
         group: GroupId,
-        patience: &Patience,
-    ) -> Result<(Arc<Plan>, Key), GroupError> {
-        let here = |plan: Arc<Plan>| match plan.seat(self.setup.node) {
+        patience: &RetryBudget,
+    ) -> Result<(Arc<GroupPlan>, Key), GroupError> {
+        let here = |plan: Arc<GroupPlan>| match plan.seat(self.setup.node) {
             Some(seat) => Ok((plan, seat.since)),
             None => Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() }),
         };
@@ -249,10 +261,11 @@ impl Client {
         group: GroupId,
         key: Key,
         end: u64,
-        patience: &Patience,
-    ) -> Result<Option<Arc<Machine>>, GroupError> {
+        patience: &RetryBudget,
+    ) -> Result<Option<Arc<ReplicaState>>, GroupError> {
         let found =
-            timeout_at(patience.deadline, self.order(|reader| Order::Read { key, end, reader })).await;
+            timeout_at(patience.deadline, self.order(|reader| DriverRequest::Read { key, end, reader }))
+                .await;
         found
             .map_err(|_| patience.timeout(group))?
             .transpose()
@@ -263,22 +276,22 @@ impl Client {
     async fn successor(
         &self,
         group: GroupId,
-        sealed: &Plan,
-        patience: &Patience,
-    ) -> Result<Arc<Plan>, GroupError> {
+        sealed: &GroupPlan,
+        patience: &RetryBudget,
+    ) -> Result<Arc<GroupPlan>, GroupError> {
         let plan = self.fresh_plan(group, patience).await?;
         if plan.generation == sealed.generation { Err(GroupError::NotFound { group }) } else { Ok(plan) }
     }
 
     /// Makes a call to the leader of this generation of a group. If that leaves the catalog before the call can have had an
-    /// effect, the outcome is [`Sealed`](Outcome::Sealed).
+    /// effect, the outcome is [`Sealed`](CallOutcome::Sealed).
     pub(crate) async fn call(
         &self,
         group: GroupId,
-        mut plan: Arc<Plan>,
-        call: &Call,
-        patience: &mut Patience,
-    ) -> Result<Outcome, GroupError> {
+        mut plan: Arc<GroupPlan>,
+        call: &LeaderCall,
+        patience: &mut RetryBudget,
+    ) -> Result<CallOutcome, GroupError> {
         let mut to = plan.last_leader().or(plan.seat(self.setup.node)).unwrap_or_else(|| after(&plan, None));
         let (mut may_have_effect, mut was_redirected) = (false, false);
         let error = loop {
@@ -287,17 +300,18 @@ impl Client {
             }
             // The leader may have lost its quorum, and a new one is elected by then.
             let attempt = patience.part(self.setup.options.election_timeout_max.saturating_mul(2));
-            let order = self.order(|caller| Order::Call { to, call: call.clone(), caller });
-            let outcome = timeout_at(attempt.deadline, order).await.ok().flatten().unwrap_or(Outcome::Lost);
+            let order = self.order(|caller| DriverRequest::Call { to, call: call.clone(), caller });
+            let outcome =
+                timeout_at(attempt.deadline, order).await.ok().flatten().unwrap_or(CallOutcome::Lost);
             let leader = match outcome {
-                Outcome::NotLeader(leader) => leader,
-                Outcome::Busy => Some(to.node),
-                Outcome::Lost => {
-                    may_have_effect |= !matches!(call, Call::ReadIndex { .. });
+                CallOutcome::NotLeader(leader) => leader,
+                CallOutcome::Busy => Some(to.node),
+                CallOutcome::Lost => {
+                    may_have_effect |= !matches!(call, LeaderCall::ReadIndex { .. });
                     None
                 }
-                Outcome::NoSpace => break GroupError::NoSpace { group },
-                Outcome::OverQuota { bytes, max } => break GroupError::OverQuota { group, bytes, max },
+                CallOutcome::NoSpace => break GroupError::NoSpace { group },
+                CallOutcome::OverQuota { bytes, max } => break GroupError::OverQuota { group, bytes, max },
                 outcome => {
                     plan.note_leader(to.node);
                     return Ok(outcome);
@@ -308,8 +322,10 @@ impl Client {
             let has_time = if was_redirected { !patience.left().is_zero() } else { patience.pause().await };
             match self.catalog.plan(group).filter(|current| current.generation == plan.generation) {
                 None if may_have_effect => break GroupError::NotFound { group },
-                None => return Ok(Outcome::Sealed),
-                Some(_) if !has_time && outcome == Outcome::Busy => break GroupError::Overloaded { group },
+                None => return Ok(CallOutcome::Sealed),
+                Some(_) if !has_time && outcome == CallOutcome::Busy => {
+                    break GroupError::Overloaded { group };
+                }
                 Some(_) if !has_time => break GroupError::NoLeader { group, waited: patience.waited() },
                 Some(current) => plan = current,
             }
@@ -322,7 +338,7 @@ impl Client {
     }
 
     /// Rejects a command that is too large, or that a node of the cluster cannot read.
-    fn check(&self, command: &Command) -> Result<(), GroupError> {
+    fn check(&self, command: &LogCommand) -> Result<(), GroupError> {
         let (size, max, version) = (command.payload.len(), self.limits.command_bytes, command.version);
         if size > max {
             return Err(GroupError::TooLarge { size, max });
@@ -330,7 +346,7 @@ impl Client {
         if version == 0 {
             return Ok(());
         }
-        let replica = self.node.engine().replica();
+        let replica = &self.node.inner().local;
         let members = replica.state().members();
         let others = members.membership.nodes().filter(|(id, _)| **id != self.setup.node);
         let readers = others.filter_map(|(id, member)| Some((member.command_version?, *id)));
@@ -341,8 +357,8 @@ impl Client {
     }
 
     /// Admits a command if its group has less in flight than all groups leave free. So stuck groups never take all the room.
-    fn admit(&self, group: GroupId, bytes: usize) -> Result<Admitted<'_>, GroupError> {
-        let InFlight { last_number, all, groups } = &mut *self.in_flight();
+    fn admit(&self, group: GroupId, bytes: usize) -> Result<CommandPermit<'_>, GroupError> {
+        let CommandsInFlight { last_number, all, groups } = &mut *self.in_flight();
         let own = groups.get(&group).map_or(Load::default(), |(load, _)| *load);
         if all.commands + own.commands >= self.limits.in_flight
             || all.bytes + own.bytes + bytes > self.limits.in_flight_bytes
@@ -356,17 +372,17 @@ impl Client {
         *last_number += 1;
         numbers.insert(*last_number);
         let floor = numbers.first().copied().unwrap_or(0);
-        Ok(Admitted { client: self, group, number: *last_number, floor, bytes })
+        Ok(CommandPermit { client: self, group, number: *last_number, floor, bytes })
     }
 
-    fn in_flight(&self) -> MutexGuard<'_, InFlight> {
+    fn in_flight(&self) -> MutexGuard<'_, CommandsInFlight> {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Admitted<'_> {
+impl Drop for CommandPermit<'_> {
     fn drop(&mut self) {
-        let InFlight { all, groups, .. } = &mut *self.client.in_flight();
+        let CommandsInFlight { all, groups, .. } = &mut *self.client.in_flight();
         let Some((own, numbers)) = groups.get_mut(&self.group) else { return };
         for load in [all, own] {
             (load.commands, load.bytes) = (load.commands - 1, load.bytes - self.bytes);
@@ -378,7 +394,7 @@ impl Drop for Admitted<'_> {
     }
 }
 
-impl Patience {
+impl RetryBudget {
     pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
@@ -411,7 +427,7 @@ impl Patience {
 }
 
 /// The seat to try after another one.
-fn after(plan: &Plan, tried: Option<Seat>) -> Seat {
+fn after(plan: &GroupPlan, tried: Option<ReplicaId>) -> ReplicaId {
     let later = plan.seats.iter().skip_while(|seat| Some(**seat) != tried).nth(1);
     later.or(plan.seats.first()).copied().unwrap_or_default()
 }

@@ -10,19 +10,19 @@ use quorate_core::{Options, Time};
 use quorate_log::shared::{Position, SharedLog};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::entry::{Key, LeaderId, LogId, Seat};
-use super::failure::Failure;
-use super::links::{Asker, Links, Sending};
-use super::replica_state::{Frozen, Machine, NewState};
-use super::scheduling::{Gate, Line, Workers};
+use super::entry::{Key, LeaderId, LogId, ReplicaId};
+use super::failure::ReplicaFailure;
+use super::links::{Asker, Links, OutgoingSnapshot};
+use super::replica_state::{FrozenReplica, NewState, ReplicaState};
+use super::scheduling::{ReplicaQueue, ReplicaSemaphore, Workers};
 use super::types::{Counters, Limits};
-use super::wire::{Answer, Outcome, Response};
+use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
 use crate::api::member::NodeId;
-use crate::node::untyped::Engine;
+use crate::node::untyped::UntypedNode;
 use crate::state::command::unpanicked;
 use crate::storage::groups_folder::GroupSnapshots;
-use quorate_host::{Site, SiteDirectory};
+use quorate_host::{Host, HostDirectory};
 
 /// Maximum bytes of entries in one request, and in flight from one group to one peer. An entry may exceed it.
 pub(crate) const APPEND_BYTES_MAX: u64 = 1 << 20;
@@ -37,34 +37,34 @@ const BACKOFF_TIMEOUTS_MAX: u32 = 4;
 #[derive(Clone)]
 pub(crate) struct Setup {
     pub(crate) node: NodeId,
-    pub(crate) site: Site,
+    pub(crate) host: Host,
     pub(crate) options: Options,
     pub(crate) limits: Limits,
     pub(crate) new_state: NewState,
-    pub(crate) log: SharedLog<SiteDirectory>,
+    pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
     /// Whether the node may have [superseded](super::recovery::superseded) replicas.
     pub(crate) is_returning: bool,
 }
 
 /// Everything in the driver but the replicas.
-pub(crate) struct Shared {
+pub(crate) struct DriverContext {
     pub(crate) setup: Setup,
-    pub(crate) engine: Engine,
+    pub(crate) inner: UntypedNode,
     /// Read after the inputs of the turn have arrived, and before its outputs leave. Both keep a lease shorter than its promise.
     pub(crate) now: Time,
     pub(crate) links: Links,
-    pub(crate) workers: Workers<(Key, Done)>,
+    pub(crate) workers: Workers<(Key, JobResult)>,
     /// Replicas that may have work.
-    pub(crate) ready: Line,
+    pub(crate) ready: ReplicaQueue,
     /// Writes that are not durable yet, oldest first.
     pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
-    pub(crate) building: Gate,
-    pub(crate) sending: Gate,
-    pub(crate) campaigning: Gate,
+    pub(crate) building: ReplicaSemaphore,
+    pub(crate) sending: ReplicaSemaphore,
+    pub(crate) campaigning: ReplicaSemaphore,
     /// The states of replicas that have ended. A reader may still hold one, and would free it on a thread of the runtime if it held the
     /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
-    pub(crate) ended: Vec<(Key, Arc<Machine>)>,
+    pub(crate) ended: Vec<(Key, Arc<ReplicaState>)>,
     pub(crate) counters: Counters,
     /// The disk hangs. No group may keep its followers from electing another leader.
     pub(crate) is_stalled: bool,
@@ -79,37 +79,37 @@ pub(crate) enum Synced {
 }
 
 /// The result of a job.
-pub(crate) enum Done {
+pub(crate) enum JobResult {
     Applied {
         last: LogId,
-        outcomes: Vec<(u64, Outcome)>,
+        outcomes: Vec<(u64, CallOutcome)>,
         /// False if a transient error has stopped the job before `last`.
         is_complete: bool,
     },
     Read {
-        peer: Seat,
+        peer: ReplicaId,
         append: Box<SendAppend<LeaderId>>,
         entries: Vec<Bytes>,
     },
     /// The entries from an index on, or with `None` the snapshot, could not be read for a peer.
     Unread {
-        peer: Seat,
+        peer: ReplicaId,
         ticket: Ticket,
         first: Option<u64>,
-        failure: Failure,
+        failure: ReplicaFailure,
     },
-    Frozen(Box<Frozen>, OwnedSemaphorePermit),
+    Frozen(Box<FrozenReplica>, OwnedSemaphorePermit),
     /// The last entry of a snapshot and its size, or why it could not be stored.
     Built(Result<(Option<LogId>, u64), Unstored>),
     Loaded {
-        peer: Seat,
-        sending: Box<Sending>,
+        peer: ReplicaId,
+        sending: Box<OutgoingSnapshot>,
     },
     /// The size of a received snapshot, or why it could not be stored.
     Installed(Result<u64, Unstored>),
     /// A transient error has kept the snapshot of a removed replica.
     Undeleted,
-    Failed(Failure),
+    Failed(ReplicaFailure),
     Nothing,
 }
 
@@ -121,13 +121,13 @@ pub(crate) enum Unstored {
 }
 
 /// Who waits for the outcome of a call.
-pub(crate) enum Caller {
-    Here(oneshot::Sender<Outcome>),
+pub(crate) enum CallOrigin {
+    Here(oneshot::Sender<CallOutcome>),
     There(Asker),
 }
 
 /// Receives the state of a replica, or why the replica has failed. Dropped if there is no such replica.
-pub(crate) type Reader = oneshot::Sender<Result<Arc<Machine>, String>>;
+pub(crate) type Reader = oneshot::Sender<Result<Arc<ReplicaState>, String>>;
 
 impl Setup {
     /// The wait before work is repeated that has failed this often in a row before.
@@ -137,22 +137,26 @@ impl Setup {
     }
 }
 
-impl Shared {
-    pub(crate) fn answer(&mut self, asker: Asker, answer: Answer) {
-        self.links.respond(asker.pipe, &Response::Answer { number: asker.number, answer });
+impl DriverContext {
+    pub(crate) fn answer(&mut self, asker: Asker, answer: ReplicaResponse) {
+        self.links.respond(asker.pipe, &LinkResponse::Answer { number: asker.number, answer });
     }
 
-    pub(crate) fn tell(&mut self, caller: Caller, outcome: Outcome) {
+    pub(crate) fn tell(&mut self, caller: CallOrigin, outcome: CallOutcome) {
         match caller {
             // The caller may have given up.
-            Caller::Here(caller) => drop(caller.send(outcome)),
-            Caller::There(asker) => self.answer(asker, Answer::Call(outcome)),
+            CallOrigin::Here(caller) => drop(caller.send(outcome)),
+            CallOrigin::There(asker) => self.answer(asker, ReplicaResponse::Call(outcome)),
         }
     }
 
     /// Runs blocking work for a replica. An error stops the replica.
-    pub(crate) fn run(&mut self, key: Key, job: impl FnOnce() -> Result<Done, Failure> + Send + 'static) {
-        self.workers.push(move || (key, job().unwrap_or_else(Done::Failed)));
+    pub(crate) fn run(
+        &mut self,
+        key: Key,
+        job: impl FnOnce() -> Result<JobResult, ReplicaFailure> + Send + 'static,
+    ) {
+        self.workers.push(move || (key, job().unwrap_or_else(JobResult::Failed)));
     }
 
     /// Drops a value on a worker's thread.
@@ -163,7 +167,7 @@ impl Shared {
             if let Err(panic) = unpanicked(|| drop(value)) {
                 tracing::error!(panic, "the state of a group panicked while it was dropped");
             }
-            Ok(Done::Nothing)
+            Ok(JobResult::Nothing)
         });
     }
 
@@ -176,12 +180,12 @@ impl Shared {
     /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.
     pub(crate) fn delete_snapshot(&mut self, key: Key) {
         let snapshots = self.setup.snapshots.clone();
-        self.run(key, move || match snapshots.remove(key).map_err(Failure::from) {
-            Ok(()) => Ok(Done::Nothing),
-            Err(Failure::Transient(_)) => Ok(Done::Undeleted),
-            Err(Failure::Damage(cause) | Failure::Fatal(cause)) => {
+        self.run(key, move || match snapshots.remove(key).map_err(ReplicaFailure::from) {
+            Ok(()) => Ok(JobResult::Nothing),
+            Err(ReplicaFailure::Transient(_)) => Ok(JobResult::Undeleted),
+            Err(ReplicaFailure::Damage(cause) | ReplicaFailure::Fatal(cause)) => {
                 tracing::warn!(cause, "cannot delete the snapshot of a removed replica");
-                Ok(Done::Nothing)
+                Ok(JobResult::Nothing)
             }
         });
     }

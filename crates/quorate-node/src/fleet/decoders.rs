@@ -5,24 +5,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::catalog::CatalogMachine;
-use super::entry::{Head, Label, extend};
-use super::replica_state::{Machine, NewState};
-use super::wire::{Ask, PROTOCOL, Request, Response, messages};
-use crate::state::application::State;
+use super::entry::{EntryHeader, Label, extend};
+use super::replica_state::{NewState, ReplicaState};
+use super::wire::{LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, messages};
+use crate::state::application::ApplicationState;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
 /// Reads the bytes as each kind of value, and applies the entries among them. Returns the values that can be read, encoded again.
 pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8>> {
     let new_state: NewState = Arc::new(move |_| {
-        let state = State::new(new_state());
+        let state = ApplicationState::new(new_state());
         (state.clone(), state)
     });
-    let machine = || Machine::new(&new_state, 0, Default::default());
-    let requests = messages::<Request>(bytes);
+    let machine = || ReplicaState::new(&new_state, 0, Default::default());
+    let requests = messages::<LinkRequest>(bytes);
     for request in requests.iter().flatten() {
-        if let Request::Ask { ask: Ask::Append { entries, .. }, .. } = request {
+        if let LinkRequest::Ask { ask: ReplicaRequest::Append { entries, .. }, .. } = request {
             let readable: Vec<Bytes> =
-                entries.iter().filter(|entry| Head::of(entry).is_ok()).cloned().collect();
+                entries.iter().filter(|entry| EntryHeader::of(entry).is_ok()).cloned().collect();
             let _ = machine().and_then(|machine| machine.apply(&readable, &mut Vec::new()));
         }
     }
@@ -32,7 +32,7 @@ pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8
     });
     let values = [
         requests.map(|requests| requests.iter().fold(vec![PROTOCOL], extend)),
-        messages::<Response>(bytes).map(|responses| responses.iter().fold(vec![PROTOCOL], extend)),
+        messages::<LinkResponse>(bytes).map(|responses| responses.iter().fold(vec![PROTOCOL], extend)),
         Label::decode(bytes).map(|label| label.encode()),
         machine().and_then(|machine| machine.install(bytes).and_then(|()| machine.freeze()?.snapshot())),
         catalog.map_err(|error| error.to_string()),

@@ -30,20 +30,20 @@ use tokio::time::{Instant, Sleep};
 use self::budget::Budget;
 use self::incoming::Deferred;
 use self::reconcile::Watermark;
-pub(crate) use self::reconcile::{Opened, Seed};
+pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
 use super::catalog::Catalog;
-use super::context::{Caller, Done, Reader, Setup, Shared, Synced};
-use super::entry::{Key, Seat};
-use super::failure::Failure;
-use super::links::{Arrival, Asked, Links};
+use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, Synced};
+use super::entry::{Key, ReplicaId};
+use super::failure::ReplicaFailure;
+use super::links::{Links, NetworkEvent, PendingRequest};
 use super::recovery::superseded::Superseded;
-use super::replica::{CAMPAIGNS_MAX, Reception, Replica};
+use super::replica::{CAMPAIGNS_MAX, GroupReplica, Reception};
 use super::replica_state::EXPIRY_INTERVAL;
-use super::scheduling::{Gate, Line, Workers};
-use super::types::{FleetStatus, GroupId, GroupStatus, Illness};
-use super::wire::{Ask, Call, Outcome};
+use super::scheduling::{ReplicaQueue, ReplicaSemaphore, Workers};
+use super::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
+use super::wire::{CallOutcome, LeaderCall, ReplicaRequest};
 use crate::api::error::StopReason;
-use crate::node::untyped::Engine;
+use crate::node::untyped::UntypedNode;
 use crate::state::raft_types::KnownMembers;
 
 /// Maximum messages in the backlog, above which no pipe is read. Only nodes of earlier versions send that many on their control pipes.
@@ -53,12 +53,12 @@ const BACKLOG_MAX: usize = 1 << 16;
 const JOBS_STOP_MAX: Duration = Duration::from_secs(5);
 
 /// What a handle wants of the driver.
-pub(crate) enum Order {
+pub(crate) enum DriverRequest {
     /// One attempt at a call, on this node or another one.
     Call {
-        to: Seat,
-        call: Call,
-        caller: oneshot::Sender<Outcome>,
+        to: ReplicaId,
+        call: LeaderCall,
+        caller: oneshot::Sender<CallOutcome>,
     },
     /// The state of a replica, once the entries below `end` are applied.
     Read {
@@ -66,12 +66,12 @@ pub(crate) enum Order {
         end: u64,
         reader: Reader,
     },
-    Seed(Box<Seed>),
-    /// The seats of the replicas that are damaged or lost. `None` until [`Order::CatalogIsCurrent`], if damage has taken the watermark.
-    Damaged(oneshot::Sender<Option<Vec<(GroupId, Seat)>>>),
+    Seed(Box<InitialSnapshot>),
+    /// The seats of the replicas that are damaged or lost. `None` until [`DriverRequest::CatalogIsCurrent`], if damage has taken the watermark.
+    Damaged(oneshot::Sender<Option<Vec<(GroupId, ReplicaId)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
     CatalogIsCurrent(u64),
-    /// Follows [`Order::CatalogIsCurrent`]. Replicas that leave the catalog from now on are not [superseded](super::recovery::superseded).
+    /// Follows [`DriverRequest::CatalogIsCurrent`]. Replicas that leave the catalog from now on are not [superseded](super::recovery::superseded).
     EndKeeping,
     /// The superseded replicas that the driver keeps.
     Superseded(oneshot::Sender<Vec<Superseded>>),
@@ -82,8 +82,8 @@ pub(crate) enum Order {
     Leave(oneshot::Sender<bool>),
 }
 
-pub(crate) struct Driver {
-    replicas: BTreeMap<Key, Box<Replica>>,
+pub(crate) struct FleetDriver {
+    replicas: BTreeMap<Key, Box<GroupReplica>>,
     /// Seats of this node whose replica has failed, or is missing.
     absent: BTreeMap<Key, Absent>,
     /// The keys of both kinds, by group. A group has a second one while it moves to a new seat on the same node.
@@ -92,7 +92,7 @@ pub(crate) struct Driver {
     watermark: Option<Watermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
-    /// Whether the node is returning, and has had no [`Order::EndKeeping`] yet. Until then, it deletes no replica.
+    /// Whether the node is returning, and has had no [`DriverRequest::EndKeeping`] yet. Until then, it deletes no replica.
     keeps_unlisted: bool,
     /// The replicas that it has kept.
     superseded: BTreeSet<Key>,
@@ -105,12 +105,12 @@ pub(crate) struct Driver {
     unreadable: Option<((Key, u64), Time)>,
     catalog: Arc<Catalog>,
     receptions: BTreeMap<Key, Reception>,
-    shared: Shared,
+    shared: DriverContext,
     budget: Budget,
     /// Messages that have arrived, and wait for the budget of a later round.
     backlog: VecDeque<Deferred>,
     /// Replicas whose turn begins new work: for a timer, a link or the log. They join the [`ready`](Shared::ready) ones a few at a time.
-    due: Line,
+    due: ReplicaQueue,
     /// Entries whose time is not the replica's [`armed`](Replica::armed) one are void.
     deadlines: BinaryHeap<Reverse<(Time, Key)>>,
     next_beat: Time,
@@ -120,18 +120,18 @@ pub(crate) struct Driver {
     disk_news: Arc<News>,
     /// Whether the log has changed since the last beat.
     has_log_changed: bool,
-    orders: mpsc::Receiver<Order>,
+    orders: mpsc::Receiver<DriverRequest>,
     origin: Instant,
 }
 
 struct Absent {
     group: GroupId,
     generation: u64,
-    seat: Seat,
+    seat: ReplicaId,
     /// Whether the log has a replica for it.
     is_stored: bool,
     snapshot_bytes: u64,
-    illness: Illness,
+    illness: HealthProblem,
 }
 
 /// A flag that the log's thread raises.
@@ -144,22 +144,22 @@ struct News {
 /// What a round handles.
 #[derive(Default)]
 struct Inputs {
-    orders: Vec<Order>,
-    arrivals: Vec<Arrival>,
-    results: Vec<(Key, Done)>,
+    orders: Vec<DriverRequest>,
+    arrivals: Vec<NetworkEvent>,
+    results: Vec<(Key, JobResult)>,
     has_disk_news: bool,
     has_catalog_news: bool,
     /// Whether the round takes orders and timers.
     begins_work: bool,
 }
 
-impl Driver {
+impl FleetDriver {
     pub(crate) fn new(
         setup: Setup,
-        engine: Engine,
+        inner: UntypedNode,
         catalog: Arc<Catalog>,
-        opened: Opened,
-        orders: mpsc::Receiver<Order>,
+        opened: OpenedReplicas,
+        orders: mpsc::Receiver<DriverRequest>,
     ) -> Self {
         let disk_news = Arc::new(News::default());
         let news = disk_news.clone();
@@ -167,23 +167,23 @@ impl Driver {
             news.is_raised.store(true, Ordering::Release);
             news.waker.wake();
         });
-        let mut due = Line::default();
+        let mut due = ReplicaQueue::default();
         opened.replicas.keys().for_each(|key| due.push(*key));
-        let shared = Shared {
+        let shared = DriverContext {
             now: Time::ZERO,
-            links: Links::new(engine.clone()),
+            links: Links::new(inner.clone()),
             workers: Workers::new(setup.limits.workers),
-            ready: Line::default(),
+            ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
-            building: Gate::new(setup.limits.snapshots),
-            sending: Gate::new(setup.limits.snapshots),
-            campaigning: Gate::new(CAMPAIGNS_MAX),
+            building: ReplicaSemaphore::new(setup.limits.snapshots),
+            sending: ReplicaSemaphore::new(setup.limits.snapshots),
+            campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
             ended: Vec::new(),
             counters: Default::default(),
             is_stalled: false,
             is_leaving: false,
             setup,
-            engine,
+            inner,
         };
         let running = opened.replicas.iter().map(|(key, replica)| (replica.group, *key));
         let seats = running.chain(opened.absent.iter().map(|(key, absent)| (absent.group, *key))).collect();
@@ -218,24 +218,24 @@ impl Driver {
 
     /// Runs until the node stops. If the log fails, the node stops.
     pub(crate) async fn run(mut self) {
-        let life = self.shared.engine.replica().life().clone();
+        let lifecycle = self.shared.inner.local.lifecycle().clone();
         tokio::select! {
             biased;
-            _ = life.stopping() => {}
+            _ = lifecycle.stopping() => {}
             error = self.run_rounds() => {
-                life.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
+                lifecycle.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
             }
         }
-        let site = self.shared.setup.site.clone();
+        let host = self.shared.setup.host.clone();
         let replicas = (std::mem::take(&mut self.replicas), std::mem::take(&mut self.shared.ended));
         let mut workers = self.into_workers();
         // The runtime's thread may serve other nodes, or the application.
-        let _ = tokio::time::timeout(JOBS_STOP_MAX, site.blocking(move || drop(replicas))).await;
+        let _ = tokio::time::timeout(JOBS_STOP_MAX, host.blocking(move || drop(replicas))).await;
         let _ = tokio::time::timeout(JOBS_STOP_MAX, workers.finish()).await;
     }
 
     /// Drops everything else, which ends the pipes and tells the callers.
-    fn into_workers(self) -> Workers<(Key, Done)> {
+    fn into_workers(self) -> Workers<(Key, JobResult)> {
         self.shared.workers
     }
 
@@ -323,7 +323,7 @@ impl Driver {
             let Some(key) = self.shared.ready.pop() else { break };
             self.turn(key);
         }
-        let Shared { setup, links, workers, ready, building, sending, campaigning, unsynced, .. } =
+        let DriverContext { setup, links, workers, ready, building, sending, campaigning, unsynced, .. } =
             &mut self.shared;
         [building, sending, campaigning].into_iter().for_each(|gate| gate.call_next(ready));
         setup.log.flush();
@@ -331,14 +331,18 @@ impl Driver {
         if !unsynced.is_empty() {
             self.disk_waits_since.get_or_insert(now);
         }
-        let others = [workers.supervise(&setup.site, now), self.deadlines.peek().map(|Reverse((at, _))| *at)];
+        let others = [workers.supervise(&setup.host, now), self.deadlines.peek().map(|Reverse((at, _))| *at)];
         Ok(others.into_iter().flatten().fold(self.next_beat, Time::min))
     }
 
     /// Steps a replica, if there is one, and stops it if it fails.
-    fn step<T>(&mut self, key: Key, step: impl FnOnce(&mut Replica, &mut Shared) -> T) -> Option<T> {
+    fn step<T>(
+        &mut self,
+        key: Key,
+        step: impl FnOnce(&mut GroupReplica, &mut DriverContext) -> T,
+    ) -> Option<T> {
         let replica = self.replicas.get_mut(&key)?;
-        self.shared.setup.site.charge_step();
+        self.shared.setup.host.charge_step();
         self.budget.spend();
         let result = replica.step(&mut self.shared, step);
         if let Some(failure) = replica.failure.take() {
@@ -348,14 +352,18 @@ impl Driver {
     }
 
     /// Like [`step`](Self::step), for an input that may cause work.
-    fn wake<T>(&mut self, key: Key, step: impl FnOnce(&mut Replica, &mut Shared) -> T) -> Option<T> {
+    fn wake<T>(
+        &mut self,
+        key: Key,
+        step: impl FnOnce(&mut GroupReplica, &mut DriverContext) -> T,
+    ) -> Option<T> {
         self.step(key, step).inspect(|_| self.shared.ready.push(key))
     }
 
     /// Gives a turn to each replica for which `mark` returns true.
     ///
     /// This visits all replicas in one round, which beats wait for. So `mark` only notes an event, and the replica's next step handles it.
-    fn wake_all(&mut self, mut mark: impl FnMut(&mut Replica, &Links) -> bool) {
+    fn wake_all(&mut self, mut mark: impl FnMut(&mut GroupReplica, &Links) -> bool) {
         for (key, replica) in &mut self.replicas {
             if mark(replica, &self.shared.links) {
                 self.due.push(*key);
@@ -371,39 +379,42 @@ impl Driver {
         self.deadlines.extend(armed.flatten().map(|deadline| Reverse((deadline, key))));
     }
 
-    fn take_order(&mut self, order: Order) -> Result<(), quorate_log::LogError> {
+    fn take_order(&mut self, order: DriverRequest) -> Result<(), quorate_log::LogError> {
         // Each caller may have given up.
         match order {
-            Order::Call { to, call, caller } if self.shared.links.host(to.node) != self.shared.setup.node => {
+            DriverRequest::Call { to, call, caller }
+                if self.shared.links.host(to.node) != self.shared.setup.node =>
+            {
                 if self.shared.links.to(to.node).is_some() {
-                    self.shared.links.ask(to, Ask::Call(call), Asked::Call(caller));
+                    self.shared.links.ask(to, ReplicaRequest::Call(call), PendingRequest::Call(caller));
                 } else {
-                    let _ = caller.send(Outcome::NotLeader(None));
+                    let _ = caller.send(CallOutcome::NotLeader(None));
                 }
             }
-            Order::Call { to, call, caller } if self.replicas.contains_key(&to.since) => {
-                self.wake(to.since, |replica, shared| replica.call(shared, call, Caller::Here(caller)));
+            DriverRequest::Call { to, call, caller } if self.replicas.contains_key(&to.since) => {
+                self.wake(to.since, |replica, shared| replica.call(shared, call, CallOrigin::Here(caller)));
             }
-            Order::Call { caller, .. } => drop(caller.send(Outcome::NotLeader(None))),
-            Order::Read { key, end, reader } => match self.absent.get(&key) {
-                Some(Absent { illness: Illness::Failed { cause } | Illness::Damaged { cause }, .. }) => {
-                    drop(reader.send(Err(cause.clone())))
-                }
+            DriverRequest::Call { caller, .. } => drop(caller.send(CallOutcome::NotLeader(None))),
+            DriverRequest::Read { key, end, reader } => match self.absent.get(&key) {
+                Some(Absent {
+                    illness: HealthProblem::Failed { cause } | HealthProblem::Damaged { cause },
+                    ..
+                }) => drop(reader.send(Err(cause.clone()))),
                 _ => drop(self.wake(key, |replica, _| replica.add_reader(end, reader))),
             },
-            Order::Seed(seed) => self.plant(*seed)?,
-            Order::Damaged(caller) => drop(caller.send(self.damaged())),
-            Order::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
-            Order::EndKeeping => self.end_keeping(),
-            Order::Superseded(caller) => drop(caller.send(self.superseded())),
-            Order::DeleteSuperseded(keys) => self.delete_superseded(keys)?,
-            Order::Status(caller) => drop(caller.send(self.status())),
-            Order::GroupStatus(key, caller) => {
+            DriverRequest::Seed(seed) => self.plant(*seed)?,
+            DriverRequest::Damaged(caller) => drop(caller.send(self.damaged())),
+            DriverRequest::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
+            DriverRequest::EndKeeping => self.end_keeping(),
+            DriverRequest::Superseded(caller) => drop(caller.send(self.superseded())),
+            DriverRequest::DeleteSuperseded(keys) => self.delete_superseded(keys)?,
+            DriverRequest::Status(caller) => drop(caller.send(self.status())),
+            DriverRequest::GroupStatus(key, caller) => {
                 if let Some(status) = self.group_status(key) {
                     let _ = caller.send(status);
                 }
             }
-            Order::Leave(caller) => {
+            DriverRequest::Leave(caller) => {
                 let mut is_handing_over = false;
                 self.shared.is_leaving = true;
                 let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
@@ -417,20 +428,22 @@ impl Driver {
         Ok(())
     }
 
-    fn take_result(&mut self, key: Key, done: Done) {
+    fn take_result(&mut self, key: Key, done: JobResult) {
         match done {
-            Done::Nothing => return,
-            Done::Undeleted => return self.undeleted.push(key),
+            JobResult::Nothing => return,
+            JobResult::Undeleted => return self.undeleted.push(key),
             _ => {}
         }
         if self.replicas.contains_key(&key) {
             self.wake(key, |replica, shared| replica.finish(shared, done));
             return;
         }
-        if let (Done::Failed(Failure::Damage(cause)), Some(absent)) = (&done, self.absent.get_mut(&key)) {
-            absent.illness = Illness::Damaged { cause: cause.clone() };
+        if let (JobResult::Failed(ReplicaFailure::Damage(cause)), Some(absent)) =
+            (&done, self.absent.get_mut(&key))
+        {
+            absent.illness = HealthProblem::Damaged { cause: cause.clone() };
         }
-        let has_written = matches!(done, Done::Built(_) | Done::Installed(_));
+        let has_written = matches!(done, JobResult::Built(_) | JobResult::Installed(_));
         let is_removed = !self.absent.contains_key(&key);
         // It may hold a frozen copy of the state.
         self.shared.dispose(key, done);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::types::GroupId;
 use crate::api::member::NodeId;
-use crate::state::command::{Command, decode, decode_first};
+use crate::state::command::{LogCommand, decode, decode_first};
 
 /// The version of labels, entries and snapshots of groups.
 pub(crate) const FORMAT: u8 = 1;
@@ -16,10 +16,10 @@ pub(crate) const FORMAT: u8 = 1;
 /// Takes the place of a vote, an entry or the watermark that was lost to damage. No version can decode it as such a value.
 pub(crate) const DAMAGED: &[u8] = &[];
 
-pub(crate) type LeaderId = quorate_core::ids::leader_id_adv::LeaderId<u64, Seat>;
+pub(crate) type LeaderId = quorate_core::ids::leader_id_adv::LeaderId<u64, ReplicaId>;
 pub(crate) type LogId = quorate_core::ids::LogId<LeaderId>;
 pub(crate) type Vote = quorate_core::ids::Vote<LeaderId>;
-pub(crate) type Placed = quorate_core::Placed<LeaderId, Seat>;
+pub(crate) type Placed = quorate_core::Placed<LeaderId, ReplicaId>;
 
 /// Names a replica on its node: the [`since`](Seat::since) of its seat.
 pub(crate) type Key = u64;
@@ -30,13 +30,13 @@ pub(crate) type Key = u64;
 /// still counts on the old one, and could elect it although it lacks committed entries. So each replica has a name that is never
 /// used again. For the same reason, a group that is created again receives no message of the old one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct Seat {
+pub(crate) struct ReplicaId {
     pub(crate) node: NodeId,
     /// The log index of the change of the catalog that placed the replica.
     pub(crate) since: Key,
 }
 
-impl fmt::Display for Seat {
+impl fmt::Display for ReplicaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.node, self.since)
     }
@@ -44,16 +44,16 @@ impl fmt::Display for Seat {
 
 /// A membership of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Members {
+pub(crate) struct GroupMembership {
     /// Two sets in a joint configuration, otherwise one.
-    pub(crate) voters: Vec<BTreeSet<Seat>>,
-    pub(crate) learners: BTreeSet<Seat>,
+    pub(crate) voters: Vec<BTreeSet<ReplicaId>>,
+    pub(crate) learners: BTreeSet<ReplicaId>,
     /// The revision of the plan that the leader followed.
     pub(crate) plan: u64,
 }
 
-impl Members {
-    pub(crate) fn membership(&self) -> quorate_core::Membership<Seat> {
+impl GroupMembership {
+    pub(crate) fn membership(&self) -> quorate_core::Membership<ReplicaId> {
         quorate_core::Membership::new(self.voters.clone(), self.learners.iter().copied())
     }
 }
@@ -63,9 +63,9 @@ impl Members {
 pub(crate) struct Label {
     pub(crate) group: GroupId,
     pub(crate) generation: u64,
-    pub(crate) seat: Seat,
+    pub(crate) seat: ReplicaId,
     /// The members before the first entry.
-    pub(crate) founders: Members,
+    pub(crate) founders: GroupMembership,
 }
 
 impl Label {
@@ -78,17 +78,17 @@ impl Label {
     }
 }
 
-/// The beginning of an entry. An encoded [`Proposal`] follows that of a command.
+/// The beginning of an entry. An encoded [`GroupProposal`] follows that of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct EntryHeader {
     pub(crate) id: LogId,
-    pub(crate) kind: Kind,
+    pub(crate) kind: EntryKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Kind {
+pub(crate) enum EntryKind {
     Blank,
-    Members(Members),
+    Members(GroupMembership),
     Command {
         frees_space: bool,
     },
@@ -96,7 +96,7 @@ pub(crate) enum Kind {
     Seal,
 }
 
-impl Head {
+impl EntryHeader {
     /// The entry with this head.
     pub(crate) fn entry(&self, proposal: &[u8]) -> Bytes {
         let mut entry = extend(Vec::with_capacity(proposal.len().saturating_add(24)), self);
@@ -112,7 +112,7 @@ impl Head {
 
 /// A command, and what is needed to apply it once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Proposal {
+pub(crate) struct GroupProposal {
     /// The session of the caller's node, and the number of its start. Earlier versions put the node's id here.
     pub(crate) node: u64,
     pub(crate) start: u64,
@@ -120,7 +120,7 @@ pub(crate) struct Proposal {
     pub(crate) number: u64,
     /// No caller on that node waits for a smaller number in this group any more.
     pub(crate) floor: u64,
-    pub(crate) command: Command,
+    pub(crate) command: LogCommand,
 }
 
 /// Appends a value of this module's kind. Postcard fails only for sequences of unknown length, which none of them has.

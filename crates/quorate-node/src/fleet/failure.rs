@@ -2,10 +2,10 @@
 
 use quorate_log::LogError;
 
-use super::types::Illness;
+use super::types::HealthProblem;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum ReplicaFailure {
     /// File descriptors, memory or disk space ran out. The work is repeated.
     Transient(String),
     /// Stored data is damaged or missing. The replica writes it again from its state in memory, or is replaced by a new replica.
@@ -14,17 +14,17 @@ pub(crate) enum Failure {
     Fatal(String),
 }
 
-impl Failure {
+impl ReplicaFailure {
     /// What is wrong with a replica that has stopped for this reason.
-    pub(crate) fn into_illness(self) -> Illness {
+    pub(crate) fn into_illness(self) -> HealthProblem {
         match self {
-            Self::Damage(cause) => Illness::Damaged { cause },
-            Self::Transient(cause) | Self::Fatal(cause) => Illness::Failed { cause },
+            Self::Damage(cause) => HealthProblem::Damaged { cause },
+            Self::Transient(cause) | Self::Fatal(cause) => HealthProblem::Failed { cause },
         }
     }
 }
 
-impl From<LogError> for Failure {
+impl From<LogError> for ReplicaFailure {
     fn from(error: LogError) -> Self {
         match error.to_string() {
             cause if error.is_passing() => Self::Transient(cause),
@@ -34,7 +34,7 @@ impl From<LogError> for Failure {
     }
 }
 
-impl From<String> for Failure {
+impl From<String> for ReplicaFailure {
     fn from(cause: String) -> Self {
         Self::Fatal(cause)
     }

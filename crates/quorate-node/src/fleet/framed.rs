@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use quorate_grpc::Pipe;
+use quorate_grpc::FrameStream;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -18,35 +18,35 @@ const FRAME_BYTES: usize = 256 << 10;
 const FRAMES_PER_TURN_MAX: usize = 4;
 
 pub(crate) struct Framed {
-    end: End,
+    end: FramedEnd,
     /// The frame that is being written.
     frame: Vec<u8>,
 }
 
-enum End {
-    Remote(Box<Pipe>),
+enum FramedEnd {
+    Remote(Box<FrameStream>),
     /// Between two replicas of one group on the same node, while the group moves from one to the other. The windows of the link limit the queues.
     Local(mpsc::UnboundedSender<Bytes>, mpsc::UnboundedReceiver<Bytes>),
 }
 
 impl Framed {
-    pub(crate) fn new(pipe: Pipe) -> Self {
-        Self { end: End::Remote(Box::new(pipe)), frame: Vec::new() }
+    pub(crate) fn new(pipe: FrameStream) -> Self {
+        Self { end: FramedEnd::Remote(Box::new(pipe)), frame: Vec::new() }
     }
 
     /// Both ends of a pipe within this node.
     pub(crate) fn local() -> (Self, Self) {
         let ((requests, requested), (responses, responded)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        let end = |sender, receiver| Self { end: End::Local(sender, receiver), frame: Vec::new() };
+        let end = |sender, receiver| Self { end: FramedEnd::Local(sender, receiver), frame: Vec::new() };
         (end(requests, responded), end(responses, requested))
     }
 
     /// Bytes that the connection has not taken yet.
     pub(crate) fn queued_bytes(&self) -> usize {
         match &self.end {
-            End::Remote(pipe) => pipe.sender.queued_bytes(),
-            End::Local(..) => 0,
+            FramedEnd::Remote(pipe) => pipe.sender.queued_bytes(),
+            FramedEnd::Local(..) => 0,
         }
     }
 
@@ -67,9 +67,9 @@ impl Framed {
         }
         let frame = take(&mut self.frame).into();
         match &self.end {
-            End::Remote(pipe) => pipe.sender.send(frame),
+            FramedEnd::Remote(pipe) => pipe.sender.send(frame),
             // The receiver shows when the other end is gone.
-            End::Local(sender, _) => drop(sender.send(frame)),
+            FramedEnd::Local(sender, _) => drop(sender.send(frame)),
         }
     }
 
@@ -77,8 +77,8 @@ impl Framed {
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, mut take: impl FnMut(Option<Bytes>)) -> bool {
         for count in 0..FRAMES_PER_TURN_MAX {
             let polled = match &mut self.end {
-                End::Remote(pipe) => pipe.receiver.poll_next_unpin(cx),
-                End::Local(_, receiver) => receiver.poll_recv(cx),
+                FramedEnd::Remote(pipe) => pipe.receiver.poll_next_unpin(cx),
+                FramedEnd::Local(_, receiver) => receiver.poll_recv(cx),
             };
             let Poll::Ready(frame) = polled else { return count > 0 };
             let has_ended = frame.is_none();

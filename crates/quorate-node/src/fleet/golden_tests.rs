@@ -6,39 +6,47 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_log::golden;
 
-use super::catalog::{CatalogMachine, Change, Plan};
-use super::entry::{Head, Kind, Label, LeaderId, LogId, Proposal, Seat, Vote, extend};
-use super::replica_state::{Machine, NewState};
+use super::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
+use super::entry::{EntryHeader, EntryKind, GroupProposal, Label, LeaderId, LogId, ReplicaId, Vote, extend};
+use super::replica_state::{NewState, ReplicaState};
 use super::types::Placement;
-use super::wire::{Answer, Ask, Call, Outcome, PROTOCOL, Request, Response, messages};
+use super::wire::{
+    CallOutcome, LeaderCall, LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, ReplicaResponse, messages,
+};
 use crate::golden_tests::folder;
-use crate::state::application::State;
-use crate::state::command::Command;
+use crate::state::application::ApplicationState;
+use crate::state::command::LogCommand;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
-const SEAT: Seat = Seat { node: 2, since: 40 };
+const SEAT: ReplicaId = ReplicaId { node: 2, since: 40 };
 
 pub(crate) fn id(index: u64) -> LogId {
     LogId::new(LeaderId { term: 3, node_id: SEAT }, index)
 }
 
-pub(crate) fn machine() -> Machine {
+pub(crate) fn machine() -> ReplicaState {
     let new_state: NewState = Arc::new(|_| {
-        let state = State::new(0u64);
+        let state = ApplicationState::new(0u64);
         (state.clone(), state)
     });
-    Machine::new(&new_state, 7, label().founders).unwrap()
+    ReplicaState::new(&new_state, 7, label().founders).unwrap()
 }
 
-pub(crate) fn sum(machine: &Machine) -> u64 {
-    *machine.typed.downcast_ref::<State<u64>>().unwrap().read()
+pub(crate) fn sum(machine: &ReplicaState) -> u64 {
+    *machine.typed.downcast_ref::<ApplicationState<u64>>().unwrap().read()
 }
 
 /// The entry in which node 1 adds a number, with the start, the number and the floor of its request.
 pub(crate) fn add(index: u64, (start, number, floor): (u64, u64, u64), summand: u64) -> Bytes {
-    let proposal =
-        Proposal { node: 1, start, number, floor, command: Command::of::<u64>(&summand, false).unwrap() };
-    Head { id: id(index), kind: Kind::Command { frees_space: false } }.entry(&extend(Vec::new(), &proposal))
+    let proposal = GroupProposal {
+        node: 1,
+        start,
+        number,
+        floor,
+        command: LogCommand::of::<u64>(&summand, false).unwrap(),
+    };
+    EntryHeader { id: id(index), kind: EntryKind::Command { frees_space: false } }
+        .entry(&extend(Vec::new(), &proposal))
 }
 
 fn placement() -> Placement {
@@ -46,71 +54,71 @@ fn placement() -> Placement {
 }
 
 fn label() -> Label {
-    Plan::new(40, placement(), None).label(7, SEAT)
+    GroupPlan::new(40, placement(), None).label(7, SEAT)
 }
 
 fn entries() -> Vec<Bytes> {
-    let bare = |index, kind| Head { id: id(index), kind }.entry(&[]);
+    let bare = |index, kind| EntryHeader { id: id(index), kind }.entry(&[]);
     vec![
-        bare(0, Kind::Blank),
-        bare(1, Kind::Members(label().founders)),
+        bare(0, EntryKind::Blank),
+        bare(1, EntryKind::Members(label().founders)),
         add(2, (5, 9, 8), 42),
-        bare(3, Kind::Seal),
+        bare(3, EntryKind::Seal),
     ]
 }
 
-fn changes() -> Vec<Change> {
+fn changes() -> Vec<CatalogCommand> {
     vec![
-        Change::Create { group: 7, placement: placement(), seeded_on: None },
-        Change::Create { group: 8, placement: placement(), seeded_on: Some(5) },
-        Change::Place { group: 7, placement: Placement::voters([2, 5]) },
-        Change::Settle { group: 8, revision: 2 },
-        Change::Remove { group: 9, generation: 1 },
+        CatalogCommand::Create { group: 7, placement: placement(), seeded_on: None },
+        CatalogCommand::Create { group: 8, placement: placement(), seeded_on: Some(5) },
+        CatalogCommand::Place { group: 7, placement: Placement::voters([2, 5]) },
+        CatalogCommand::Settle { group: 8, revision: 2 },
+        CatalogCommand::Remove { group: 9, generation: 1 },
     ]
 }
 
-fn requests() -> Vec<Request> {
+fn requests() -> Vec<LinkRequest> {
     let (vote, last, bytes) = (Vote::new_committed(3, SEAT), Some(id(9)), Bytes::from_static(b"bytes"));
     let asks = [
-        Ask::Vote { vote, last, is_pre_vote: true, is_transfer: false },
-        Ask::Transfer { from: vote, to: SEAT, last },
-        Ask::Heartbeat { vote, prev: last, commit: None },
-        Ask::Append { vote, prev: None, commit: last, entries: entries() },
-        Ask::Snapshot { vote, offset: 512, bytes: bytes.clone(), is_last: true },
-        Ask::Call(Call::Propose { proposal: bytes, frees_space: true }),
-        Ask::Call(Call::ReadIndex { by_lease: true }),
-        Ask::Call(Call::Seal),
+        ReplicaRequest::Vote { vote, last, is_pre_vote: true, is_transfer: false },
+        ReplicaRequest::Transfer { from: vote, to: SEAT, last },
+        ReplicaRequest::Heartbeat { vote, prev: last, commit: None },
+        ReplicaRequest::Append { vote, prev: None, commit: last, entries: entries() },
+        ReplicaRequest::Snapshot { vote, offset: 512, bytes: bytes.clone(), is_last: true },
+        ReplicaRequest::Call(LeaderCall::Propose { proposal: bytes, frees_space: true }),
+        ReplicaRequest::Call(LeaderCall::ReadIndex { by_lease: true }),
+        ReplicaRequest::Call(LeaderCall::Seal),
     ];
-    let asks = asks.into_iter().map(|ask| Request::Ask { number: 6, to: 40, ask });
-    [Request::Beat, Request::Unlist { to: 40, from: 41 }].into_iter().chain(asks).collect()
+    let asks = asks.into_iter().map(|ask| LinkRequest::Ask { number: 6, to: 40, ask });
+    [LinkRequest::Beat, LinkRequest::Unlist { to: 40, from: 41 }].into_iter().chain(asks).collect()
 }
 
-fn responses() -> Vec<Response> {
+fn responses() -> Vec<LinkResponse> {
     let (vote, last) = (Vote::new(3, SEAT), Some(id(9)));
     let outcomes = [
-        Outcome::Response(Bytes::from_static(b"bytes")),
-        Outcome::NoResponse("text".to_owned()),
-        Outcome::Index(9),
-        Outcome::Sealed,
-        Outcome::Lost,
-        Outcome::NotLeader(Some(2)),
-        Outcome::Busy,
-        Outcome::NoSpace,
-        Outcome::OverQuota { bytes: 2, max: 1 },
+        CallOutcome::Response(Bytes::from_static(b"bytes")),
+        CallOutcome::NoResponse("text".to_owned()),
+        CallOutcome::Index(9),
+        CallOutcome::Sealed,
+        CallOutcome::Lost,
+        CallOutcome::NotLeader(Some(2)),
+        CallOutcome::Busy,
+        CallOutcome::NoSpace,
+        CallOutcome::OverQuota { bytes: 2, max: 1 },
     ];
     let answers = [
-        Answer::Refused,
-        Answer::Received,
-        Answer::Vote { vote, is_granted: true, last },
-        Answer::Listed,
-        Answer::Matched(last),
-        Answer::Conflict,
-        Answer::HigherVote(vote),
-        Answer::Installed(vote),
+        ReplicaResponse::Refused,
+        ReplicaResponse::Received,
+        ReplicaResponse::Vote { vote, is_granted: true, last },
+        ReplicaResponse::Listed,
+        ReplicaResponse::Matched(last),
+        ReplicaResponse::Conflict,
+        ReplicaResponse::HigherVote(vote),
+        ReplicaResponse::Installed(vote),
     ];
-    let answers = answers.into_iter().chain(outcomes.map(Answer::Call));
-    let answers = answers.map(|answer| Response::Answer { number: 6, answer });
-    [Response::Beat, Response::Unlist { to: 40, from: 41 }].into_iter().chain(answers).collect()
+    let answers = answers.into_iter().chain(outcomes.map(ReplicaResponse::Call));
+    let answers = answers.map(|answer| LinkResponse::Answer { number: 6, answer });
+    [LinkResponse::Beat, LinkResponse::Unlist { to: 40, from: 41 }].into_iter().chain(answers).collect()
 }
 
 fn catalog_snapshot(catalog: &CatalogMachine<u64>) -> Vec<u8> {
@@ -137,9 +145,9 @@ fn the_formats_of_groups_are_written_as_in_version_1() {
 
     let golden = golden::read(&folder("groups-1")).unwrap();
     assert_eq!(Label::decode(&golden["label"]).unwrap(), label());
-    assert_eq!(messages::<Request>(&golden["requests"]).unwrap(), requests());
-    assert_eq!(messages::<Response>(&golden["responses"]).unwrap(), responses());
-    assert_eq!(serde_json::from_slice::<Vec<Change>>(&golden["changes"]).unwrap(), changes());
+    assert_eq!(messages::<LinkRequest>(&golden["requests"]).unwrap(), requests());
+    assert_eq!(messages::<LinkResponse>(&golden["responses"]).unwrap(), responses());
+    assert_eq!(serde_json::from_slice::<Vec<CatalogCommand>>(&golden["changes"]).unwrap(), changes());
     let read = CatalogMachine::<u64>::default().read_snapshot(&mut &golden["catalog"][..]).unwrap();
     assert_eq!(catalog_snapshot(&read), golden["catalog"]);
     let installed = self::machine();
@@ -151,7 +159,7 @@ fn the_formats_of_groups_are_written_as_in_version_1() {
 #[test]
 fn a_catalog_with_a_renewed_seat_is_written_as_in_version_2() {
     let (mut catalog, renew) =
-        (CatalogMachine::<u64>::default(), || Change::Renew { group: 7, node: 2, since: 1 });
+        (CatalogMachine::<u64>::default(), || CatalogCommand::Renew { group: 7, node: 2, since: 1 });
     (1..)
         .zip(changes().into_iter().chain([renew()]))
         .for_each(|(index, change)| drop(catalog.apply(index, change)));
@@ -163,15 +171,15 @@ fn a_catalog_with_a_renewed_seat_is_written_as_in_version_2() {
     .unwrap();
 
     let golden = golden::read(&folder("groups-2")).unwrap();
-    assert_eq!(serde_json::from_slice::<Change>(&golden["change"]).unwrap(), renew());
+    assert_eq!(serde_json::from_slice::<CatalogCommand>(&golden["change"]).unwrap(), renew());
     let read = CatalogMachine::<u64>::default().read_snapshot(&mut &golden["catalog"][..]).unwrap();
-    assert_eq!(read.catalog.plan(7).unwrap().seat(2), Some(Seat { node: 2, since: 6 }));
+    assert_eq!(read.catalog.plan(7).unwrap().seat(2), Some(ReplicaId { node: 2, since: 6 }));
     assert_eq!(catalog_snapshot(&read), golden["catalog"]);
 }
 
 #[test]
 fn a_replacement_is_written_as_in_version_2() {
-    let replace = Change::Replace {
+    let replace = CatalogCommand::Replace {
         group: 7,
         generation: 1,
         placement: Placement::voters([1]),
@@ -179,7 +187,7 @@ fn a_replacement_is_written_as_in_version_2() {
         unasked: [3].into(),
     };
     let json = r#"{"Replace":{"group":7,"generation":1,"placement":{"voters":[1],"learners":[],"preferred":null},"seeded_on":2,"unasked":[3]}}"#;
-    assert_eq!(serde_json::from_str::<Change>(json).unwrap(), replace);
+    assert_eq!(serde_json::from_str::<CatalogCommand>(json).unwrap(), replace);
     let mut catalog = CatalogMachine::<u64>::default();
     catalog.apply(5, replace).unwrap();
     assert!(catalog_snapshot(&catalog).starts_with(b"quorate catalog 2\n"));
@@ -189,5 +197,5 @@ fn a_replacement_is_written_as_in_version_2() {
 fn later_versions_are_refused_by_their_number() {
     assert!(Label::decode(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
     assert!(machine().install(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
-    assert!(messages::<Request>(&[2, 0]).unwrap_err().contains("version 2, and this node 1"));
+    assert!(messages::<LinkRequest>(&[2, 0]).unwrap_err().contains("version 2, and this node 1"));
 }

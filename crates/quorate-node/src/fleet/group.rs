@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::timeout_at;
 
-use super::client::{Client, Patience};
-use super::driver::Order;
+use super::client::{FleetClient, RetryBudget};
+use super::driver::DriverRequest;
 use super::error::GroupError;
-use super::replica_state::Machine;
+use super::replica_state::ReplicaState;
 use super::types::{GroupId, GroupSnapshot, GroupStatus};
-use crate::state::application::State;
-use crate::state::command::Command;
+use crate::state::application::ApplicationState;
+use crate::state::command::LogCommand;
 use crate::state::state_machine::StateMachine;
 
 /// One group of a [`Fleet`](super::Fleet), by its id. Cheap to clone; it keeps the node running, as the fleet's handle does.
@@ -21,7 +21,7 @@ use crate::state::state_machine::StateMachine;
 /// Each call fails with [`GroupError::NotFound`] if there is no such group. A call may be dropped at any time; a command may then
 /// still be applied.
 pub struct Group<S> {
-    pub(crate) client: Arc<Client>,
+    pub(crate) client: Arc<FleetClient>,
     pub(crate) id: GroupId,
     pub(crate) timeout: Duration,
     pub(crate) state: PhantomData<fn() -> S>,
@@ -39,7 +39,7 @@ impl<S: StateMachine> Group<S> {
     ///
     /// Unless the error [may have an effect](GroupError::may_have_effect), the command was not and will not be applied.
     pub async fn propose(&self, command: S::Command) -> Result<S::Response, GroupError> {
-        let encoded = Command::of::<S>(&command, false).map_err(|cause| GroupError::Invalid { cause })?;
+        let encoded = LogCommand::of::<S>(&command, false).map_err(|cause| GroupError::Invalid { cause })?;
         let frees_space = S::frees_space(&command);
         drop(command);
         let response = Box::pin(self.client.propose(self.id, encoded, frees_space, self.patience())).await?;
@@ -116,7 +116,7 @@ impl<S: StateMachine> Group<S> {
         let mut patience = self.patience();
         loop {
             let (_, key) = self.client.seat(self.id, &patience).await?;
-            match self.client.order(|caller| Order::GroupStatus(key, caller)).await {
+            match self.client.order(|caller| DriverRequest::GroupStatus(key, caller)).await {
                 Some(status) => return Ok(status),
                 None if patience.pause().await => {}
                 None => return Err(patience.timeout(self.id)),
@@ -124,7 +124,7 @@ impl<S: StateMachine> Group<S> {
         }
     }
 
-    fn patience(&self) -> Patience {
+    fn patience(&self) -> RetryBudget {
         self.client.patience(self.timeout)
     }
 
@@ -137,12 +137,12 @@ impl<S: StateMachine> Group<S> {
     /// Never blocks: readers of a slow state machine would otherwise occupy the threads that all groups need.
     async fn look<T>(
         &self,
-        machine: &Machine,
-        patience: &Patience,
+        machine: &ReplicaState,
+        patience: &RetryBudget,
         read: impl FnOnce(&S) -> T,
     ) -> Result<T, GroupError> {
         let failed = |cause: &str| GroupError::Failed { group: self.id, cause: cause.to_owned() };
-        let state: &State<S> =
+        let state: &ApplicationState<S> =
             machine.typed.downcast_ref().ok_or_else(|| failed("its state has another type"))?;
         loop {
             let changed = machine.changed.notified();
@@ -155,14 +155,18 @@ impl<S: StateMachine> Group<S> {
         }
     }
 
-    async fn export(&self, machine: Arc<Machine>, patience: &Patience) -> Result<GroupSnapshot, GroupError> {
+    async fn export(
+        &self,
+        machine: Arc<ReplicaState>,
+        patience: &RetryBudget,
+    ) -> Result<GroupSnapshot, GroupError> {
         if !timeout_at(patience.deadline, machine.is_whole()).await.map_err(|_| patience.timeout(self.id))? {
             return Err(GroupError::Failed {
                 group: self.id,
                 cause: "the state machine panicked".to_owned(),
             });
         }
-        let exported = self.client.setup.site.blocking(move || machine.freeze()?.export());
+        let exported = self.client.setup.host.blocking(move || machine.freeze()?.export());
         let exported =
             timeout_at(patience.deadline, exported).await.map_err(|_| patience.timeout(self.id))?;
         let exported = exported.unwrap_or_else(|error| Err(error.to_string()));

@@ -10,15 +10,15 @@ use futures_util::future::{BoxFuture, try_join};
 use futures_util::stream::FuturesUnordered;
 use quorate_core::Time;
 use quorate_core::message::Ticket;
-use quorate_grpc::{Lane, Pipe};
+use quorate_grpc::{FrameStream, Lane};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::entry::{Key, LogId, Seat, Vote};
+use super::entry::{Key, LogId, ReplicaId, Vote};
 use super::framed::Framed;
-use super::scheduling::{Line, Window};
-use super::wire::{Ask, Outcome, Request, Response};
+use super::scheduling::{LinkWindow, ReplicaQueue};
+use super::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest};
 use crate::api::member::NodeId;
-use crate::node::untyped::Engine;
+use crate::node::untyped::UntypedNode;
 
 /// Maximum bytes of entries in flight to one node, for all groups. The last request may exceed it.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
@@ -30,23 +30,23 @@ const BEATS_LATE_LEASES_MAX: u32 = 4;
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Names a pipe that another node has opened. Never reused.
-pub(crate) type PipeId = u64;
+pub(crate) type StreamId = u64;
 
 pub(crate) struct Links {
-    engine: Engine,
+    inner: UntypedNode,
     /// The removed nodes whose replicas run on a member, with that member.
     pub(crate) renamed: BTreeMap<NodeId, NodeId>,
     /// The nodes that this one sends requests to.
-    outbound: BTreeMap<NodeId, Outbound>,
-    inbound: BTreeMap<PipeId, Inbound>,
-    dialing: FuturesUnordered<BoxFuture<'static, Arrival>>,
-    accepted: mpsc::Receiver<(NodeId, Lane, Pipe)>,
+    outbound: BTreeMap<NodeId, OutboundStream>,
+    inbound: BTreeMap<StreamId, InboundStream>,
+    dialing: FuturesUnordered<BoxFuture<'static, NetworkEvent>>,
+    accepted: mpsc::Receiver<(NodeId, Lane, FrameStream)>,
     /// The last number of a request or a pipe.
     numbers: u64,
     pub(crate) messages_sent: u64,
 }
 
-enum Outbound {
+enum OutboundStream {
     Down,
     Dialing,
     Up(Box<Link>),
@@ -67,14 +67,14 @@ pub(crate) struct Link {
     /// Whether the node's disk was full at the last beat, and whether it has said so since.
     is_full: bool,
     is_told_full: bool,
-    asked: BTreeMap<u64, Asked>,
+    asked: BTreeMap<u64, PendingRequest>,
     /// Bytes of entries, and heartbeats of single groups.
-    pub(crate) entries: Window,
-    pub(crate) heartbeats: Window,
+    pub(crate) entries: LinkWindow,
+    pub(crate) heartbeats: LinkWindow,
 }
 
 /// A pipe from another node.
-struct Inbound {
+struct InboundStream {
     node: NodeId,
     lane: Lane,
     pipe: Framed,
@@ -86,26 +86,26 @@ struct Inbound {
 }
 
 /// A request that waits for its answer.
-pub(crate) enum Asked {
-    Call(oneshot::Sender<Outcome>),
+pub(crate) enum PendingRequest {
+    Call(oneshot::Sender<CallOutcome>),
     /// Of the replica `key`, to `peer`.
     Raft {
         key: Key,
-        peer: Seat,
-        request: Sent,
+        peer: ReplicaId,
+        request: SentRequest,
     },
 }
 
-pub(crate) enum Sent {
+pub(crate) enum SentRequest {
     Vote { vote: Vote, is_pre_vote: bool },
     Transfer,
     Heartbeat(Ticket),
     Append { ticket: Ticket, prev: Option<LogId>, bytes: u64 },
-    Snapshot(Box<Sending>),
+    Snapshot(Box<OutgoingSnapshot>),
 }
 
 /// A snapshot on its way to a peer.
-pub(crate) struct Sending {
+pub(crate) struct OutgoingSnapshot {
     pub(crate) ticket: Ticket,
     pub(crate) session: u64,
     pub(crate) vote: Vote,
@@ -119,23 +119,23 @@ pub(crate) struct Sending {
 /// Where an answer goes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Asker {
-    pub(crate) pipe: PipeId,
+    pub(crate) pipe: StreamId,
     pub(crate) number: u64,
 }
 
 /// What comes from the network. A frame of `None` is the end of its pipe.
-pub(crate) enum Arrival {
+pub(crate) enum NetworkEvent {
     Dialed(NodeId, Option<Box<Link>>),
     Accepted(NodeId, Lane, Box<Framed>),
-    Requests(PipeId, Option<Bytes>),
+    Requests(StreamId, Option<Bytes>),
     Responses(NodeId, Option<Bytes>),
 }
 
 impl Links {
-    pub(crate) fn new(engine: Engine) -> Self {
+    pub(crate) fn new(inner: UntypedNode) -> Self {
         Self {
-            accepted: engine.peers().accept_pipes(),
-            engine,
+            accepted: inner.peers.accept_pipes(),
+            inner,
             renamed: BTreeMap::new(),
             outbound: BTreeMap::new(),
             inbound: BTreeMap::new(),
@@ -146,11 +146,11 @@ impl Links {
     }
 
     /// Adds what has arrived, on bulk pipes only if `reads_bulk`. Frames come first: they belong to the pipes that are open now.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, reads_bulk: bool, arrivals: &mut Vec<Arrival>) {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, reads_bulk: bool, arrivals: &mut Vec<NetworkEvent>) {
         for (&node, outbound) in &mut self.outbound {
-            let Outbound::Up(link) = outbound else { continue };
+            let OutboundStream::Up(link) = outbound else { continue };
             for pipe in once(&mut link.control).chain(reads_bulk.then_some(&mut link.bulk)) {
-                if pipe.poll(cx, |frame| arrivals.push(Arrival::Responses(node, frame))) {
+                if pipe.poll(cx, |frame| arrivals.push(NetworkEvent::Responses(node, frame))) {
                     link.silent_beats = 0;
                 }
             }
@@ -159,7 +159,7 @@ impl Links {
             // A pipe that is left out is polled again at the next beat.
             if (reads_bulk || inbound.lane == Lane::Control)
                 && inbound.pipe.queued_bytes() < RESPONSE_BYTES_MAX
-                && inbound.pipe.poll(cx, |frame| arrivals.push(Arrival::Requests(id, frame)))
+                && inbound.pipe.poll(cx, |frame| arrivals.push(NetworkEvent::Requests(id, frame)))
             {
                 inbound.silent_beats = 0;
             }
@@ -168,14 +168,14 @@ impl Links {
             arrivals.push(dialed);
         }
         while let Poll::Ready(Some((node, lane, pipe))) = self.accepted.poll_recv(cx) {
-            arrivals.push(Arrival::Accepted(node, lane, Box::new(Framed::new(pipe))));
+            arrivals.push(NetworkEvent::Accepted(node, lane, Box::new(Framed::new(pipe))));
         }
     }
 
     /// Sends what the turn has written.
     pub(crate) fn flush(&mut self) {
         for outbound in self.outbound.values_mut() {
-            if let Outbound::Up(link) = outbound {
+            if let OutboundStream::Up(link) = outbound {
                 link.control.flush();
                 link.bulk.flush();
             }
@@ -197,47 +197,47 @@ impl Links {
             self.dial(node);
         }
         match self.outbound.get_mut(&node) {
-            Some(Outbound::Up(link)) => Some(link),
+            Some(OutboundStream::Up(link)) => Some(link),
             _ => None,
         }
     }
 
     /// Whether the host of a node has said that its disk is full.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
-        matches!(self.outbound.get(&self.host(node)), Some(Outbound::Up(link)) if link.is_full)
+        matches!(self.outbound.get(&self.host(node)), Some(OutboundStream::Up(link)) if link.is_full)
     }
 
     fn dial(&mut self, node: NodeId) {
-        let Some(member) = self.engine.replica().state().members().membership.get_node(&node).cloned() else {
-            self.outbound.insert(node, Outbound::Down);
+        let Some(member) = self.inner.local.state().members().membership.get_node(&node).cloned() else {
+            self.outbound.insert(node, OutboundStream::Down);
             return;
         };
-        self.outbound.insert(node, Outbound::Dialing);
-        if node == self.engine.replica().id() {
+        self.outbound.insert(node, OutboundStream::Dialing);
+        if node == self.inner.local.id() {
             let ((control, control_end), (bulk, bulk_end)) = (Framed::local(), Framed::local());
             let arrivals = [
-                Arrival::Accepted(node, Lane::Control, Box::new(control_end)),
-                Arrival::Accepted(node, Lane::Bulk, Box::new(bulk_end)),
-                Arrival::Dialed(node, Some(Box::new(Link::new(control, bulk)))),
+                NetworkEvent::Accepted(node, Lane::Control, Box::new(control_end)),
+                NetworkEvent::Accepted(node, Lane::Bulk, Box::new(bulk_end)),
+                NetworkEvent::Dialed(node, Some(Box::new(Link::new(control, bulk)))),
             ];
             return arrivals.into_iter().for_each(|arrival| self.dialing.push(Box::pin(async { arrival })));
         }
-        let engine = self.engine.clone();
+        let inner = self.inner.clone();
         self.dialing.push(Box::pin(async move {
-            let open = |lane| engine.peers().open_pipe(node, &member, lane);
+            let open = |lane| inner.peers.open_frame_stream(node, &member, lane);
             let pipes = try_join(open(Lane::Control), open(Lane::Bulk)).await.ok();
             let link = pipes.map(|(control, bulk)| Link::new(Framed::new(control), Framed::new(bulk)));
-            Arrival::Dialed(node, link.map(Box::new))
+            NetworkEvent::Dialed(node, link.map(Box::new))
         }));
     }
 
     pub(crate) fn dialed(&mut self, node: NodeId, link: Option<Box<Link>>) {
-        self.outbound.insert(node, link.map_or(Outbound::Down, Outbound::Up));
+        self.outbound.insert(node, link.map_or(OutboundStream::Down, OutboundStream::Up));
     }
 
     /// Ends a link. Callers whose requests were in flight learn that these are lost.
     pub(crate) fn hang_up(&mut self, node: NodeId) {
-        self.outbound.insert(node, Outbound::Down);
+        self.outbound.insert(node, OutboundStream::Down);
     }
 
     /// Ends the link of this node to itself, if there is one, until a replica asks for it again.
@@ -246,7 +246,7 @@ impl Links {
     }
 
     /// Sends a request, if the link is up. Returns its number.
-    pub(crate) fn ask(&mut self, to: Seat, ask: Ask, asked: Asked) -> Option<u64> {
+    pub(crate) fn ask(&mut self, to: ReplicaId, ask: ReplicaRequest, asked: PendingRequest) -> Option<u64> {
         self.numbers += 1;
         let number = self.numbers;
         let link = self.to(to.node)?;
@@ -255,16 +255,17 @@ impl Links {
         }
         link.asked.insert(number, asked);
         // Vote requests come by the thousand when a node dies. A beat behind them would cost the surviving leaders their leases.
-        let pipe = if matches!(ask, Ask::Heartbeat { .. }) { &mut link.control } else { &mut link.bulk };
-        pipe.write(&Request::Ask { number, to: to.since, ask });
+        let pipe =
+            if matches!(ask, ReplicaRequest::Heartbeat { .. }) { &mut link.control } else { &mut link.bulk };
+        pipe.write(&LinkRequest::Ask { number, to: to.since, ask });
         self.messages_sent += 1;
         Some(number)
     }
 
     /// Tells a follower that the leader `from` takes its group off the list.
-    pub(crate) fn unlist(&mut self, to: Seat, from: Key) {
+    pub(crate) fn unlist(&mut self, to: ReplicaId, from: Key) {
         if let Some(link) = self.to(to.node) {
-            link.control.write(&Request::Unlist { to: to.since, from });
+            link.control.write(&LinkRequest::Unlist { to: to.since, from });
             self.messages_sent += 1;
         }
     }
@@ -274,12 +275,12 @@ impl Links {
         let (mut down, mut beats) = (Vec::new(), 0);
         for (&node, outbound) in &mut self.outbound {
             match outbound {
-                Outbound::Down => down.push(node),
-                Outbound::Dialing => {}
-                Outbound::Up(link) => {
+                OutboundStream::Down => down.push(node),
+                OutboundStream::Dialing => {}
+                OutboundStream::Up(link) => {
                     link.beats.push_back(now);
                     link.silent_beats = link.silent_beats.saturating_add(1);
-                    link.control.write(&Request::Beat);
+                    link.control.write(&LinkRequest::Beat);
                     beats += 1;
                 }
             }
@@ -299,12 +300,12 @@ impl Links {
     /// overload, that adds the most work at the worst time. So a link that is only slow must last: any frame shows that its node is
     /// alive. And silence is counted in beats, not in time, because this node may be the one that was not running. Leases are not
     /// affected: they count only beats, by their time.
-    pub(crate) fn silent(&self, beats_max: u32) -> (Vec<NodeId>, Vec<PipeId>) {
+    pub(crate) fn silent(&self, beats_max: u32) -> (Vec<NodeId>, Vec<StreamId>) {
         let is_dead = |silent: u32, late: u32| {
             silent >= beats_max || late >= beats_max.saturating_mul(BEATS_LATE_LEASES_MAX)
         };
         let links = self.outbound.iter().filter(|(_, outbound)| {
-            matches!(outbound, Outbound::Up(link) if is_dead(link.silent_beats, link.beats.len().try_into().unwrap_or(u32::MAX)))
+            matches!(outbound, OutboundStream::Up(link) if is_dead(link.silent_beats, link.beats.len().try_into().unwrap_or(u32::MAX)))
         });
         let silence_of =
             |node| self.inbound.values().filter(|pipe| pipe.node == node).map(|pipe| pipe.silent_beats).min();
@@ -319,37 +320,39 @@ impl Links {
     // --- From other nodes.
 
     /// Adds a pipe. Returns the one that it replaces, which the caller closes.
-    pub(crate) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, pipe: Framed) -> Option<PipeId> {
+    pub(crate) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, pipe: Framed) -> Option<StreamId> {
         let mut earlier = self.inbound.iter().rev();
         let replaced = earlier.find(|(_, pipe)| pipe.node == node && pipe.lane == lane).map(|(id, _)| *id);
         self.numbers += 1;
-        self.inbound
-            .insert(self.numbers, Inbound { node, lane, pipe, heard: now, late_beats: 0, silent_beats: 0 });
+        self.inbound.insert(
+            self.numbers,
+            InboundStream { node, lane, pipe, heard: now, late_beats: 0, silent_beats: 0 },
+        );
         replaced
     }
 
-    pub(crate) fn close(&mut self, pipe: PipeId) {
+    pub(crate) fn close(&mut self, pipe: StreamId) {
         self.inbound.remove(&pipe);
     }
 
     /// When the last beat arrived on a pipe, if that is open.
-    pub(crate) fn heard(&self, pipe: PipeId) -> Option<Time> {
+    pub(crate) fn heard(&self, pipe: StreamId) -> Option<Time> {
         self.inbound.get(&pipe).map(|inbound| inbound.heard)
     }
 
     /// Notes a beat, and responds to it.
-    pub(crate) fn hear_beat(&mut self, now: Time, pipe: PipeId, is_full: bool) {
+    pub(crate) fn hear_beat(&mut self, now: Time, pipe: StreamId, is_full: bool) {
         if let Some(inbound) = self.inbound.get_mut(&pipe) {
             (inbound.heard, inbound.late_beats) = (now, 0);
         }
         if is_full {
-            self.respond(pipe, &Response::DISK_FULL);
+            self.respond(pipe, &LinkResponse::DISK_FULL);
         }
-        self.respond(pipe, &Response::Beat);
+        self.respond(pipe, &LinkResponse::Beat);
     }
 
     /// Sends a response, unless the pipe has ended.
-    pub(crate) fn respond(&mut self, pipe: PipeId, response: &Response) {
+    pub(crate) fn respond(&mut self, pipe: StreamId, response: &LinkResponse) {
         if let Some(inbound) = self.inbound.get_mut(&pipe) {
             inbound.pipe.write(response);
             self.messages_sent += 1;
@@ -368,13 +371,13 @@ impl Link {
             is_full: false,
             is_told_full: false,
             asked: BTreeMap::new(),
-            entries: Window::new(IN_FLIGHT_BYTES_MAX),
-            heartbeats: Window::new(HEARTBEATS_IN_FLIGHT_MAX),
+            entries: LinkWindow::new(IN_FLIGHT_BYTES_MAX),
+            heartbeats: LinkWindow::new(HEARTBEATS_IN_FLIGHT_MAX),
         }
     }
 
     /// Removes the request that has got its answer.
-    pub(crate) fn answered(&mut self, number: u64, ready: &mut Line) -> Option<Asked> {
+    pub(crate) fn answered(&mut self, number: u64, ready: &mut ReplicaQueue) -> Option<PendingRequest> {
         let asked = self.asked.remove(&number)?;
         if let Some((window, amount)) = self.window_of(&asked) {
             window.release(amount, ready);
@@ -382,7 +385,7 @@ impl Link {
         Some(asked)
     }
 
-    /// Notes a [`Response::DISK_FULL`]. It holds until a beat is answered without one before it.
+    /// Notes a [`LinkResponse::DISK_FULL`]. It holds until a beat is answered without one before it.
     pub(crate) fn note_full(&mut self) {
         self.is_told_full = true;
     }
@@ -393,10 +396,14 @@ impl Link {
     }
 
     /// The window in which a request counts, and for how much.
-    fn window_of(&mut self, asked: &Asked) -> Option<(&mut Window, u64)> {
+    fn window_of(&mut self, asked: &PendingRequest) -> Option<(&mut LinkWindow, u64)> {
         match asked {
-            Asked::Raft { request: Sent::Append { bytes, .. }, .. } => Some((&mut self.entries, *bytes)),
-            Asked::Raft { request: Sent::Heartbeat(_), .. } => Some((&mut self.heartbeats, 1)),
+            PendingRequest::Raft { request: SentRequest::Append { bytes, .. }, .. } => {
+                Some((&mut self.entries, *bytes))
+            }
+            PendingRequest::Raft { request: SentRequest::Heartbeat(_), .. } => {
+                Some((&mut self.heartbeats, 1))
+            }
             _ => None,
         }
     }

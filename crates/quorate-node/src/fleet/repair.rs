@@ -10,9 +10,9 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
 use super::Fleet;
-use super::catalog::{self, Change};
-use super::driver::Order;
-use super::entry::Seat;
+use super::catalog::{self, CatalogCommand};
+use super::driver::DriverRequest;
+use super::entry::ReplicaId;
 use super::types::GroupId;
 use crate::api::member::NodeId;
 
@@ -24,10 +24,10 @@ impl Fleet<()> {
     pub(crate) fn repair_replicas(&self) {
         let interval = self.client.setup.options.election_timeout_max;
         let fleet = self.with_timeout(interval).downgrade();
-        self.engine().replica().life().spawn(async move {
+        self.inner().local.lifecycle().spawn(async move {
             let mut reported = None;
             while let Some(fleet) = fleet.upgrade() {
-                if fleet.client.order(Order::Damaged).await == Some(None) {
+                if fleet.client.order(DriverRequest::Damaged).await == Some(None) {
                     // Damage has taken the watermark. Until it is back, a new group on this node counts as damaged. So do not pause for long.
                     if fleet.read_catalog().await.is_ok() {
                         fleet.confirm_catalog().await;
@@ -50,9 +50,9 @@ impl Fleet<()> {
     /// Asks for a new seat for each damaged replica. Fails with a member that may be unable to read that change.
     async fn renew_seats(&self) -> Result<(), NodeId> {
         let client = &self.client;
-        let mut damaged = client.order(Order::Damaged).await.flatten().unwrap_or_default();
+        let mut damaged = client.order(DriverRequest::Damaged).await.flatten().unwrap_or_default();
         // A sole replica has nothing to be rebuilt from.
-        let needs_seat = |(group, seat): &(GroupId, Seat)| {
+        let needs_seat = |(group, seat): &(GroupId, ReplicaId)| {
             self.catalog().plan(*group).is_some_and(|plan| plan.is_placed(*seat) && plan.seats.len() > 1)
         };
         damaged.retain(needs_seat);
@@ -63,8 +63,8 @@ impl Fleet<()> {
         if let Some(node) = self.unconfirmed_readers().await.into_keys().next() {
             return Err(node);
         }
-        let renew = |(group, Seat { node, since })| async move {
-            let change = Change::Renew { group, node, since };
+        let renew = |(group, ReplicaId { node, since })| async move {
+            let change = CatalogCommand::Renew { group, node, since };
             match client.change(&change, &client.patience(self.timeout)).await {
                 Ok(_) => tracing::warn!(group, "rebuilding a damaged replica from the other copies"),
                 Err(error) => {
@@ -80,7 +80,7 @@ impl Fleet<()> {
     pub(crate) async fn confirm_catalog(&self) {
         let revision = self.catalog().lock().plans.revision;
         // If the driver has ended, the caller's next order fails.
-        drop(self.client.orders.send(Order::CatalogIsCurrent(revision)).await);
+        drop(self.client.orders.send(DriverRequest::CatalogIsCurrent(revision)).await);
     }
 
     /// The members that are not known to read version 2 of the catalog, with the version of those that respond. None once it is in use.
@@ -88,7 +88,7 @@ impl Fleet<()> {
         if self.catalog().lock().plans.is_version_2 {
             return BTreeMap::new();
         }
-        let (survey, members) = (self.survey().await, self.engine().replica().state().members());
+        let (survey, members) = (self.survey().await, self.inner().local.state().members());
         let version = |node| survey.nodes.get(node).map(|status| status.catalog_version);
         let versions = members.membership.nodes().map(|(node, _)| (*node, version(node)));
         versions.filter(|(_, version)| *version < Some(catalog::VERSION)).collect()

@@ -18,23 +18,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_core::log::next_index;
 use quorate_core::message::{Transfer, WriteSeq};
-use quorate_core::work::{Born, Event, Write};
+use quorate_core::work::{Event, InternalEntry, Write};
 use quorate_core::{Read, Time};
 use quorate_log::LogError;
 
 pub(crate) use self::elections::CAMPAIGNS_MAX;
 use self::elections::Elections;
-use self::heartbeats::{Listed, Peer};
+use self::heartbeats::{Follower, Listed};
 pub(crate) use self::snapshots::Reception;
-use self::snapshots::Snapshots;
-use super::catalog::Plan;
-use super::context::{Caller, Done, Reader, Shared, Synced};
-use super::entry::{Head, Key, Kind, LeaderId, LogId, Seat};
-use super::failure::Failure;
+use self::snapshots::ReplicaSnapshots;
+use super::catalog::GroupPlan;
+use super::context::{CallOrigin, DriverContext, JobResult, Reader, Synced};
+use super::entry::{EntryHeader, EntryKind, Key, LeaderId, LogId, ReplicaId};
+use super::failure::ReplicaFailure;
 use super::links::Asker;
-use super::replica_state::Machine;
+use super::replica_state::ReplicaState;
 use super::types::GroupId;
-use super::wire::{Answer, Outcome};
+use super::wire::{CallOutcome, ReplicaResponse};
 
 /// How long the first founder of a group waits before it campaigns, so that the others have created their replicas.
 const FOUNDING_DELAY: Duration = Duration::from_millis(10);
@@ -42,13 +42,13 @@ const FOUNDING_DELAY: Duration = Duration::from_millis(10);
 /// How often it tries that before it leaves the election to the timers.
 const FOUNDING_ATTEMPTS: u8 = 4;
 
-pub(crate) struct Replica {
+pub(crate) struct GroupReplica {
     pub(crate) group: GroupId,
     pub(crate) generation: u64,
     core: quorate_core::Replica<LeaderId>,
-    machine: Arc<Machine>,
+    machine: Arc<ReplicaState>,
     /// `None` after a start, until the catalog has caught up.
-    plan: Option<Arc<Plan>>,
+    plan: Option<Arc<GroupPlan>>,
     /// The revisions of the plans that the memberships in the log follow.
     followed: Vec<(Option<LogId>, u64)>,
     /// When a leader may next report to the catalog.
@@ -59,18 +59,18 @@ pub(crate) struct Replica {
     /// Entries for the next appends to the log.
     unwritten: VecDeque<Bytes>,
     /// Answers that wait for a write, in the order of their requests.
-    answers: VecDeque<(WriteSeq, Asker, Answer)>,
+    answers: VecDeque<(WriteSeq, Asker, ReplicaResponse)>,
     /// Since when a job has the state machine.
     busy_since: Option<Time>,
     /// When to repeat a job that a transient error has interrupted, and the last entry that it applies.
     apply_again: Option<Box<(Time, LogId)>>,
-    snapshots: Snapshots,
+    snapshots: ReplicaSnapshots,
     /// On a follower without space: the end of the leader's committed entries when this replica last refused entries.
     refused_at: Option<u64>,
     elections: Elections,
 
     /// On a leader: the other members.
-    peers: Vec<Peer>,
+    peers: Vec<Follower>,
     /// On a follower: the list on which its leader has the group.
     listed: Option<Listed>,
     /// The leadership that this replica takes over once it has the leader's log, and until when.
@@ -81,17 +81,17 @@ pub(crate) struct Replica {
     pub(crate) armed: Option<Time>,
 
     /// On a leader: who waits for the entry at an index, and who for a quorum.
-    proposers: VecDeque<(u64, Caller)>,
-    reads: VecDeque<(Read<LeaderId>, Caller)>,
+    proposers: VecDeque<(u64, CallOrigin)>,
+    reads: VecDeque<(Read<LeaderId>, CallOrigin)>,
     /// Who waits until the entries below an index are applied.
     readers: Vec<(u64, Reader)>,
 
     /// Why the driver must stop this replica.
-    pub(crate) failure: Option<Failure>,
+    pub(crate) failure: Option<ReplicaFailure>,
 }
 
-impl Replica {
-    pub(crate) fn seat(&self) -> Seat {
+impl GroupReplica {
+    pub(crate) fn seat(&self) -> ReplicaId {
         *self.core.id()
     }
 
@@ -107,8 +107,8 @@ impl Replica {
     /// it must not stay, so that no later beat counts for it.
     pub(crate) fn step<T>(
         &mut self,
-        shared: &mut Shared,
-        step: impl FnOnce(&mut Self, &mut Shared) -> T,
+        shared: &mut DriverContext,
+        step: impl FnOnce(&mut Self, &mut DriverContext) -> T,
     ) -> T {
         self.hear_beats(shared);
         let result = step(self, shared);
@@ -122,7 +122,7 @@ impl Replica {
     }
 
     /// Does a limited amount of the work that is due. Returns when the replica needs its next turn, if nothing else happens.
-    pub(crate) fn turn(&mut self, shared: &mut Shared) -> Option<Time> {
+    pub(crate) fn turn(&mut self, shared: &mut DriverContext) -> Option<Time> {
         self.run_timers(shared);
         self.follow_plan(shared);
         self.settle(shared);
@@ -151,26 +151,26 @@ impl Replica {
         [deadline, report, self.founding.map(|(at, _)| at)].into_iter().chain(retries).flatten().min()
     }
 
-    fn run_timers(&mut self, shared: &mut Shared) {
-        let (now, site) = (shared.now, &shared.setup.site);
+    fn run_timers(&mut self, shared: &mut DriverContext) {
+        let (now, host) = (shared.now, &shared.setup.host);
         if let Some((at, attempts)) = self.founding {
             if self.core.vote().leader_id.term > 0 || attempts == 0 {
                 self.founding = None;
             } else if now >= at {
                 self.founding = Some((now + self.core.options().heartbeat_interval, attempts - 1));
-                self.core.elect(now, site.random(), true);
+                self.core.elect(now, host.random(), true);
             }
         }
         if let Some(taking_over) = self.taking_over.take().filter(|taking_over| now < taking_over.1) {
             match self.core.transfer_outcome(&taking_over.0) {
                 None => self.taking_over = Some(taking_over),
-                Some(Ok(())) => self.core.take_over(now, site.random()),
+                Some(Ok(())) => self.core.take_over(now, host.random()),
                 Some(Err(_)) => {}
             }
         }
         // A listed follower learns from the driver when the beats end.
         if self.listed.is_none() && self.deadline().is_some_and(|deadline| deadline <= now) {
-            self.core.timeout(now, site.random());
+            self.core.timeout(now, host.random());
             // Until here, the next entries would have told the followers.
             self.core.pass_commit_on();
             self.peers.iter_mut().for_each(|peer| _ = peer.paused_until.take_if(|until| *until <= now));
@@ -181,11 +181,15 @@ impl Replica {
     }
 
     /// Handles the effects of a step.
-    fn settle(&mut self, shared: &mut Shared) {
-        for born in self.core.take_born() {
+    fn settle(&mut self, shared: &mut DriverContext) {
+        for born in self.core.take_internal_entries() {
             match born {
-                Born::Blank(id) => self.unwritten.push_back(Head { id, kind: Kind::Blank }.entry(&[])),
-                Born::Membership(id, _) => self.fail(format!("entry {id} is a membership without a plan")),
+                InternalEntry::Blank(id) => {
+                    self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Blank }.entry(&[]))
+                }
+                InternalEntry::Membership(id, _) => {
+                    self.fail(format!("entry {id} is a membership without a plan"))
+                }
             }
         }
         for event in self.core.take_events() {
@@ -198,7 +202,7 @@ impl Replica {
         self.tend_lists(shared);
     }
 
-    fn handle(&mut self, shared: &mut Shared, event: &Event<LeaderId>) {
+    fn handle(&mut self, shared: &mut DriverContext, event: &Event<LeaderId>) {
         // Thousands of groups elect at once, so only faults are logged by default.
         tracing::debug!(group = self.group, seat = %self.seat(), ?event);
         match event {
@@ -227,32 +231,34 @@ impl Replica {
         }
     }
 
-    fn end_leadership(&mut self, shared: &mut Shared) {
+    fn end_leadership(&mut self, shared: &mut DriverContext) {
         std::mem::take(&mut self.peers).iter_mut().for_each(|peer| peer.unlist(shared, self.key()));
         // The callers try again at the next leader, which applies their commands once.
-        std::mem::take(&mut self.proposers).into_iter().for_each(|(_, it)| shared.tell(it, Outcome::Lost));
+        std::mem::take(&mut self.proposers)
+            .into_iter()
+            .for_each(|(_, it)| shared.tell(it, CallOutcome::Lost));
         std::mem::take(&mut self.reads)
             .into_iter()
-            .for_each(|(_, it)| shared.tell(it, Outcome::NotLeader(None)));
+            .for_each(|(_, it)| shared.tell(it, CallOutcome::NotLeader(None)));
     }
 
-    fn fail(&mut self, failure: impl Into<Failure>) {
+    fn fail(&mut self, failure: impl Into<ReplicaFailure>) {
         self.failure.get_or_insert(failure.into());
     }
 
     /// Ends a replica that has failed or is removed, and tells all that wait for it.
-    pub(crate) fn end(mut self: Box<Self>, shared: &mut Shared) {
+    pub(crate) fn end(mut self: Box<Self>, shared: &mut DriverContext) {
         self.end_leadership(shared);
         self.leave_list(shared);
         let askers = self.answers.iter().map(|(_, asker, _)| *asker);
-        askers.chain(self.snapshots.sender).for_each(|asker| shared.answer(asker, Answer::Refused));
+        askers.chain(self.snapshots.sender).for_each(|asker| shared.answer(asker, ReplicaResponse::Refused));
         self.end_campaign();
         shared.ended.push((self.key(), self.machine.clone()));
         shared.dispose(self.key(), self);
     }
 
     /// Stages the writes for the log. They are readable at once.
-    fn write(&mut self, shared: &mut Shared) -> Result<(), LogError> {
+    fn write(&mut self, shared: &mut DriverContext) -> Result<(), LogError> {
         let (key, log) = (self.key(), &shared.setup.log);
         while let Some(write) = self.core.next_write() {
             let (seq, position) = match write {
@@ -288,21 +294,21 @@ impl Replica {
     }
 
     /// Takes the result of a job.
-    pub(crate) fn finish(&mut self, shared: &mut Shared, done: Done) {
+    pub(crate) fn finish(&mut self, shared: &mut DriverContext, done: JobResult) {
         match done {
-            Done::Applied { last, outcomes, is_complete } => {
+            JobResult::Applied { last, outcomes, is_complete } => {
                 self.applied(shared, last, outcomes, is_complete)
             }
-            Done::Unread { peer, ticket, first, failure } => {
+            JobResult::Unread { peer, ticket, first, failure } => {
                 self.unread(shared, (peer, ticket), first, failure)
             }
-            Done::Read { peer, append, entries } => self.send_entries(shared, peer, &append, entries),
-            Done::Frozen(frozen, place) => self.build(shared, *frozen, place),
-            Done::Built(built) => self.built(shared, built),
-            Done::Loaded { peer, sending } => self.send_part(shared, peer, sending),
-            Done::Installed(bytes) => self.installed(shared, bytes),
-            Done::Failed(failure) => self.fail(failure),
-            Done::Undeleted | Done::Nothing => {}
+            JobResult::Read { peer, append, entries } => self.send_entries(shared, peer, &append, entries),
+            JobResult::Frozen(frozen, place) => self.build(shared, *frozen, place),
+            JobResult::Built(built) => self.built(shared, built),
+            JobResult::Loaded { peer, sending } => self.send_part(shared, peer, sending),
+            JobResult::Installed(bytes) => self.installed(shared, bytes),
+            JobResult::Failed(failure) => self.fail(failure),
+            JobResult::Undeleted | JobResult::Nothing => {}
         }
     }
 }

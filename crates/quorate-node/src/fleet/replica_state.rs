@@ -10,31 +10,33 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::entry::{FORMAT, Head, Kind, LogId, Members, Placed, Proposal, extend, without_format};
+use super::entry::{
+    EntryHeader, EntryKind, FORMAT, GroupMembership, GroupProposal, LogId, Placed, extend, without_format,
+};
 use super::types::{GroupId, GroupSnapshot};
-use super::wire::Outcome;
-use crate::state::application::{Application, WriteSnapshot};
-use crate::state::command::{Reply, decode, decode_first, unpanicked};
+use super::wire::CallOutcome;
+use crate::state::application::{UntypedStateMachine, WriteSnapshot};
+use crate::state::command::{ApplyReply, decode, decode_first, unpanicked};
 use crate::state::replicated_metadata::At;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Interval between the calls of [`Machine::expire_responses`], and the number of them for which an idle session keeps its responses.
+/// Interval between the calls of [`ReplicaState::expire_responses`], and the number of them for which an idle session keeps its responses.
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 const IDLE_CHECKS_MAX: u8 = 10;
 
 /// The state of an application, behind an interface of bytes and with its type.
-pub(crate) type Typed = (Arc<dyn Application>, Arc<dyn Any + Send + Sync>);
+pub(crate) type Typed = (Arc<dyn UntypedStateMachine>, Arc<dyn Any + Send + Sync>);
 
 /// Creates the empty state of a group.
 pub(crate) type NewState = Arc<dyn Fn(GroupId) -> Typed + Send + Sync>;
 
-pub(crate) struct Machine {
-    application: Arc<dyn Application>,
+pub(crate) struct ReplicaState {
+    application: Arc<dyn UntypedStateMachine>,
     pub(crate) typed: Arc<dyn Any + Send + Sync>,
     /// Locked while the application's state changes.
-    position: Mutex<Position>,
+    position: Mutex<ReplicaHeader>,
     /// A copy that can be read while a command is applied.
     is_sealed: AtomicBool,
     /// Notified after a change, for readers that found the state locked.
@@ -43,34 +45,38 @@ pub(crate) struct Machine {
 
 /// What a snapshot holds before the application's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
+pub(crate) struct ReplicaHeader {
     pub(crate) applied: Option<LogId>,
     /// The entry of the members; `None` for the founders.
     pub(crate) members_at: Option<LogId>,
-    pub(crate) members: Members,
-    sessions: BTreeMap<u64, Session>,
+    pub(crate) members: GroupMembership,
+    sessions: BTreeMap<u64, NodeSession>,
     is_sealed: bool,
 }
 
 /// The requests of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Session {
+struct NodeSession {
     start: u64,
     floor: u64,
-    outcomes: BTreeMap<u64, Outcome>,
-    /// Calls of [`Machine::expire_responses`] since its last request.
+    outcomes: BTreeMap<u64, CallOutcome>,
+    /// Calls of [`ReplicaState::expire_responses`] since its last request.
     #[serde(skip)]
     idle_checks: u8,
 }
 
 /// A view of the state that later commands do not change.
-pub(crate) struct Frozen {
-    position: Position,
+pub(crate) struct FrozenReplica {
+    position: ReplicaHeader,
     write: WriteSnapshot,
 }
 
-impl Machine {
-    pub(crate) fn new(new_state: &NewState, group: GroupId, founders: Members) -> Result<Self, String> {
+impl ReplicaState {
+    pub(crate) fn new(
+        new_state: &NewState,
+        group: GroupId,
+        founders: GroupMembership,
+    ) -> Result<Self, String> {
         let (application, typed) = unpanicked(|| new_state(group))
             .map_err(|panic| format!("the function that creates its state panicked: {panic}"))?;
         if application.wake_version().is_some() {
@@ -78,7 +84,7 @@ impl Machine {
         }
         let sessions = BTreeMap::new();
         let position =
-            Position { applied: None, members_at: None, members: founders, sessions, is_sealed: false };
+            ReplicaHeader { applied: None, members_at: None, members: founders, sessions, is_sealed: false };
         Ok(Self {
             application,
             typed,
@@ -88,12 +94,12 @@ impl Machine {
         })
     }
 
-    pub(crate) fn position(&self) -> MutexGuard<'_, Position> {
+    pub(crate) fn position(&self) -> MutexGuard<'_, ReplicaHeader> {
         self.position.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Places a state that was given to a new group.
-    pub(crate) fn begin(&self, last: LogId, founders: Members) {
+    pub(crate) fn begin(&self, last: LogId, founders: GroupMembership) {
         let mut position = self.position();
         (position.applied, position.members) = (Some(last), founders);
     }
@@ -103,7 +109,11 @@ impl Machine {
     }
 
     /// Applies the next entries, and adds the outcomes that callers may wait for, with their indexes.
-    pub(crate) fn apply(&self, entries: &[Bytes], outcomes: &mut Vec<(u64, Outcome)>) -> Result<(), String> {
+    pub(crate) fn apply(
+        &self,
+        entries: &[Bytes],
+        outcomes: &mut Vec<(u64, CallOutcome)>,
+    ) -> Result<(), String> {
         let mut position = self.position();
         let applied = entries.iter().try_for_each(|entry| {
             let index = quorate_core::log::next_index(position.applied.as_ref());
@@ -118,25 +128,25 @@ impl Machine {
 
     fn apply_one(
         &self,
-        position: &mut Position,
+        position: &mut ReplicaHeader,
         index: u64,
         entry: &[u8],
-    ) -> Result<Option<Outcome>, String> {
-        let (Head { id, kind }, proposal) = Head::of(entry)?;
+    ) -> Result<Option<CallOutcome>, String> {
+        let (EntryHeader { id, kind }, proposal) = EntryHeader::of(entry)?;
         if id.index != index {
             return Err(format!("the log holds entry {id} in its place"));
         }
         let outcome = match kind {
-            Kind::Blank => None,
-            Kind::Members(members) => {
+            EntryKind::Blank => None,
+            EntryKind::Members(members) => {
                 (position.members_at, position.members) = (Some(id), members);
                 None
             }
-            Kind::Command { .. } => Some(self.apply_once(position, index, &decode(proposal)?)?),
-            Kind::Seal => {
+            EntryKind::Command { .. } => Some(self.apply_once(position, index, &decode(proposal)?)?),
+            EntryKind::Seal => {
                 position.is_sealed = true;
                 self.is_sealed.store(true, Ordering::Release);
-                Some(Outcome::Sealed)
+                Some(CallOutcome::Sealed)
             }
         };
         position.applied = Some(id);
@@ -145,17 +155,17 @@ impl Machine {
 
     fn apply_once(
         &self,
-        position: &mut Position,
+        position: &mut ReplicaHeader,
         index: u64,
-        proposal: &Proposal,
-    ) -> Result<Outcome, String> {
+        proposal: &GroupProposal,
+    ) -> Result<CallOutcome, String> {
         let session = position.sessions.entry(proposal.node).or_default();
         if proposal.start > session.start {
-            *session = Session { start: proposal.start, ..Session::default() };
+            *session = NodeSession { start: proposal.start, ..NodeSession::default() };
         }
         if proposal.start < session.start || proposal.number < session.floor {
             // Its caller is gone, and its outcome may be forgotten.
-            return Ok(Outcome::Lost);
+            return Ok(CallOutcome::Lost);
         }
         (session.floor, session.idle_checks) = (session.floor.max(proposal.floor), 0);
         while let Some(oldest) = session.outcomes.first_entry()
@@ -167,16 +177,18 @@ impl Machine {
             return Ok(outcome.clone());
         }
         if position.is_sealed {
-            return Ok(Outcome::Sealed);
+            return Ok(CallOutcome::Sealed);
         }
         let (version, reads) = (proposal.command.version, self.application.command_version());
         if version > reads {
             return Err(format!("its command has version {version}, and this program reads up to {reads}"));
         }
         let outcome = match self.application.apply(At { index, time: None }, &proposal.command, true)?.reply {
-            Reply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => Outcome::Response(response),
-            Reply::NoResponse(cause) => Outcome::NoResponse(cause),
-            _ => Outcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
+            ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
+                CallOutcome::Response(response)
+            }
+            ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
+            _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
         };
         session.outcomes.insert(proposal.number, outcome.clone());
         Ok(outcome)
@@ -191,21 +203,21 @@ impl Machine {
         for session in position.sessions.values_mut() {
             session.idle_checks = session.idle_checks.saturating_add(1);
             if session.idle_checks > IDLE_CHECKS_MAX {
-                session.outcomes.values_mut().for_each(|outcome| *outcome = Outcome::Lost);
+                session.outcomes.values_mut().for_each(|outcome| *outcome = CallOutcome::Lost);
             }
         }
     }
 
-    pub(crate) fn freeze(&self) -> Result<Frozen, String> {
+    pub(crate) fn freeze(&self) -> Result<FrozenReplica, String> {
         let position = self.position();
         let write = unpanicked(|| self.application.freeze())
             .map_err(|panic| format!("the state machine panicked while it was frozen: {panic}"))?;
-        Ok(Frozen { position: position.clone(), write })
+        Ok(FrozenReplica { position: position.clone(), write })
     }
 
     /// Replaces everything by a snapshot.
     pub(crate) fn install(&self, snapshot: &[u8]) -> Result<(), String> {
-        let (installed, state) = Position::of(snapshot)?;
+        let (installed, state) = ReplicaHeader::of(snapshot)?;
         let mut position = self.position();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
         self.install_state(state)?;
@@ -237,7 +249,7 @@ impl Machine {
     }
 }
 
-impl Position {
+impl ReplicaHeader {
     /// Splits a snapshot into its position and the application's state.
     pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), String> {
         let split = without_format(snapshot).and_then(decode_first);
@@ -249,7 +261,7 @@ impl Position {
     }
 }
 
-impl Frozen {
+impl FrozenReplica {
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.position.applied
     }
@@ -278,14 +290,14 @@ mod tests {
     use super::*;
     use crate::fleet::golden_tests::{add, id, machine, sum};
 
-    fn outcomes(machine: &Machine, entries: &[Bytes]) -> Vec<Outcome> {
+    fn outcomes(machine: &ReplicaState, entries: &[Bytes]) -> Vec<CallOutcome> {
         let mut outcomes = Vec::new();
         machine.apply(entries, &mut outcomes).unwrap();
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
-    fn total(total: u8) -> Outcome {
-        Outcome::Response(vec![total].into())
+    fn total(total: u8) -> CallOutcome {
+        CallOutcome::Response(vec![total].into())
     }
 
     #[test]
@@ -294,21 +306,21 @@ mod tests {
         assert_eq!(outcomes(&first, &[add(0, (1, 1, 1), 5), add(1, (1, 2, 1), 1)]), [total(5), total(6)]);
         let second = machine();
         second.install(&first.freeze().unwrap().snapshot().unwrap()).unwrap();
-        let seal = Head { id: id(2), kind: Kind::Seal }.entry(&[]);
+        let seal = EntryHeader { id: id(2), kind: EntryKind::Seal }.entry(&[]);
         let later = outcomes(&second, &[seal, add(3, (1, 1, 1), 5), add(4, (1, 3, 1), 9)]);
-        assert_eq!((later, sum(&second)), (vec![Outcome::Sealed, total(5), Outcome::Sealed], 6));
+        assert_eq!((later, sum(&second)), (vec![CallOutcome::Sealed, total(5), CallOutcome::Sealed], 6));
     }
 
     #[test]
     fn a_late_copy_whose_response_is_forgotten_has_no_effect() {
         let machine = machine();
         let entries = [add(0, (1, 1, 1), 5), add(1, (1, 2, 2), 1), add(2, (1, 1, 1), 5)];
-        assert_eq!(outcomes(&machine, &entries), [total(5), total(6), Outcome::Lost]);
+        assert_eq!(outcomes(&machine, &entries), [total(5), total(6), CallOutcome::Lost]);
         assert_eq!(machine.position().sessions[&1].outcomes.len(), 1);
         // The node has restarted, and counts from the beginning.
         assert_eq!(
             outcomes(&machine, &[add(3, (2, 1, 1), 1), add(4, (1, 2, 2), 1)]),
-            [total(7), Outcome::Lost]
+            [total(7), CallOutcome::Lost]
         );
     }
 
@@ -321,7 +333,7 @@ mod tests {
         (0..=IDLE_CHECKS_MAX).for_each(|_| machine.expire_responses());
         // Request 1 was overtaken. A replica that has not expired anything applies it, so this one must too.
         let later = outcomes(&machine, &[add(2, (1, 2, 1), 5), add(3, (1, 1, 1), 1)]);
-        assert_eq!(later, [Outcome::Lost, total(6)]);
+        assert_eq!(later, [CallOutcome::Lost, total(6)]);
     }
 
     #[test]

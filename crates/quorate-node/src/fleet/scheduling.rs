@@ -10,19 +10,19 @@ use quorate_core::Time;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::entry::Key;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// How long jobs wait behind a slow one before another thread starts.
 const PATIENCE: Duration = Duration::from_millis(2);
 
 /// Replicas in the order of their arrival, each at most once.
 #[derive(Debug, Default)]
-pub(crate) struct Line {
+pub(crate) struct ReplicaQueue {
     order: VecDeque<Key>,
     present: BTreeSet<Key>,
 }
 
-impl Line {
+impl ReplicaQueue {
     pub(crate) fn push(&mut self, key: Key) {
         if self.present.insert(key) {
             self.order.push_back(key);
@@ -48,18 +48,23 @@ impl Line {
 }
 
 /// A resource that a few replicas may use at once.
-pub(crate) struct Gate {
+pub(crate) struct ReplicaSemaphore {
     places: Arc<Semaphore>,
     capacity: usize,
     /// Places that stay empty at present.
     withheld: usize,
-    waiting: Line,
+    waiting: ReplicaQueue,
 }
 
-impl Gate {
+impl ReplicaSemaphore {
     pub(crate) fn new(places: usize) -> Self {
         let capacity = places.clamp(1, 1 << 16);
-        Self { places: Arc::new(Semaphore::new(capacity)), capacity, withheld: 0, waiting: Line::default() }
+        Self {
+            places: Arc::new(Semaphore::new(capacity)),
+            capacity,
+            withheld: 0,
+            waiting: ReplicaQueue::default(),
+        }
     }
 
     /// Admits a replica only while fewer than `limit` have a place. Those that have one keep it.
@@ -86,21 +91,21 @@ impl Gate {
     }
 
     /// Gives a turn to as many waiting replicas as there are free places.
-    pub(crate) fn call_next(&mut self, ready: &mut Line) {
+    pub(crate) fn call_next(&mut self, ready: &mut ReplicaQueue) {
         self.waiting.pass(self.free(), ready);
     }
 }
 
 /// A limit on what all replicas have in flight on a link. The last request may exceed it.
-pub(crate) struct Window {
+pub(crate) struct LinkWindow {
     in_flight: u64,
     max: u64,
-    waiting: Line,
+    waiting: ReplicaQueue,
 }
 
-impl Window {
+impl LinkWindow {
     pub(crate) fn new(max: u64) -> Self {
-        Self { in_flight: 0, max, waiting: Line::default() }
+        Self { in_flight: 0, max, waiting: ReplicaQueue::default() }
     }
 
     /// Whether a replica may send. If not, it gets a turn when there is room.
@@ -116,7 +121,7 @@ impl Window {
         self.in_flight += amount;
     }
 
-    pub(crate) fn release(&mut self, amount: u64, ready: &mut Line) {
+    pub(crate) fn release(&mut self, amount: u64, ready: &mut ReplicaQueue) {
         self.in_flight -= amount;
         if self.in_flight <= self.max / 2 {
             self.waiting.pass(usize::MAX, ready);
@@ -129,7 +134,7 @@ impl Window {
 /// Most jobs take microseconds, less than it takes to wake a thread. So one thread runs them in order, and another one starts only when
 /// that one is stuck. A replica has few jobs at a time, which limits the queue.
 pub(crate) struct Workers<T> {
-    queue: Arc<Mutex<Queue<T>>>,
+    queue: Arc<Mutex<JobQueue<T>>>,
     threads_max: usize,
     results: (mpsc::UnboundedSender<T>, mpsc::UnboundedReceiver<T>),
     /// Jobs whose results were not taken yet.
@@ -138,7 +143,7 @@ pub(crate) struct Workers<T> {
     seen: (u64, Time),
 }
 
-struct Queue<T> {
+struct JobQueue<T> {
     jobs: VecDeque<Box<dyn FnOnce() -> T + Send>>,
     begun: u64,
     threads: usize,
@@ -147,7 +152,7 @@ struct Queue<T> {
 impl<T: Send + 'static> Workers<T> {
     pub(crate) fn new(threads_max: usize) -> Self {
         Self {
-            queue: Arc::new(Mutex::new(Queue { jobs: VecDeque::new(), begun: 0, threads: 0 })),
+            queue: Arc::new(Mutex::new(JobQueue { jobs: VecDeque::new(), begun: 0, threads: 0 })),
             threads_max: threads_max.max(1),
             results: mpsc::unbounded_channel(),
             unfinished: 0,
@@ -162,7 +167,7 @@ impl<T: Send + 'static> Workers<T> {
     }
 
     /// Starts a thread if one is needed. Returns when to call this again.
-    pub(crate) fn supervise(&mut self, site: &Site, now: Time) -> Option<Time> {
+    pub(crate) fn supervise(&mut self, host: &Host, now: Time) -> Option<Time> {
         let mut queue = lock(&self.queue);
         if queue.jobs.is_empty() || queue.threads >= self.threads_max {
             return None;
@@ -175,7 +180,7 @@ impl<T: Send + 'static> Workers<T> {
             drop(queue);
             let (queue, results) = (self.queue.clone(), self.results.0.clone());
             // The work starts at the first poll, and goes on without its future.
-            drop(site.blocking(move || work(&queue, &results)).now_or_never());
+            drop(host.blocking(move || work(&queue, &results)).now_or_never());
         }
         Some(self.seen.1 + PATIENCE)
     }
@@ -196,7 +201,7 @@ impl<T: Send + 'static> Workers<T> {
     }
 }
 
-fn work<T>(queue: &Mutex<Queue<T>>, results: &mpsc::UnboundedSender<T>) {
+fn work<T>(queue: &Mutex<JobQueue<T>>, results: &mpsc::UnboundedSender<T>) {
     loop {
         let mut queue = lock(queue);
         let Some(job) = queue.jobs.pop_front() else {
@@ -210,6 +215,6 @@ fn work<T>(queue: &Mutex<Queue<T>>, results: &mpsc::UnboundedSender<T>) {
     }
 }
 
-fn lock<T>(queue: &Mutex<Queue<T>>) -> MutexGuard<'_, Queue<T>> {
+fn lock<T>(queue: &Mutex<JobQueue<T>>) -> MutexGuard<'_, JobQueue<T>> {
     queue.lock().unwrap_or_else(PoisonError::into_inner)
 }

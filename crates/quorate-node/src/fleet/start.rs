@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::catalog::Catalog;
-use super::client::Client;
+use super::client::FleetClient;
 use super::context::{Setup, options_of};
-use super::driver::{Driver, Opened};
-use super::failure::Failure;
+use super::driver::{FleetDriver, OpenedReplicas};
+use super::failure::ReplicaFailure;
 use super::replica_state::NewState;
 use super::types::Limits;
 use crate::api::builder::Builder;
@@ -36,20 +36,20 @@ pub(crate) async fn start(
     node: Node<()>,
     catalog: Arc<Catalog>,
     new_state: NewState,
-) -> Result<Client, StartError> {
+) -> Result<FleetClient, StartError> {
     if node.is_log_only() {
         return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
     }
-    let (site, engine) = (builder.site.clone(), node.engine().clone());
+    let (host, inner) = (builder.host.clone(), node.inner().clone());
     let dir = builder.data_dir.clone();
     let is_returning =
-        site.blocking(move || is_returning(&dir).map_err(|error| StartError::io("read", &dir, &error))).await;
+        host.blocking(move || is_returning(&dir).map_err(|error| StartError::io("read", &dir, &error))).await;
     let is_returning = is_returning.map_err(|error| StartError::Storage { cause: error.to_string() })??;
     let storage = open_storage(&builder, node.member().uid, limits).await?;
     let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
     let setup = Setup {
         node: builder.id,
-        site: site.clone(),
+        host: host.clone(),
         options,
         limits,
         new_state,
@@ -61,24 +61,32 @@ pub(crate) async fn start(
         Ok(opened) => opened,
         Err(cause) => {
             // Closing the log waits for its last writes.
-            let _ = site.blocking(move || drop(storage)).await;
+            let _ = host.blocking(move || drop(storage)).await;
             return Err(StartError::Storage { cause });
         }
     };
 
     let ((orders, received), (is_down, down)) = (mpsc::channel(ORDERS_MAX), watch::channel(false));
-    let life = engine.replica().life().clone();
+    let lifecycle = inner.local.lifecycle().clone();
     let driver =
-        TokioRuntime::spawn(Driver::new(setup.clone(), engine, catalog.clone(), opened, received).run());
+        TokioRuntime::spawn(FleetDriver::new(setup.clone(), inner, catalog.clone(), opened, received).run());
     TokioRuntime::spawn(async move {
         if let Err(error) = driver.await {
-            life.stop(StopReason::Fatal { cause: format!("the task of the groups failed: {error}") });
+            lifecycle.stop(StopReason::Fatal { cause: format!("the task of the groups failed: {error}") });
         }
         // Closing the log waits for its last writes.
-        let _ = site.blocking(move || drop(storage)).await;
+        let _ = host.blocking(move || drop(storage)).await;
         is_down.send_replace(true);
     });
-    Ok(Client { node, setup, catalog, orders, limits: builder.limits, in_flight: Default::default(), down })
+    Ok(FleetClient {
+        node,
+        setup,
+        catalog,
+        orders,
+        limits: builder.limits,
+        in_flight: Default::default(),
+        down,
+    })
 }
 
 /// Opens the shared log, and repeats that after a failed read until the bind timeout.
@@ -87,7 +95,7 @@ async fn open_storage(builder: &Builder, owner: Uid, limits: Limits) -> Result<G
     loop {
         let opened = when_free(builder, |builder| async move {
             let open = move || GroupStorage::open(&builder.data_dir, owner, limits.log_bytes);
-            match builder.site.blocking(open).await {
+            match builder.host.blocking(open).await {
                 Ok(Err(OpenError::Refused(error))) => Err(error),
                 opened => opened.map_err(|error| StartError::Storage { cause: error.to_string() }),
             }
@@ -103,17 +111,26 @@ async fn open_storage(builder: &Builder, owner: Uid, limits: Limits) -> Result<G
 }
 
 /// Opens the replicas, and repeats that after a transient error until the `timeout`.
-async fn open_replicas(setup: &Setup, timeout: Duration) -> Result<Opened, String> {
+async fn open_replicas(setup: &Setup, timeout: Duration) -> Result<OpenedReplicas, String> {
     let started = Instant::now();
     loop {
         let opening = setup.clone();
-        match setup.site.blocking(move || Opened::open(&opening)).await.map_err(|error| error.to_string())? {
+        match setup
+            .host
+            .blocking(move || OpenedReplicas::open(&opening))
+            .await
+            .map_err(|error| error.to_string())?
+        {
             Ok(opened) => return Ok(opened),
-            Err(Failure::Transient(cause)) if started.elapsed() < timeout => {
+            Err(ReplicaFailure::Transient(cause)) if started.elapsed() < timeout => {
                 tracing::warn!(cause, "cannot open the replicas; trying again");
                 sleep(setup.options.election_timeout_min).await;
             }
-            Err(Failure::Transient(cause) | Failure::Damage(cause) | Failure::Fatal(cause)) => {
+            Err(
+                ReplicaFailure::Transient(cause)
+                | ReplicaFailure::Damage(cause)
+                | ReplicaFailure::Fatal(cause),
+            ) => {
                 return Err(cause);
             }
         }

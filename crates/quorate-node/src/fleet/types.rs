@@ -52,7 +52,7 @@ impl Placement {
     }
 
     /// Why no group can be placed like this.
-    pub(crate) fn flaw(&self) -> Option<String> {
+    pub(crate) fn condition(&self) -> Option<String> {
         let count = self.nodes().count();
         if self.voters.is_empty() {
             Some("a group needs a voter".to_owned())
@@ -139,7 +139,7 @@ pub struct FleetStatus {
     pub moving: usize,
     /// Replicas that need no timer and no heartbeat of their own.
     pub resting: usize,
-    /// Replicas with an [`Illness`].
+    /// Replicas with an [`HealthProblem`].
     pub ill_count: usize,
     /// The 100 worst of them, worst first.
     pub ill: Vec<GroupStatus>,
@@ -210,14 +210,14 @@ pub struct GroupStatus {
     /// Size of its newest snapshot, in bytes.
     pub snapshot_bytes: u64,
     /// The worst that is wrong with it.
-    pub illness: Option<Illness>,
+    pub illness: Option<HealthProblem>,
 }
 
 /// What is wrong with a replica. Ordered from worst to mildest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Illness {
+pub enum HealthProblem {
     /// The replica has stopped until the node restarts. The other groups go on.
     Failed {
         /// Why, such as the panic of its state machine.
@@ -253,7 +253,7 @@ pub enum Illness {
     Superseded,
 }
 
-impl fmt::Display for Illness {
+impl fmt::Display for HealthProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failed { cause } => {

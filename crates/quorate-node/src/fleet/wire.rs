@@ -1,13 +1,13 @@
 //! Messages between the fleets of two nodes. A frame of a pipe holds the version, and then messages in postcard.
 //!
-//! The node that opened a pipe sends requests on it, and the other one responds. Each [`Ask`] gets one [`Answer`], or the pipe ends.
+//! The node that opened a pipe sends requests on it, and the other one responds. Each [`ReplicaRequest`] gets one [`ReplicaResponse`], or the pipe ends.
 
 use bytes::Bytes;
 use quorate_core::message::AppendReply;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::entry::{Key, LeaderId, LogId, Seat, Vote};
+use super::entry::{Key, LeaderId, LogId, ReplicaId, Vote};
 use crate::api::member::NodeId;
 use crate::state::command::decode_first;
 
@@ -15,7 +15,7 @@ use crate::state::command::decode_first;
 pub(crate) const PROTOCOL: u8 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub(crate) enum LinkRequest {
     /// Repeats the last heartbeat of all listed groups.
     Beat,
     /// The leader `from` takes its group off the list.
@@ -26,12 +26,12 @@ pub(crate) enum Request {
     Ask {
         number: u64,
         to: Key,
-        ask: Ask,
+        ask: ReplicaRequest,
     },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Response {
+pub(crate) enum LinkResponse {
     /// Responds to the oldest beat, for the groups that are listed at this point of the pipe.
     Beat,
     /// The follower `from` takes its group off the list.
@@ -41,31 +41,31 @@ pub(crate) enum Response {
     },
     Answer {
         number: u64,
-        answer: Answer,
+        answer: ReplicaResponse,
     },
 }
 
 /// A request to one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Ask {
+pub(crate) enum ReplicaRequest {
     Vote { vote: Vote, last: Option<LogId>, is_pre_vote: bool, is_transfer: bool },
-    Transfer { from: Vote, to: Seat, last: Option<LogId> },
+    Transfer { from: Vote, to: ReplicaId, last: Option<LogId> },
     Heartbeat { vote: Vote, prev: Option<LogId>, commit: Option<LogId> },
     Append { vote: Vote, prev: Option<LogId>, commit: Option<LogId>, entries: Vec<Bytes> },
     Snapshot { vote: Vote, offset: u64, bytes: Bytes, is_last: bool },
-    Call(Call),
+    Call(LeaderCall),
 }
 
 /// What a caller wants of the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Call {
+pub(crate) enum LeaderCall {
     Propose { proposal: Bytes, frees_space: bool },
     ReadIndex { by_lease: bool },
     Seal,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum ReplicaResponse {
     /// There is no such replica, or it cannot take the request now.
     Refused,
     /// A transfer, or a part of a snapshot, has arrived.
@@ -82,12 +82,12 @@ pub(crate) enum Answer {
     HigherVote(Vote),
     /// The follower's vote after a whole snapshot.
     Installed(Vote),
-    Call(Outcome),
+    Call(CallOutcome),
 }
 
-/// The result of one attempt at a [`Call`].
+/// The result of one attempt at a [`LeaderCall`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Outcome {
+pub(crate) enum CallOutcome {
     Response(Bytes),
     NoResponse(String),
     /// A read must see the entry at this index.
@@ -106,25 +106,30 @@ pub(crate) enum Outcome {
     },
 }
 
-impl Request {
+impl LinkRequest {
     /// Whether it is a beat, or changes what beats stand for. These are handled in their order, and before all other requests.
     pub(crate) fn is_heartbeat(&self) -> bool {
-        matches!(self, Self::Beat | Self::Unlist { .. } | Self::Ask { ask: Ask::Heartbeat { .. }, .. })
+        matches!(
+            self,
+            Self::Beat | Self::Unlist { .. } | Self::Ask { ask: ReplicaRequest::Heartbeat { .. }, .. }
+        )
     }
 }
 
-impl Response {
+impl LinkResponse {
     /// Precedes each [`Beat`](Self::Beat) of a node whose disk is full. No request has the number 0, so nodes of earlier versions ignore it.
-    pub(crate) const DISK_FULL: Self = Self::Answer { number: 0, answer: Answer::NO_SPACE };
+    pub(crate) const DISK_FULL: Self = Self::Answer { number: 0, answer: ReplicaResponse::NO_SPACE };
 
-    /// As [`Request::is_heartbeat`].
+    /// As [`LinkRequest::is_heartbeat`].
     pub(crate) fn is_heartbeat(&self) -> bool {
-        matches!(self, Self::Beat | Self::Unlist { .. } | Self::Answer { answer: Answer::Listed, .. })
-            || *self == Self::DISK_FULL
+        matches!(
+            self,
+            Self::Beat | Self::Unlist { .. } | Self::Answer { answer: ReplicaResponse::Listed, .. }
+        ) || *self == Self::DISK_FULL
     }
 }
 
-impl From<AppendReply<LeaderId>> for Answer {
+impl From<AppendReply<LeaderId>> for ReplicaResponse {
     fn from(reply: AppendReply<LeaderId>) -> Self {
         match reply {
             AppendReply::Success(matched) => Self::Matched(matched),
@@ -134,9 +139,9 @@ impl From<AppendReply<LeaderId>> for Answer {
     }
 }
 
-impl Answer {
+impl ReplicaResponse {
     /// Entries or a snapshot do not fit on the disk. To nodes of earlier versions, this is like [`Refused`](Self::Refused).
-    pub(crate) const NO_SPACE: Self = Self::Call(Outcome::NoSpace);
+    pub(crate) const NO_SPACE: Self = Self::Call(CallOutcome::NoSpace);
 
     /// The response to entries or a heartbeat, if this is one.
     pub(crate) fn into_append_reply(self) -> Option<AppendReply<LeaderId>> {

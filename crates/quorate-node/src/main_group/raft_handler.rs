@@ -12,9 +12,9 @@ use quorate::raft::{
 };
 use quorate_grpc::PeerService;
 
-use crate::cluster::eligibility::{Fitness, Flaw};
+use crate::cluster::eligibility::{Eligibility, HealthCondition};
 use crate::cluster::leadership::Leadership;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::repair::log_refill::Repairs;
 use crate::repair::state_refill::StateRepair;
 use crate::state::old_formats::StoredEntry;
@@ -24,9 +24,9 @@ use crate::storage::space::Space;
 
 /// Handlers for the Raft requests of peers.
 pub(crate) struct RaftRequests {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
-    fitness: Arc<Fitness>,
+    eligibility: Arc<Eligibility>,
     repair: Arc<Repairs>,
     damage: Arc<StateRepair>,
     space: Arc<Space>,
@@ -34,19 +34,19 @@ pub(crate) struct RaftRequests {
 
 impl RaftRequests {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
-        fitness: Arc<Fitness>,
+        eligibility: Arc<Eligibility>,
         repair: Arc<Repairs>,
         damage: Arc<StateRepair>,
         space: Arc<Space>,
     ) -> Self {
-        Self { replica, leadership, fitness, repair, damage, space }
+        Self { local, leadership, eligibility, repair, damage, space }
     }
 
     /// The response of a node that must not vote.
     fn abstain(&self) -> VoteResponse<NodeConfig> {
-        let vote = self.replica.raft().server_metrics().borrow_watched().vote;
+        let vote = self.local.raft().server_metrics().borrow_watched().vote;
         VoteResponse::new(vote, None, false)
     }
 }
@@ -64,7 +64,7 @@ impl PeerService<NodeConfig> for RaftRequests {
     ) -> Result<AppendEntriesResponse<NodeConfig>, Fatal<NodeConfig>> {
         self.leadership.heard(&rpc.vote);
         let _arriving = self.space.arrive(&rpc).await;
-        self.replica.raft().append_entries(rpc).await.map_err(RaftError::unwrap_fatal)
+        self.local.raft().append_entries(rpc).await.map_err(RaftError::unwrap_fatal)
     }
 
     fn stream_append<I>(
@@ -86,7 +86,7 @@ impl PeerService<NodeConfig> for RaftRequests {
             }
         });
         // Each request has one response, in order.
-        self.replica.raft().stream_append(input).inspect(move |_| {
+        self.local.raft().stream_append(input).inspect(move |_| {
             drop(answered.lock().unwrap_or_else(PoisonError::into_inner).pop_front());
         })
     }
@@ -98,7 +98,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         if self.repair.is_running() {
             return Ok(self.abstain());
         }
-        self.replica.raft().vote(rpc).await.map_err(RaftError::unwrap_fatal)
+        self.local.raft().vote(rpc).await.map_err(RaftError::unwrap_fatal)
     }
 
     async fn pre_vote(
@@ -108,7 +108,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         if self.repair.is_running() {
             return Ok(self.abstain());
         }
-        self.replica.raft().pre_vote(rpc).await.map_err(RaftError::unwrap_fatal)
+        self.local.raft().pre_vote(rpc).await.map_err(RaftError::unwrap_fatal)
     }
 
     async fn handle_transfer_leader(
@@ -116,14 +116,14 @@ impl PeerService<NodeConfig> for RaftRequests {
         req: TransferLeaderRequest<NodeConfig>,
     ) -> Result<TransferLeaderResponse<NodeConfig>, Fatal<NodeConfig>> {
         // The leader then tries another voter. A campaign of this node would end its term.
-        let own = self.fitness.own();
-        let is_leaving =
-            req.to_node_id() == self.replica.raft().node_id() && (own.has(Flaw::Stopping) || !own.stores());
+        let own = self.eligibility.own();
+        let is_leaving = req.to_node_id() == self.local.raft().node_id()
+            && (own.has(HealthCondition::Stopping) || !own.stores());
         if self.repair.is_running() || is_leaving {
             let expected = req.last_log_id().cloned();
             return Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }));
         }
-        self.replica.raft().handle_transfer_leader(req).await
+        self.local.raft().handle_transfer_leader(req).await
     }
 
     async fn install_full_snapshot(
@@ -140,6 +140,6 @@ impl PeerService<NodeConfig> for RaftRequests {
         if !self.repair.wait_for_copies(&vote, &snapshot.meta).await {
             return Err(Fatal::Stopped);
         }
-        self.replica.raft().install_full_snapshot(vote, snapshot).await
+        self.local.raft().install_full_snapshot(vote, snapshot).await
     }
 }

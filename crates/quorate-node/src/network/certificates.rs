@@ -7,8 +7,8 @@ use quorate_grpc::Transport;
 use crate::api::builder::Builder;
 use crate::api::metrics::{CertificateStatus, CertificateUsage};
 use crate::network::security::Security;
-use crate::tls::{Expiry, PeerTls, RELOAD_INTERVAL, ServerTls, TlsError};
-use quorate_host::Site;
+use crate::tls::{CertificateExpiry, PeerTls, RELOAD_INTERVAL, ServerTls, TlsError};
+use quorate_host::Host;
 
 /// The certificates for members and for clients, as far as the node has them.
 pub(crate) struct Certificates {
@@ -24,17 +24,17 @@ impl Certificates {
 
     /// Whether the certificate of this node has expired, so that the other members refuse new connections.
     pub(crate) fn has_expired(&self) -> bool {
-        self.expiry().is_some_and(Expiry::is_over)
+        self.expiry().is_some_and(CertificateExpiry::is_over)
     }
 
-    fn expiry(&self) -> Option<Expiry> {
+    fn expiry(&self) -> Option<CertificateExpiry> {
         self.of_members.as_ref()?.expiry()
     }
 
     pub(crate) fn statuses(&self) -> Vec<CertificateStatus> {
         let of_clients = self.of_clients.as_ref().and_then(ServerTls::expiry);
         let all = [(CertificateUsage::Members, self.expiry()), (CertificateUsage::Clients, of_clients)];
-        let status = |(usage, expiry): (_, Option<Expiry>)| {
+        let status = |(usage, expiry): (_, Option<CertificateExpiry>)| {
             Some(CertificateStatus { usage, days_left: expiry?.days_left() })
         };
         all.into_iter().filter_map(status).collect()
@@ -67,7 +67,7 @@ impl Certificates {
         let Some(tls) = &self.of_members else { return of_clients };
         let reloading = tls.clone();
         // An error of the task means that the runtime is shutting down.
-        let reloaded = Site::default().blocking(move || reloading.reload()).await.unwrap_or(Ok(false));
+        let reloaded = Host::default().blocking(move || reloading.reload()).await.unwrap_or(Ok(false));
         if matches!(reloaded, Ok(true)) {
             tracing::info!("using new certificates");
             self.transport.renew_connections().await;
@@ -82,7 +82,7 @@ impl Certificates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{Rig, brings, builder, run};
+    use crate::test_group::{TestGroup, brings, builder, run};
     use crate::tls::Authority;
     use quorate_host::fs;
 
@@ -95,8 +95,8 @@ mod tests {
             };
             issue(10);
             let tls = ServerTls::open("/cert".as_ref(), "/key".as_ref()).unwrap();
-            let only = Rig::open(builder(1).client_tls(tls)).await;
-            let certificates = only.fitness().certificates();
+            let only = TestGroup::open(builder(1).client_tls(tls)).await;
+            let certificates = only.eligibility.certificates();
             issue(100);
             brings(certificates.keep_current(), || certificates.statuses()[0].days_left > 10).await;
         });

@@ -26,7 +26,7 @@ pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Li
     let mut attempts: u32 = 0;
     let listener = loop {
         attempts = attempts.saturating_add(1);
-        let error = match options.site.listen(addr).await {
+        let error = match options.host.listen(addr).await {
             Ok(listener) => break listener,
             Err(error) => error,
         };
@@ -54,7 +54,7 @@ pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Li
 mod tests {
     use super::*;
     use crate::testing::World;
-    use quorate_host::Site;
+    use quorate_host::Host;
 
     fn builder(addr: &str) -> Builder {
         Builder::new(1, "data".into(), addr.to_owned())
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn a_port_that_is_freed_in_time_is_had_in_the_end() {
         World::new(1).block_on(async {
-            let before = Site::default().listen("127.0.0.1:7001").await.unwrap();
+            let before = Host::default().listen("127.0.0.1:7001").await.unwrap();
             let options = builder("127.0.0.1:7001").bind_timeout(Duration::from_secs(60));
             let listening = tokio::spawn(async move { listen(&options, &Security::Plain).await });
             World::pass(Duration::from_secs(5)).await;
@@ -75,7 +75,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_port_that_stays_in_use_is_an_error_after_bounded_attempts() {
-        let holder = Site::default().listen("127.0.0.1:0").await.unwrap();
+        let holder = Host::default().listen("127.0.0.1:0").await.unwrap();
         let addr = holder.address.to_string();
         let options = builder(&addr).bind_timeout(Duration::from_millis(60));
         let error = listen(&options, &Security::Plain).await.unwrap_err();

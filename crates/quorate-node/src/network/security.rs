@@ -10,7 +10,7 @@ use crate::api::builder::Builder;
 use crate::api::error::StartError;
 #[cfg(feature = "tls")]
 use crate::tls::{PeerConnector, PeerTls};
-use quorate_host::{Listener, Site};
+use quorate_host::{Host, Listener};
 
 /// Security of the connections between members.
 #[derive(Clone)]
@@ -43,9 +43,9 @@ impl Security {
 
     pub(crate) fn connector(&self) -> Arc<dyn Connector> {
         match self {
-            Self::Plain => Site::default().connector(),
+            Self::Plain => Host::default().connector(),
             #[cfg(feature = "tls")]
-            Self::Tls(tls) => Arc::new(PeerConnector(tls.clone(), Site::default().connector())),
+            Self::Tls(tls) => Arc::new(PeerConnector(tls.clone(), Host::default().connector())),
         }
     }
 

@@ -13,29 +13,29 @@ use tokio::time::Instant;
 use crate::api::builder::{Builder, Fresh, millis};
 use crate::api::error::{BootstrapError, StartError, StopReason};
 use crate::api::member::Member;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::fleet_hooks::FleetRole;
 use crate::cluster::roster::{NodeRoster, Reports};
-use crate::lifecycle::Life;
-use crate::main_group::{Group, Parts};
+use crate::lifecycle::Lifecycle;
+use crate::main_group::{MainGroup, OpenedResources};
 use crate::network::certificates::Certificates;
 use crate::network::listen::listen;
 use crate::network::security::Security;
 use crate::observe::{recorder, survey};
 use crate::repair::quarantine::Repair;
-use crate::state::apply::{Machine, Raft};
-use crate::state::entry::Entry;
-use crate::state::on_disk::Machines;
+use crate::state::apply::{NodeApplier, Raft};
+use crate::state::entry::NodeEntry;
+use crate::state::on_disk::StoreFactory;
 use crate::state::raft_types::NodeConfig;
 use crate::storage::folders::FOLDERS;
-use crate::storage::identity::Identity;
+use crate::storage::identity::DirectoryIdentity;
 use crate::storage::incarnations::Starts;
-use crate::storage::open::Storage;
+use crate::storage::open::NodeStorage;
 use crate::storage::skip::skip;
 use crate::storage::time_file::TimeRecord;
 use crate::storage::{join_file, log_only};
 use quorate_host::probe::Probes;
-use quorate_host::{Site, file_system};
+use quorate_host::{Host, file_system};
 
 /// Maximum number of entries in one append request.
 const PAYLOAD_ENTRIES_MAX: u64 = 1024;
@@ -47,24 +47,24 @@ const PEER_CONNECTIONS_MAX: usize = 256;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running node.
-pub(crate) struct Running {
-    pub(crate) group: Arc<Group>,
+pub(crate) struct RunningNode {
+    pub(crate) group: Arc<MainGroup>,
     /// The node stops when this is dropped.
     pub(crate) handles: watch::Sender<()>,
     pub(crate) down: watch::Receiver<bool>,
 }
 
 /// Starts a node with the options of its builder. Returns when it has entered its cluster, and stops it if that fails.
-pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Running, StartError> {
+pub(crate) async fn start(options: Builder, machines: StoreFactory) -> Result<RunningNode, StartError> {
     let identity = Arc::new(when_free(&options, open_identity).await?);
     let (options, machines) = as_before(options, machines, &identity).await?;
     let (is_fresh, is_founder) = (identity.cluster_id().is_none(), identity.is_founder());
     let mut running = open(&options, machines, identity).await?;
     running.group.start_work();
-    running.group.replica().life().spawn(recorder::record(running.group.clone()));
+    running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
     let entered = enter(&running.group, &options, is_fresh, is_founder).await;
     if entered.is_err() {
-        running.group.replica().life().stop(StopReason::Shutdown);
+        running.group.local.lifecycle().stop(StopReason::Shutdown);
         // An error means that the node's task has ended, and so has the node.
         let _ = running.down.wait_for(|down| *down).await;
     }
@@ -74,9 +74,9 @@ pub(crate) async fn start(options: Builder, machines: Machines) -> Result<Runnin
 /// Opens a group that serves other nodes, and does nothing else in the background yet.
 pub(crate) async fn open(
     options: &Builder,
-    machines: Machines,
-    identity: Arc<Identity>,
-) -> Result<Running, StartError> {
+    machines: StoreFactory,
+    identity: Arc<DirectoryIdentity>,
+) -> Result<RunningNode, StartError> {
     let security = Security::open(options)?;
     let (listener, peer_addr) = listen(options, &security).await?;
     let member = Member {
@@ -86,12 +86,12 @@ pub(crate) async fn open(
         command_version: Some(machines.command_version()),
     };
     let mut storage =
-        when_free(options, |options| Storage::open(options, identity.clone(), machines.clone())).await?;
+        when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
-    let Storage { shared, mut log, snapshots, space, .. } = storage;
+    let NodeStorage { shared, mut log, snapshots, space, .. } = storage;
     shared.set_may_block(options.state_may_block);
 
-    let (life, reports) = (Life::default(), Arc::new(Reports::default()));
+    let (lifecycle, reports) = (Lifecycle::default(), Arc::new(Reports::default()));
     let starts = Arc::new(Starts::open(&options.data_dir));
     let is_joining = !options.members.is_empty();
     let roster = NodeRoster::new(
@@ -99,7 +99,7 @@ pub(crate) async fn open(
         shared.clone(),
         starts.clone(),
         reports.clone(),
-        life.clone(),
+        lifecycle.clone(),
         is_joining,
     );
     let transport = transport(options, &member, &identity, roster, &security);
@@ -111,23 +111,23 @@ pub(crate) async fn open(
     let raft = Raft::build(
         options.id,
         Arc::new(Config { enable_elect: !repair.is_running(), ..library_config(options, &machines) }),
-        transport.network::<NodeConfig, _>(options.id, snapshots.clone()).with_entry_bytes(Entry::bytes),
+        transport.network::<NodeConfig, _>(options.id, snapshots.clone()).with_entry_bytes(NodeEntry::bytes),
         log,
-        Machine::new(shared.clone(), snapshots.clone()),
+        NodeApplier::new(shared.clone(), snapshots.clone()),
     );
     let raft = raft.await.map_err(|error| shared.start_error(&error))?;
     starts.begin(raft.metrics().borrow_watched().current_term);
-    let replica = Replica::new(
+    let local = LocalMember::new(
         member,
         identity,
         raft,
         shared,
         options.timeouts,
-        life,
+        lifecycle,
         FleetRole::new(options.has_groups),
     );
-    let parts = Parts {
-        replica,
+    let parts = OpenedResources {
+        local,
         log: reader,
         snapshots,
         space,
@@ -138,22 +138,22 @@ pub(crate) async fn open(
         certificates,
         clock,
     };
-    let (group, (handles, last_handle)) = (Group::new(parts, options), watch::channel(()));
+    let (group, (handles, last_handle)) = (MainGroup::new(parts, options), watch::channel(()));
     let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
-    Ok(Running { group, handles, down })
+    Ok(RunningNode { group, handles, down })
 }
 
 async fn time_record(options: &Builder) -> Option<TimeRecord> {
     let dir = options.data_dir.clone();
-    Site::default().blocking(move || TimeRecord::read(&dir)).await.unwrap_or_default()
+    Host::default().blocking(move || TimeRecord::read(&dir)).await.unwrap_or_default()
 }
 
 /// The options and the state machine of this start: a node that was log-only stays so.
 async fn as_before(
     options: Builder,
-    machines: Machines,
-    identity: &Identity,
-) -> Result<(Builder, Machines), StartError> {
+    machines: StoreFactory,
+    identity: &DirectoryIdentity,
+) -> Result<(Builder, StoreFactory), StartError> {
     Ok(match log_only::settle(&options, identity.cluster_id().is_none()).await? {
         true => {
             log_only::show_empty_state(&options, &machines).await?;
@@ -166,7 +166,7 @@ async fn as_before(
 /// Begins to watch the disks. They hang after the time at which the library lets a leader step down.
 async fn probe(options: &Builder) -> Result<Probes, StartError> {
     let (dir, stall_max) = (options.data_dir.clone(), options.timeouts.election_max.saturating_mul(2));
-    let started = Site::default().blocking(move || Probes::start(&dir, &FOLDERS, stall_max)).await;
+    let started = Host::default().blocking(move || Probes::start(&dir, &FOLDERS, stall_max)).await;
     started.and_then(|started| started).map_err(|error| StartError::io("watch", &options.data_dir, &error))
 }
 
@@ -174,12 +174,12 @@ async fn probe(options: &Builder) -> Result<Probes, StartError> {
 fn transport(
     options: &Builder,
     member: &Member,
-    identity: &Identity,
+    identity: &DirectoryIdentity,
     roster: NodeRoster,
     security: &Security,
 ) -> Transport {
     let usual = TransportOptions::default();
-    let keep_alive_interval = options.site.paced(usual.keep_alive_interval);
+    let keep_alive_interval = options.host.paced(usual.keep_alive_interval);
     Transport::with_connector(
         quorate_grpc::Identity {
             node_id: options.id.to_string(),
@@ -215,12 +215,12 @@ where
     }
 }
 
-pub(crate) async fn open_identity(options: Builder) -> Result<Identity, StartError> {
+pub(crate) async fn open_identity(options: Builder) -> Result<DirectoryIdentity, StartError> {
     let (dir, id) = (options.data_dir.clone(), options.id);
     let (format, votes) = (options.fresh != Fresh::Refuse, options.votes);
-    let opened = Site::default()
+    let opened = Host::default()
         .blocking(move || {
-            let identity = Identity::open(&dir, id, format)?;
+            let identity = DirectoryIdentity::open(&dir, id, format)?;
             // Before the node listens: from then on, it can get a cluster at any moment.
             if identity.cluster_id().is_none() {
                 join_file::set_joining(&dir, votes).map_err(|error| StartError::io("write", &dir, &error))?;
@@ -236,12 +236,12 @@ pub(crate) async fn open_identity(options: Builder) -> Result<Identity, StartErr
 
 /// Bootstraps, joins or resumes a cluster, as the builder says.
 async fn enter(
-    group: &Arc<Group>,
+    group: &Arc<MainGroup>,
     options: &Builder,
     is_fresh: bool,
     is_founder: bool,
 ) -> Result<(), StartError> {
-    let joining = group.joining();
+    let joining = &group.joining;
     match &options.fresh {
         Fresh::Bootstrap if is_fresh => match joining.bootstrap(Duration::MAX).await {
             // All nodes can be started with the same options: one of them bootstraps the cluster, and the
@@ -254,11 +254,11 @@ async fn enter(
             founded => founded?,
         },
         Fresh::Join if is_fresh => joining.join(&options.members, Duration::MAX).await?,
-        _ if is_founder && !group.repair().is_running() => joining.complete_bootstrap().await?,
+        _ if is_founder && !group.repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
     group.start_work_of_member(options.attributes.clone());
-    if options.votes && group.replica().cluster_id().is_some() && joining.is_joining().await {
+    if options.votes && group.local.cluster_id().is_some() && joining.is_joining().await {
         // A node that restarts serves at once. A new node counts only when it votes.
         let within = if is_fresh { options.timeouts.join } else { Duration::ZERO };
         if options.has_groups {
@@ -270,11 +270,11 @@ async fn enter(
     Ok(())
 }
 
-fn library_config(options: &Builder, machines: &Machines) -> Config {
+fn library_config(options: &Builder, machines: &StoreFactory) -> Config {
     let snapshot_keep = match machines {
-        Machines::Memory(_) => options.snapshot_keep,
+        StoreFactory::Memory(_) => options.snapshot_keep,
         // Snapshots of a state on disk are cheap and frequent. So `SpaceKeeper` alone limits the log, by its size.
-        Machines::Disk(_) => u64::MAX,
+        StoreFactory::Disk(_) => u64::MAX,
     };
     Config {
         cluster_name: "quorate".to_owned(),

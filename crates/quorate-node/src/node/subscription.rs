@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::lifecycle::Life;
+use crate::lifecycle::Lifecycle;
 use crate::state::feed::FeedError;
-use crate::state::replicated::Shared;
+use crate::state::replicated::ReplicatedState;
 
 /// Returns the next events of the present state after an index and up to another, and the index up to which they are complete.
 pub(crate) type Batches<E> = Box<dyn Fn(u64, u64) -> Result<(Vec<(u64, E)>, u64), FeedError> + Send + Sync>;
@@ -13,14 +13,19 @@ pub(crate) type Batches<E> = Box<dyn Fn(u64, u64) -> Result<(Vec<(u64, E)>, u64)
 /// The events of a [`Feed`](crate::Feed) in the order of the log, from [`Node::subscribe`](crate::Node::subscribe).
 pub struct Subscription<E> {
     batches: Batches<E>,
-    state: Arc<Shared>,
-    life: Life,
+    state: Arc<ReplicatedState>,
+    lifecycle: Lifecycle,
     after: u64,
 }
 
 impl<E> Subscription<E> {
-    pub(crate) fn new(batches: Batches<E>, state: Arc<Shared>, life: Life, after: u64) -> Self {
-        Self { batches, state, life, after }
+    pub(crate) fn new(
+        batches: Batches<E>,
+        state: Arc<ReplicatedState>,
+        lifecycle: Lifecycle,
+        after: u64,
+    ) -> Self {
+        Self { batches, state, lifecycle, after }
     }
 
     /// Waits for the next events, with their indexes. Never returns an empty list, or only a part of the events of an index.
@@ -50,7 +55,7 @@ impl<E> Subscription<E> {
             tokio::select! {
                 biased;
                 () = self.state.wait_applied_index(reached.saturating_add(1)) => {}
-                _ = self.life.stopping() => return Err(FeedError::Stopped),
+                _ = self.lifecycle.stopping() => return Err(FeedError::Stopped),
             }
         }
     }

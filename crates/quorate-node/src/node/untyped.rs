@@ -15,55 +15,55 @@ use crate::api::error::{BootstrapError, JoinError, MembershipError, ProposeError
 use crate::api::history::History;
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
-use crate::main_group::Group;
-use crate::node::start::{Running, start};
+use crate::main_group::MainGroup;
+use crate::node::start::{RunningNode, start};
 use crate::observe::ready::{NotReady, ready};
 use crate::requests::proposals::Checked;
-use crate::state::command::Command;
-use crate::state::on_disk::Machines;
+use crate::state::command::LogCommand;
+use crate::state::on_disk::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError};
 
 /// A running node without the types of its application.
 #[derive(Clone)]
-pub(crate) struct Engine(pub(super) Arc<Group>);
+pub(crate) struct UntypedNode(pub(super) Arc<MainGroup>);
 
-impl Deref for Engine {
-    type Target = Arc<Group>;
+impl Deref for UntypedNode {
+    type Target = Arc<MainGroup>;
 
-    fn deref(&self) -> &Arc<Group> {
+    fn deref(&self) -> &Arc<MainGroup> {
         &self.0
     }
 }
 
-impl Engine {
+impl UntypedNode {
     pub(crate) fn start(
         options: Builder,
-        machines: Machines,
-    ) -> BoxFuture<'static, Result<Running, StartError>> {
+        machines: StoreFactory,
+    ) -> BoxFuture<'static, Result<RunningNode, StartError>> {
         Box::pin(start(options, machines))
     }
 
     /// Whether the node has a state and knows no member, as only a survivor has that [rejoins](crate::fleet::rejoin).
     pub(crate) fn is_rejoining(&self) -> bool {
-        let position = self.replica().state().position();
+        let position = self.local.state().position();
         position.applied.is_some() && position.members.membership.nodes().next().is_none()
     }
 
     pub(crate) fn history(&self, span: Duration) -> BoxFuture<'_, History> {
         // Ten minutes of a busy member take longer to tell than a few seconds.
         let within = (span / 20).clamp(Duration::from_millis(500), Duration::from_secs(2));
-        Box::pin(self.0.records().gather(span, within))
+        Box::pin(self.0.records.gather(span, within))
     }
 
     pub(crate) fn propose(
         &self,
-        command: Command,
+        command: LogCommand,
         id: Option<RequestId>,
         within: Duration,
     ) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
-        Box::pin(self.0.proposals().propose(command, id, within))
+        Box::pin(self.0.proposals.propose(command, id, within))
     }
 
     pub(crate) fn propose_many(
@@ -71,37 +71,37 @@ impl Engine {
         commands: Vec<(Option<RequestId>, Checked)>,
         within: Duration,
     ) -> BoxFuture<'_, Vec<Result<Bytes, ProposeError>>> {
-        Box::pin(self.0.proposals().propose_many(commands, within))
+        Box::pin(self.0.proposals.propose_many(commands, within))
     }
 
     pub(crate) fn propose_as<'a>(
         &'a self,
         leader: &'a Leader,
-        command: Command,
+        command: LogCommand,
         within: Duration,
     ) -> BoxFuture<'a, Result<Bytes, ProposeError>> {
-        Box::pin(self.0.proposals().propose_as(leader, command, within))
+        Box::pin(self.0.proposals.propose_as(leader, command, within))
     }
 
-    pub(crate) fn set_annex(
+    pub(crate) fn set_metadata(
         &self,
         replaced: u64,
         bytes: Bytes,
         within: Duration,
     ) -> BoxFuture<'_, Result<bool, ProposeError>> {
-        Box::pin(self.0.proposals().set_annex(replaced, bytes, within))
+        Box::pin(self.0.proposals.set_metadata(replaced, bytes, within))
     }
 
     pub(crate) fn wait_linearizable(&self, within: Duration) -> BoxFuture<'_, Result<(), ReadError>> {
-        Box::pin(self.0.reads().wait_linearizable(within))
+        Box::pin(self.0.reads.wait_linearizable(within))
     }
 
     pub(crate) fn fetch_members(&self, within: Duration) -> BoxFuture<'_, Result<Members, ReadError>> {
-        Box::pin(async move { Ok(self.0.members().list(within).await?) })
+        Box::pin(async move { Ok(self.0.members.list(within).await?) })
     }
 
     pub(crate) fn bootstrap(&self, within: Duration) -> BoxFuture<'_, Result<(), BootstrapError>> {
-        Box::pin(self.0.joining().bootstrap(within))
+        Box::pin(self.0.joining.bootstrap(within))
     }
 
     pub(crate) fn join<'a>(
@@ -109,27 +109,27 @@ impl Engine {
         members: &'a [String],
         within: Duration,
     ) -> BoxFuture<'a, Result<(), JoinError>> {
-        Box::pin(self.0.joining().join(members, within))
+        Box::pin(self.0.joining.join(members, within))
     }
 
     pub(crate) fn vote_when_ready(&self, within: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.joining().vote_when_ready(within))
+        Box::pin(self.0.joining.vote_when_ready(within))
     }
 
     pub(crate) fn change(
         &self,
-        change: Change,
+        change: MembershipChange,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members().change(change, within))
+        Box::pin(self.0.members.change(change, within))
     }
 
     pub(crate) fn change_when_drained(
         &self,
-        change: Change,
+        change: MembershipChange,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members().change_when_drained(change, within))
+        Box::pin(self.0.members.change_when_drained(change, within))
     }
 
     pub(crate) fn transfer_leader(
@@ -137,16 +137,16 @@ impl Engine {
         to: NodeId,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members().transfer_leader(to, within))
+        Box::pin(self.0.members.transfer_leader(to, within))
     }
 
     pub(crate) fn change_when_ready(
         &self,
-        change: Change,
+        change: MembershipChange,
         patience: Duration,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members().change_when_ready(change, patience, within))
+        Box::pin(self.0.members.change_when_ready(change, patience, within))
     }
 
     pub(crate) fn replace(
@@ -156,19 +156,19 @@ impl Engine {
         member: Option<Member>,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members().replace(old, new, member, within))
+        Box::pin(self.0.members.replace(old, new, member, within))
     }
 
     pub(crate) fn snapshot(&self, within: Duration) -> BoxFuture<'_, Result<u64, ReadError>> {
-        Box::pin(self.0.backups().snapshot(within))
+        Box::pin(self.0.backups.snapshot(within))
     }
 
     pub(crate) fn backup(&self, within: Duration) -> BoxFuture<'_, Result<Backup, BackupError>> {
-        Box::pin(self.0.backups().backup(within))
+        Box::pin(self.0.backups.backup(within))
     }
 
     pub(crate) fn ask_voters(&self, question: Bytes, within: Duration) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.0.questions().ask_voters(question, within))
+        Box::pin(self.0.questions.ask_voters(question, within))
     }
 
     pub(crate) fn ready(&self, within: Duration) -> BoxFuture<'_, Result<(), NotReady>> {
@@ -176,13 +176,13 @@ impl Engine {
     }
 
     pub(crate) fn step_down(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.0.hand_over().step_down())
+        Box::pin(self.0.hand_over.step_down())
     }
 
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.0.hand_over().prepare_stop().await;
-            self.0.time().prepare_stop().await;
+            self.0.hand_over.prepare_stop().await;
+            self.0.time.prepare_stop().await;
         })
     }
 }

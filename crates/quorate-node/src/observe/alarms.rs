@@ -7,18 +7,18 @@ use std::collections::BTreeSet;
 use quorate::RaftMetrics;
 
 use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
-use crate::cluster::eligibility::{Flaw, Flaws};
+use crate::cluster::eligibility::{HealthCondition, HealthConditions};
 use crate::cluster::members::MEMBERS_MAX;
-use crate::main_group::Group;
+use crate::main_group::MainGroup;
 use crate::observe::quorum::{can_commit, has_successor};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 
 /// The present alarms, the most urgent first.
-pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
+pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });
-    let hanging: Vec<&str> = group.fitness().probes().hanging().iter().map(|folder| folder.name).collect();
+    let hanging: Vec<&str> = group.eligibility.probes().hanging().iter().map(|folder| folder.name).collect();
     if !hanging.is_empty() {
         let text = format!(
             "the disk hangs: a sync takes seconds for {}; repair or replace the disk",
@@ -27,16 +27,16 @@ pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Al
         raise(AlarmKind::DiskHangs, text);
     }
     let is_cut_off =
-        group.replica().life().stop_reason().is_none() && group.leadership().confirmed(metrics).is_none();
+        group.local.lifecycle().stop_reason().is_none() && group.leadership.confirmed(metrics).is_none();
     if is_cut_off && metrics.state.is_leader() {
         let advice = advice(group, "start them, or check the network");
         raise(AlarmKind::LostMajority, format!("too few voters respond to this leader: {advice}"));
-    } else if is_cut_off && group.replica().cluster_id().is_some() {
+    } else if is_cut_off && group.local.cluster_id().is_some() {
         let advice = advice(group, "check that a quorum of the voters runs, and the network between them");
         raise(AlarmKind::NoLeader, format!("no leader responds: {advice}"));
     }
-    for (addr, cluster) in group.strangers().at_members() {
-        let remedy = match group.replica().fleet().has_groups() {
+    for (addr, cluster) in group.foreign_nodes.at_members() {
+        let remedy = match group.local.fleet().has_groups() {
             true => {
                 "and take its replicas along with `recover --into`; after a restore, join with an empty directory"
             }
@@ -51,11 +51,11 @@ pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Al
     if metrics.state.is_leader() {
         leader_alarms(group, metrics, &mut raise);
     }
-    if group.space().disk().is_full() {
+    if group.space.disk().is_full() {
         raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
     }
-    if group.repair().is_running() {
-        let text = match group.replica().is_log_only() {
+    if group.repair.is_running() {
+        let text = match group.local.is_log_only() {
             true => {
                 "the log was damaged; this node does not vote until enough other voters hold what it had: start those that are down"
             }
@@ -63,42 +63,42 @@ pub(crate) fn alarms(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Vec<Al
         };
         raise(AlarmKind::Repairing, text.to_owned());
     }
-    if let Some(damage) = group.replica().state().damage() {
+    if let Some(damage) = group.local.state().damage() {
         raise(AlarmKind::DamagedState, damage.advice());
     }
-    if let Some(cause) = group.backups().snapshots().failure() {
+    if let Some(cause) = group.backups.snapshots().failure() {
         let text = format!("the last snapshot failed ({cause}); until one succeeds, the log grows");
         raise(AlarmKind::SnapshotFailed, text);
     }
-    if let Some(text) = group.backups().snapshots().transfer_failure() {
+    if let Some(text) = group.backups.snapshots().transfer_failure() {
         raise(AlarmKind::SnapshotFailed, text);
     }
-    for text in group.fitness().certificates().alarms() {
+    for text in group.eligibility.certificates().alarms() {
         raise(AlarmKind::Certificate, text);
     }
     membership_alarms(group, metrics, &mut raise);
-    alarms.extend(group.checks().alarms());
+    alarms.extend(group.checks.alarms());
     alarms.extend(limits(group).into_iter().filter_map(LimitUsage::alarm));
     alarms
 }
 
 /// The limits of the node and of its application.
-pub(crate) fn limits(group: &Group) -> Vec<LimitUsage> {
-    let (used, max) = (group.proposals().in_flight(), group.proposals().in_flight_max());
-    let members = group.replica().state().members().membership.nodes().count();
+pub(crate) fn limits(group: &MainGroup) -> Vec<LimitUsage> {
+    let (used, max) = (group.proposals.in_flight(), group.proposals.in_flight_max());
+    let members = group.local.state().members().membership.nodes().count();
     let advice = "clients write faster than the cluster commits; let them send less at once";
     let mut limits = vec![
         LimitUsage { name: "members", advice: "remove learners", used: members, max: MEMBERS_MAX },
         LimitUsage { name: "proposals", advice, used: used.0, max: max.0 },
         LimitUsage { name: "proposal_bytes", advice, used: used.1, max: max.1 },
     ];
-    limits.extend(group.checks().limits());
+    limits.extend(group.checks.limits());
     limits
 }
 
 /// The alarms about changes of the members that are not complete.
 fn membership_alarms(
-    group: &Group,
+    group: &MainGroup,
     metrics: &RaftMetrics<NodeConfig>,
     raise: &mut impl FnMut(AlarmKind, String),
 ) {
@@ -113,14 +113,14 @@ fn membership_alarms(
         let text = "a membership change is in progress; it needs quorums of the old and of the new voters";
         raise(AlarmKind::MembershipChange, text.to_owned());
     }
-    if let Some(error) = group.joining().promotion_refusal() {
+    if let Some(error) = group.joining.promotion_refusal() {
         raise(AlarmKind::MembershipChange, format!("this node has joined, but does not vote yet ({error})"));
     }
 }
 
 /// What to do about members that do not respond. They are not at fault if they refuse this node.
-fn advice(group: &Group, usual: &'static str) -> &'static str {
-    match group.fitness().certificates().has_expired() {
+fn advice(group: &MainGroup, usual: &'static str) -> &'static str {
+    match group.eligibility.certificates().has_expired() {
         true => "the certificate of this node has expired, so issue a new one first",
         false => usual,
     }
@@ -128,15 +128,15 @@ fn advice(group: &Group, usual: &'static str) -> &'static str {
 
 /// The alarms about other members. Only the leader hears from all of them.
 fn leader_alarms(
-    group: &Group,
+    group: &MainGroup,
     metrics: &RaftMetrics<NodeConfig>,
     raise: &mut impl FnMut(AlarmKind, String),
 ) {
-    let silent = group.leadership().silent(metrics);
+    let silent = group.leadership.silent(metrics);
     for id in &silent {
         let advice = advice(
             group,
-            match group.fitness().flaws_of(*id).has(Flaw::CertificateExpired) {
+            match group.eligibility.conditions_of(*id).has(HealthCondition::CertificateExpired) {
                 true => "its certificate has expired: issue a new one",
                 false => "start it again, or replace it",
             },
@@ -144,43 +144,48 @@ fn leader_alarms(
         raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));
     }
     let quorums = Quorums::of(metrics.membership_config.membership());
-    let unfit = |is_named: fn(&Flaws) -> bool| -> Vec<String> {
+    let unfit = |is_named: fn(&HealthConditions) -> bool| -> Vec<String> {
         let voters = quorums.voters().into_iter().filter(|id| !silent.contains(id));
-        let named = voters.map(|id| (id, group.fitness().flaws_of(id))).filter(|(_, flaws)| is_named(flaws));
-        named.map(|(id, flaws)| format!("node {id}: {flaws}")).collect()
+        let named = voters
+            .map(|id| (id, group.eligibility.conditions_of(id)))
+            .filter(|(_, conditions)| is_named(conditions));
+        named.map(|(id, conditions)| format!("node {id}: {conditions}")).collect()
     };
     if quorums.can_commit(|id| !silent.contains(id)) && !can_commit(group, &quorums, &silent) {
-        let causes = unfit(|flaws| !flaws.stores()).join("; ");
+        let causes = unfit(|conditions| !conditions.stores()).join("; ");
         let text = format!("nothing can be committed ({causes}): repair or replace these disks");
         raise(AlarmKind::LostMajority, text);
     }
     // One or two voters never have a successor. That is the operator's choice.
-    let is_possible = quorums.can_elect(|id| *id != group.replica().id());
+    let is_possible = quorums.can_elect(|id| *id != group.local.id());
     if is_possible && !has_successor(group, &quorums, &silent) {
-        let mut causes =
-            unfit(|flaws| !flaws.votes() || flaws.has(Flaw::StateHangs) || flaws.has(Flaw::StateHalted));
+        let mut causes = unfit(|conditions| {
+            !conditions.votes()
+                || conditions.has(HealthCondition::StateHangs)
+                || conditions.has(HealthCondition::StateHalted)
+        });
         if !silent.is_empty() {
             causes.push(advice(group, "start or replace the voters that do not respond").to_owned());
         }
         let text = format!("if this leader fails, no other node can be elected: {}", causes.join("; "));
         raise(AlarmKind::NoSuccessor, text);
     }
-    if let Some(error) = group.members().rule_refusal() {
-        let rule = &group.replica().state().members().settings.rule;
+    if let Some(error) = group.members.rule_refusal() {
+        let rule = &group.local.state().members().settings.rule;
         let text = format!("the quorum rule {rule} was set, but is not in force yet ({error})");
         raise(AlarmKind::MembershipChange, text);
     }
-    for (id, ahead) in group.clocks().wrong() {
+    for (id, ahead) in group.clocks.wrong() {
         let text = format!(
             "the clock of node {id} differs from the leader's by {ahead:+.1} %; with 5 %, leases are not safe: \
              correct the clock of its machine"
         );
         raise(AlarmKind::ClockDrift, text);
     }
-    for text in group.time().alarms() {
+    for text in group.time.alarms() {
         raise(AlarmKind::ClockDrift, text);
     }
-    if group.space().disk().is_quorum_full() {
+    if group.space.disk().is_quorum_full() {
         let text = "too few voters have disk space for a commit: make space on their disks, or delete data"
             .to_owned();
         raise(AlarmKind::NoSpace, text);

@@ -17,7 +17,7 @@ pub(crate) fn render(
     connections: &PeerCounters,
     limits: &[LimitUsage],
 ) -> String {
-    let mut text = Text::default();
+    let mut text = MetricsText::default();
     render_status(&mut text, status);
     let help = "On the leader: 1 while the cluster can commit.";
     text.single("can_commit", "gauge", help, quorum.can_commit.map(u64::from));
@@ -43,7 +43,7 @@ pub(crate) fn render(
     text.0
 }
 
-fn render_status(text: &mut Text, status: &Status) {
+fn render_status(text: &mut MetricsText, status: &Status) {
     for (name, help, value) in [
         ("term", "The highest term seen.", Some(status.term)),
         ("leader", "The id of the leader; 0 without contact to one.", Some(status.leader.unwrap_or(0))),
@@ -73,7 +73,7 @@ fn render_status(text: &mut Text, status: &Status) {
 }
 
 /// Values that only the leader knows.
-fn render_progress(text: &mut Text, members: &Members) {
+fn render_progress(text: &mut MetricsText, members: &Members) {
     let of_each = |value: fn(&MemberStatus) -> Option<u64>| {
         members.members.iter().filter_map(move |member| Some((member.id, value(member)?)))
     };
@@ -90,7 +90,7 @@ fn seconds(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1000.0
 }
 
-fn render_metrics(text: &mut Text, metrics: &Metrics) {
+fn render_metrics(text: &mut MetricsText, metrics: &Metrics) {
     for (name, help, latencies) in [
         ("write_seconds", "Writes through this node, until the response.", &metrics.writes),
         (
@@ -124,9 +124,9 @@ fn render_metrics(text: &mut Text, metrics: &Metrics) {
 
 /// Metrics as text. Writing to a string does not fail, so the results are ignored.
 #[derive(Default)]
-pub(crate) struct Text(pub(crate) String);
+pub(crate) struct MetricsText(pub(crate) String);
 
-impl Text {
+impl MetricsText {
     fn header(&mut self, name: &str, kind: &str, help: &str) {
         let _ = write!(self.0, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}\n");
     }

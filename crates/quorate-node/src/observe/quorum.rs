@@ -6,16 +6,16 @@ use quorate::RaftMetrics;
 
 use crate::api::member::NodeId;
 use crate::api::status::QuorumStatus;
-use crate::cluster::eligibility::{Flaws, Grade};
-use crate::main_group::Group;
+use crate::cluster::eligibility::{Grade, HealthConditions};
+use crate::main_group::MainGroup;
 use crate::observe::explain::{explain, needs};
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::raft_types::NodeConfig;
 
 /// The quorums as known to this node. Only the leader knows which voters respond.
-pub(crate) fn status(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> QuorumStatus {
+pub(crate) fn status(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> QuorumStatus {
     let membership = metrics.membership_config.membership();
-    let settings = group.replica().state().members().settings.clone();
+    let settings = group.local.state().members().settings.clone();
     let mut status = QuorumStatus {
         rule: settings.rule,
         needs: membership.rules().map(|rule| needs(&rule)).collect(),
@@ -23,8 +23,8 @@ pub(crate) fn status(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Quorum
         ..QuorumStatus::default()
     };
     if metrics.state.is_leader() {
-        let (quorums, silent) = (Quorums::of(membership), group.leadership().silent(metrics));
-        let is_confirmed = group.leadership().confirmed(metrics).is_some();
+        let (quorums, silent) = (Quorums::of(membership), group.leadership.silent(metrics));
+        let is_confirmed = group.leadership.confirmed(metrics).is_some();
         status.can_commit = Some(is_confirmed && can_commit(group, &quorums, &silent));
         status.could_elect = Some(has_successor(group, &quorums, &silent));
     }
@@ -32,36 +32,36 @@ pub(crate) fn status(group: &Group, metrics: &RaftMetrics<NodeConfig>) -> Quorum
 }
 
 /// Whether the voters that respond to this leader and store entries are enough for a commit.
-pub(super) fn can_commit(group: &Group, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
-    quorums.can_commit(|id| !silent.contains(id) && group.fitness().flaws_of(*id).stores())
+pub(super) fn can_commit(group: &MainGroup, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
+    quorums.can_commit(|id| !silent.contains(id) && group.eligibility.conditions_of(*id).stores())
 }
 
 /// Whether the voters without this leader and the silent ones could elect another leader.
-pub(super) fn has_successor(group: &Group, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
+pub(super) fn has_successor(group: &MainGroup, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
     could_elect(quorums, |id| {
-        (id != group.replica().id() && !silent.contains(&id)).then(|| group.fitness().flaws_of(id))
+        (id != group.local.id() && !silent.contains(&id)).then(|| group.eligibility.conditions_of(id))
     })
 }
 
 /// Says in words which losses the groups of a fleet and the present voters survive.
-pub(crate) fn explained(group: &Group) -> Vec<String> {
-    let of_groups = group.replica().placements().map(|placements| {
-        let metrics = group.replica().metrics();
+pub(crate) fn explained(group: &MainGroup) -> Vec<String> {
+    let of_groups = group.local.placements().map(|placements| {
+        let metrics = group.local.metrics();
         let silent =
-            if metrics.state.is_leader() { group.leadership().silent(&metrics) } else { BTreeSet::new() };
-        placements.explain(&group.replica().state().members(), &silent)
+            if metrics.state.is_leader() { group.leadership.silent(&metrics) } else { BTreeSet::new() };
+        placements.explain(&group.local.state().members(), &silent)
     });
     of_groups.into_iter().flatten().chain(explained_voters(group)).collect()
 }
 
 /// Says in words which losses the present voters survive. Takes some time with many voters.
-pub(crate) fn explained_voters(group: &Group) -> Vec<String> {
-    let members = group.replica().state().members();
+pub(crate) fn explained_voters(group: &MainGroup) -> Vec<String> {
+    let members = group.local.state().members();
     let (settings, voters) = (&members.settings, members.membership.voter_ids().collect());
     let rules: Vec<Rule> = members.membership.membership().rules().collect();
     let is_unfinished = rules.last().is_some_and(|rule| settings.rule_for(&voters).as_ref() != Ok(rule));
     // In a fleet, these voters hold only the catalog. Their quorum says nothing about the data of the groups.
-    let has_groups = group.replica().placements().is_some();
+    let has_groups = group.local.placements().is_some();
     let mut lines = explain(if has_groups { "catalog" } else { "cluster" }, rules, |id| settings.of(id).zone);
     if has_groups {
         lines.insert(0, "The rest is about the catalog, which lists the groups and the members.".to_owned());
@@ -75,9 +75,16 @@ pub(crate) fn explained_voters(group: &Group) -> Vec<String> {
     lines
 }
 
-/// Whether enough voters would vote, and one of them could lead. `flaws_of` returns `None` for a voter that is missing.
-pub(super) fn could_elect(quorums: &Quorums, flaws_of: impl Fn(NodeId) -> Option<Flaws>) -> bool {
-    let voting = |id: NodeId| flaws_of(id).filter(Flaws::votes);
+/// Whether enough voters would vote, and one of them could lead. `conditions_of` returns `None` for a voter that is missing.
+pub(super) fn could_elect(
+    quorums: &Quorums,
+    conditions_of: impl Fn(NodeId) -> Option<HealthConditions>,
+) -> bool {
+    let voting = |id: NodeId| conditions_of(id).filter(HealthConditions::votes);
     quorums.can_elect(|id| voting(*id).is_some())
-        && quorums.voters().into_iter().filter_map(voting).any(|flaws| flaws.grade() > Grade::Unable)
+        && quorums
+            .voters()
+            .into_iter()
+            .filter_map(voting)
+            .any(|conditions| conditions.grade() > Grade::Unable)
 }

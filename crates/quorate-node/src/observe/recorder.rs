@@ -10,14 +10,14 @@ use tokio::time::sleep;
 
 use crate::api::alarm::{Alarm, AlarmKind};
 use crate::api::builder::millis;
-use crate::api::history::{Happened, Sample};
+use crate::api::history::{EventKind, Sample};
 use crate::api::member::NodeId;
 use crate::api::metrics::Metrics;
 use crate::api::status::{MemberKind, Members, Role, Status};
-use crate::main_group::Group;
+use crate::main_group::MainGroup;
 use crate::observe::node_status::{operations, status};
 use crate::observe::survey::{Buckets, buckets};
-use quorate_host::Site;
+use quorate_host::Host;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of a sample. After a longer one, the process was paused, and knows nothing about that time.
@@ -29,7 +29,7 @@ const TEXT_CHARS_MAX: usize = 400;
 
 /// The node as it was at the last look.
 #[derive(Default)]
-struct Recorder {
+struct HistoryRecorder {
     at_ms: u64,
     metrics: Metrics,
     /// `None` until the node has contact with a leader: before, it does not know what is committed.
@@ -40,30 +40,31 @@ struct Recorder {
 }
 
 /// Records the history of a node.
-pub(crate) async fn record(group: Arc<Group>) {
+pub(crate) async fn record(group: Arc<MainGroup>) {
     let looks = async {
-        let mut recorder = Recorder { members: kinds(&group.leadership().members()), ..Recorder::default() };
+        let mut recorder =
+            HistoryRecorder { members: kinds(&group.leadership.members()), ..HistoryRecorder::default() };
         loop {
-            sleep(Site::default().paced(INTERVAL)).await;
+            sleep(Host::default().paced(INTERVAL)).await;
             recorder.look(&group);
         }
     };
     let inherit = async {
         // A node that joins knows the members only then.
-        drop(group.leadership().watch().wait_for(Option::is_some).await);
+        drop(group.leadership.watch().wait_for(Option::is_some).await);
         sleep(INTERVAL).await;
-        group.records().inherit(INHERIT_MAX).await;
+        group.records.inherit(INHERIT_MAX).await;
     };
     let _: (Infallible, (), ()) = tokio::join!(biased; looks, elections(&group), inherit);
 }
 
 /// Notes each leader at once, because it may lead for less than a second.
-async fn elections(group: &Group) {
-    let (mut leaders, mut last) = (group.leadership().watch(), None);
+async fn elections(group: &MainGroup) {
+    let (mut leaders, mut last) = (group.leadership.watch(), None);
     loop {
         let leader = leaders.borrow_and_update().as_ref().map(|leader| (leader.term, leader.id));
         if let Some((term, member)) = leader.filter(|_| leader != last) {
-            group.records().note(Happened::Elected { member, term });
+            group.records.note(EventKind::Elected { member, term });
             last = leader;
         }
         if leaders.changed().await.is_err() {
@@ -72,12 +73,12 @@ async fn elections(group: &Group) {
     }
 }
 
-impl Recorder {
-    fn look(&mut self, group: &Group) {
-        let (status, members, records) = (status(group), group.leadership().members(), group.records());
+impl HistoryRecorder {
+    fn look(&mut self, group: &MainGroup) {
+        let (status, members, records) = (status(group), group.leadership.members(), &group.records);
         let (now_ms, metrics) = (records.now_ms(), operations(group));
         let silent = match status.role {
-            Role::Leader => group.leadership().silent(&group.replica().metrics()),
+            Role::Leader => group.leadership.silent(&group.local.metrics()),
             _ => BTreeSet::new(),
         };
         let mut events = self.of_members(&status, &members);
@@ -99,28 +100,33 @@ impl Recorder {
             lag: responding.filter_map(|member| Some((member.id, member.lag?))).collect(),
             silent,
         };
-        if now_ms.saturating_sub(self.at_ms) <= millis(Site::default().paced(SAMPLE_MAX)) {
+        if now_ms.saturating_sub(self.at_ms) <= millis(Host::default().paced(SAMPLE_MAX)) {
             records.sample(sample);
         }
         self.committed = status.committed.filter(|_| self.committed.or(status.leader).is_some());
         (self.at_ms, self.metrics) = (now_ms, metrics);
     }
 
-    fn of_members(&mut self, status: &Status, members: &Members) -> Vec<Happened> {
+    fn of_members(&mut self, status: &Status, members: &Members) -> Vec<EventKind> {
         let before = std::mem::replace(&mut self.members, kinds(members));
         // A node that joins learns of changes that are long past.
         if !before.contains_key(&status.id) && status.role != Role::Leader {
             return Vec::new();
         }
         let changed = self.members.iter().filter_map(|(&member, &kind)| match before.get(&member) {
-            None => Some(Happened::Added { member, kind }),
-            Some(was) => (*was != kind).then_some(Happened::Became { member, kind }),
+            None => Some(EventKind::Added { member, kind }),
+            Some(was) => (*was != kind).then_some(EventKind::Became { member, kind }),
         });
         let removed = before.keys().filter(|id| !self.members.contains_key(id));
-        changed.chain(removed.map(|&member| Happened::Removed { member })).collect()
+        changed.chain(removed.map(|&member| EventKind::Removed { member })).collect()
     }
 
-    fn of_silence(&mut self, status: &Status, members: &Members, silent: &BTreeSet<NodeId>) -> Vec<Happened> {
+    fn of_silence(
+        &mut self,
+        status: &Status,
+        members: &Members,
+        silent: &BTreeSet<NodeId>,
+    ) -> Vec<EventKind> {
         if status.role != Role::Leader {
             self.silent.clear();
             return Vec::new();
@@ -130,15 +136,15 @@ impl Recorder {
         for member in &members.members {
             if silent.contains(&member.id) {
                 events
-                    .extend(self.silent.insert(member.id).then_some(Happened::Silent { member: member.id }));
+                    .extend(self.silent.insert(member.id).then_some(EventKind::Silent { member: member.id }));
             } else if member.last_contact_ms.is_some() && self.silent.remove(&member.id) {
-                events.push(Happened::Responds { member: member.id });
+                events.push(EventKind::Responds { member: member.id });
             }
         }
         events
     }
 
-    fn of_alarms(&mut self, alarms: &[Alarm]) -> Vec<Happened> {
+    fn of_alarms(&mut self, alarms: &[Alarm]) -> Vec<EventKind> {
         let before = std::mem::take(&mut self.alarms);
         let mut events = Vec::new();
         // Silent members have events of their own.
@@ -149,12 +155,12 @@ impl Recorder {
             }
             let known = before.iter().find(|known| is_same(known, &alarm));
             if known.is_none() {
-                events.push(Happened::Raised { alarm: *kind, text: alarm.text.clone() });
+                events.push(EventKind::Raised { alarm: *kind, text: alarm.text.clone() });
             }
             self.alarms.push(known.cloned().unwrap_or(alarm));
         }
         let ended = before.into_iter().filter(|known| !self.alarms.iter().any(|alarm| is_same(known, alarm)));
-        events.extend(ended.map(|Alarm { kind, text }| Happened::Ended { alarm: kind, text }));
+        events.extend(ended.map(|Alarm { kind, text }| EventKind::Ended { alarm: kind, text }));
         events
     }
 }

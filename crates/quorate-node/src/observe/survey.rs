@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::api::alarm::AlarmKind;
 use crate::api::member::NodeId;
 use crate::api::status::{Members, QuorumStatus, Role, Status};
-use crate::cluster::eligibility::{Flaw, Flaws};
+use crate::cluster::eligibility::{HealthCondition, HealthConditions};
 use crate::cluster::peers::Topic;
-use crate::main_group::Group;
+use crate::main_group::MainGroup;
 use crate::observe::node_status::{operations, status};
 use crate::observe::quorum::{self, could_elect};
 use crate::state::quorums::Quorums;
@@ -46,7 +46,7 @@ pub type Buckets = BTreeMap<u64, u64>;
 
 /// What a member answers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Report {
+struct SurveyReply {
     node: NodeReport,
     members: Members,
     /// Members of earlier versions do not report it.
@@ -54,28 +54,29 @@ struct Report {
     quorum: QuorumStatus,
     /// Members of earlier versions do not report them.
     #[serde(default)]
-    flaws: Option<Flaws>,
+    #[serde(rename = "flaws")]
+    conditions: Option<HealthConditions>,
 }
 
-impl Report {
-    fn flaws(&self) -> Flaws {
+impl SurveyReply {
+    fn conditions(&self) -> HealthConditions {
         let repairs = self.node.status.alarms.iter().filter(|alarm| alarm.kind == AlarmKind::Repairing);
-        self.flaws.clone().unwrap_or_else(|| repairs.map(|_| Flaw::Repairing).collect())
+        self.conditions.clone().unwrap_or_else(|| repairs.map(|_| HealthCondition::Repairing).collect())
     }
 }
 
 /// The status of all members, and of their quorums.
-pub(crate) async fn survey(group: &Group) -> (ClusterStatus, QuorumStatus) {
+pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     let own = report(group);
-    let others = own.members.members.iter().filter(|member| member.id != group.replica().id());
+    let others = own.members.members.iter().filter(|member| member.id != group.local.id());
     let reports = join_all(
-        others.map(|other| group.peers().ask_about((other.id, &other.member), Topic::Report, REPORT_MAX)),
+        others.map(|other| group.peers.ask_about((other.id, &other.member), Topic::Report, REPORT_MAX)),
     )
     .await;
-    let reports: Vec<Report> = reports.into_iter().flatten().collect();
+    let reports: Vec<SurveyReply> = reports.into_iter().flatten().collect();
     let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);
-    let flaws: BTreeMap<NodeId, Flaws> =
-        followers.map(|report| (report.node.status.id, report.flaws())).collect();
+    let conditions: BTreeMap<NodeId, HealthConditions> =
+        followers.map(|report| (report.node.status.id, report.conditions())).collect();
     let (status, mut quorum) = gather(own, reports.into_iter());
     let has_leader =
         quorum.can_commit.is_some() || status.nodes.iter().any(|node| node.status.role == Role::Leader);
@@ -83,24 +84,29 @@ pub(crate) async fn survey(group: &Group) -> (ClusterStatus, QuorumStatus) {
         quorum.can_commit = Some(false);
     }
     // The leader may not know of these flaws yet, or run an earlier version.
-    if !has_leader || quorum.could_elect == Some(true) && !flaws.values().all(Flaws::votes) {
-        let quorums = Quorums::of(group.replica().metrics().membership_config.membership());
-        quorum.could_elect = Some(could_elect(&quorums, |id| flaws.get(&id).cloned()));
+    if !has_leader || quorum.could_elect == Some(true) && !conditions.values().all(HealthConditions::votes) {
+        let quorums = Quorums::of(group.local.metrics().membership_config.membership());
+        quorum.could_elect = Some(could_elect(&quorums, |id| conditions.get(&id).cloned()));
     }
     (status, quorum)
 }
 
 /// The response to a member that asks how this node is.
-pub(crate) fn encoded_report(group: &Group) -> serde_json::Result<Vec<u8>> {
+pub(crate) fn encoded_report(group: &MainGroup) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(&report(group))
 }
 
-fn report(group: &Group) -> Report {
+fn report(group: &MainGroup) -> SurveyReply {
     let metrics = operations(group);
     let (writes, reads) = (buckets(&metrics.writes), buckets(&metrics.reads));
-    let quorum = quorum::status(group, &group.replica().metrics());
+    let quorum = quorum::status(group, &group.local.metrics());
     let node = NodeReport { status: status(group), writes, reads };
-    Report { node, members: group.leadership().members(), quorum, flaws: Some(group.fitness().own()) }
+    SurveyReply {
+        node,
+        members: group.leadership.members(),
+        quorum,
+        conditions: Some(group.eligibility.own()),
+    }
 }
 
 pub(super) fn buckets(latencies: &Latencies) -> Buckets {
@@ -119,11 +125,11 @@ pub(super) fn buckets(latencies: &Latencies) -> Buckets {
 }
 
 /// Combines what the members reported. A former leader may not know yet that it was replaced, so the newest term counts.
-fn gather(own: Report, others: impl Iterator<Item = Report>) -> (ClusterStatus, QuorumStatus) {
+fn gather(own: SurveyReply, others: impl Iterator<Item = SurveyReply>) -> (ClusterStatus, QuorumStatus) {
     let (mut members, mut quorum) = (own.members.clone(), own.quorum.clone());
     let mut term = None;
     let mut nodes = Vec::new();
-    for Report { node, members: known, quorum: counted, .. } in std::iter::once(own).chain(others) {
+    for SurveyReply { node, members: known, quorum: counted, .. } in std::iter::once(own).chain(others) {
         if node.status.role == Role::Leader && term < Some(node.status.term) {
             (members, quorum, term) = (known, counted, Some(node.status.term));
         }

@@ -11,14 +11,14 @@ use crate::api::builder::Builder;
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::atomic_files::create_whole;
-use crate::state::application::{Application as _, State};
-use crate::state::header::Frozen;
-use crate::state::raft_types::{KnownMembers, Position, StoredMembership};
+use crate::state::application::{ApplicationState, UntypedStateMachine as _};
+use crate::state::header::FrozenState;
+use crate::state::raft_types::{AppliedPosition, KnownMembers, StoredMembership};
 use crate::state::state_machine::StateMachine;
 use crate::storage::folders::{LOG, SNAPSHOTS};
-use crate::storage::identity::Identity;
+use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{create_log, write_snapshot};
-use quorate_host::SiteDirectory;
+use quorate_host::HostDirectory;
 
 /// Creates the data directories of a new cluster whose members all begin with `state` instead of an empty one.
 ///
@@ -64,18 +64,18 @@ pub fn create_cluster<S: StateMachine>(
     for (id, addr) in members {
         Builder::new(*id, member_dir(dir, *id), (*addr).to_owned()).check()?;
     }
-    create_whole(dir, |unfinished| create_in(unfinished, members, &State::new(state), index))
+    create_whole(dir, |unfinished| create_in(unfinished, members, &ApplicationState::new(state), index))
 }
 
 fn create_in<S: StateMachine>(
     dir: &Path,
     members: &BTreeMap<NodeId, &str>,
-    state: &Arc<State<S>>,
+    state: &Arc<ApplicationState<S>>,
     index: u64,
 ) -> Result<ClusterId, StartError> {
     let mut identities = Vec::new();
     for (id, addr) in members {
-        identities.push((Identity::open(&member_dir(dir, *id), *id, true)?, *addr));
+        identities.push((DirectoryIdentity::open(&member_dir(dir, *id), *id, true)?, *addr));
     }
     let Some((founder, _)) = identities.first() else {
         return Err(StartError::Storage { cause: "a cluster needs a member".to_owned() });
@@ -89,12 +89,12 @@ fn create_in<S: StateMachine>(
         .collect();
     let membership = <StoredMembership>::new(Some(last), Membership::from(nodes));
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
-    let position = Position { applied: Some(last), members, ..Position::default() };
+    let position = AppliedPosition { applied: Some(last), members, ..AppliedPosition::default() };
     for (identity, _) in &identities {
         let dir = member_dir(dir, identity.node_id());
-        let state = Frozen::new(position.clone(), state.freeze());
+        let state = FrozenState::new(position.clone(), state.freeze());
         let written = write_snapshot(&dir.join(SNAPSHOTS), state)
-            .and_then(|()| create_log(SiteDirectory::open(dir.join(LOG))?, None))
+            .and_then(|()| create_log(HostDirectory::open(dir.join(LOG))?, None))
             .and_then(|()| identity.mark_parts())
             .and_then(|()| identity.adopt(cluster, false));
         written.map_err(|error| StartError::io("write", &dir, &error))?;

@@ -14,14 +14,14 @@ use crate::api::status::LogPosition;
 use crate::repair::quarantine;
 use crate::state::old_formats::EntryCodec;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig, StoredMembership};
-use crate::state::snapshots::Snapshots;
+use crate::state::snapshots::NodeSnapshots;
 use crate::storage::folders::GROUPS;
 use crate::storage::folders::{LOG, SNAPSHOTS};
-use crate::storage::identity::Identity;
+use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{at_once, refusal, unusable};
 use crate::storage::replace::{self, Recovered};
 use crate::storage::state_folders::StateFolders;
-use quorate_host::SiteDirectory;
+use quorate_host::HostDirectory;
 use quorate_host::fs;
 
 /// What a stopped node holds. Compare the survivors of a cluster with it before you [`recover`](crate::recover) one.
@@ -65,20 +65,20 @@ pub fn inspect(dir: impl AsRef<Path>) -> Result<Survivor, StartError> {
 
 /// The open data directory of a stopped node.
 pub(crate) struct Stopped {
-    pub(crate) identity: Identity,
-    pub(crate) snapshots: Snapshots,
-    pub(crate) log: LogStore<NodeConfig, EntryCodec, SiteDirectory>,
-    pub(crate) writer: Writer<SiteDirectory>,
+    pub(crate) identity: DirectoryIdentity,
+    pub(crate) snapshots: NodeSnapshots,
+    pub(crate) log: LogStore<NodeConfig, EntryCodec, HostDirectory>,
+    pub(crate) writer: Writer<HostDirectory>,
     pub(crate) membership: StoredMembership,
     pub(crate) survivor: Survivor,
 }
 
 impl Stopped {
     pub(crate) fn open(dir: &Path) -> Result<Self, StartError> {
-        let identity = Identity::reopen(dir)?;
-        let open = |dir: &Path| SiteDirectory::open(dir).map_err(|error| StartError::io("open", dir, &error));
+        let identity = DirectoryIdentity::reopen(dir)?;
+        let open = |dir: &Path| HostDirectory::open(dir).map_err(|error| StartError::io("open", dir, &error));
         let (log_dir, snapshot_dir) = (dir.join(LOG), dir.join(SNAPSHOTS));
-        let snapshots = <Snapshots>::open(open(&snapshot_dir)?).map_err(|error| unusable(&error))?;
+        let snapshots = <NodeSnapshots>::open(open(&snapshot_dir)?).map_err(|error| unusable(&error))?;
         let opened = <LogStore<NodeConfig, EntryCodec, _>>::stepped(open(&log_dir)?, Options::default());
         let (mut log, writer) = opened.map_err(|error| refusal(error, &log_dir))?;
         log.read_as_blank(identity.skipped_checksums());

@@ -14,24 +14,24 @@ use crate::api::status::LogPosition;
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::rejoin::recovered_id;
 use crate::offline::restore::{begin_anew, position_beyond};
-use crate::state::application::State;
+use crate::state::application::ApplicationState;
 use crate::state::apply::BATCH_ENTRIES_MAX;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
-use crate::state::on_disk::{Engines, Opener, Place, Prepared};
-use crate::state::raft_types::{LogId, NodeConfig, Position};
-use crate::state::replicated::Shared;
+use crate::state::on_disk::{Engines, Opener, Prepared, StoreLocation};
+use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
+use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
 use crate::storage::folders;
-use crate::storage::identity::Identity;
+use crate::storage::identity::DirectoryIdentity;
 use crate::storage::join_file;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::log_only;
-use crate::storage::replace::{self, Part, Recovered, Recovery};
+use crate::storage::replace::{self, DirectoryPart, Recovered, Recovery};
 use crate::storage::state_folders::{self, StateFolders};
-use quorate_host::{Site, SiteDirectory};
+use quorate_host::{Host, HostDirectory};
 
 /// The parts that a recovery replaces.
-pub(super) const PARTS: [Part; 2] = [Part::Snapshots, Part::Log];
+pub(super) const PARTS: [DirectoryPart; 2] = [DirectoryPart::Snapshots, DirectoryPart::Log];
 
 /// Why a node was not recovered. Its data is unchanged, or the next call completes the change.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -189,7 +189,7 @@ fn recover_state(
     }
     let (identity, recovery) = prepare_state(dir, stopped, others, lose_entries, engines)?;
     let result = recovery.result.clone();
-    identity.replace(vec![Part::Log], Some(recovery))?;
+    identity.replace(vec![DirectoryPart::Log], Some(recovery))?;
     Ok(result)
 }
 
@@ -200,14 +200,14 @@ fn prepare<S: StateMachine>(
     others: &[Survivor],
     lose_entries: u64,
     machine: S,
-) -> Result<(Identity, Recovery), RecoverError> {
-    let plan = Plan::of(dir, &stopped, others, lose_entries)?;
-    let state = State::new(machine);
-    let shared = Shared::new(state.clone());
+) -> Result<(DirectoryIdentity, Recovery), RecoverError> {
+    let plan = RecoveryPlan::of(dir, &stopped, others, lose_entries)?;
+    let state = ApplicationState::new(machine);
+    let shared = ReplicatedState::new(state.clone());
     replay(dir, &mut stopped, &shared, u64::MAX)?;
     let last = begin_anew(&state, &shared, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
-        write_snapshot(&Part::Snapshots.next(dir)?, shared.freeze())?;
+        write_snapshot(&DirectoryPart::Snapshots.next(dir)?, shared.freeze())?;
         // The log of a fleet's catalog may lack the entry that has placed a replica here: a node applies entries before it has stored them.
         join_file::begin_return(dir)?;
         write_log(dir, Some(last), &identity)?;
@@ -224,13 +224,13 @@ fn prepare_state(
     others: &[Survivor],
     lose_entries: u64,
     engines: Arc<dyn Engines>,
-) -> Result<(Identity, Recovery), RecoverError> {
-    let plan = Plan::of(dir, &stopped, others, lose_entries)?;
+) -> Result<(DirectoryIdentity, Recovery), RecoverError> {
+    let plan = RecoveryPlan::of(dir, &stopped, others, lose_entries)?;
     let (last, position) = position_beyond(plan.id, plan.member.clone(), plan.end)?;
     let folders = Arc::new(StateFolders::of(dir));
-    let place = Place { engines, folders: folders.clone(), owner: stopped.identity.uid() };
+    let place = StoreLocation { engines, folders: folders.clone(), owner: stopped.identity.uid() };
     let copied = copy_state(&place, &stopped).and_then(|copy| {
-        let (on_disk, shared) = Shared::on_disk(place, copy);
+        let (on_disk, shared) = ReplicatedState::on_disk(place, copy);
         let applied = shared.position().applied;
         let first = applied.map_or(0, |applied| applied.index.saturating_add(1));
         let mut batch = Vec::new();
@@ -254,23 +254,23 @@ fn prepare_state(
 }
 
 /// Copies the present state, or reads it from the newest snapshot.
-fn copy_state(place: &Place, stopped: &Stopped) -> io::Result<Prepared<NodeConfig>> {
+fn copy_state(place: &StoreLocation, stopped: &Stopped) -> io::Result<Prepared<NodeConfig>> {
     let present = place.open::<NodeConfig>()?;
     let newest = stopped.snapshots.newest();
     if let Some(state) = present
         && newest.as_ref().is_none_or(|newest| newest.position.applied <= state.position().applied)
     {
-        let (_, shared) = Shared::on_disk(place.clone(), state);
+        let (_, shared) = ReplicatedState::on_disk(place.clone(), state);
         return place.read(&mut stopped.snapshots.write_unnamed(shared.freeze())?.read());
     }
     match newest {
         Some(newest) => place.read(&mut newest.read()),
-        None => place.create(Position::default(), Sessions::default(), |_| Ok(())),
+        None => place.create(AppliedPosition::default(), Sessions::default(), |_| Ok(())),
     }
 }
 
 /// What a recovery continues.
-struct Plan {
+struct RecoveryPlan {
     id: NodeId,
     /// The only member of the new cluster.
     member: Member,
@@ -283,7 +283,7 @@ struct Plan {
     lost: u64,
 }
 
-impl Plan {
+impl RecoveryPlan {
     fn of(
         dir: &Path,
         stopped: &Stopped,
@@ -316,7 +316,7 @@ impl Plan {
     /// The recovery whose log begins after `last`.
     fn recovery(self, last: LogId) -> Recovery {
         let Self { id, from, last_log, unconfirmed, lost, .. } = self;
-        let cluster_id = recovered_id(Site::default().random_id(), from, last_log);
+        let cluster_id = recovered_id(Host::default().random_id(), from, last_log);
         Recovery {
             from,
             begins: last.index,
@@ -326,7 +326,7 @@ impl Plan {
 }
 
 /// Closes the old log before its files move.
-pub(super) fn close(stopped: Stopped) -> io::Result<Identity> {
+pub(super) fn close(stopped: Stopped) -> io::Result<DirectoryIdentity> {
     let Stopped { identity, snapshots, log, writer, .. } = stopped;
     drop((snapshots, log));
     writer.finish()?;
@@ -334,9 +334,9 @@ pub(super) fn close(stopped: Stopped) -> io::Result<Identity> {
 }
 
 /// Writes an empty log beside the present one, with a vote in the term of `last`.
-pub(super) fn write_log(dir: &Path, last: Option<LogId>, identity: &Identity) -> io::Result<()> {
-    let log = Part::Log.next(dir)?;
-    create_log(SiteDirectory::open(&log)?, last.map(encoded_vote).transpose()?.as_deref())?;
+pub(super) fn write_log(dir: &Path, last: Option<LogId>, identity: &DirectoryIdentity) -> io::Result<()> {
+    let log = DirectoryPart::Log.next(dir)?;
+    create_log(HostDirectory::open(&log)?, last.map(encoded_vote).transpose()?.as_deref())?;
     folders::mark_log(&log, &identity.owner())
 }
 
@@ -378,7 +378,7 @@ fn check(
 pub(super) fn replay(
     dir: &Path,
     stopped: &mut Stopped,
-    shared: &Shared,
+    shared: &ReplicatedState,
     last: u64,
 ) -> Result<(), RecoverError> {
     let mut first = 0;
@@ -420,8 +420,8 @@ mod tests {
         let Survivor { cluster_id, voters, last_log, .. } = stopped.survivor.clone();
         assert_eq!((cluster_id, voters.len()), (Some(result.cluster_id), 1));
         assert!(last_log.unwrap().index > 1_000_000_000);
-        let state = State::new(0u64);
-        replay(dir, &mut stopped, &Shared::new(state.clone()), u64::MAX).unwrap();
+        let state = ApplicationState::new(0u64);
+        replay(dir, &mut stopped, &ReplicatedState::new(state.clone()), u64::MAX).unwrap();
         assert_eq!(*state.read(), 7);
         for part in ["log", "snapshots"] {
             let folders =
@@ -458,7 +458,8 @@ mod tests {
             let stopped = Stopped::open(&dir).unwrap();
             let (identity, recovery) =
                 prepare_state(&dir, stopped, &others, 0, Opener::new(Sum::open)).unwrap();
-            let states = replace::interrupted(&dir, &[Part::Log], Some(&recovery), &states.join(round));
+            let states =
+                replace::interrupted(&dir, &[DirectoryPart::Log], Some(&recovery), &states.join(round));
             assert!(states.len() > 5, "{}", states.len());
             for (at, state) in states.iter().enumerate() {
                 let result = recover_on_disk(state, &others, 0, Sum::open).unwrap();
@@ -466,9 +467,9 @@ mod tests {
                 assert_eq!(inspect(state).unwrap().cluster_id, Some(result.cluster_id));
                 let sums = Opener::new(Sum::open);
                 let folders = Arc::new(StateFolders::of(state));
-                let place = Place { engines: sums.clone(), folders, owner: identity.uid() };
+                let place = StoreLocation { engines: sums.clone(), folders, owner: identity.uid() };
                 let (_, shared) =
-                    Shared::on_disk(place.clone(), place.open::<NodeConfig>().unwrap().unwrap());
+                    ReplicatedState::on_disk(place.clone(), place.open::<NodeConfig>().unwrap().unwrap());
                 assert!(shared.applied().unwrap() > 1_000_000_000);
                 assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);
             }
@@ -481,7 +482,7 @@ mod tests {
     fn a_recovery_leaves_the_groups_alone() {
         let place = tempfile::tempdir().unwrap();
         let (dir, other, _) = survivors(place.path());
-        let groups = || GroupStorage::open(&dir, Identity::reopen(&dir).unwrap().uid(), 0).unwrap();
+        let groups = || GroupStorage::open(&dir, DirectoryIdentity::reopen(&dir).unwrap().uid(), 0).unwrap();
         groups().log.create(7, b"").unwrap();
         check_recovered(&dir, &recover(&dir, &[other], 0, 0u64).unwrap());
         assert_eq!(groups().log.groups().len(), 1);

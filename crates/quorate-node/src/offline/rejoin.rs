@@ -19,14 +19,14 @@ use crate::api::member::{ClusterId, Uid};
 use crate::api::status::LogPosition;
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::recover::{PARTS, RecoverError, close, replay, write_log};
-use crate::state::application::State;
-use crate::state::raft_types::{EntryPayload, KnownMembers, Position};
-use crate::state::replicated::Shared;
+use crate::state::application::ApplicationState;
+use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers};
+use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
 use crate::storage::groups_folder::GroupStorage;
 use crate::storage::join_file;
 use crate::storage::log::write_snapshot;
-use crate::storage::replace::{Part, Recovered, Recovery};
+use crate::storage::replace::{DirectoryPart, Recovered, Recovery};
 
 /// See [`fleet::rejoin`](crate::fleet::rejoin). `catalog` is the state before any command, and `groups_log_bytes` the limit of the shared log.
 pub(crate) fn rejoin<S: StateMachine>(
@@ -55,7 +55,7 @@ pub(crate) fn rejoin<S: StateMachine>(
     }
     // An entry that the recovered log lacks must not delete a replica, so the kept catalog has only entries that are known to be
     // there or committed. A damaged catalog is not kept: without its mark, a later recovery would take it for complete.
-    let shared = Shared::new(State::new(catalog));
+    let shared = ReplicatedState::new(ApplicationState::new(catalog));
     if !is_damaged {
         let kept =
             if is_prefix { last_log.index } else { committed.unwrap_or(0).max(newest).min(last_log.index) };
@@ -65,11 +65,11 @@ pub(crate) fn rejoin<S: StateMachine>(
     let mut tombstones = shared.members().tombstones.clone();
     tombstones.retain(|_, gone| gone.uid == uid);
     let members = Arc::new(KnownMembers { tombstones, ..KnownMembers::default() });
-    let position = Position { members, ..shared.position() };
+    let position = AppliedPosition { members, ..shared.position() };
     let applied = position.applied;
     shared.move_to(position);
     let identity = close(stopped).and_then(|identity| {
-        let snapshots = Part::Snapshots.next(dir)?;
+        let snapshots = DirectoryPart::Snapshots.next(dir)?;
         applied.map_or(Ok(()), |_| write_snapshot(&snapshots, shared.freeze()))?;
         write_log(dir, applied, &identity)?;
         join_file::set_joining(dir, true)?;
@@ -117,7 +117,7 @@ pub(super) fn recovered_id(random: u128, from: Option<ClusterId>, last_log: LogP
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::identity::Identity;
+    use crate::storage::identity::DirectoryIdentity;
     use crate::{create_cluster, inspect, recover};
 
     #[test]
@@ -129,7 +129,8 @@ mod tests {
             create_cluster(place.path().join(cluster), &members, 7u64, 5).unwrap();
         }
         let (first, second) = (dir("own", 1), dir("own", 2));
-        let groups = || GroupStorage::open(&second, Identity::reopen(&second).unwrap().uid(), 0).unwrap();
+        let groups =
+            || GroupStorage::open(&second, DirectoryIdentity::reopen(&second).unwrap().uid(), 0).unwrap();
         groups().log.create(7, b"").unwrap();
         let before = inspect(&second).unwrap();
         let Recovered { cluster_id, last_log, .. } = recover(&first, &[], 0, 0u64).unwrap();

@@ -15,19 +15,19 @@ use quorate::{LogId as RawLogId, Membership};
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::atomic_files::create_whole;
-use crate::state::application::{Application as _, State};
+use crate::state::application::{ApplicationState, UntypedStateMachine as _};
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;
-use crate::state::on_disk::{Engines, Opener, Place, read_all};
-use crate::state::raft_types::{KnownMembers, LogId, NodeConfig, Position, StoredMembership};
-use crate::state::replicated::Shared;
+use crate::state::on_disk::{Engines, Opener, StoreLocation, read_all};
+use crate::state::raft_types::{AppliedPosition, KnownMembers, LogId, NodeConfig, StoredMembership};
+use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupInfo, open, restore_time};
 use crate::storage::folders::{LOG, SNAPSHOTS};
-use crate::storage::identity::Identity;
+use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::state_folders::StateFolders;
-use quorate_host::{Site, SiteDirectory};
+use quorate_host::{Host, HostDirectory};
 
 /// Minimum distance between the indexes and terms of a new cluster and those of the old one: more than it can have used
 /// since.
@@ -87,12 +87,12 @@ pub fn restore<S: StateMachine>(
     let (state, shared, info, meta) = load(file.as_ref(), machine)?;
     let last = shared.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let cluster_id = create_whole(dir, |dir| {
-        let identity = Identity::open(dir, id, true)?;
+        let identity = DirectoryIdentity::open(dir, id, true)?;
         let failed = |error: io::Error| StartError::io("write", dir, &error);
         // The node announces its address when it starts.
         let member = Member::new(identity.uid(), "");
         let last = begin_anew(&state, &shared, id, member, last)?;
-        let log = SiteDirectory::open(dir.join(LOG)).map_err(failed)?;
+        let log = HostDirectory::open(dir.join(LOG)).map_err(failed)?;
         // The node leads in a later term than this one.
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
         write_snapshot(&dir.join(SNAPSHOTS), shared.freeze()).map_err(failed)?;
@@ -158,14 +158,15 @@ fn restore_state(
     id: NodeId,
     engines: Arc<dyn Engines>,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
-    let (mut content, Position { applied, extras, .. }, info) = open(file)?;
+    let (mut content, AppliedPosition { applied, extras, .. }, info) = open(file)?;
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (meta, mut damage) = (content.meta().to_vec(), None);
     let created = create_whole(dir, |dir| {
-        let identity = Identity::open(dir, id, true)?;
+        let identity = DirectoryIdentity::open(dir, id, true)?;
         let failed = |error: io::Error| StartError::io("write", dir, &error);
         let (last, position) = position_beyond(id, Member::new(identity.uid(), ""), last)?;
-        let place = Place { engines, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
+        let place =
+            StoreLocation { engines, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
         let sessions = position.first_sessions();
         let state = read_header::<NodeConfig>(&mut content).and_then(|_| {
             place.create(position.with_extras(extras), sessions, |engine| {
@@ -178,9 +179,9 @@ fn restore_state(
             failed(error)
         })?;
         state.keep().map_err(failed)?;
-        let log = SiteDirectory::open(dir.join(LOG)).map_err(failed)?;
+        let log = HostDirectory::open(dir.join(LOG)).map_err(failed)?;
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
-        SiteDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
+        HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.founding_cluster_id(), false).map_err(failed)
@@ -193,12 +194,12 @@ fn restore_state(
 }
 
 /// The state in a backup, what the backup holds, and its metadata.
-type Loaded<S> = (Arc<State<S>>, Arc<Shared>, BackupInfo, Vec<u8>);
+type Loaded<S> = (Arc<ApplicationState<S>>, Arc<ReplicatedState>, BackupInfo, Vec<u8>);
 
 fn load<S: StateMachine>(file: &Path, machine: S) -> Result<Loaded<S>, BackupError> {
     let (mut content, position, info) = open(file)?;
-    let state = State::new(machine);
-    let shared: Arc<Shared> = Shared::new(state.clone());
+    let state = ApplicationState::new(machine);
+    let shared: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
     let installed = shared.install(position.applied, &mut content);
     installed.map_err(|error| BackupError::Damaged { file: file.to_owned(), cause: error.to_string() })?;
     Ok((state, shared, info, content.meta().to_vec()))
@@ -207,8 +208,8 @@ fn load<S: StateMachine>(file: &Path, machine: S) -> Result<Loaded<S>, BackupErr
 /// Moves the state to the beginning of a new log, with one member. `last` is the greatest known term and index of the old
 /// cluster. Returns the last log id that the new state covers.
 pub(crate) fn begin_anew<S: StateMachine>(
-    state: &State<S>,
-    shared: &Shared,
+    state: &ApplicationState<S>,
+    shared: &ReplicatedState,
     id: NodeId,
     member: Member,
     last: (u64, u64),
@@ -231,11 +232,11 @@ pub(crate) fn position_beyond(
     id: NodeId,
     member: Member,
     last: (u64, u64),
-) -> Result<(LogId, Position), StartError> {
+) -> Result<(LogId, AppliedPosition), StartError> {
     let beyond = |number: u64| {
         let cause =
             || StartError::Storage { cause: format!("there is no room after index or term {number}") };
-        let gap = GAP_MIN.saturating_add(Site::default().random() % GAP_RANDOM);
+        let gap = GAP_MIN.saturating_add(Host::default().random() % GAP_RANDOM);
         number.checked_add(gap).filter(|number| *number < u64::MAX / 2).ok_or_else(cause)
     };
     let leader_id = LeaderId { term: beyond(last.0)?, node_id: id };
@@ -244,7 +245,7 @@ pub(crate) fn position_beyond(
     let membership = <StoredMembership>::new(Some(last), Membership::from(members));
     // Ids are free again: nodes of the old cluster are rejected for its id.
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
-    Ok((last, Position { applied: Some(last), members, ..Position::default() }))
+    Ok((last, AppliedPosition { applied: Some(last), members, ..AppliedPosition::default() }))
 }
 
 #[cfg(test)]
@@ -253,9 +254,10 @@ mod tests {
     use crate::api::member::Uid;
 
     fn next(last: (u64, u64)) -> (u64, u64) {
-        let state = State::new(7u64);
+        let state = ApplicationState::new(7u64);
         let begun =
-            begin_anew(&state, &Shared::new(state.clone()), 1, Member::new(Uid(1), ""), last).unwrap();
+            begin_anew(&state, &ReplicatedState::new(state.clone()), 1, Member::new(Uid(1), ""), last)
+                .unwrap();
         (begun.leader_id.term, begun.index)
     }
 

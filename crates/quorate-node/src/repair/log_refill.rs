@@ -11,34 +11,34 @@ use crate::api::leadership_watch::Leader;
 use crate::api::member::NodeId;
 use crate::api::status::Members;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::local_member::Replica;
-use crate::cluster::members::Changes;
-use crate::cluster::purge_watermark::Copies;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::members::MembershipChanger;
+use crate::cluster::purge_watermark::PurgeWatermarks;
 use crate::repair::quarantine::Repair;
 use crate::state::raft_types::{SnapshotMetaOf, StoredMembership, Vote};
-use crate::state::replicated::Shared;
+use crate::state::replicated::ReplicatedState;
 
 /// Pause between two attempts to find out what the leader has.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The repair of this node, if it needs one.
 pub(crate) struct Repairs {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
-    members: Arc<Changes>,
-    copies: Arc<Copies>,
+    members: Arc<MembershipChanger>,
+    copies: Arc<PurgeWatermarks>,
     repair: Arc<Repair>,
 }
 
 impl Repairs {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
-        members: Arc<Changes>,
-        copies: Arc<Copies>,
+        members: Arc<MembershipChanger>,
+        copies: Arc<PurgeWatermarks>,
         repair: Arc<Repair>,
     ) -> Self {
-        Self { replica, leadership, members, copies, repair }
+        Self { local, leadership, members, copies, repair }
     }
 
     /// Whether this node must not vote, because it may lack entries that it has acknowledged.
@@ -51,22 +51,22 @@ impl Repairs {
         let mut leader = self.leadership.watch();
         while self.repair.is_running() {
             leader.mark_unchanged();
-            let members = self.members.list(self.replica.timeouts().request).await;
+            let members = self.members.list(self.local.timeouts().request).await;
             let Some(last) = members.ok().as_ref().and_then(last_log) else {
                 tokio::time::sleep(PAUSE).await;
                 continue;
             };
             tracing::info!(last, "fetching the log from the leader again, up to this index");
-            if !applies(self.replica.state(), last, &mut leader).await {
+            if !applies(self.local.state(), last, &mut leader).await {
                 continue;
             }
             let repair = self.repair.clone();
-            match self.replica.change_directory(move || repair.finish()).await {
+            match self.local.change_directory(move || repair.finish()).await {
                 Ok(()) => tracing::warn!("the damaged data is repaired; this node votes again"),
                 Err(error) => tracing::warn!(%error, "cannot remove the damaged data; trying again"),
             }
         }
-        self.replica.raft().runtime_config().elect(true);
+        self.local.raft().runtime_config().elect(true);
     }
 
     /// Waits until this node may acknowledge a snapshot that the leader with this vote has sent. Returns false if it stops before.
@@ -76,12 +76,12 @@ impl Repairs {
     /// node, each election has a voter that holds them.
     pub(crate) async fn wait_for_copies(&self, vote: &Vote, meta: &SnapshotMetaOf) -> bool {
         // The library rejects the snapshot of a former leader.
-        let is_outdated = || self.replica.raft().server_metrics().borrow_watched().vote > *vote;
-        while self.replica.is_log_only() && self.repair.is_running() && !is_outdated() {
+        let is_outdated = || self.local.raft().server_metrics().borrow_watched().vote > *vote;
+        while self.local.is_log_only() && self.repair.is_running() && !is_outdated() {
             if self.copies.are_enough(vote, meta).await {
                 break;
             }
-            if timeout(PAUSE, self.replica.life().stopping()).await.is_ok() {
+            if timeout(PAUSE, self.local.lifecycle().stopping()).await.is_ok() {
                 return false;
             }
         }
@@ -90,7 +90,7 @@ impl Repairs {
 
     /// Keeps the ids of the other voters on the disk, for the day when the log is damaged.
     pub(crate) async fn keep_voters(&self) {
-        let mut server = self.replica.raft().server_metrics();
+        let mut server = self.local.raft().server_metrics();
         let mut noted = None;
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
@@ -98,7 +98,7 @@ impl Repairs {
             let is_known = membership.voter_ids().next().is_some();
             // The settings that say which voters are log-only come before the membership in the log.
             let entry = membership.log_id().map(|entry| entry.index);
-            let awaited = entry.filter(|entry| self.replica.state().applied() < Some(*entry));
+            let awaited = entry.filter(|entry| self.local.state().applied() < Some(*entry));
             let voters = self.other_voters(&membership);
             if is_known && !self.repair.is_running() && noted.as_ref() != Some(&voters) {
                 self.note_voters(voters.clone()).await;
@@ -106,7 +106,7 @@ impl Repairs {
             }
             tokio::select! {
                 biased;
-                () = self.replica.state().wait_applied_index(awaited.unwrap_or(0)), if awaited.is_some() => {}
+                () = self.local.state().wait_applied_index(awaited.unwrap_or(0)), if awaited.is_some() => {}
                 changed = server.changed() => if changed.is_err() {
                     return;
                 },
@@ -116,14 +116,14 @@ impl Repairs {
 
     /// The other voters, and whether each is log-only.
     fn other_voters(&self, membership: &StoredMembership) -> Vec<(NodeId, bool)> {
-        let settings = &self.replica.state().members().settings;
-        let others = membership.voter_ids().filter(|id| *id != self.replica.id());
+        let settings = &self.local.state().members().settings;
+        let others = membership.voter_ids().filter(|id| *id != self.local.id());
         others.map(|id| (id, settings.of(id).log_only)).collect()
     }
 
     async fn note_voters(&self, voters: Vec<(NodeId, bool)>) {
         let repair = self.repair.clone();
-        if let Err(error) = self.replica.change_directory(move || repair.note_voters(&voters)).await {
+        if let Err(error) = self.local.change_directory(move || repair.note_voters(&voters)).await {
             tracing::warn!(%error, "cannot store the ids of the other voters");
         }
     }
@@ -131,7 +131,7 @@ impl Repairs {
 
 /// Waits until the entry at this index is applied. Returns false if the leader changes before that: the log of the next
 /// one may end earlier, and then the entry would never come.
-async fn applies(shared: &Shared, last: u64, leader: &mut watch::Receiver<Option<Leader>>) -> bool {
+async fn applies(shared: &ReplicatedState, last: u64, leader: &mut watch::Receiver<Option<Leader>>) -> bool {
     tokio::select! {
         biased;
         () = shared.wait_applied_index(last) => true,
@@ -149,8 +149,8 @@ fn last_log(members: &Members) -> Option<u64> {
 mod tests {
     use super::*;
     use crate::repair::quarantine::others;
-    use crate::state::application::State;
-    use crate::test_group::{Rig, brings, builder, dir, run};
+    use crate::state::application::ApplicationState;
+    use crate::test_group::{TestGroup, brings, builder, dir, run};
 
     fn leader(term: u64) -> Option<Leader> {
         Some(Leader { term, id: 1, member: None, here: false })
@@ -159,7 +159,7 @@ mod tests {
     /// The entry was only in the log of the first leader.
     #[tokio::test]
     async fn a_repair_does_not_wait_for_an_entry_that_the_next_leader_lacks() {
-        let shared: Arc<Shared> = Shared::new(State::new(0u64));
+        let shared: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(0u64));
         let leaders = watch::Sender::new(leader(1));
         let mut known = leaders.subscribe();
         leaders.send_replace(leader(2));
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_node_that_knows_other_voters_repairs_itself() {
         run(async |_| {
-            let [leader, second, _third] = Rig::voters().await;
+            let [leader, second, _third] = TestGroup::voters().await;
             brings(second.repair.keep_voters(), || {
                 others(&dir(2)).is_some_and(|others| others.lines().count() == 2)
             })
@@ -177,9 +177,9 @@ mod tests {
             second.close().await;
             leader.add(1).await;
             quorate_host::fs::remove_dir_all(dir(2).join("log")).unwrap();
-            let second = Rig::open(builder(2)).await;
+            let second = TestGroup::open(builder(2)).await;
             brings(second.repair.finish(), || !second.repair.is_running()).await;
-            assert_eq!(second.replica.state().applied(), leader.replica.state().applied());
+            assert_eq!(second.local.state().applied(), leader.local.state().applied());
         });
     }
 }

@@ -30,14 +30,14 @@ use crate::api::member::NodeId;
 use crate::atomic_files::{
     create_private_dir, create_whole, read_text, remove_all, remove_file, replace_file, sync,
 };
-use crate::state::raft_types::Position;
-use crate::state::snapshots::{Snapshots, Stored};
-use crate::storage::folders::{self, LOG, Owner, SNAPSHOTS};
+use crate::state::raft_types::AppliedPosition;
+use crate::state::snapshots::{DurableSnapshot, NodeSnapshots};
+use crate::storage::folders::{self, FolderOwner, LOG, SNAPSHOTS};
 use crate::storage::log::create_log;
 use crate::storage::log_only;
 use crate::storage::state_folders::StateFolders;
 use crate::storage::{replace, vote_copy};
-use quorate_host::SiteDirectory;
+use quorate_host::HostDirectory;
 use quorate_host::fs;
 
 /// Present until the repair is complete; its text says what was damaged.
@@ -133,7 +133,11 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 /// # Errors
 ///
 /// No other voter has the data, or the vote is lost too.
-pub(crate) fn begin_without(removed: &[&'static str], dir: &Path, last: &Owner) -> Result<(), StartError> {
+pub(crate) fn begin_without(
+    removed: &[&'static str],
+    dir: &Path,
+    last: &FolderOwner,
+) -> Result<(), StartError> {
     let Some(first) = removed.first() else { return Ok(()) };
     let (is_log, vote) = (removed.contains(&LOG), vote_copy::read(dir, last));
     let is_held = if removed.contains(&SNAPSHOTS) { others_hold_state(dir) } else { has_others(dir) };
@@ -157,32 +161,34 @@ pub(crate) fn begin_without(removed: &[&'static str], dir: &Path, last: &Owner) 
         return Ok(());
     }
     create_whole(&dir.join(LOG), |log| {
-        let created = vote.and_then(|vote| create_log(SiteDirectory::open(log)?, vote.as_deref()));
+        let created = vote.and_then(|vote| create_log(HostDirectory::open(log)?, vote.as_deref()));
         created.and_then(|()| folders::mark_log(log, last)).map_err(failed)
     })
 }
 
 /// Creates the log in a directory that an older version of [`create_cluster`] made without one, unless a node was started
 /// with it. `last` is the last start. Blocks.
-pub(crate) fn create_first_log(dir: &Path, last: &Owner) -> Result<(), StartError> {
+pub(crate) fn create_first_log(dir: &Path, last: &FolderOwner) -> Result<(), StartError> {
     let log = dir.join(LOG);
     if last.start > 1 || fs::symlink_metadata(&log).is_ok() || others(dir).is_some() {
         return Ok(());
     }
     let failed = |error: io::Error| StartError::io("create", &log, &error);
     let Ok(true) = folders::holds_snapshot(dir) else { return Ok(()) };
-    let directory = SiteDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
-    let newest = <Snapshots>::open(directory).map_err(failed)?.newest();
+    let directory = HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
+    let newest = <NodeSnapshots>::open(directory).map_err(failed)?.newest();
     // A node that runs tells the others its command version, and takes no snapshot at the first membership.
-    let is_created = newest.is_some_and(|Stored { position: Position { applied, members, .. }, .. }| {
-        let member = members.membership.get_node(&last.node);
-        *members.membership.log_id() == applied
-            && member.is_some_and(|member| member.command_version.is_none())
-    });
+    let is_created = newest.is_some_and(
+        |DurableSnapshot { position: AppliedPosition { applied, members, .. }, .. }| {
+            let member = members.membership.get_node(&last.node);
+            *members.membership.log_id() == applied
+                && member.is_some_and(|member| member.command_version.is_none())
+        },
+    );
     if !is_created {
         return Ok(());
     }
-    SiteDirectory::open(&log).and_then(|log| create_log(log, None)).map_err(failed)
+    HostDirectory::open(&log).and_then(|log| create_log(log, None)).map_err(failed)
 }
 
 #[cfg(test)]
@@ -192,12 +198,12 @@ mod tests {
     use super::*;
     use crate::api::builder::Builder;
     use crate::create_cluster;
-    use crate::state::application::State;
-    use crate::state::on_disk::Machines;
+    use crate::state::application::ApplicationState;
+    use crate::state::on_disk::StoreFactory;
     use crate::storage::groups_folder::GroupStorage;
-    use crate::storage::identity::Identity;
+    use crate::storage::identity::DirectoryIdentity;
     use crate::storage::log::encoded_vote;
-    use crate::storage::open::{Storage, prepare};
+    use crate::storage::open::{NodeStorage, prepare};
 
     /// An older version moved the whole folder, and a crash came before the new one had its name.
     #[test]
@@ -208,10 +214,10 @@ mod tests {
         let dir = created.join("node-1");
         folders::forget(&dir).unwrap();
         fs::write(dir.join(REPAIR_FILE), "a bad sector\n").unwrap();
-        create_log(SiteDirectory::open(dir.join(LOG_NEW_DIR)).unwrap(), None).unwrap();
+        create_log(HostDirectory::open(dir.join(LOG_NEW_DIR)).unwrap(), None).unwrap();
         fs::create_dir(dir.join(DAMAGED_DIR)).unwrap();
         fs::rename(dir.join(LOG), dir.join(DAMAGED_DIR).join(LOG)).unwrap();
-        drop(Identity::reopen(&dir).unwrap());
+        drop(DirectoryIdentity::reopen(&dir).unwrap());
         assert!(dir.join(LOG).exists() && !dir.join(LOG_NEW_DIR).exists());
         Repair::of(&dir).finish().unwrap();
         assert!(!dir.join(DAMAGED_DIR).exists());
@@ -225,17 +231,17 @@ mod tests {
         let last = quorate::vote::leader_id_adv::LeaderId { term: 9, node_id: 2 };
         let vote = encoded_vote(quorate::LogId::new(last, 5)).unwrap();
         fs::remove_dir_all(dir.join(LOG)).unwrap();
-        create_log(SiteDirectory::open(dir.join(LOG)).unwrap(), Some(&vote)).unwrap();
+        create_log(HostDirectory::open(dir.join(LOG)).unwrap(), Some(&vote)).unwrap();
         fs::write(dir.join(VOTERS_FILE), "2\n").unwrap();
         // Its log was replaced by one without a mark, as older versions write it.
         folders::forget(&dir).unwrap();
         (dir, vote)
     }
 
-    async fn start(dir: &Path) -> Result<Storage, StartError> {
-        let identity = Arc::new(Identity::open(dir, 1, false)?);
-        let machines = Machines::Memory(State::new(0u64));
-        Storage::open(Builder::new(1, dir.to_owned(), "host:1".to_owned()), identity, machines).await
+    async fn start(dir: &Path) -> Result<NodeStorage, StartError> {
+        let identity = Arc::new(DirectoryIdentity::open(dir, 1, false)?);
+        let machines = StoreFactory::Memory(ApplicationState::new(0u64));
+        NodeStorage::open(Builder::new(1, dir.to_owned(), "host:1".to_owned()), identity, machines).await
     }
 
     #[tokio::test]
@@ -243,7 +249,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let (dir, vote) = voter(place.path());
         for are_damaged in [false, true] {
-            let identity = Identity::reopen(&dir).unwrap();
+            let identity = DirectoryIdentity::reopen(&dir).unwrap();
             let parts = prepare(&dir, &identity, "a bad sector", are_damaged).unwrap();
             let states = place.path().join(are_damaged.to_string());
             let states = replace::interrupted(&dir, &parts, None, &states);
@@ -286,7 +292,7 @@ mod tests {
     async fn a_repair_leaves_the_groups_alone() {
         let place = tempfile::tempdir().unwrap();
         let (dir, _) = voter(place.path());
-        let groups = || GroupStorage::open(&dir, Identity::reopen(&dir).unwrap().uid(), 0).unwrap();
+        let groups = || GroupStorage::open(&dir, DirectoryIdentity::reopen(&dir).unwrap().uid(), 0).unwrap();
         groups().log.create(7, b"").unwrap();
         drop(start(&dir).await.unwrap());
         fs::write(dir.join(LOG).join("log-0000000000000001.seg"), "damaged").unwrap();

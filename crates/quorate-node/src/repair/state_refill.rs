@@ -17,15 +17,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::error::ReadError;
 use crate::api::member::{Member, NodeId};
-use crate::cluster::backups::Backups;
-use crate::cluster::local_member::Replica;
+use crate::cluster::backups::BackupTaker;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, UNEXPECTED_RESPONSE};
 use crate::requests::reads::Reads;
 use crate::state::apply::LogReader;
 use crate::state::on_disk::Prepared;
 use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
-use crate::state::snapshots::{SnapshotFile, Snapshots};
-use quorate_host::Site;
+use crate::state::snapshots::{NodeSnapshots, SnapshotFile};
+use quorate_host::Host;
 
 /// Interval between checks for damage, and for a member that can help.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,11 +38,11 @@ const TRANSFER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Fetches a state for this node, and sends its state to others.
 pub(crate) struct StateRepair {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     peers: Arc<Peers>,
     reads: Arc<Reads>,
-    backups: Arc<Backups>,
-    snapshots: Arc<Snapshots>,
+    backups: Arc<BackupTaker>,
+    snapshots: Arc<NodeSnapshots>,
     log: LogReader,
     /// Takes the state that this node has asked for.
     expected: Mutex<Option<oneshot::Sender<SnapshotFile>>>,
@@ -50,14 +50,14 @@ pub(crate) struct StateRepair {
 
 impl StateRepair {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         peers: Arc<Peers>,
         reads: Arc<Reads>,
-        backups: Arc<Backups>,
-        snapshots: Arc<Snapshots>,
+        backups: Arc<BackupTaker>,
+        snapshots: Arc<NodeSnapshots>,
         log: LogReader,
     ) -> Self {
-        Self { replica, peers, reads, backups, snapshots, log, expected: Mutex::default() }
+        Self { local, peers, reads, backups, snapshots, log, expected: Mutex::default() }
     }
 
     /// Replaces the state whenever it is damaged. Never returns, unless the node has to stop.
@@ -66,15 +66,15 @@ impl StateRepair {
             let cause = self.until_damaged(true).await;
             tracing::error!(cause, "the state is damaged; fetching it from another member, if one has it");
             let mut pause = PAUSE_MIN;
-            while self.replica.state().damage().is_some() {
+            while self.local.state().damage().is_some() {
                 let helpers = self.helpers().await;
                 for (id, member) in &helpers {
                     if let Err(cause) = self.replace_state(*id, member).await {
-                        return self.replica.life().stop(self.replica.cause_of_stop(&cause));
+                        return self.local.lifecycle().stop(self.local.cause_of_stop(&cause));
                     }
                 }
                 if helpers.is_empty() {
-                    sleep(Site::default().paced(CHECK_INTERVAL)).await;
+                    sleep(Host::default().paced(CHECK_INTERVAL)).await;
                 } else if timeout(pause, self.until_damaged(false)).await.is_err() {
                     pause = pause.saturating_mul(2).min(PAUSE_MAX);
                 }
@@ -86,29 +86,29 @@ impl StateRepair {
     /// Waits until the state is damaged, or until it is not. Returns the cause.
     async fn until_damaged(&self, is_damaged: bool) -> Option<String> {
         loop {
-            let damage = self.replica.state().damage();
+            let damage = self.local.state().damage();
             if damage.is_some() == is_damaged {
                 return damage.and_then(|damage| damage.cause().map(str::to_owned));
             }
-            sleep(Site::default().paced(CHECK_INTERVAL)).await;
+            sleep(Host::default().paced(CHECK_INTERVAL)).await;
         }
     }
 
     /// The members that can send their state now, the leader last.
     async fn helpers(&self) -> Vec<(NodeId, Member)> {
         // A leader that can still apply commands must not make the whole cluster wait for a transfer.
-        if self.replica.raft().is_leader() && !self.replica.state().is_halted() {
+        if self.local.raft().is_leader() && !self.local.state().is_halted() {
             return Vec::new();
         }
         // A node that lags may be receiving a snapshot from the leader, which replaces the state too.
-        let within = self.replica.timeouts().election_max;
+        let within = self.local.timeouts().election_max;
         let Ok(committed) = self.reads.index(within).await else { return Vec::new() };
         if timeout(within, self.until_passed(committed.index)).await.is_err() {
             return Vec::new();
         }
-        let metrics = self.replica.metrics();
+        let metrics = self.local.metrics();
         let mut helpers = Vec::new();
-        for (id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != self.replica.id()) {
+        for (id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != self.local.id()) {
             if self.peers.holds_state((*id, member), within).await {
                 helpers.push((*id, member.clone()));
             }
@@ -119,7 +119,7 @@ impl StateRepair {
 
     /// Waits until the library has passed the entry at this index to the state machine, which need not have applied it.
     async fn until_passed(&self, index: u64) {
-        let wait = self.replica.raft().wait(Some(TRANSFER_MAX));
+        let wait = self.local.raft().wait(Some(TRANSFER_MAX));
         // After an error, the state machine rejects a state that is ahead.
         drop(wait.applied_index_at_least(Some(index), "the entry is committed here").await);
     }
@@ -131,7 +131,7 @@ impl StateRepair {
     /// Why the node cannot go on.
     async fn replace_state(&self, id: NodeId, member: &Member) -> Result<(), String> {
         let paused =
-            self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.pause() })).await;
+            self.local.raft().with_state_machine(|machine| Box::pin(async { machine.pause() })).await;
         let Some(applied) = paused.map_err(|error| error.to_string())? else { return Ok(()) };
         let fetched = tokio::select! {
             biased;
@@ -142,7 +142,7 @@ impl StateRepair {
             fetched.inspect_err(|cause| tracing::warn!(from = id, cause, "cannot fetch the state")).ok();
         let log = self.log.clone();
         let resumed =
-            self.replica.raft().with_state_machine(|machine| Box::pin(machine.resume(state, log))).await;
+            self.local.raft().with_state_machine(|machine| Box::pin(machine.resume(state, log))).await;
         resumed.map_err(|error| error.to_string())?.map_err(|error| format!("cannot apply the log: {error}"))
     }
 
@@ -155,7 +155,7 @@ impl StateRepair {
     ) -> Result<Box<Prepared<NodeConfig>>, String> {
         let (expected, mut received) = oneshot::channel();
         *self.expected.lock().unwrap_or_else(PoisonError::into_inner) = Some(expected);
-        let sent = self.peers.send_state((id, member), self.replica.id(), applied, TRANSFER_MAX).await;
+        let sent = self.peers.send_state((id, member), self.local.id(), applied, TRANSFER_MAX).await;
         sent.map_err(|miss| miss.to_string())?;
         let Ok(SnapshotFile::Prepared(state)) = received.try_recv() else {
             return Err(UNEXPECTED_RESPONSE.to_owned());
@@ -174,7 +174,7 @@ impl StateRepair {
 
     /// Checks that this node has a state that it can send.
     pub(crate) fn holds_state(&self) -> Result<(), String> {
-        match self.replica.is_log_only() || self.replica.state().damage().is_some() {
+        match self.local.is_log_only() || self.local.state().damage().is_some() {
             true => Err("it has no intact state".to_owned()),
             false => Ok(()),
         }
@@ -183,15 +183,15 @@ impl StateRepair {
     /// Sends the state to a member whose own is damaged, after this index is applied here.
     pub(crate) async fn send_state(&self, to: NodeId, applied: u64) -> Result<(), String> {
         self.holds_state()?;
-        let member = self.replica.metrics().membership_config.get_node(&to).cloned();
+        let member = self.local.metrics().membership_config.get_node(&to).cloned();
         let member = member.ok_or_else(|| format!("it does not know node {to}"))?;
-        let within = self.replica.timeouts().election_max;
-        let caught_up = timeout(within, self.replica.state().wait_applied_index(applied)).await;
+        let within = self.local.timeouts().election_max;
+        let caught_up = timeout(within, self.local.state().wait_applied_index(applied)).await;
         caught_up.map_err(|_| format!("it has not applied entry {applied}"))?;
         let snapshot = self.snapshot_from(applied).await?;
         tracing::info!(to, "sending the state to a member whose own is damaged");
         let mut network =
-            self.peers.transport().network::<NodeConfig, _>(self.replica.id(), self.snapshots.clone());
+            self.peers.transport().network::<NodeConfig, _>(self.local.id(), self.snapshots.clone());
         let mut network = network.new_client(to, &member).await;
         // No leader has this vote, so the receiver does not pass the snapshot to its library.
         let sent = network.full_snapshot(Vote::new(0, 0), snapshot, pending(), RPCOption::new(within)).await;
@@ -200,19 +200,19 @@ impl StateRepair {
 
     /// A snapshot that covers this index, which is applied here.
     async fn snapshot_from(&self, index: u64) -> Result<SnapshotOf<SnapshotFile>, String> {
-        if self.replica.state().on_disk.is_some() {
+        if self.local.state().on_disk.is_some() {
             let view =
-                self.replica.raft().with_state_machine(|machine| Box::pin(async { machine.view_to_send() }));
+                self.local.raft().with_state_machine(|machine| Box::pin(async { machine.view_to_send() }));
             return view.await.map_err(|error| error.to_string());
         }
         loop {
-            let newest = self.replica.raft().get_snapshot().await.map_err(|error| error.to_string())?;
+            let newest = self.local.raft().get_snapshot().await.map_err(|error| error.to_string())?;
             let covers =
                 |newest: &SnapshotOf<_>| newest.meta.last_log_id.is_some_and(|last| last.index >= index);
             if let Some(newest) = newest.filter(covers) {
                 return Ok(newest);
             }
-            match self.backups.snapshot(self.replica.timeouts().request).await {
+            match self.backups.snapshot(self.local.timeouts().request).await {
                 // A large state takes longer.
                 Err(ReadError::SnapshotUnfinished { .. }) if self.snapshots.is_building() => {}
                 taken => drop(taken.map_err(|error| error.to_string())?),
@@ -224,17 +224,17 @@ impl StateRepair {
 #[cfg(test)]
 mod tests {
     use crate::DiskStateMachine as _;
-    use crate::state::on_disk::{Machines, Opener};
-    use crate::test_group::{LONG, Rig, Sum, brings, builder, run};
+    use crate::state::on_disk::{Opener, StoreFactory};
+    use crate::test_group::{LONG, Sum, TestGroup, brings, builder, run};
 
     #[test]
     fn a_damaged_state_is_replaced_by_that_of_another_member() {
         run(async |_| {
-            let ([leader], sums) = (Rig::voters().await, Opener::new(Sum::open));
-            let second = Rig::with(builder(2), Machines::Disk(sums.clone())).await.joined().await;
+            let ([leader], sums) = (TestGroup::voters().await, Opener::new(Sum::open));
+            let second = TestGroup::with(builder(2), StoreFactory::Disk(sums.clone())).await.joined().await;
             leader.add(7).await;
             second.reads.catch_up(LONG).await.unwrap();
-            let state = second.replica.state();
+            let state = second.local.state();
             state.on_disk.as_ref().unwrap().damage().found("a rotten page".to_owned());
             brings(second.damage.keep_state_intact(), || state.damage().is_none()).await;
             assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);

@@ -12,7 +12,7 @@ use tracing::Span;
 
 use crate::api::error::ProposeError;
 use crate::requests::window::WindowSlot;
-use crate::state::command::Command;
+use crate::state::command::LogCommand;
 
 /// Suggested pause for rejected callers: the time in which a healthy cluster finishes a batch.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(50);
@@ -22,7 +22,7 @@ const RESERVE_PARTS: usize = 16;
 
 /// Counts proposals from their admission to their answer.
 #[derive(Debug)]
-pub(crate) struct InFlight {
+pub(crate) struct ProposalsInFlight {
     proposals: AtomicUsize,
     bytes: AtomicUsize,
     proposals_max: usize,
@@ -32,7 +32,7 @@ pub(crate) struct InFlight {
     ended: Notify,
 }
 
-impl InFlight {
+impl ProposalsInFlight {
     pub(crate) fn new(proposals_max: usize, bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
             proposals: AtomicUsize::new(0),
@@ -45,16 +45,16 @@ impl InFlight {
     }
 
     /// Admits a proposal until the result is dropped, or rejects it.
-    pub(crate) fn admit(self: &Arc<Self>, command: &Command) -> Result<Admitted, ProposeError> {
+    pub(crate) fn admit(self: &Arc<Self>, command: &LogCommand) -> Result<ProposalPermit, ProposeError> {
         self.admit_bytes(command.payload.len(), command.is_urgent())
     }
 
-    fn admit_bytes(self: &Arc<Self>, bytes: usize, is_urgent: bool) -> Result<Admitted, ProposeError> {
+    fn admit_bytes(self: &Arc<Self>, bytes: usize, is_urgent: bool) -> Result<ProposalPermit, ProposeError> {
         let limit = |max: usize| if is_urgent { max.saturating_add(max / RESERVE_PARTS) } else { max };
         // Count first, then check: if two proposals race for the last place, both may be rejected, but never
         // both admitted.
         let admitted =
-            Admitted { in_flight: self.clone(), bytes, request: None, span: Span::none(), slot: None };
+            ProposalPermit { in_flight: self.clone(), bytes, request: None, span: Span::none(), slot: None };
         let proposals = self.proposals.fetch_add(1, Ordering::Relaxed);
         let bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if proposals >= limit(self.proposals_max)
@@ -98,15 +98,15 @@ impl InFlight {
 
 /// The place of one proposal. It is released when dropped.
 #[derive(Debug)]
-pub(crate) struct Admitted {
-    in_flight: Arc<InFlight>,
+pub(crate) struct ProposalPermit {
+    in_flight: Arc<ProposalsInFlight>,
     bytes: usize,
     request: Option<RequestId>,
     span: Span,
     slot: Option<WindowSlot>,
 }
 
-impl Admitted {
+impl ProposalPermit {
     /// Sets the request of the proposal, unless it is in flight already.
     pub(crate) fn for_request(mut self, request: RequestId) -> Self {
         if self.in_flight.requests().insert(request) {
@@ -127,7 +127,7 @@ impl Admitted {
     }
 }
 
-impl Drop for Admitted {
+impl Drop for ProposalPermit {
     fn drop(&mut self) {
         self.in_flight.proposals.fetch_sub(1, Ordering::Relaxed);
         self.in_flight.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -142,13 +142,13 @@ impl Drop for Admitted {
 ///
 /// The log holds the command until it is applied, whether its caller waits or not. So the place cannot belong to the
 /// caller: callers that give up and try again would fill the memory of a leader whose disk hangs.
-pub struct Responder<T> {
+pub struct ProposalResponder<T> {
     answer: oneshot::Sender<T>,
-    admitted: Admitted,
+    admitted: ProposalPermit,
 }
 
-impl<T> Responder<T> {
-    pub(crate) fn new(admitted: Admitted) -> (Self, oneshot::Receiver<T>) {
+impl<T> ProposalResponder<T> {
+    pub(crate) fn new(admitted: ProposalPermit) -> (Self, oneshot::Receiver<T>) {
         let (answer, answered) = oneshot::channel();
         (Self { answer, admitted }, answered)
     }
@@ -162,7 +162,9 @@ impl<T> Responder<T> {
     }
 }
 
-impl<C: RaftTypeConfig, T: Send + 'static> quorate::raft::responder::Responder<C, T> for Responder<T> {
+impl<C: RaftTypeConfig, T: Send + 'static> quorate::raft::responder::Responder<C, T>
+    for ProposalResponder<T>
+{
     fn on_complete(self, result: T) {
         self.end(result);
     }
@@ -176,7 +178,7 @@ mod tests {
 
     #[test]
     fn one_too_many_is_refused_and_leaves_no_trace() {
-        let in_flight = InFlight::new(2, 100);
+        let in_flight = ProposalsInFlight::new(2, 100);
         let first = in_flight.admit_bytes(10, false).unwrap();
         let _second = in_flight.admit_bytes(10, false).unwrap();
         let refused = in_flight.admit_bytes(10, false).unwrap_err();
@@ -189,7 +191,7 @@ mod tests {
 
     #[test]
     fn a_request_is_in_flight_until_its_first_proposal_ends() {
-        let in_flight = InFlight::new(9, 9);
+        let in_flight = ProposalsInFlight::new(9, 9);
         let id = RequestId { client: 1, session: 0, number: 1, after: 0 };
         let (first, second) = (
             in_flight.admit_bytes(1, false).unwrap().for_request(id),
@@ -205,7 +207,7 @@ mod tests {
 
     #[test]
     fn urgent_proposals_have_a_reserve() {
-        let in_flight = InFlight::new(32, 100);
+        let in_flight = ProposalsInFlight::new(32, 100);
         let admitted = [false, true].map(|is_urgent| {
             std::iter::from_fn(|| in_flight.admit_bytes(1, is_urgent).ok()).collect::<Vec<_>>()
         });
@@ -214,7 +216,7 @@ mod tests {
 
     #[test]
     fn bytes_are_limited_too() {
-        let in_flight = InFlight::new(10, 100);
+        let in_flight = ProposalsInFlight::new(10, 100);
         let _most = in_flight.admit_bytes(100, false).unwrap();
         assert!(in_flight.admit_bytes(1, false).is_err());
         assert!(in_flight.admit_bytes(usize::MAX, false).is_err());

@@ -20,32 +20,32 @@ use tokio::time::timeout;
 use self::append::LeaderId;
 pub(crate) use self::append_many::Checked;
 use self::forward::Batches;
-use crate::api::builder::Limits;
+use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
 use crate::api::leadership_watch::Leader;
 use crate::api::metrics::Meter;
-use crate::cluster::leadership::{Asked, Attempts, Leadership};
-use crate::cluster::local_member::Replica;
+use crate::cluster::leadership::{Leadership, RequestAttempts, RequestEffect};
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Elsewhere, Outcomes, Peers, Proposed};
 use crate::cluster::time::ClusterTime;
-use crate::requests::admission::{Admitted, InFlight};
+use crate::requests::admission::{ProposalPermit, ProposalsInFlight};
 use crate::requests::reads::Reads;
-use crate::requests::window::Window;
-use crate::state::command::{Command, Request as Once};
-use crate::state::replicated_metadata::Annex;
+use crate::requests::window::ApplyWindow;
+use crate::state::command::{CallerRequest as Once, LogCommand};
+use crate::state::replicated_metadata::ReplicatedMetadata;
 use crate::storage::space::Space;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// A command until its caller has the result.
 struct Proposal<'a> {
-    command: Command,
-    caller: Caller<'a>,
+    command: LogCommand,
+    caller: RequestOrigin<'a>,
     result: Option<Proposed>,
-    _place: Admitted,
+    _place: ProposalPermit,
 }
 
 /// Who gave the request its id.
-enum Caller<'a> {
+enum RequestOrigin<'a> {
     /// This node.
     Local(sessions::Request<'a>),
     /// A remote client, which may have sent the request to other nodes too.
@@ -54,7 +54,7 @@ enum Caller<'a> {
 
 /// The proposals through this node, and on a leader those in its log.
 pub(crate) struct Proposals {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     reads: Arc<Reads>,
     time: Arc<ClusterTime>,
@@ -62,12 +62,12 @@ pub(crate) struct Proposals {
     batches: Batches,
     command_bytes_max: usize,
     /// The proposals of local callers, until they are answered.
-    in_flight: Arc<InFlight>,
+    in_flight: Arc<ProposalsInFlight>,
     /// All proposals in this leader's log, until they are applied. Those of callers that gave up count too.
-    proposed: Arc<InFlight>,
-    window: Arc<Window>,
+    proposed: Arc<ProposalsInFlight>,
+    window: Arc<ApplyWindow>,
     /// Small commands pass large ones, but thousands of them would fill the log too.
-    small_window: Arc<Window>,
+    small_window: Arc<ApplyWindow>,
     /// The sessions of local callers.
     sessions: sessions::Client,
     meter: Meter,
@@ -75,27 +75,27 @@ pub(crate) struct Proposals {
 
 impl Proposals {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
         reads: Arc<Reads>,
         time: Arc<ClusterTime>,
         space: Arc<Space>,
-        limits: Limits,
+        limits: GroupLimits,
     ) -> Self {
         Self {
-            window: Window::new(replica.timeouts().election_min / 2),
-            small_window: Window::new(replica.timeouts().election_min / 2),
-            replica,
+            window: ApplyWindow::new(local.timeouts().election_min / 2),
+            small_window: ApplyWindow::new(local.timeouts().election_min / 2),
+            local,
             leadership,
             reads,
             time,
             space,
             batches: Batches::new(peers),
             command_bytes_max: limits.command_bytes,
-            in_flight: InFlight::new(limits.in_flight, limits.in_flight_bytes),
-            proposed: InFlight::new(limits.in_flight, limits.in_flight_bytes),
-            sessions: sessions::Client::new(Site::default().random()),
+            in_flight: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
+            proposed: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
+            sessions: sessions::Client::new(Host::default().random()),
             meter: Meter::default(),
         }
     }
@@ -122,15 +122,15 @@ impl Proposals {
     /// Proposes a command, and returns the encoded response. `id` is given by remote clients.
     pub(crate) async fn propose(
         &self,
-        command: Command,
+        command: LogCommand,
         id: Option<RequestId>,
         within: Duration,
     ) -> Proposed {
-        let mut attempts = Attempts::new(Asked::Proposal, within);
+        let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
         let mut proposal = self.begin(command, id)?;
         // A leader writes to its own log. Any other node sends the command to the leader.
         if proposal.result.is_none()
-            && self.replica.raft().is_leader()
+            && self.local.raft().is_leader()
             && let Ok(result) = self.propose_here(proposal.command.clone(), None, within).await
         {
             proposal.settle(result);
@@ -139,8 +139,13 @@ impl Proposals {
     }
 
     /// Proposes a command that is applied only if this node writes it to the log as the given leader.
-    pub(crate) async fn propose_as(&self, leader: &Leader, command: Command, within: Duration) -> Proposed {
-        let mut attempts = Attempts::new(Asked::Proposal, within);
+    pub(crate) async fn propose_as(
+        &self,
+        leader: &Leader,
+        command: LogCommand,
+        within: Duration,
+    ) -> Proposed {
+        let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
         let mut proposal = self.begin(command, None)?;
         if let Some(request) = &mut proposal.command.request {
             request.leader = Some(leader.token());
@@ -155,19 +160,19 @@ impl Proposals {
     }
 
     /// Replaces the annex if it has this revision. Returns whether it has this content then.
-    pub(crate) async fn set_annex(
+    pub(crate) async fn set_metadata(
         &self,
         replaced: u64,
         bytes: Bytes,
         within: Duration,
     ) -> Result<bool, ProposeError> {
-        if bytes.len() > Annex::BYTES_MAX {
-            return Err(ProposeError::TooLarge { size: bytes.len(), max: Annex::BYTES_MAX });
+        if bytes.len() > ReplicatedMetadata::BYTES_MAX {
+            return Err(ProposeError::TooLarge { size: bytes.len(), max: ReplicatedMetadata::BYTES_MAX });
         }
-        if self.replica.state().annex().revision == 0 {
+        if self.local.state().metadata().revision == 0 {
             self.time.check_readers(within).await?;
         }
-        Ok(*self.propose(Command::set_annex(replaced, &bytes), None, within).await? == [1])
+        Ok(*self.propose(LogCommand::set_metadata(replaced, &bytes), None, within).await? == [1])
     }
 
     /// Proposes several commands. Returns the encoded response to each, in order.
@@ -176,7 +181,7 @@ impl Proposals {
         commands: Vec<(Option<RequestId>, Checked)>,
         within: Duration,
     ) -> Vec<Proposed> {
-        let mut attempts = Attempts::new(Asked::Proposal, within);
+        let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
         let begin = |(id, command): (_, Checked)| command.and_then(|command| self.begin(command, id));
         let mut proposals: Vec<Result<Proposal<'_>, ProposeError>> =
             commands.into_iter().map(begin).collect();
@@ -193,14 +198,14 @@ impl Proposals {
     }
 
     /// Admits a command of a caller, and gives it a request id.
-    fn begin(&self, command: Command, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
+    fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
         let place = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
         let place = place.inspect_err(|_| self.meter.count_failure())?;
         let (id, caller) = match id {
-            Some(id) => (id, Caller::Remote { is_in_doubt: false }),
+            Some(id) => (id, RequestOrigin::Remote { is_in_doubt: false }),
             None => {
-                let request = self.sessions.begin(self.replica.state().applied().unwrap_or(0));
-                (request.id(), Caller::Local(request))
+                let request = self.sessions.begin(self.local.state().applied().unwrap_or(0));
+                (request.id(), RequestOrigin::Local(request))
             }
         };
         let place = place.traced(tracing::debug_span!("propose", request = %id));
@@ -209,7 +214,7 @@ impl Proposals {
         Ok(Proposal { command, caller, result, _place: place })
     }
 
-    async fn finish(&self, attempts: &mut Attempts, mut proposal: Proposal<'_>) -> Proposed {
+    async fn finish(&self, attempts: &mut RequestAttempts, mut proposal: Proposal<'_>) -> Proposed {
         if proposal.result.is_none() {
             self.settle(attempts, vec![&mut proposal]).await;
         }
@@ -224,7 +229,7 @@ impl Proposals {
     }
 
     /// Proposes commands that fit into one message, until each has a result or the time is over.
-    async fn settle(&self, attempts: &mut Attempts, mut open: Vec<&mut Proposal<'_>>) {
+    async fn settle(&self, attempts: &mut RequestAttempts, mut open: Vec<&mut Proposal<'_>>) {
         while !open.is_empty() {
             self.look_up(attempts, &mut open).await;
             if let Err(unanswered) = self.attempt(attempts, &mut open).await {
@@ -238,18 +243,18 @@ impl Proposals {
     ///
     /// This spares most of the repeated log entries. It also protects the cluster from a command at which the state machine
     /// panics: this node does not propose it again before it has applied the first copy itself.
-    async fn look_up(&self, attempts: &Attempts, open: &mut Vec<&mut Proposal<'_>>) {
+    async fn look_up(&self, attempts: &RequestAttempts, open: &mut Vec<&mut Proposal<'_>>) {
         if !open.iter().any(|proposal| proposal.is_in_doubt()) {
             return;
         }
         let Ok(entry) = self.reads.index(attempts.remaining()).await else { return };
         // If this node lags, it is as well to propose them again.
-        let patience = attempts.remaining().min(self.replica.timeouts().election_max.saturating_mul(2));
-        if timeout(patience, self.replica.state().wait_applied(&entry)).await.is_err() {
+        let patience = attempts.remaining().min(self.local.timeouts().election_max.saturating_mul(2));
+        if timeout(patience, self.local.state().wait_applied(&entry)).await.is_err() {
             return;
         }
         for proposal in open.iter_mut() {
-            if let Some(reply) = self.replica.state().reply_to(&proposal.command) {
+            if let Some(reply) = self.local.state().reply_to(&proposal.command) {
                 proposal.settle(reply.into_result());
             }
         }
@@ -258,14 +263,14 @@ impl Proposals {
 
     async fn attempt(
         &self,
-        attempts: &mut Attempts,
+        attempts: &mut RequestAttempts,
         open: &mut [&mut Proposal<'_>],
     ) -> Result<(), Unanswered> {
         if open.is_empty() {
             return Ok(());
         }
         attempts.check()?;
-        let commands: Vec<Command> = open.iter().map(|proposal| proposal.command.clone()).collect();
+        let commands: Vec<LogCommand> = open.iter().map(|proposal| proposal.command.clone()).collect();
         let commands = &commands;
         let here = |within| async move {
             united(self.propose_many_here(commands.iter().cloned().map(Ok).collect(), within).await?)
@@ -299,15 +304,15 @@ impl Proposal<'_> {
     /// Notes that a copy of the command may be in the log of a leader.
     fn unanswered(&mut self) {
         match &mut self.caller {
-            Caller::Local(request) => request.unanswered(),
-            Caller::Remote { is_in_doubt } => *is_in_doubt = true,
+            RequestOrigin::Local(request) => request.unanswered(),
+            RequestOrigin::Remote { is_in_doubt } => *is_in_doubt = true,
         }
     }
 
     fn is_in_doubt(&self) -> bool {
         match &self.caller {
-            Caller::Local(request) => request.is_in_doubt(),
-            Caller::Remote { is_in_doubt } => *is_in_doubt,
+            RequestOrigin::Local(request) => request.is_in_doubt(),
+            RequestOrigin::Remote { is_in_doubt } => *is_in_doubt,
         }
     }
 
@@ -319,7 +324,7 @@ impl Proposal<'_> {
                 self.unanswered();
                 None
             }
-            (Err(ProposeError::Expired { index }), Caller::Local(request)) => {
+            (Err(ProposeError::Expired { index }), RequestOrigin::Local(request)) => {
                 if request.expired(index) {
                     self.command.request.iter_mut().for_each(|once| once.id = request.id());
                     None
@@ -328,7 +333,7 @@ impl Proposal<'_> {
                 }
             }
             // An earlier copy may have been applied. The client knows only of those that it has sent itself.
-            (Err(ProposeError::Expired { .. }), Caller::Remote { is_in_doubt: true }) => {
+            (Err(ProposeError::Expired { .. }), RequestOrigin::Remote { is_in_doubt: true }) => {
                 Some(Err(OutcomeUnknown::Expired.into()))
             }
             // The state machine decided this, for all copies.
@@ -402,8 +407,8 @@ mod tests {
         for (is_in_doubt, expected) in
             [(false, ProposeError::Expired { index: 7 }), (true, OutcomeUnknown::Expired.into())]
         {
-            let place = InFlight::new(1, 1).admit(&Command::new(Bytes::new())).unwrap();
-            let (command, caller) = (Command::new(Bytes::new()), Caller::Remote { is_in_doubt });
+            let place = ProposalsInFlight::new(1, 1).admit(&LogCommand::new(Bytes::new())).unwrap();
+            let (command, caller) = (LogCommand::new(Bytes::new()), RequestOrigin::Remote { is_in_doubt });
             let mut proposal = Proposal { command, caller, result: None, _place: place };
             proposal.settle(Err(ProposeError::Expired { index: 7 }));
             assert_eq!(proposal.into_result(), Err(expected));

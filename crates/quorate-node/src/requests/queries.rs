@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::api::member::NodeId;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::repair::quarantine::Repair;
 
@@ -16,7 +16,7 @@ type Answer = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
 
 /// Asks and answers the questions of the application.
 pub(crate) struct Questions {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     repair: Arc<Repair>,
@@ -25,12 +25,12 @@ pub(crate) struct Questions {
 
 impl Questions {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
         repair: Arc<Repair>,
     ) -> Self {
-        Self { replica, leadership, peers, repair, answer: Mutex::default() }
+        Self { local, leadership, peers, repair, answer: Mutex::default() }
     }
 
     pub(crate) fn answer_with(&self, answer: Answer) {
@@ -40,8 +40,8 @@ impl Questions {
     /// Asks the voters with a state one by one, the leader first, until one answers. Each has `within` for that.
     pub(crate) async fn ask_voters(&self, question: Bytes, within: Duration) -> Option<Bytes> {
         let (members, leader) =
-            (self.replica.state().members(), self.leadership.confirmed(&self.replica.metrics()));
-        let has_state = |id: &NodeId| *id != self.replica.id() && !members.settings.of(*id).log_only;
+            (self.local.state().members(), self.leadership.confirmed(&self.local.metrics()));
+        let has_state = |id: &NodeId| *id != self.local.id() && !members.settings.of(*id).log_only;
         let mut voters: Vec<NodeId> = members.membership.voter_ids().filter(has_state).collect();
         voters.sort_by_key(|id| Some(*id) != leader);
         for id in voters {
@@ -57,6 +57,6 @@ impl Questions {
     pub(crate) fn answer(&self, question: &[u8]) -> Option<Bytes> {
         // Code of the application never runs under a lock.
         let answer = self.answer.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Arc::clone)?;
-        (!self.replica.is_log_only() && !self.repair.is_running()).then(|| answer(question).into())
+        (!self.local.is_log_only() && !self.repair.is_running()).then(|| answer(question).into())
     }
 }

@@ -11,8 +11,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::api::error::{NotAccepted, ReadError, Unanswered};
 use crate::api::metrics::Meter;
-use crate::cluster::leadership::{Asked, Attempts, LOST_QUORUM, Leadership, UNCONFIRMED, forward_to};
-use crate::cluster::local_member::Replica;
+use crate::cluster::leadership::{
+    LOST_QUORUM, Leadership, RequestAttempts, RequestEffect, UNCONFIRMED, forward_to,
+};
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Elsewhere, Peers};
 use crate::state::raft_types::LogId;
 
@@ -23,16 +25,16 @@ type Round = Arc<OnceCell<Result<LogId, Unanswered>>>;
 
 /// The linearizable reads through this node.
 pub(crate) struct Reads {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
-    rounds: Rounds,
+    rounds: ReadRounds,
     meter: Meter,
 }
 
 impl Reads {
-    pub(crate) fn new(replica: Arc<Replica>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
-        Self { replica, leadership, peers, rounds: Rounds::default(), meter: Meter::default() }
+    pub(crate) fn new(local: Arc<LocalMember>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
+        Self { local, leadership, peers, rounds: ReadRounds::default(), meter: Meter::default() }
     }
 
     pub(crate) fn meter(&self) -> &Meter {
@@ -41,7 +43,7 @@ impl Reads {
 
     /// Waits until every command acknowledged before this call is applied here.
     pub(crate) async fn wait_linearizable(&self, within: Duration) -> Result<(), ReadError> {
-        if self.replica.is_log_only() {
+        if self.local.is_log_only() {
             return Err(ReadError::LogOnly);
         }
         let begun = Instant::now();
@@ -66,19 +68,19 @@ impl Reads {
             }
         };
         let applied = async {
-            if self.replica.state().applied() < Some(wanted.index) {
+            if self.local.state().applied() < Some(wanted.index) {
                 // A follower applies new entries at once only if the library knows of a read that waits for them.
-                let read = Linearizer::new(self.replica.id(), ReadLogId::from_log_id(wanted), None);
-                let _ = read.await_ready(self.replica.raft()).await;
+                let read = Linearizer::new(self.local.id(), ReadLogId::from_log_id(wanted), None);
+                let _ = read.await_ready(self.local.raft()).await;
             }
-            self.replica.state().wait_applied(&wanted).await;
+            self.local.state().wait_applied(&wanted).await;
         };
         tokio::select! {
             biased;
             () = applied => Ok(()),
-            reason = self.replica.life().stopping() => Err(ReadError::Stopped(reason)),
+            reason = self.local.lifecycle().stopping() => Err(ReadError::Stopped(reason)),
             () = tokio::time::sleep(remaining()) => {
-                Err(ReadError::Lagging { wanted: wanted.index, applied: self.replica.state().applied(), waited: within })
+                Err(ReadError::Lagging { wanted: wanted.index, applied: self.local.state().applied(), waited: within })
             }
         }
     }
@@ -90,9 +92,9 @@ impl Reads {
         let asked = round.get_or_init(|| async {
             let _turn = self.rounds.asking.lock().await;
             self.rounds.close(&round);
-            let mut attempts = Attempts::new(Asked::Question, within);
+            let mut attempts = RequestAttempts::new(RequestEffect::Question, within);
             // The leader needs no other node to find itself.
-            if self.replica.raft().is_leader()
+            if self.local.raft().is_leader()
                 && let Ok(entry) = self.index_here(within).await
             {
                 return Ok(entry);
@@ -106,7 +108,7 @@ impl Reads {
 
     /// The same, if this node leads.
     pub(crate) async fn index_here(&self, within: Duration) -> Result<LogId, Elsewhere> {
-        let Ok(confirmed) = timeout(within, self.replica.raft().get_read_log_id(ReadPolicy::ReadIndex)).await
+        let Ok(confirmed) = timeout(within, self.local.raft().get_read_log_id(ReadPolicy::ReadIndex)).await
         else {
             return Err(self.leadership.elsewhere(UNCONFIRMED));
         };
@@ -125,14 +127,14 @@ impl Reads {
 
 /// Groups readers into rounds. Each round sends one request to the leader, after all of its readers have joined.
 #[derive(Debug, Default)]
-struct Rounds {
+struct ReadRounds {
     /// The round that new readers join. It has not sent its request yet.
     gathering: Mutex<Round>,
     /// Held by the round whose request is in flight.
     asking: tokio::sync::Mutex<()>,
 }
 
-impl Rounds {
+impl ReadRounds {
     fn join(&self) -> Round {
         self.gathering.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -151,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_round_that_has_sent_its_request_accepts_no_readers() {
-        let rounds = Rounds::default();
+        let rounds = ReadRounds::default();
         let (first, second) = (rounds.join(), rounds.join());
         assert!(Arc::ptr_eq(&first, &second), "those who come before it asks share a round");
         rounds.close(&first);

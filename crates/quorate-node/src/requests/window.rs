@@ -18,7 +18,7 @@ const BYTES_MIN: usize = 1024 * 1024;
 
 /// The bytes that may be in the log without being applied.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct ApplyWindow {
     delay_max: Duration,
     /// Held by the first caller that waits. Tokio's lock is fair.
     first: tokio::sync::Mutex<()>,
@@ -35,14 +35,14 @@ struct WindowBytes {
 /// The room of some commands in the window. It is freed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct WindowSlot {
-    window: Arc<Window>,
+    window: Arc<ApplyWindow>,
     bytes: usize,
     /// The bytes in the window when these entered it, with them.
     queued: usize,
     since: InstantOf<NodeConfig>,
 }
 
-impl Window {
+impl ApplyWindow {
     pub(crate) fn new(delay_max: Duration) -> Arc<Self> {
         let bytes = Mutex::new(WindowBytes { used: 0, max: BYTES_MIN });
         Arc::new(Self { delay_max, first: tokio::sync::Mutex::new(()), bytes, freed: Notify::new() })
@@ -102,7 +102,7 @@ mod tests {
     /// A full window before a link that takes so long for each MiB.
     #[tokio::test(start_paused = true)]
     async fn the_window_holds_what_passes_within_the_delay() {
-        let (window, mut slots) = (Window::new(Duration::from_millis(250)), VecDeque::new());
+        let (window, mut slots) = (ApplyWindow::new(Duration::from_millis(250)), VecDeque::new());
         for (ms, expected) in [(10, 20..=26), (100, 1..=3), (900, 1..=1), (25, 8..=11)] {
             for _ in 0..200 {
                 slots.extend(std::iter::from_fn(|| window.enter(BYTES_MIN).now_or_never()));

@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLock
 
 use crate::api::member::EntryId;
 use crate::api::time::Time;
-use crate::state::command::{Answer, Command, Reply, encode, unpanicked};
+use crate::state::command::{ApplyReply, LogCommand, SessionReply, encode, unpanicked};
 use crate::state::fingerprint::fingerprint;
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::At;
@@ -17,7 +17,7 @@ use crate::state::state_machine::StateMachine;
 pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// The operations of a state machine that the rest of this crate needs.
-pub trait Application: Send + Sync + 'static {
+pub trait UntypedStateMachine: Send + Sync + 'static {
     /// The newest command version that the state machine can read.
     fn command_version(&self) -> u32;
 
@@ -26,10 +26,10 @@ pub trait Application: Send + Sync + 'static {
     /// # Errors
     ///
     /// Why the command cannot be read.
-    fn check(&self, command: &Command) -> Result<(), String>;
+    fn check(&self, command: &LogCommand) -> Result<(), String>;
 
     /// Whether a command makes the state smaller.
-    fn frees_space(&self, command: &Command) -> bool;
+    fn frees_space(&self, command: &LogCommand) -> bool;
 
     /// Applies a command. The response is encoded only if a caller waits for it.
     ///
@@ -38,7 +38,7 @@ pub trait Application: Send + Sync + 'static {
     /// # Errors
     ///
     /// Why the command cannot be read, or the panic message of the state machine.
-    fn apply(&self, at: At, command: &Command, is_awaited: bool) -> Result<Answer, String>;
+    fn apply(&self, at: At, command: &LogCommand, is_awaited: bool) -> Result<SessionReply, String>;
 
     /// The command version that members need to wake the state. `None` if it uses no time.
     fn wake_version(&self) -> Option<u32> {
@@ -55,7 +55,7 @@ pub trait Application: Send + Sync + 'static {
     }
 
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
-    fn requested(&self, command: &Command) -> Option<u64>;
+    fn requested(&self, command: &LogCommand) -> Option<u64>;
 
     /// Freezes the current state for a snapshot.
     fn freeze(&self) -> WriteSnapshot;
@@ -87,24 +87,24 @@ pub struct LogOnly {
     pub command_version: u32,
 }
 
-impl Application for LogOnly {
+impl UntypedStateMachine for LogOnly {
     fn command_version(&self) -> u32 {
         self.command_version
     }
 
-    fn check(&self, _command: &Command) -> Result<(), String> {
+    fn check(&self, _command: &LogCommand) -> Result<(), String> {
         Ok(())
     }
 
-    fn frees_space(&self, _command: &Command) -> bool {
+    fn frees_space(&self, _command: &LogCommand) -> bool {
         false
     }
 
-    fn apply(&self, _at: At, _command: &Command, _is_awaited: bool) -> Result<Answer, String> {
-        Ok(Reply::EMPTY.into())
+    fn apply(&self, _at: At, _command: &LogCommand, _is_awaited: bool) -> Result<SessionReply, String> {
+        Ok(ApplyReply::EMPTY.into())
     }
 
-    fn requested(&self, _command: &Command) -> Option<u64> {
+    fn requested(&self, _command: &LogCommand) -> Option<u64> {
         None
     }
 
@@ -123,14 +123,14 @@ impl Application for LogOnly {
 
 /// The state of an application, which callers read while commands are applied.
 #[derive(Debug)]
-pub struct State<S> {
+pub struct ApplicationState<S> {
     machine: RwLock<S>,
     /// The index of the last command. It changes only under the lock.
     index: AtomicU64,
     uses_time: bool,
 }
 
-impl<S: StateMachine> State<S> {
+impl<S: StateMachine> ApplicationState<S> {
     /// Wraps the state before any command.
     pub fn new(mut machine: S) -> Arc<Self> {
         Arc::new(Self { uses_time: machine.uses_time(), machine: RwLock::new(machine), index: 0.into() })
@@ -140,9 +140,9 @@ impl<S: StateMachine> State<S> {
     ///
     /// # Errors
     ///
-    /// As [`Command::of`].
-    pub(crate) fn command(&self, command: &S::Command) -> Result<Command, String> {
-        Command::of::<S>(command, self.uses_time)
+    /// As [`LogCommand::of`].
+    pub(crate) fn command(&self, command: &S::Command) -> Result<LogCommand, String> {
+        LogCommand::of::<S>(command, self.uses_time)
     }
 
     /// The index of the last command that was applied here to a state in memory.
@@ -155,7 +155,7 @@ impl<S: StateMachine> State<S> {
         self.machine.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// As [`State::read_whole`], but does not wait for a command.
+    /// As [`ApplicationState::read_whole`], but does not wait for a command.
     pub(crate) fn try_read(&self) -> TryLockResult<RwLockReadGuard<'_, S>> {
         self.machine.try_read()
     }
@@ -173,13 +173,13 @@ impl<S: StateMachine> State<S> {
         drop(replaced);
     }
 
-    /// As [`State::read`]; `None` after a panic, which may have left a command half applied.
+    /// As [`ApplicationState::read`]; `None` after a panic, which may have left a command half applied.
     pub(crate) fn read_whole(&self) -> Option<RwLockReadGuard<'_, S>> {
         self.machine.read().ok()
     }
 }
 
-impl<S: StateMachine> Application for State<S> {
+impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     fn check_whole(&self) -> TryLockResult<()> {
         self.try_read().map(drop).map_err(|error| match error {
             TryLockError::Poisoned(_) => PoisonError::new(()).into(),
@@ -195,15 +195,20 @@ impl<S: StateMachine> Application for State<S> {
         S::COMMAND_VERSION
     }
 
-    fn check(&self, command: &Command) -> Result<(), String> {
+    fn check(&self, command: &LogCommand) -> Result<(), String> {
         command.decode::<S::Command>().map(drop)
     }
 
-    fn frees_space(&self, command: &Command) -> bool {
+    fn frees_space(&self, command: &LogCommand) -> bool {
         command.decode().is_ok_and(|command| S::frees_space(&command))
     }
 
-    fn apply(&self, At { index, time }: At, command: &Command, is_awaited: bool) -> Result<Answer, String> {
+    fn apply(
+        &self,
+        At { index, time }: At,
+        command: &LogCommand,
+        is_awaited: bool,
+    ) -> Result<SessionReply, String> {
         // A panic poisons the lock, which tells readers about it.
         answer::<S, String>(command, is_awaited, |command| {
             let mut machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
@@ -227,7 +232,7 @@ impl<S: StateMachine> Application for State<S> {
         unpanicked(|| self.read().next_wake()).map_err(|panic| format!("the state machine panicked: {panic}"))
     }
 
-    fn requested(&self, command: &Command) -> Option<u64> {
+    fn requested(&self, command: &LogCommand) -> Option<u64> {
         digest_of_request::<S>(&command.decode().ok()?)
     }
 
@@ -259,25 +264,27 @@ impl<S: StateMachine> Application for State<S> {
 ///
 /// Why the command cannot be read, the error of `apply`, or its panic message.
 pub(crate) fn answer<S: StateMachine, E: From<String>>(
-    command: &Command,
+    command: &LogCommand,
     is_awaited: bool,
     apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, E>,
-) -> Result<Answer, E> {
+) -> Result<SessionReply, E> {
     let (format, has_request) = (command.format, command.request.is_some());
     let command = (!command.is_wake()).then(|| command.decode()).transpose();
     let command = command.map_err(|cause| format!("its command cannot be read: {cause}"))?;
     let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
     let response = unpanicked(|| apply(command));
     let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
-    let reply = response.filter(|_| is_awaited).map_or(Reply::EMPTY, |response| Reply::of(&response, format));
-    Ok(Answer { reply, requested })
+    let reply = response
+        .filter(|_| is_awaited)
+        .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format));
+    Ok(SessionReply { reply, requested })
 }
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
     unpanicked(|| fingerprint(S::requested(command)?, false).ok()).ok()?
 }
 
-impl Command {
+impl LogCommand {
     /// Encodes a command of the application, and checks that every member will decode the same command.
     ///
     /// An entry that cannot be decoded would stop each member that applies it.

@@ -12,20 +12,20 @@ use quorate_log::{Directory, LogStoreReader};
 
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
-use crate::state::header::Frozen;
+use crate::state::header::FrozenState;
 use crate::state::old_formats::EntryCodec;
-use crate::state::on_disk::{OnDisk, Prepared};
+use crate::state::on_disk::{DiskState, Prepared};
 use crate::state::raft_types::{
-    EntryPayload, LogId, NodeConfig, NodeTypes, Position, SnapshotMetaOf, SnapshotOf, StoredMembership,
+    AppliedPosition, EntryPayload, LogId, NodeConfig, NodeTypes, SnapshotMetaOf, SnapshotOf, StoredMembership,
 };
 use crate::state::read_ahead::ReadAhead;
-use crate::state::replicated::Shared;
-use crate::state::snapshots::{SnapshotFile, Snapshots, Stored};
-use crate::state::transfers::Written;
-use quorate_host::{SiteDirectory, lacks_descriptors, let_others_run};
+use crate::state::replicated::ReplicatedState;
+use crate::state::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile};
+use crate::state::transfers::SerializedView;
+use quorate_host::{HostDirectory, lacks_descriptors, let_others_run};
 
-pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::Machine>;
-pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, SiteDirectory>;
+pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::NodeApplier>;
+pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, HostDirectory>;
 
 /// Maximum number of entries in one batch for a thread, which is one transaction of a state on disk.
 pub(crate) const BATCH_ENTRIES_MAX: usize = 1024;
@@ -43,25 +43,25 @@ const TURN_TIME: Duration = Duration::from_millis(2);
 const ENTRY_OVERHEAD: u64 = 100;
 
 /// Applies entries to the shared state, and keeps its snapshots in files.
-pub struct Machine<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
-    shared: Arc<Shared<C>>,
-    snapshots: Arc<Snapshots<C, D>>,
+pub struct NodeApplier<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
+    shared: Arc<ReplicatedState<C>>,
+    snapshots: Arc<NodeSnapshots<C, D>>,
     read_ahead: ReadAhead,
     /// The index of the last entry that the library has passed, if the state lacks it because it is damaged. The library counts
     /// such entries as applied, but purges none of them: snapshots end where the state does.
     passed: Option<u64>,
 }
 
-impl<C: NodeTypes, D: Directory> Machine<C, D> {
+impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
     /// Applies to `shared`, and keeps snapshots of it in `snapshots`.
-    pub fn new(shared: Arc<Shared<C>>, snapshots: Arc<Snapshots<C, D>>) -> Self {
+    pub fn new(shared: Arc<ReplicatedState<C>>, snapshots: Arc<NodeSnapshots<C, D>>) -> Self {
         Self { shared, snapshots, read_ahead: ReadAhead::default(), passed: None }
     }
 }
 
-impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
+impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
     type SnapshotData = SnapshotFile<C, D>;
-    type SnapshotBuilder = Builder<C, D>;
+    type SnapshotBuilder = NodeSnapshotBuilder<C, D>;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId<C>>, StoredMembership<C>)> {
         let position = self.shared.position();
@@ -99,10 +99,10 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.snapshots.begin_build();
         let source = match &self.shared.on_disk {
-            Some(on_disk) => Source::Disk(on_disk.clone(), self.shared.position()),
-            None => Source::Memory(self.shared.freeze()),
+            Some(on_disk) => SnapshotContent::Disk(on_disk.clone(), self.shared.position()),
+            None => SnapshotContent::Memory(self.shared.freeze()),
         };
-        Builder { source: Mutex::new(Some(source)), snapshots: self.snapshots.clone() }
+        NodeSnapshotBuilder { source: Mutex::new(Some(source)), snapshots: self.snapshots.clone() }
     }
 
     async fn install_snapshot(
@@ -139,16 +139,16 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for Machine<C, D> {
             return Ok(self.snapshots.newest().map(snapshot_of));
         }
         let newer = self.snapshots.newest().filter(|stored| stored.position.applied > position.applied);
-        if let Some(written) = newer.map(Written::File).or_else(|| self.snapshots.sent()) {
+        if let Some(written) = newer.map(SerializedView::File).or_else(|| self.snapshots.sent()) {
             return Ok(Some(Snapshot { meta: meta_of(written.position()), snapshot: written.into_file() }));
         }
         Ok(Some(self.view_to_send()))
     }
 }
 
-impl<C: NodeTypes, D: Directory> Machine<C, D> {
+impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
     /// Takes a view of the present state.
-    pub(crate) fn view(&self) -> Frozen<C> {
+    pub(crate) fn view(&self) -> FrozenState<C> {
         self.shared.freeze()
     }
 
@@ -225,7 +225,7 @@ impl<C: NodeTypes, D: Directory> Machine<C, D> {
     /// Applies the next entries to a state on disk. Returns false if there were none.
     ///
     /// Leaves them out if the state is too damaged. Their callers then propose them again, to the next leader.
-    async fn apply_batch<Strm>(&mut self, on_disk: &Arc<OnDisk>, entries: &mut Strm) -> io::Result<bool>
+    async fn apply_batch<Strm>(&mut self, on_disk: &Arc<DiskState>, entries: &mut Strm) -> io::Result<bool>
     where
         Strm: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + OptionalSend,
     {
@@ -283,8 +283,8 @@ async fn next_batch<C: NodeTypes>(
 
 /// Applies an entry to a state in memory, and responds to its caller. Returns its size in bytes.
 fn apply_in_memory<C: NodeTypes, D: Directory>(
-    shared: &Shared<C>,
-    snapshots: &Snapshots<C, D>,
+    shared: &ReplicatedState<C>,
+    snapshots: &NodeSnapshots<C, D>,
     (entry, responder): EntryResponder<C>,
 ) -> io::Result<u64> {
     let size = entry_size::<C>(&entry);
@@ -297,26 +297,26 @@ fn apply_in_memory<C: NodeTypes, D: Directory>(
 }
 
 /// Writes one frozen state to a snapshot file, or makes a state on disk durable.
-pub struct Builder<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
-    source: Mutex<Option<Source<C>>>,
-    snapshots: Arc<Snapshots<C, D>>,
+pub struct NodeSnapshotBuilder<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
+    source: Mutex<Option<SnapshotContent<C>>>,
+    snapshots: Arc<NodeSnapshots<C, D>>,
 }
 
-enum Source<C: NodeTypes> {
-    Memory(Frozen<C>),
+enum SnapshotContent<C: NodeTypes> {
+    Memory(FrozenState<C>),
     /// The state, and its position when the snapshot began.
-    Disk(Arc<OnDisk>, Position<C>),
+    Disk(Arc<DiskState>, AppliedPosition<C>),
 }
 
-impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for Builder<C, D> {
+impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for NodeSnapshotBuilder<C, D> {
     type SnapshotData = SnapshotFile<C, D>;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<SnapshotFile<C, D>, C>> {
         let source = self.source.lock().unwrap_or_else(PoisonError::into_inner).take();
         let snapshots = self.snapshots.clone();
         let frozen = match source.ok_or_else(|| invalid("this snapshot was built already"))? {
-            Source::Memory(frozen) => frozen,
-            Source::Disk(on_disk, position) => {
+            SnapshotContent::Memory(frozen) => frozen,
+            SnapshotContent::Disk(on_disk, position) => {
                 let meta = meta_of(&position);
                 let damage = on_disk.damage();
                 let synced =
@@ -371,11 +371,13 @@ pub(crate) fn entry_size<C: NodeTypes>(entry: &C::Entry) -> u64 {
     ENTRY_OVERHEAD.saturating_add(command as u64)
 }
 
-fn snapshot_of<C: NodeTypes, D: Directory>(stored: Stored<C, D>) -> SnapshotOf<SnapshotFile<C, D>, C> {
+fn snapshot_of<C: NodeTypes, D: Directory>(
+    stored: DurableSnapshot<C, D>,
+) -> SnapshotOf<SnapshotFile<C, D>, C> {
     Snapshot { meta: meta_of(&stored.position), snapshot: SnapshotFile::Stored(stored) }
 }
 
-fn meta_of<C: NodeTypes>(position: &Position<C>) -> SnapshotMetaOf<C> {
-    let Position { applied, members, .. } = position;
+fn meta_of<C: NodeTypes>(position: &AppliedPosition<C>) -> SnapshotMetaOf<C> {
+    let AppliedPosition { applied, members, .. } = position;
     SnapshotMeta { last_log_id: applied.clone(), last_membership: members.membership.clone() }
 }

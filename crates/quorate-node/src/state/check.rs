@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::api::time::Time;
-use crate::state::application::{Application, State};
-use crate::state::command::{Command, Reply};
+use crate::state::application::{ApplicationState, UntypedStateMachine};
+use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::fingerprint::fingerprint;
 use crate::state::replicated_metadata::At;
 use crate::state::state_machine::StateMachine;
@@ -38,7 +38,7 @@ pub fn check_state_machine<S: StateMachine>(
     new: impl Fn() -> S,
     commands: impl IntoIterator<Item = S::Command>,
 ) -> Result<(), String> {
-    let (plain, restored) = (State::new(new()), State::new(new()));
+    let (plain, restored) = (ApplicationState::new(new()), ApplicationState::new(new()));
     let mut index = 0;
     for (number, command) in (1u64..).zip(commands) {
         let failed = |cause: String| format!("command {number}: {cause}");
@@ -50,7 +50,7 @@ pub fn check_state_machine<S: StateMachine>(
         if plain.wake_version().is_some() && due?.is_some_and(|due| Some(due) <= time) {
             index += 1;
             for state in [&plain, &restored] {
-                state.apply(At { index, time }, &Command::wake(0), false).map_err(failed)?;
+                state.apply(At { index, time }, &LogCommand::wake(0), false).map_err(failed)?;
             }
         }
         index += 1;
@@ -74,16 +74,22 @@ pub(crate) fn time_of(number: u64) -> Time {
 }
 
 /// The digest of the response to a command.
-fn respond<S: StateMachine>(state: &State<S>, at: At, command: &Command) -> Result<u64, String> {
+fn respond<S: StateMachine>(
+    state: &ApplicationState<S>,
+    at: At,
+    command: &LogCommand,
+) -> Result<u64, String> {
     digest::<S>(state.apply(at, command, true)?.reply)
 }
 
 /// The digest of a response.
-pub(crate) fn digest<S: StateMachine>(reply: Reply) -> Result<u64, String> {
+pub(crate) fn digest<S: StateMachine>(reply: ApplyReply) -> Result<u64, String> {
     match reply {
-        Reply::Response(response) => fingerprint(&S::FORMAT.decode::<S::Response>(&response)?, false),
-        Reply::NoResponse(cause) => Err(cause),
-        Reply::NotLeader(_) | Reply::Expired(_) | Reply::Reused => Err("it was not applied".to_owned()),
+        ApplyReply::Response(response) => fingerprint(&S::FORMAT.decode::<S::Response>(&response)?, false),
+        ApplyReply::NoResponse(cause) => Err(cause),
+        ApplyReply::NotLeader(_) | ApplyReply::Expired(_) | ApplyReply::Reused => {
+            Err("it was not applied".to_owned())
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api::time::Time;
 use crate::state::application::answer;
-use crate::state::command::{Answer, Command, Format};
+use crate::state::command::{Format, LogCommand, SessionReply};
 use crate::state::replicated_metadata::At;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
@@ -34,7 +34,7 @@ impl NoSpaceYet {
 }
 
 /// What the node stores beside the data: keys with the value to set, or `None` to delete the key.
-pub type Notes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+pub type RaftMetadataChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// A replicated state that lives in an engine on disk, such as SQLite, redb, RocksDB or LMDB.
 ///
@@ -220,10 +220,10 @@ pub(crate) struct EngineFailed(pub(crate) io::Error);
 
 /// Applies a command within the transaction of a batch: its place in the log, the command, and whether a caller waits for the
 /// response.
-pub(crate) type ApplyCommand<'a> = &'a mut dyn FnMut(At, &Command, bool) -> Result<Answer, Failed>;
+pub(crate) type ApplyCommand<'a> = &'a mut dyn FnMut(At, &LogCommand, bool) -> Result<SessionReply, Failed>;
 
 /// Applies the commands of a batch, and returns its notes.
-pub(crate) type Run<'a> = Box<dyn FnOnce(ApplyCommand<'_>) -> Result<Notes, Failed> + 'a>;
+pub(crate) type Run<'a> = Box<dyn FnOnce(ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed> + 'a>;
 
 /// Commands to apply in one transaction, from [`DiskStateMachine::apply`].
 #[must_use = "the commands must be run, and the notes stored"]
@@ -248,7 +248,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
     pub fn run(
         self,
         mut apply: impl FnMut(u64, S::Command) -> Result<S::Response, Failed>,
-    ) -> Result<Notes, Failed> {
+    ) -> Result<RaftMetadataChanges, Failed> {
         const { assert!(!S::USES_TIME, "a state with `USES_TIME` must call `Batch::run_with_time`") };
         self.run_steps(|at, command| command.map(|command| apply(at.index, command)).transpose())
     }
@@ -264,7 +264,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         transaction: &mut T,
         mut apply: impl FnMut(&mut T, u64, Time, S::Command) -> Result<S::Response, Failed>,
         mut wake: impl FnMut(&mut T, u64, Time) -> Result<(), Failed>,
-    ) -> Result<Notes, Failed> {
+    ) -> Result<RaftMetadataChanges, Failed> {
         const { assert!(S::USES_TIME, "set `DiskStateMachine::USES_TIME` to true, or call `Batch::run`") };
         self.run_steps(|At { index, time }, command| match command {
             Some(command) => apply(transaction, index, time.unwrap_or_default(), command).map(Some),
@@ -275,7 +275,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
     fn run_steps(
         self,
         mut step: impl FnMut(At, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
-    ) -> Result<Notes, Failed> {
+    ) -> Result<RaftMetadataChanges, Failed> {
         (self.run)(&mut |at, command, is_awaited| {
             let apply = |command| step(at, command).map_err(|error| EngineFailed(io_error(error)).into());
             answer::<Disk<S>, Failed>(command, is_awaited, apply)

@@ -14,7 +14,7 @@ use quorate::{LogId, Membership};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::member::{Member, NodeId};
-use crate::state::command::Command;
+use crate::state::command::LogCommand;
 use crate::state::raft_types::EntryPayload;
 
 /// The number that postcard writes for [`EntryPayload::Normal`].
@@ -22,24 +22,24 @@ const NORMAL: u32 = 1;
 
 /// An entry of a node's log. Its fields can be read but not changed, so they always agree with its bytes.
 #[derive(Clone)]
-pub struct Entry<L: RaftCommittedLeaderId> {
+pub struct NodeEntry<L: RaftCommittedLeaderId> {
     fields: quorate::Entry<L, EntryPayload>,
     bytes: Option<Bytes>,
 }
 
-impl<L: RaftCommittedLeaderId> Entry<L> {
+impl<L: RaftCommittedLeaderId> NodeEntry<L> {
     /// Decodes the entry of a command without copying, and keeps `bytes`.
     ///
     /// Returns `None` for invalid bytes and for other entries. Those are rare, and may be in an older format, which must not
     /// be passed on.
     pub(crate) fn sealed(bytes: &Bytes) -> Option<Self> {
         let Ok(((log_id, NORMAL, command), [])) =
-            postcard::take_from_bytes::<(LogId<L>, u32, Command<&[u8]>)>(bytes)
+            postcard::take_from_bytes::<(LogId<L>, u32, LogCommand<&[u8]>)>(bytes)
         else {
             return None;
         };
-        let Command { envelope, request, format, version, payload } = command;
-        let command = Command { envelope, request, format, version, payload: bytes.slice_ref(payload) };
+        let LogCommand { envelope, request, format, version, payload } = command;
+        let command = LogCommand { envelope, request, format, version, payload: bytes.slice_ref(payload) };
         Some(Self { bytes: Some(bytes.clone()), ..Self::new(log_id, EntryPayload::Normal(command)) })
     }
 
@@ -49,7 +49,7 @@ impl<L: RaftCommittedLeaderId> Entry<L> {
     }
 }
 
-impl<L: RaftCommittedLeaderId> RaftEntry for Entry<L> {
+impl<L: RaftCommittedLeaderId> RaftEntry for NodeEntry<L> {
     type CommittedLeaderId = L;
     type Payload = EntryPayload;
 
@@ -70,7 +70,7 @@ impl<L: RaftCommittedLeaderId> RaftEntry for Entry<L> {
     }
 }
 
-impl<L: RaftCommittedLeaderId> Deref for Entry<L> {
+impl<L: RaftCommittedLeaderId> Deref for NodeEntry<L> {
     type Target = quorate::Entry<L, EntryPayload>;
 
     fn deref(&self) -> &Self::Target {
@@ -78,13 +78,13 @@ impl<L: RaftCommittedLeaderId> Deref for Entry<L> {
     }
 }
 
-impl<L: RaftCommittedLeaderId> PartialEq for Entry<L> {
+impl<L: RaftCommittedLeaderId> PartialEq for NodeEntry<L> {
     fn eq(&self, other: &Self) -> bool {
         self.fields == other.fields
     }
 }
 
-impl<L: RaftCommittedLeaderId> Serialize for Entry<L> {
+impl<L: RaftCommittedLeaderId> Serialize for NodeEntry<L> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[cfg(test)]
         tests::count_encoding(self);
@@ -92,19 +92,19 @@ impl<L: RaftCommittedLeaderId> Serialize for Entry<L> {
     }
 }
 
-impl<'de, L: RaftCommittedLeaderId> Deserialize<'de> for Entry<L> {
+impl<'de, L: RaftCommittedLeaderId> Deserialize<'de> for NodeEntry<L> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(Self { fields: Deserialize::deserialize(deserializer)?, bytes: None })
     }
 }
 
-impl<L: RaftCommittedLeaderId> fmt::Debug for Entry<L> {
+impl<L: RaftCommittedLeaderId> fmt::Debug for NodeEntry<L> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.fields, f)
     }
 }
 
-impl<L: RaftCommittedLeaderId> fmt::Display for Entry<L> {
+impl<L: RaftCommittedLeaderId> fmt::Display for NodeEntry<L> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.fields, f)
     }
@@ -129,7 +129,7 @@ mod tests {
     /// Number of encodings in this process, by log id.
     static ENCODINGS: Mutex<BTreeMap<String, u32>> = Mutex::new(BTreeMap::new());
 
-    pub(super) fn count_encoding<L: RaftCommittedLeaderId>(entry: &Entry<L>) {
+    pub(super) fn count_encoding<L: RaftCommittedLeaderId>(entry: &NodeEntry<L>) {
         if matches!(&entry.payload, EntryPayload::Normal(command) if command.decode() == Ok(COUNTED)) {
             *ENCODINGS.lock().unwrap().entry(entry.log_id.to_string()).or_default() += 1;
         }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     fn encoded(payload: &'static str) -> Bytes {
-        encode(&Entry::new(log_id(7), EntryPayload::Normal(Command::new(payload.into())))).unwrap()
+        encode(&NodeEntry::new(log_id(7), EntryPayload::Normal(LogCommand::new(payload.into())))).unwrap()
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
                 changed.map(|(at, byte)| [&intact[..at], &[byte], &intact[at + 1..]].concat().into());
             for bytes in cut.chain(changed).chain([[&intact[..], &[0]].concat().into()]) {
                 let is_command = |entry: &StoredEntry| matches!(entry.payload, EntryPayload::Normal(_));
-                assert_eq!(Entry::sealed(&bytes), decode(&bytes).ok().filter(is_command), "{bytes:?}");
+                assert_eq!(NodeEntry::sealed(&bytes), decode(&bytes).ok().filter(is_command), "{bytes:?}");
             }
         }
     }

@@ -60,7 +60,7 @@ const BACKLOG_PARTS: usize = 4;
 /// # Ok(())
 /// # }
 /// ```
-pub struct Feed<E>(Arc<Mutex<Recent<E>>>);
+pub struct Feed<E>(Arc<Mutex<RecentEvents<E>>>);
 
 /// An event with a key, for [`Feed::push_all`].
 #[derive(Debug, Clone)]
@@ -75,12 +75,12 @@ pub struct FeedItem<E> {
 
 /// Reads the events of one [`Feed`] whose keys have a prefix.
 pub struct FeedReader<E> {
-    recent: Arc<Mutex<Recent<E>>>,
+    recent: Arc<Mutex<RecentEvents<E>>>,
     prefix: String,
     /// Tells it from other readers at the same position.
     id: u64,
     after: u64,
-    /// Its place in [`Recent::waiting`], since it has seen all events.
+    /// Its place in [`RecentEvents::waiting`], since it has seen all events.
     waiting: Option<watch::Receiver<Option<u64>>>,
 }
 
@@ -107,7 +107,7 @@ pub enum FeedError {
     LogOnly,
 }
 
-struct Recent<E> {
+struct RecentEvents<E> {
     events: VecDeque<(u64, FeedItem<E>)>,
     bytes: usize,
     /// Maximum number of events, and of their bytes.
@@ -238,7 +238,7 @@ impl<E> FeedReader<E> {
         self.position_in(&lock(&self.recent))
     }
 
-    fn position_in(&self, recent: &Recent<E>) -> u64 {
+    fn position_in(&self, recent: &RecentEvents<E>) -> u64 {
         let skipped =
             self.waiting.as_ref().map(|waiting| waiting.borrow().unwrap_or_else(|| recent.newest()));
         self.after.max(skipped.unwrap_or(0))
@@ -262,7 +262,7 @@ impl<E> FeedReader<E> {
     }
 }
 
-impl<E> Recent<E> {
+impl<E> RecentEvents<E> {
     fn check(&self, prefix: &str, after: u64) -> Result<(), FeedError> {
         let oldest = self
             .backlogs
@@ -395,7 +395,7 @@ fn prefixes_in<'a, V>(map: &BTreeMap<Vec<u8>, V>, mut key: &'a [u8]) -> Vec<&'a 
 
 impl<E> Default for Feed<E> {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(Recent {
+        Self(Arc::new(Mutex::new(RecentEvents {
             events: VecDeque::new(),
             bytes: 0,
             limits: (EVENTS_MAX, EVENTS_BYTES_MAX),
@@ -470,7 +470,7 @@ impl<E> fmt::Debug for FeedReader<E> {
     }
 }
 
-fn lock<E>(recent: &Mutex<Recent<E>>) -> MutexGuard<'_, Recent<E>> {
+fn lock<E>(recent: &Mutex<RecentEvents<E>>) -> MutexGuard<'_, RecentEvents<E>> {
     recent.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

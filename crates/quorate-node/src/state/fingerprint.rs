@@ -19,13 +19,13 @@ const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 ///
 /// Errors of the implementation, and values that are nested too deeply.
 pub(crate) fn fingerprint<T: Serialize + ?Sized>(value: &T, human_readable: bool) -> Result<u64, String> {
-    value.serialize(Digest { human_readable, depth: 0 }).map_err(|error| error.to_string())
+    value.serialize(DigestSerializer { human_readable, depth: 0 }).map_err(|error| error.to_string())
 }
 
 type Error = serde::de::value::Error;
 
 #[derive(Clone, Copy)]
-struct Digest {
+struct DigestSerializer {
     human_readable: bool,
     depth: u32,
 }
@@ -42,7 +42,7 @@ fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
     rest.iter().fold(hash, |hash, byte| mix(hash, u64::from(*byte)))
 }
 
-impl Digest {
+impl DigestSerializer {
     /// For the values inside of this one.
     fn inner(self) -> Result<Self, Error> {
         if self.depth >= DEPTH_MAX {
@@ -51,8 +51,8 @@ impl Digest {
         Ok(Self { depth: self.depth.saturating_add(1), ..self })
     }
 
-    fn parts(self, hash: u64) -> Result<Parts, Error> {
-        Ok(Parts { inner: self.inner()?, hash, key: 0 })
+    fn parts(self, hash: u64) -> Result<CompoundDigest, Error> {
+        Ok(CompoundDigest { inner: self.inner()?, hash, key: 0 })
     }
 }
 
@@ -64,16 +64,16 @@ macro_rules! words {
     };
 }
 
-impl Serializer for Digest {
+impl Serializer for DigestSerializer {
     type Ok = u64;
     type Error = Error;
-    type SerializeSeq = Parts;
-    type SerializeTuple = Parts;
-    type SerializeTupleStruct = Parts;
-    type SerializeTupleVariant = Parts;
-    type SerializeMap = Parts;
-    type SerializeStruct = Parts;
-    type SerializeStructVariant = Parts;
+    type SerializeSeq = CompoundDigest;
+    type SerializeTuple = CompoundDigest;
+    type SerializeTupleStruct = CompoundDigest;
+    type SerializeTupleVariant = CompoundDigest;
+    type SerializeMap = CompoundDigest;
+    type SerializeStruct = CompoundDigest;
+    type SerializeStructVariant = CompoundDigest;
 
     words! {
         serialize_bool: bool;
@@ -155,15 +155,15 @@ impl Serializer for Digest {
         Ok(mix(mix(7, u64::from(index)), value.serialize(self.inner()?)?))
     }
 
-    fn serialize_seq(self, _length: Option<usize>) -> Result<Parts, Error> {
+    fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
         self.parts(8)
     }
 
-    fn serialize_tuple(self, _length: usize) -> Result<Parts, Error> {
+    fn serialize_tuple(self, _length: usize) -> Result<CompoundDigest, Error> {
         self.parts(9)
     }
 
-    fn serialize_tuple_struct(self, _name: &'static str, _length: usize) -> Result<Parts, Error> {
+    fn serialize_tuple_struct(self, _name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
         self.parts(9)
     }
 
@@ -173,15 +173,15 @@ impl Serializer for Digest {
         index: u32,
         _variant: &'static str,
         _length: usize,
-    ) -> Result<Parts, Error> {
+    ) -> Result<CompoundDigest, Error> {
         self.parts(mix(10, u64::from(index)))
     }
 
-    fn serialize_map(self, _length: Option<usize>) -> Result<Parts, Error> {
+    fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
         self.parts(11)
     }
 
-    fn serialize_struct(self, _name: &'static str, _length: usize) -> Result<Parts, Error> {
+    fn serialize_struct(self, _name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
         self.parts(12)
     }
 
@@ -191,7 +191,7 @@ impl Serializer for Digest {
         index: u32,
         _variant: &'static str,
         _length: usize,
-    ) -> Result<Parts, Error> {
+    ) -> Result<CompoundDigest, Error> {
         self.parts(mix(13, u64::from(index)))
     }
 
@@ -201,14 +201,14 @@ impl Serializer for Digest {
 }
 
 /// The digest of a compound value.
-struct Parts {
-    inner: Digest,
+struct CompoundDigest {
+    inner: DigestSerializer,
     hash: u64,
     /// The digest of a map key, until its value follows.
     key: u64,
 }
 
-impl Parts {
+impl CompoundDigest {
     /// Adds a part whose position matters.
     fn next<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
         let hash = mix_bytes(self.hash, name.as_bytes());
@@ -222,7 +222,7 @@ impl Parts {
     }
 }
 
-impl ser::SerializeSeq for Parts {
+impl ser::SerializeSeq for CompoundDigest {
     type Ok = u64;
     type Error = Error;
 
@@ -237,7 +237,7 @@ impl ser::SerializeSeq for Parts {
     }
 }
 
-impl ser::SerializeMap for Parts {
+impl ser::SerializeMap for CompoundDigest {
     type Ok = u64;
     type Error = Error;
 
@@ -259,7 +259,7 @@ impl ser::SerializeMap for Parts {
 
 macro_rules! ordered {
     ($($trait:ident::$method:ident($($field:ident)?) $name:expr;)*) => {
-        $(impl ser::$trait for Parts {
+        $(impl ser::$trait for CompoundDigest {
             type Ok = u64;
             type Error = Error;
 

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::member::{Member, NodeId, Uid};
 use crate::api::status::Tombstone;
-use crate::state::command::{Command, decode, invalid};
+use crate::state::command::{LogCommand, decode, invalid};
 use crate::state::raft_types::{
-    EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes, Position, StoredMembership, Vote,
+    AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes, StoredMembership, Vote,
 };
 
 /// An entry of the log.
@@ -37,7 +37,7 @@ impl Codec<NodeConfig> for EntryCodec {
 
     fn decode_entry(bytes: &[u8]) -> io::Result<StoredEntry> {
         <Postcard as Codec<NodeConfig>>::decode_entry(bytes)
-            .or_else(|error| decode::<OldEntry>(bytes).and_then(OldEntry::renewed).map_err(|_| error))
+            .or_else(|error| decode::<LegacyEntry>(bytes).and_then(LegacyEntry::renewed).map_err(|_| error))
     }
 
     fn decode_shared(bytes: &Bytes) -> io::Result<StoredEntry> {
@@ -72,13 +72,13 @@ impl Codec<NodeConfig> for EntryCodec {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct OldEntry {
+struct LegacyEntry {
     log_id: LogId,
-    payload: OldPayload,
+    payload: LegacyPayload,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum OldPayload {
+enum LegacyPayload {
     Blank,
     Normal(OldCommand),
     Membership(OldMembership),
@@ -115,15 +115,15 @@ struct OldPosition<C: NodeTypes> {
     tombstones: BTreeMap<NodeId, Tombstone>,
 }
 
-impl OldEntry {
+impl LegacyEntry {
     fn renewed(self) -> Result<StoredEntry, String> {
         let payload = match self.payload {
-            OldPayload::Blank => EntryPayload::Blank,
-            OldPayload::Normal(OldCommand { envelope: 1, session: None, payload }) => {
-                EntryPayload::Normal(Command::without_request(payload))
+            LegacyPayload::Blank => EntryPayload::Blank,
+            LegacyPayload::Normal(OldCommand { envelope: 1, session: None, payload }) => {
+                EntryPayload::Normal(LogCommand::without_request(payload))
             }
-            OldPayload::Normal(_) => return Err("no version wrote such a command".to_owned()),
-            OldPayload::Membership(membership) => EntryPayload::Membership(membership.renewed()?),
+            LegacyPayload::Normal(_) => return Err("no version wrote such a command".to_owned()),
+            LegacyPayload::Membership(membership) => EntryPayload::Membership(membership.renewed()?),
         };
         Ok(StoredEntry::new(self.log_id, payload))
     }
@@ -144,12 +144,12 @@ impl OldMembership {
 }
 
 /// Reads the position in a snapshot of the first version.
-pub(crate) fn position<C: NodeTypes>(header: &[u8]) -> io::Result<Position<C>> {
+pub(crate) fn position<C: NodeTypes>(header: &[u8]) -> io::Result<AppliedPosition<C>> {
     let old: OldPosition<C> = decode(header).map_err(invalid)?;
     let membership =
         StoredMembership::<C>::new(old.membership_at, old.membership.renewed().map_err(invalid)?);
     let members = KnownMembers { membership, tombstones: old.tombstones, ..KnownMembers::default() };
-    Ok(Position { applied: old.applied, members: members.into(), ..Position::default() })
+    Ok(AppliedPosition { applied: old.applied, members: members.into(), ..AppliedPosition::default() })
 }
 
 #[cfg(test)]
@@ -167,8 +167,8 @@ mod tests {
         quorate::LogId::new(leader_id, index)
     }
 
-    fn entry(payload: OldPayload) -> StoredEntry {
-        EntryCodec::decode_entry(&encode(&OldEntry { log_id: log_id(7), payload }).unwrap()).unwrap()
+    fn entry(payload: LegacyPayload) -> StoredEntry {
+        EntryCodec::decode_entry(&encode(&LegacyEntry { log_id: log_id(7), payload }).unwrap()).unwrap()
     }
 
     #[test]
@@ -176,8 +176,8 @@ mod tests {
         for length in 0..300 {
             let payload = Bytes::from(vec![1; length]);
             let command = OldCommand { envelope: 1, session: None, payload: payload.clone() };
-            let read = entry(OldPayload::Normal(command)).payload.clone();
-            assert_eq!(read, EntryPayload::Normal(Command::without_request(payload)), "{length}");
+            let read = entry(LegacyPayload::Normal(command)).payload.clone();
+            assert_eq!(read, EntryPayload::Normal(LogCommand::without_request(payload)), "{length}");
         }
     }
 
@@ -188,7 +188,7 @@ mod tests {
                 configs: vec![ids.iter().copied().collect()],
                 nodes: ids.iter().copied().map(member).collect(),
             };
-            let read = entry(OldPayload::Membership(membership())).payload.clone();
+            let read = entry(LegacyPayload::Membership(membership())).payload.clone();
             let EntryPayload::Membership(found) = read else { panic!("{read:?}") };
             let last = ids.last().unwrap();
             assert_eq!(found.voter_ids().collect::<Vec<_>>(), ids);

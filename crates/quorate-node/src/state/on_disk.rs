@@ -17,17 +17,17 @@ use quorate::sessions::Sessions;
 use crate::api::member::Uid;
 use crate::api::time::Time;
 use crate::repair::damage::Damage;
-use crate::state::application::{Application, LogOnly, State, WriteSnapshot};
-use crate::state::command::{Answer, Command, invalid, unpanicked};
+use crate::state::application::{ApplicationState, LogOnly, UntypedStateMachine, WriteSnapshot};
+use crate::state::command::{LogCommand, SessionReply, invalid, unpanicked};
 use crate::state::disk_state_machine::{
-    ApplyCommand, Batch, Disk, DiskStateMachine, Failed, NoSpaceYet, Notes, Run, io_error,
+    ApplyCommand, Batch, Disk, DiskStateMachine, Failed, NoSpaceYet, RaftMetadataChanges, Run, io_error,
 };
-use crate::state::header::{Frozen, read_whole_header};
-use crate::state::raft_metadata::{Noted, Rows, encode_row};
-use crate::state::raft_types::{NodeTypes, Position};
+use crate::state::header::{FrozenState, read_whole_header};
+use crate::state::raft_metadata::{MetadataRows, Noted, encode_row};
+use crate::state::raft_types::{AppliedPosition, NodeTypes};
 
 /// The folders of states.
-pub trait Folders: Send + Sync + 'static {
+pub trait StoreFolders: Send + Sync + 'static {
     /// The newest folder that is marked as whole. Removes all others.
     ///
     /// # Errors
@@ -71,7 +71,7 @@ pub trait Folders: Send + Sync + 'static {
 
 /// Opens the states of an application, behind an interface of bytes.
 pub(crate) trait Engines: Send + Sync + 'static {
-    /// As [`Application::command_version`].
+    /// As [`UntypedStateMachine::command_version`].
     fn command_version(&self) -> u32;
 
     /// Opens the state in a folder, or creates it if the folder is empty.
@@ -79,16 +79,16 @@ pub(crate) trait Engines: Send + Sync + 'static {
     /// # Errors
     ///
     /// Those of the application.
-    fn open(&self, folder: &Path) -> Result<Box<dyn Engine>, Failed>;
+    fn open(&self, folder: &Path) -> Result<Box<dyn StateStore>, Failed>;
 }
 
 /// An open state. The methods are those of [`DiskStateMachine`].
-pub(crate) trait Engine: Send + Sync {
+pub(crate) trait StateStore: Send + Sync {
     /// See [`DiskStateMachine::apply`].
     fn apply(&self, run: Run<'_>) -> Result<(), Failed>;
 
     /// See [`DiskStateMachine::read_ahead`].
-    fn read_ahead(&self, command: &Command);
+    fn read_ahead(&self, command: &LogCommand);
 
     /// See [`DiskStateMachine::next_wake`].
     fn next_wake(&self) -> Result<Option<Time>, Failed>;
@@ -112,7 +112,7 @@ pub(crate) trait Engine: Send + Sync {
     fn damage(&self) -> Option<String>;
 
     /// Shows this state to callers, instead of the one before.
-    fn show(&self) -> Arc<dyn Application>;
+    fn show(&self) -> Arc<dyn UntypedStateMachine>;
 
     /// Whether callers still have references to this state.
     fn is_in_use(&self) -> bool;
@@ -120,14 +120,14 @@ pub(crate) trait Engine: Send + Sync {
 
 /// The state machine of an application, without its types.
 #[derive(Clone)]
-pub(crate) enum Machines {
+pub(crate) enum StoreFactory {
     /// The state before any command.
-    Memory(Arc<dyn Application>),
+    Memory(Arc<dyn UntypedStateMachine>),
     /// The states on disk.
     Disk(Arc<dyn Engines>),
 }
 
-impl Machines {
+impl StoreFactory {
     /// What a log-only member has in place of this state machine.
     pub(crate) fn log_only(&self) -> Self {
         Self::Memory(Arc::new(LogOnly { command_version: self.command_version() }))
@@ -145,7 +145,7 @@ impl Machines {
 /// The states of an application, and the one that callers see.
 pub(crate) struct Opener<S> {
     open: Box<dyn Fn(&Path) -> Result<S, Failed> + Send + Sync>,
-    shown: Arc<OnceLock<Arc<State<Disk<S>>>>>,
+    shown: Arc<OnceLock<Arc<ApplicationState<Disk<S>>>>>,
 }
 
 impl<S: DiskStateMachine> Opener<S> {
@@ -155,7 +155,7 @@ impl<S: DiskStateMachine> Opener<S> {
     }
 
     /// What callers see; `None` until a state is open.
-    pub(crate) fn shown(&self) -> Option<Arc<State<Disk<S>>>> {
+    pub(crate) fn shown(&self) -> Option<Arc<ApplicationState<Disk<S>>>> {
         self.shown.get().cloned()
     }
 }
@@ -165,23 +165,23 @@ impl<S: DiskStateMachine> Engines for Opener<S> {
         S::COMMAND_VERSION
     }
 
-    fn open(&self, folder: &Path) -> Result<Box<dyn Engine>, Failed> {
+    fn open(&self, folder: &Path) -> Result<Box<dyn StateStore>, Failed> {
         let state = Disk::new((self.open)(folder)?);
-        Ok(Box::new(Opened { state, shown: self.shown.clone() }))
+        Ok(Box::new(TypedStore { state, shown: self.shown.clone() }))
     }
 }
 
-struct Opened<S> {
+struct TypedStore<S> {
     state: Disk<S>,
-    shown: Arc<OnceLock<Arc<State<Disk<S>>>>>,
+    shown: Arc<OnceLock<Arc<ApplicationState<Disk<S>>>>>,
 }
 
-impl<S: DiskStateMachine> Engine for Opened<S> {
+impl<S: DiskStateMachine> StateStore for TypedStore<S> {
     fn apply(&self, run: Run<'_>) -> Result<(), Failed> {
         S::apply(&self.state, Batch::new(run))
     }
 
-    fn read_ahead(&self, command: &Command) {
+    fn read_ahead(&self, command: &LogCommand) {
         if let Ok(command) = command.decode() {
             // Whatever happens here happens again when the command is applied.
             drop(unpanicked(|| S::read_ahead(&self.state, &command)));
@@ -216,9 +216,9 @@ impl<S: DiskStateMachine> Engine for Opened<S> {
         unpanicked(|| self.state.damage()).ok()?
     }
 
-    fn show(&self) -> Arc<dyn Application> {
+    fn show(&self) -> Arc<dyn UntypedStateMachine> {
         S::shown(&self.state);
-        let shown = self.shown.get_or_init(|| State::new(self.state.clone()));
+        let shown = self.shown.get_or_init(|| ApplicationState::new(self.state.clone()));
         shown.replace(self.state.clone());
         shown.clone()
     }
@@ -230,36 +230,36 @@ impl<S: DiskStateMachine> Engine for Opened<S> {
 
 /// The place of a node's states.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct StoreLocation {
     /// Opens the states.
     pub(crate) engines: Arc<dyn Engines>,
     /// Where they are.
-    pub(crate) folders: Arc<dyn Folders>,
+    pub(crate) folders: Arc<dyn StoreFolders>,
     /// The data directory to which they belong.
     pub(crate) owner: Uid,
 }
 
 /// An open state that is not in use yet. Its folder is removed with it, unless it is marked as whole.
 pub struct Prepared<C: NodeTypes> {
-    held: Held,
+    held: StoreInFolder,
     noted: Noted<C>,
 }
 
 /// An open state and its folder, which are closed and removed in this order.
-struct Held {
-    engine: Box<dyn Engine>,
-    folder: Folder,
+struct StoreInFolder {
+    engine: Box<dyn StateStore>,
+    folder: StoreFolder,
     damage: Arc<Damage>,
 }
 
-struct Folder {
+struct StoreFolder {
     path: PathBuf,
-    folders: Arc<dyn Folders>,
+    folders: Arc<dyn StoreFolders>,
     /// Whether it stays when the state is closed.
     is_kept: AtomicBool,
 }
 
-impl Drop for Folder {
+impl Drop for StoreFolder {
     fn drop(&mut self) {
         if !self.is_kept.load(Ordering::Relaxed)
             && let Err(error) = self.folders.remove(&self.path)
@@ -269,7 +269,7 @@ impl Drop for Folder {
     }
 }
 
-impl Place {
+impl StoreLocation {
     /// Opens the newest whole state; `None` if there is none. Blocks.
     ///
     /// # Errors
@@ -278,7 +278,7 @@ impl Place {
     pub(crate) fn open<C: NodeTypes>(&self) -> io::Result<Option<Prepared<C>>> {
         let Some(path) = self.folders.newest()? else { return Ok(None) };
         let held = self.hold(path, true)?;
-        let noted = call(|| held.engine.notes()).and_then(|notes| Rows::read(notes, self.owner))?;
+        let noted = call(|| held.engine.notes()).and_then(|notes| MetadataRows::read(notes, self.owner))?;
         // After a kill, the engine also shows what only the memory of the system has. The log must not be purged up to there.
         call(|| held.engine.sync())?;
         Ok(Some(Prepared { held, noted }))
@@ -289,11 +289,14 @@ impl Place {
     /// # Errors
     ///
     /// As [`open`](Self::open).
-    pub(crate) fn open_or_create<C: NodeTypes>(&self, sessions: Sessions<Answer>) -> io::Result<Prepared<C>> {
+    pub(crate) fn open_or_create<C: NodeTypes>(
+        &self,
+        sessions: Sessions<SessionReply>,
+    ) -> io::Result<Prepared<C>> {
         if let Some(state) = self.open()? {
             return Ok(state);
         }
-        let state = self.create(Position::default(), sessions, |_| Ok(()))?;
+        let state = self.create(AppliedPosition::default(), sessions, |_| Ok(()))?;
         state.keep().map(|()| state)
     }
 
@@ -304,13 +307,13 @@ impl Place {
     /// Those of the engine.
     pub(crate) fn create<C: NodeTypes>(
         &self,
-        position: Position<C>,
-        sessions: Sessions<Answer>,
-        fill: impl FnOnce(&dyn Engine) -> Result<(), Failed>,
+        position: AppliedPosition<C>,
+        sessions: Sessions<SessionReply>,
+        fill: impl FnOnce(&dyn StateStore) -> Result<(), Failed>,
     ) -> io::Result<Prepared<C>> {
         let held = self.hold(self.folders.create()?, false)?;
         call(|| fill(&*held.engine))?;
-        let mut rows = Rows::new(self.owner);
+        let mut rows = MetadataRows::new(self.owner);
         let notes = rows.add(&position, &sessions, sessions.keys().collect()).map_err(io_error)?;
         let expected: Vec<_> =
             notes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
@@ -335,15 +338,15 @@ impl Place {
         self.create(position, sessions, |engine| read_all(engine, input))
     }
 
-    fn hold(&self, path: PathBuf, is_kept: bool) -> io::Result<Held> {
-        let folder = Folder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
+    fn hold(&self, path: PathBuf, is_kept: bool) -> io::Result<StoreInFolder> {
+        let folder = StoreFolder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
         let engine = call(|| self.engines.open(&folder.path))?;
-        Ok(Held { engine, folder, damage: Arc::default() })
+        Ok(StoreInFolder { engine, folder, damage: Arc::default() })
     }
 }
 
 /// Reads a snapshot to its end, where its checksum is verified.
-pub(crate) fn read_all(engine: &dyn Engine, input: &mut dyn Read) -> Result<(), Failed> {
+pub(crate) fn read_all(engine: &dyn StateStore, input: &mut dyn Read) -> Result<(), Failed> {
     engine.read_snapshot(input)?;
     match io::copy(input, &mut io::sink())? {
         0 => Ok(()),
@@ -353,7 +356,7 @@ pub(crate) fn read_all(engine: &dyn Engine, input: &mut dyn Read) -> Result<(), 
 
 impl<C: NodeTypes> Prepared<C> {
     /// The log position of the state.
-    pub(crate) fn position(&self) -> &Position<C> {
+    pub(crate) fn position(&self) -> &AppliedPosition<C> {
         &self.noted.position
     }
 
@@ -369,25 +372,25 @@ impl<C: NodeTypes> Prepared<C> {
     }
 }
 
-impl Held {
-    fn mark<C: NodeTypes>(&self, owner: Uid, position: &Position<C>) -> io::Result<()> {
+impl StoreInFolder {
+    fn mark<C: NodeTypes>(&self, owner: Uid, position: &AppliedPosition<C>) -> io::Result<()> {
         self.folder.folders.mark(&self.folder.path, &note_of(owner, position)?)
     }
 }
 
 /// The content of the file that marks a state as whole.
-fn note_of<C: NodeTypes>(owner: Uid, position: &Position<C>) -> io::Result<Vec<u8>> {
+fn note_of<C: NodeTypes>(owner: Uid, position: &AppliedPosition<C>) -> io::Result<Vec<u8>> {
     encode_row(owner, position, &Sessions::default()).map_err(invalid)
 }
 
 /// The state in use.
-pub(crate) struct OnDisk {
-    place: Place,
-    held: RwLock<Arc<Held>>,
+pub(crate) struct DiskState {
+    place: StoreLocation,
+    held: RwLock<Arc<StoreInFolder>>,
     /// The notes in the engine; `None` once the state is closed. Locked while a batch is applied.
-    rows: Mutex<Option<Rows>>,
+    rows: Mutex<Option<MetadataRows>>,
     /// Former states that callers may still read.
-    replaced: Mutex<Vec<Arc<Held>>>,
+    replaced: Mutex<Vec<Arc<StoreInFolder>>>,
     /// The size of the state in bytes, when it was synced last.
     bytes: AtomicU64,
     is_closed: AtomicBool,
@@ -396,7 +399,7 @@ pub(crate) struct OnDisk {
 /// Input or output that fails once the state is closed: a process that ends must not wait until a large state is copied.
 struct UntilClosed<'a, T: ?Sized> {
     inner: &'a mut T,
-    on_disk: &'a OnDisk,
+    on_disk: &'a DiskState,
 }
 
 impl<T: ?Sized> UntilClosed<'_, T> {
@@ -421,12 +424,12 @@ impl Write for UntilClosed<'_, dyn Write + '_> {
     }
 }
 
-impl OnDisk {
+impl DiskState {
     /// Uses a state that is marked as whole, and shows it to callers.
     pub(crate) fn new<C: NodeTypes>(
-        place: Place,
+        place: StoreLocation,
         prepared: Prepared<C>,
-    ) -> (Arc<Self>, Arc<dyn Application>, Position<C>, Sessions<Answer>) {
+    ) -> (Arc<Self>, Arc<dyn UntypedStateMachine>, AppliedPosition<C>, Sessions<SessionReply>) {
         let Prepared { held, noted: Noted { position, sessions, rows } } = prepared;
         let application = held.engine.show();
         let bytes = AtomicU64::new(place.folders.size(&held.folder.path));
@@ -439,7 +442,7 @@ impl OnDisk {
     /// Runs a batch in one transaction. `run` applies its commands, and returns the notes. Blocks.
     pub(crate) fn apply(
         &self,
-        run: impl FnOnce(ApplyCommand<'_>, &mut Rows) -> Result<Notes, Failed>,
+        run: impl FnOnce(ApplyCommand<'_>, &mut MetadataRows) -> Result<RaftMetadataChanges, Failed>,
     ) -> io::Result<()> {
         let mut rows = self.rows();
         let rows = rows.as_mut().ok_or_else(stopped)?;
@@ -459,9 +462,9 @@ impl OnDisk {
     }
 
     /// The sessions after the last transaction. Blocks.
-    pub(crate) fn stored_sessions<C: NodeTypes>(&self) -> io::Result<Sessions<Answer>> {
+    pub(crate) fn stored_sessions<C: NodeTypes>(&self) -> io::Result<Sessions<SessionReply>> {
         let notes = call(|| self.held().engine.notes())?;
-        Ok(Rows::read::<C>(notes, self.place.owner)?.sessions)
+        Ok(MetadataRows::read::<C>(notes, self.place.owner)?.sessions)
     }
 
     /// See [`DiskStateMachine::next_wake`]. Blocks.
@@ -470,13 +473,13 @@ impl OnDisk {
     }
 
     /// Lets the state read what commands will need. Blocks.
-    pub(crate) fn read_ahead<'a>(&self, commands: impl Iterator<Item = &'a Command>) {
+    pub(crate) fn read_ahead<'a>(&self, commands: impl Iterator<Item = &'a LogCommand>) {
         let held = self.held();
         commands.for_each(|command| held.engine.read_ahead(command));
     }
 
     /// Makes the state durable, at least up to `position`, which it had before the call. Blocks.
-    pub(crate) fn sync<C: NodeTypes>(&self, position: &Position<C>) -> io::Result<()> {
+    pub(crate) fn sync<C: NodeTypes>(&self, position: &AppliedPosition<C>) -> io::Result<()> {
         let held = self.held();
         // An engine that cannot open a file may fail permanently. The snapshot can wait instead.
         self.place.folders.check_descriptors()?;
@@ -495,7 +498,7 @@ impl OnDisk {
     /// marked yet. Blocks.
     pub(crate) fn restart<C: NodeTypes>(
         &self,
-        position: &Position<C>,
+        position: &AppliedPosition<C>,
         index: u64,
         mark: impl FnOnce(&Path, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
@@ -520,7 +523,7 @@ impl OnDisk {
     }
 
     /// Writes a view of the state, as often as the result is called. The files of the state stay until that is dropped.
-    pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: Frozen<C>) -> WriteSnapshot {
+    pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: FrozenState<C>) -> WriteSnapshot {
         let (on_disk, held) = (self.clone(), self.held());
         Box::new(move |out| {
             let _kept = &held;
@@ -532,7 +535,7 @@ impl OnDisk {
     pub(crate) fn replace<C: NodeTypes>(
         &self,
         prepared: Prepared<C>,
-    ) -> io::Result<(Position<C>, Sessions<Answer>)> {
+    ) -> io::Result<(AppliedPosition<C>, Sessions<SessionReply>)> {
         let mut present = self.rows();
         let present = present.as_mut().ok_or_else(stopped)?;
         prepared.keep()?;
@@ -581,18 +584,18 @@ impl OnDisk {
     /// Closes and removes the former states that nobody reads any more.
     fn remove_replaced(&self) {
         let mut replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_in_use = |held: &Arc<Held>| Arc::strong_count(held) > 1 || held.engine.is_in_use();
+        let is_in_use = |held: &Arc<StoreInFolder>| Arc::strong_count(held) > 1 || held.engine.is_in_use();
         let (kept, unused) = std::mem::take(&mut *replaced).into_iter().partition(is_in_use);
         *replaced = kept;
         drop(replaced);
         drop::<Vec<_>>(unused);
     }
 
-    fn held(&self) -> Arc<Held> {
+    fn held(&self) -> Arc<StoreInFolder> {
         self.held.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn rows(&self) -> MutexGuard<'_, Option<Rows>> {
+    fn rows(&self) -> MutexGuard<'_, Option<MetadataRows>> {
         self.rows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

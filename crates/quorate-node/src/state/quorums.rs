@@ -8,7 +8,7 @@ use quorate_core::quorum::Quorum;
 use crate::api::attributes::QuorumRule;
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
-use crate::state::settings::Settings;
+use crate::state::settings::ClusterSettings;
 
 /// The voters of a configuration, and which of them are a quorum.
 pub(crate) type Rule = quorate::rule::Rule<NodeId>;
@@ -65,7 +65,7 @@ pub(crate) fn lacks_space<N: quorate_core::ids::NodeId>(
         && !membership.is_quorum(Quorum::Write, |id| has_space(id) == Some(true))
 }
 
-impl Settings {
+impl ClusterSettings {
     /// The rule for these voters.
     ///
     /// # Errors
@@ -133,8 +133,8 @@ mod tests {
     use crate::api::attributes::Attributes;
 
     /// Members 1 and 2 are in zone a, 3 and 4 in b, 5 in c, and the others in none.
-    fn settings(rule: &str) -> Settings {
-        let mut settings = Settings { rule: rule.parse().unwrap(), ..Settings::default() };
+    fn settings(rule: &str) -> ClusterSettings {
+        let mut settings = ClusterSettings { rule: rule.parse().unwrap(), ..ClusterSettings::default() };
         for (id, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "b"), (5, "c")] {
             let attributes = Attributes { zone: zone.to_owned(), ..Attributes::default() };
             settings = settings.with(id, attributes);

@@ -10,11 +10,11 @@ use std::io;
 use quorate::sessions::Sessions;
 
 use crate::api::member::Uid;
-use crate::state::command::{Answer, decode, encode, invalid};
-use crate::state::disk_state_machine::{Failed, Notes};
-use crate::state::raft_types::{NodeTypes, Position};
+use crate::state::command::{SessionReply, decode, encode, invalid};
+use crate::state::disk_state_machine::{Failed, RaftMetadataChanges};
+use crate::state::raft_types::{AppliedPosition, NodeTypes};
 use crate::state::replicated_metadata::Extras;
-use crate::state::settings::Settings;
+use crate::state::settings::ClusterSettings;
 
 /// The newest format version of a row.
 pub(crate) const NOTE_FORMAT: u32 = 3;
@@ -30,36 +30,36 @@ pub(crate) type SessionKey = (u64, u32);
 
 /// What the rows hold.
 pub(crate) struct Noted<C: NodeTypes> {
-    pub(crate) position: Position<C>,
-    pub(crate) sessions: Sessions<Answer>,
-    pub(crate) rows: Rows,
+    pub(crate) position: AppliedPosition<C>,
+    pub(crate) sessions: Sessions<SessionReply>,
+    pub(crate) rows: MetadataRows,
 }
 
 /// The rows in the engine, without their content.
 #[derive(Debug)]
-pub(crate) struct Rows {
+pub(crate) struct MetadataRows {
     /// The data directory to which the state belongs.
     owner: Uid,
     /// From the oldest to the newest.
-    rows: VecDeque<Row>,
+    rows: VecDeque<MetadataRow>,
     /// The weight of all rows.
     weight: usize,
 }
 
 #[derive(Debug)]
-struct Row {
+struct MetadataRow {
     /// The index after the last entry of the batch.
     end: u64,
     sessions: BTreeSet<SessionKey>,
 }
 
-impl Row {
+impl MetadataRow {
     fn weight(&self) -> usize {
         self.sessions.len().saturating_add(1)
     }
 }
 
-impl Rows {
+impl MetadataRows {
     pub(crate) fn new(owner: Uid) -> Self {
         Self { owner, rows: VecDeque::new(), weight: 0 }
     }
@@ -71,13 +71,13 @@ impl Rows {
     /// The notes of a batch that ends at `position` and has changed these sessions of the table.
     pub(crate) fn add<C: NodeTypes>(
         &mut self,
-        position: &Position<C>,
-        table: &Sessions<Answer>,
+        position: &AppliedPosition<C>,
+        table: &Sessions<SessionReply>,
         mut sessions: BTreeSet<SessionKey>,
-    ) -> Result<Notes, Failed> {
+    ) -> Result<RaftMetadataChanges, Failed> {
         let end = position.applied.as_ref().map_or(0, |applied| applied.index.saturating_add(1));
         let weight_max = table.len().saturating_add(1).saturating_mul(2);
-        let mut notes = Notes::new();
+        let mut notes = RaftMetadataChanges::new();
         while self.weight.saturating_add(sessions.len()) >= weight_max
             && let Some(oldest) = self.rows.pop_front()
         {
@@ -90,7 +90,7 @@ impl Rows {
         }
         notes
             .push((key(end), Some(encode_row(self.owner, position, &table.part(sessions.iter().copied()))?)));
-        let row = Row { end, sessions };
+        let row = MetadataRow { end, sessions };
         self.weight = self.weight.saturating_add(row.weight());
         self.rows.push_back(row);
         Ok(notes)
@@ -113,7 +113,7 @@ impl Rows {
                     "the state belongs to the data directory {found}, not to {owner}; put it back there, or remove it"
                 )));
             }
-            let row = Row { end, sessions: sessions.keys().collect() };
+            let row = MetadataRow { end, sessions: sessions.keys().collect() };
             let noted = match &mut noted {
                 Some(noted) => {
                     noted.sessions.absorb(sessions);
@@ -137,8 +137,8 @@ fn key(end: u64) -> Vec<u8> {
 /// Encodes a row: the format version, and then like the header of a snapshot, with the owner first.
 pub(crate) fn encode_row<C: NodeTypes>(
     owner: Uid,
-    position: &Position<C>,
-    sessions: &Sessions<Answer>,
+    position: &AppliedPosition<C>,
+    sessions: &Sessions<SessionReply>,
 ) -> Result<Vec<u8>, String> {
     let (settings, extras) = (&position.members.settings, &position.extras);
     let (format, row) = if *extras != Extras::default() {
@@ -151,18 +151,23 @@ pub(crate) fn encode_row<C: NodeTypes>(
     Ok([&format.to_le_bytes()[..], &row].concat())
 }
 
-pub(crate) fn decode_row<C: NodeTypes>(row: &[u8]) -> io::Result<(Uid, Position<C>, Sessions<Answer>)> {
+pub(crate) fn decode_row<C: NodeTypes>(
+    row: &[u8],
+) -> io::Result<(Uid, AppliedPosition<C>, Sessions<SessionReply>)> {
     let (format, row) = row.split_first_chunk().ok_or_else(|| invalid("a note is too short"))?;
     let format = u32::from_le_bytes(*format);
     let decoded = match format {
         NOTE_FORMAT_PLAIN => decode(row),
-        NOTE_FORMAT => decode::<(Uid, Position<C>, Settings, Extras, Sessions<Answer>)>(row).map(
-            |(owner, position, settings, extras, sessions)| {
-                (owner, position.with_settings(settings).with_extras(extras), sessions)
-            },
-        ),
-        NOTE_FORMAT_SETTINGS => decode::<(Uid, Position<C>, Settings, Sessions<Answer>)>(row)
-            .map(|(owner, position, settings, sessions)| (owner, position.with_settings(settings), sessions)),
+        NOTE_FORMAT => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Extras, Sessions<SessionReply>)>(
+            row,
+        )
+        .map(|(owner, position, settings, extras, sessions)| {
+            (owner, position.with_settings(settings).with_extras(extras), sessions)
+        }),
+        NOTE_FORMAT_SETTINGS => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Sessions<SessionReply>)>(
+            row,
+        )
+        .map(|(owner, position, settings, sessions)| (owner, position.with_settings(settings), sessions)),
         _ => {
             return Err(io::Error::other(format!(
                 "the notes have format {format}, this version reads up to {NOTE_FORMAT}; run the version that wrote them, or a \
@@ -183,17 +188,20 @@ mod tests {
     use super::*;
     use crate::api::attributes::Attributes;
     use crate::golden_tests;
-    use crate::state::command::Reply;
+    use crate::state::command::ApplyReply;
     use crate::state::raft_types::{LogId, NodeConfig};
 
     const OWNER: Uid = Uid(7);
 
-    fn position(index: u64) -> Position {
+    fn position(index: u64) -> AppliedPosition {
         let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
-        Position { applied: Some(LogId::<NodeConfig> { leader_id, index }), ..Position::default() }
+        AppliedPosition {
+            applied: Some(LogId::<NodeConfig> { leader_id, index }),
+            ..AppliedPosition::default()
+        }
     }
 
-    fn store(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, notes: Notes) {
+    fn store(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, notes: RaftMetadataChanges) {
         for (key, value) in notes {
             match value {
                 Some(value) => stored.insert(key, value),
@@ -203,20 +211,20 @@ mod tests {
     }
 
     fn read(stored: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<Noted<NodeConfig>> {
-        Rows::read(stored.clone().into_iter().collect(), OWNER)
+        MetadataRows::read(stored.clone().into_iter().collect(), OWNER)
     }
 
     /// Applies the request of a session at this index.
-    fn request(table: &mut Sessions<Answer>, session: u32, index: u64) -> SessionKey {
+    fn request(table: &mut Sessions<SessionReply>, session: u32, index: u64) -> SessionKey {
         let id = RequestId { client: 9, session, number: index, after: index - 1 };
         let Lookup::New(new) = table.look_up(index, id) else { panic!("{index}") };
-        new.applied(Reply::Response(vec![index as u8; 3].into()).into(), 40);
+        new.applied(ApplyReply::Response(vec![index as u8; 3].into()).into(), 40);
         (9, session)
     }
 
     #[test]
     fn the_rows_hold_the_whole_table_and_not_much_more() {
-        let (mut rows, mut table) = (Rows::new(OWNER), Sessions::with_limits(50, 10_000));
+        let (mut rows, mut table) = (MetadataRows::new(OWNER), Sessions::with_limits(50, 10_000));
         let (mut stored, mut index) = (BTreeMap::new(), 0);
         for batch in 0..2_000_u64 {
             // Some sessions are used often, others rarely. At the end, they are all idle.
@@ -244,7 +252,8 @@ mod tests {
         let lost = read(&BTreeMap::new()).err().unwrap();
         assert_eq!(lost.kind(), io::ErrorKind::InvalidData);
         let mut stored = BTreeMap::new();
-        let notes = Rows::new(Uid(8)).add(&position(5), &Sessions::default(), BTreeSet::new()).unwrap();
+        let notes =
+            MetadataRows::new(Uid(8)).add(&position(5), &Sessions::default(), BTreeSet::new()).unwrap();
         store(&mut stored, notes);
         let foreign = read(&stored).err().unwrap();
         assert!(foreign.kind() != io::ErrorKind::InvalidData && foreign.to_string().contains("belongs to"));
@@ -259,10 +268,10 @@ mod tests {
 
     #[test]
     fn the_notes_of_every_version_are_read() {
-        let (mut rows, mut table) = (Rows::new(OWNER), Sessions::default());
+        let (mut rows, mut table) = (MetadataRows::new(OWNER), Sessions::default());
         let session = request(&mut table, 3, 6);
         let zone = Attributes { zone: "b".to_owned(), ..Attributes::default() };
-        let set = position(6).with_settings(Settings::default().with(2, zone));
+        let set = position(6).with_settings(ClusterSettings::default().with(2, zone));
         let timed = set.clone().with_extras(golden_tests::used_extras());
         for (format, position) in
             [(NOTE_FORMAT_PLAIN, position(6)), (NOTE_FORMAT_SETTINGS, set), (NOTE_FORMAT, timed)]

@@ -10,30 +10,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::member::{Member, NodeId};
 use crate::api::status::{LogPosition, Tombstone};
-use crate::requests::admission::Responder;
-use crate::state::command::{Answer, Command, Reply};
-use crate::state::entry::Entry;
+use crate::requests::admission::ProposalResponder;
+use crate::state::command::{ApplyReply, LogCommand, SessionReply};
+use crate::state::entry::NodeEntry;
 use crate::state::replicated_metadata::Extras;
-use crate::state::settings::Settings;
+use crate::state::settings::ClusterSettings;
 
 /// Encoded commands, members with a uid and addresses, and leaders ordered by term and node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeConfig;
 
 impl RaftTypeConfig for NodeConfig {
-    type D = Command;
-    type R = Reply;
+    type D = LogCommand;
+    type R = ApplyReply;
     type NodeId = NodeId;
     type Node = Member;
     type Term = u64;
     type LeaderId = quorate::vote::leader_id_adv::LeaderId<u64, NodeId>;
     type Vote = quorate::Vote<Self::LeaderId>;
     type Payload = EntryPayload;
-    type Entry = Entry<alias::CommittedLeaderIdOf<Self>>;
+    type Entry = NodeEntry<alias::CommittedLeaderIdOf<Self>>;
     type AsyncRuntime = quorate::impls::TokioRuntime;
     type ErrorSource = quorate::impls::BoxedErrorSource;
     type Responder<T>
-        = Responder<T>
+        = ProposalResponder<T>
     where
         T: OptionalSend + 'static;
     type Batch<T>
@@ -45,31 +45,31 @@ impl RaftTypeConfig for NodeConfig {
 /// The types that the storage of a node needs: `NodeConfig`, or the same with another runtime or other leader ids.
 pub trait NodeTypes:
     RaftTypeConfig<
-        D = Command,
-        R = Reply,
+        D = LogCommand,
+        R = ApplyReply,
         NodeId = NodeId,
         Node = Member,
         Term = u64,
         Payload = EntryPayload,
-        Entry = Entry<alias::CommittedLeaderIdOf<Self>>,
+        Entry = NodeEntry<alias::CommittedLeaderIdOf<Self>>,
     >
 {
 }
 
 impl<C> NodeTypes for C where
     C: RaftTypeConfig<
-            D = Command,
-            R = Reply,
+            D = LogCommand,
+            R = ApplyReply,
             NodeId = NodeId,
             Node = Member,
             Term = u64,
             Payload = EntryPayload,
-            Entry = Entry<alias::CommittedLeaderIdOf<C>>,
+            Entry = NodeEntry<alias::CommittedLeaderIdOf<C>>,
         >
 {
 }
 
-pub(crate) type EntryPayload = quorate::EntryPayload<Command, NodeId, Member>;
+pub(crate) type EntryPayload = quorate::EntryPayload<LogCommand, NodeId, Member>;
 pub(crate) type LogId<C = NodeConfig> = alias::LogIdOf<C>;
 pub(crate) type StoredMembership<C = NodeConfig> = alias::StoredMembershipOf<C>;
 pub(crate) type SnapshotMetaOf<C = NodeConfig> = alias::SnapshotMetaOf<C>;
@@ -79,7 +79,7 @@ pub(crate) type Vote = alias::VoteOf<NodeConfig>;
 /// The log position of a state, and the membership at that position.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(bound = "")]
-pub struct Position<C: NodeTypes = NodeConfig> {
+pub struct AppliedPosition<C: NodeTypes = NodeConfig> {
     /// The last entry that is applied.
     pub applied: Option<LogId<C>>,
     /// The members and the removed members as of that entry.
@@ -89,16 +89,16 @@ pub struct Position<C: NodeTypes = NodeConfig> {
     pub(crate) extras: Extras,
 }
 
-impl<C: NodeTypes> Position<C> {
+impl<C: NodeTypes> AppliedPosition<C> {
     /// The sessions of a state that begins here. Requests from before are not applied to it.
-    pub(crate) fn first_sessions(&self) -> Sessions<Answer> {
+    pub(crate) fn first_sessions(&self) -> Sessions<SessionReply> {
         let mut sessions = Sessions::default();
         sessions.restart(self.applied.as_ref().map_or(0, |applied| applied.index));
         sessions
     }
 
     /// The same position, with these settings.
-    pub(crate) fn with_settings(mut self, settings: Settings) -> Self {
+    pub(crate) fn with_settings(mut self, settings: ClusterSettings) -> Self {
         Arc::make_mut(&mut self.members).settings = settings;
         self
     }
@@ -116,7 +116,7 @@ impl<C: NodeTypes> Position<C> {
         }
         if let EntryPayload::Normal(command) = &entry.payload {
             self.extras.advance(entry.log_id.index, command);
-            if let Some(Ok(settings)) = Settings::of_command(command) {
+            if let Some(Ok(settings)) = ClusterSettings::of_command(command) {
                 Arc::make_mut(&mut self.members).settings = settings;
             }
         }
@@ -134,7 +134,7 @@ pub struct KnownMembers<C: NodeTypes = NodeConfig> {
     pub tombstones: BTreeMap<NodeId, Tombstone>,
     /// What operators have set. Stored apart from the rest, because earlier versions do not know it.
     #[serde(skip)]
-    pub(crate) settings: Settings,
+    pub(crate) settings: ClusterSettings,
 }
 
 impl<C: NodeTypes> KnownMembers<C> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate::type_config::TypeConfigExt as _;
 
-use crate::state::on_disk::OnDisk;
+use crate::state::on_disk::DiskState;
 use crate::state::raft_types::{EntryPayload, NodeTypes};
 
 /// Time for each command from which a batch may have waited for the disk. If it has only waited for the processors, more threads do not
@@ -38,7 +38,7 @@ impl ReadAhead {
     /// Lets the state read what these entries need, if the last batches were slow. Returns whether they were.
     pub(crate) async fn read<C: NodeTypes>(
         &self,
-        on_disk: &Arc<OnDisk>,
+        on_disk: &Arc<DiskState>,
         batch: &Arc<Vec<(C::Entry, bool)>>,
     ) -> bool {
         let slow = self.slow.load(Ordering::Relaxed);

@@ -16,30 +16,30 @@ use crate::api::error::{StartError, StopReason};
 use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::repair::damage::{Damage, is_damage};
-use crate::state::application::Application;
 #[cfg(feature = "testing")]
-use crate::state::application::State;
-use crate::state::command::{Answer, Command, Reply, invalid};
+use crate::state::application::ApplicationState;
+use crate::state::application::UntypedStateMachine;
+use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
 use crate::state::disk_state_machine::{ApplyCommand, EngineFailed};
 #[cfg(feature = "testing")]
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
-use crate::state::header::{Frozen, read_whole_header};
+use crate::state::header::{FrozenState, read_whole_header};
+use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
 #[cfg(feature = "testing")]
-use crate::state::on_disk::{Folders, Opener};
-use crate::state::on_disk::{OnDisk, Place, Prepared};
-use crate::state::raft_types::{EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes, Position};
-use crate::state::replicated_metadata::{Annex, At, Extras};
-use crate::state::settings::Settings;
+use crate::state::on_disk::{Opener, StoreFolders};
+use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes};
+use crate::state::replicated_metadata::{At, Extras, ReplicatedMetadata};
+use crate::state::settings::ClusterSettings;
 use quorate_host::hand_tasks_over;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
-pub struct Shared<C: NodeTypes = NodeConfig> {
-    pub(crate) application: Arc<dyn Application>,
+pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
+    pub(crate) application: Arc<dyn UntypedStateMachine>,
     /// The same state, if it is in an engine on disk.
-    pub(crate) on_disk: Option<Arc<OnDisk>>,
-    position: RwLock<Position<C>>,
+    pub(crate) on_disk: Option<Arc<DiskState>>,
+    position: RwLock<AppliedPosition<C>>,
     /// The latest requests of callers. Only the task that applies entries changes them.
-    sessions: Mutex<Sessions<Answer>>,
+    sessions: Mutex<Sessions<SessionReply>>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<LogId<C>>>,
     /// The index after which the present state has seen each entry exactly once, so that its feeds are complete.
@@ -51,20 +51,23 @@ pub struct Shared<C: NodeTypes = NodeConfig> {
     may_block: AtomicBool,
 }
 
-impl<C: NodeTypes> Shared<C> {
+impl<C: NodeTypes> ReplicatedState<C> {
     /// The state of a node that has applied nothing.
-    pub fn new(application: Arc<dyn Application>) -> Arc<Self> {
+    pub fn new(application: Arc<dyn UntypedStateMachine>) -> Arc<Self> {
         Self::with_sessions(application, Sessions::default())
     }
 
     /// As [`new`](Self::new), with a table of sessions that has other limits.
-    pub fn with_sessions(application: Arc<dyn Application>, sessions: Sessions<Answer>) -> Arc<Self> {
-        Arc::new(Self::at(Position::default(), application, sessions))
+    pub fn with_sessions(
+        application: Arc<dyn UntypedStateMachine>,
+        sessions: Sessions<SessionReply>,
+    ) -> Arc<Self> {
+        Arc::new(Self::at(AppliedPosition::default(), application, sessions))
     }
 
     /// A state in an engine on disk, which is marked as whole.
-    pub(crate) fn on_disk(place: Place, state: Prepared<C>) -> (Arc<OnDisk>, Arc<Self>) {
-        let (on_disk, application, position, sessions) = OnDisk::new(place, state);
+    pub(crate) fn on_disk(place: StoreLocation, state: Prepared<C>) -> (Arc<DiskState>, Arc<Self>) {
+        let (on_disk, application, position, sessions) = DiskState::new(place, state);
         let shared = Self::at(position, application, sessions);
         (on_disk.clone(), Arc::new(Self { on_disk: Some(on_disk), ..shared }))
     }
@@ -73,17 +76,21 @@ impl<C: NodeTypes> Shared<C> {
     #[cfg(feature = "testing")]
     pub fn open_on_disk<S: DiskStateMachine>(
         open: impl Fn(&std::path::Path) -> Result<S, Failed> + Send + Sync + 'static,
-        folders: Arc<dyn Folders>,
-        sessions: Sessions<Answer>,
-    ) -> io::Result<(Arc<Self>, Arc<State<Disk<S>>>)> {
+        folders: Arc<dyn StoreFolders>,
+        sessions: Sessions<SessionReply>,
+    ) -> io::Result<(Arc<Self>, Arc<ApplicationState<Disk<S>>>)> {
         let states = Opener::new(open);
-        let place = Place { engines: states.clone(), folders, owner: crate::api::member::Uid(1) };
+        let place = StoreLocation { engines: states.clone(), folders, owner: crate::api::member::Uid(1) };
         let state = place.open_or_create(sessions)?;
         let (_, shared) = Self::on_disk(place, state);
         Ok((shared, states.shown().ok_or_else(|| invalid("no state is open"))?))
     }
 
-    fn at(position: Position<C>, application: Arc<dyn Application>, sessions: Sessions<Answer>) -> Self {
+    fn at(
+        position: AppliedPosition<C>,
+        application: Arc<dyn UntypedStateMachine>,
+        sessions: Sessions<SessionReply>,
+    ) -> Self {
         let (applied, failure) = (watch::Sender::new(position.applied.clone()), OnceLock::new());
         let loaded = index_of(position.applied.as_ref()).into();
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
@@ -130,7 +137,7 @@ impl<C: NodeTypes> Shared<C> {
     }
 
     /// The log position of the state.
-    pub fn position(&self) -> Position<C> {
+    pub fn position(&self) -> AppliedPosition<C> {
         self.position.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -145,8 +152,8 @@ impl<C: NodeTypes> Shared<C> {
     }
 
     /// The annex, as of the last applied entry.
-    pub(crate) fn annex(&self) -> Annex {
-        self.position.read().unwrap_or_else(PoisonError::into_inner).extras.annex.clone()
+    pub(crate) fn metadata(&self) -> ReplicatedMetadata {
+        self.position.read().unwrap_or_else(PoisonError::into_inner).extras.metadata.clone()
     }
 
     /// The index after which the feeds of the state are complete. It rises before the state is replaced.
@@ -180,7 +187,7 @@ impl<C: NodeTypes> Shared<C> {
     }
 
     /// The reply to the request of a command, if it was applied here.
-    pub(crate) fn reply_to(&self, command: &Command) -> Option<Reply> {
+    pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
         let id = command.request.as_ref()?.id;
         let answer = self.sessions().response(id).cloned();
         answer.map(|answer| self.reply_to_copy(&answer, command))
@@ -189,15 +196,15 @@ impl<C: NodeTypes> Shared<C> {
     /// The reply to a command whose request id was answered before.
     ///
     /// Members may know more or less of earlier requests, so only the reply depends on it, and never the state.
-    fn reply_to_copy(&self, answer: &Answer, command: &Command) -> Reply {
+    fn reply_to_copy(&self, answer: &SessionReply, command: &LogCommand) -> ApplyReply {
         let requested = || self.application.requested(command);
         let is_other = answer.requested.is_some_and(|first| requested().is_some_and(|this| this != first));
-        if is_other { Reply::Reused } else { answer.reply.clone() }
+        if is_other { ApplyReply::Reused } else { answer.reply.clone() }
     }
 
     /// Applies one entry, and notifies the readers that wait for it. Returns the response to a command, if it
     /// `is_awaited`.
-    pub(crate) fn apply(&self, entry: C::Entry, is_awaited: bool) -> io::Result<Reply> {
+    pub(crate) fn apply(&self, entry: C::Entry, is_awaited: bool) -> io::Result<ApplyReply> {
         self.check_failure()?;
         let apply: ApplyCommand<'_> =
             &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
@@ -212,10 +219,10 @@ impl<C: NodeTypes> Shared<C> {
     /// responses to the commands that are awaited. Leaves the rest of the entries after `time_max`. Blocks.
     pub(crate) fn apply_batch(
         &self,
-        on_disk: &OnDisk,
+        on_disk: &DiskState,
         entries: &[(C::Entry, bool)],
         time_max: Duration,
-    ) -> io::Result<Vec<Reply>> {
+    ) -> io::Result<Vec<ApplyReply>> {
         self.check_failure()?;
         if entries.is_empty() {
             return Ok(Vec::new());
@@ -225,7 +232,7 @@ impl<C: NodeTypes> Shared<C> {
             let (mut changed, begun) = (BTreeSet::new(), C::now());
             for (entry, is_awaited) in entries {
                 replies.push(self.reply_to_entry(entry, &position.extras, *is_awaited, apply)?);
-                if let EntryPayload::Normal(Command { request: Some(request), .. }) = &entry.payload {
+                if let EntryPayload::Normal(LogCommand { request: Some(request), .. }) = &entry.payload {
                     changed.insert((request.id.client, request.id.session));
                 }
                 position.advance(entry);
@@ -283,12 +290,12 @@ impl<C: NodeTypes> Shared<C> {
         extras: &Extras,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
-    ) -> io::Result<Reply> {
+    ) -> io::Result<ApplyReply> {
         match &entry.payload {
-            EntryPayload::Normal(command) => match Settings::of_command(command) {
+            EntryPayload::Normal(command) => match ClusterSettings::of_command(command) {
                 None => match extras.reply_to(command) {
                     Some(reply) => Ok(reply),
-                    None if !self.application.holds_state() => Ok(Reply::EMPTY),
+                    None if !self.application.holds_state() => Ok(ApplyReply::EMPTY),
                     None => self.apply_once(
                         entry,
                         extras.at(entry.log_id.index, command),
@@ -298,13 +305,13 @@ impl<C: NodeTypes> Shared<C> {
                     ),
                 },
                 // They take effect when the position moves to this entry.
-                Some(Ok(_)) => Ok(Reply::EMPTY),
+                Some(Ok(_)) => Ok(ApplyReply::EMPTY),
                 Some(Err(cause)) => {
                     let cause = format!("log entry {} cannot be read: {cause}", entry.log_id.index);
                     Err(io::Error::other(self.failure.get_or_init(|| StopReason::Fatal { cause }).clone()))
                 }
             },
-            EntryPayload::Blank | EntryPayload::Membership(_) => Ok(Reply::EMPTY),
+            EntryPayload::Blank | EntryPayload::Membership(_) => Ok(ApplyReply::EMPTY),
         }
     }
 
@@ -313,10 +320,10 @@ impl<C: NodeTypes> Shared<C> {
         &self,
         entry: &C::Entry,
         at: At,
-        command: &Command,
+        command: &LogCommand,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
-    ) -> io::Result<Reply> {
+    ) -> io::Result<ApplyReply> {
         let Some(request) = &command.request else {
             return Ok(self.apply_command(entry, at, command, is_awaited, apply)?.reply);
         };
@@ -325,16 +332,16 @@ impl<C: NodeTypes> Shared<C> {
         match self.sessions().look_up(index, request.id) {
             Lookup::New(_) => {}
             Lookup::Repeated(answer) if is_awaited => return Ok(self.reply_to_copy(answer, command)),
-            Lookup::Repeated(_) => return Ok(Reply::EMPTY),
-            Lookup::Expired => return Ok(Reply::Expired(index)),
+            Lookup::Repeated(_) => return Ok(ApplyReply::EMPTY),
+            Lookup::Expired => return Ok(ApplyReply::Expired(index)),
         }
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
         let answer = match request.leader.filter(is_other) {
-            Some((term, _)) => Reply::NotLeader(term).into(),
+            Some((term, _)) => ApplyReply::NotLeader(term).into(),
             None => self.apply_command(entry, at, command, true, apply)?,
         };
         let (size, reply) =
-            (answer.reply.size(), if is_awaited { answer.reply.clone() } else { Reply::EMPTY });
+            (answer.reply.size(), if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY });
         // The table was not locked in the meantime, but only this task changes it.
         if let Lookup::New(new) = self.sessions().look_up(index, request.id) {
             new.applied(answer, size);
@@ -346,10 +353,10 @@ impl<C: NodeTypes> Shared<C> {
         &self,
         entry: &C::Entry,
         at: At,
-        command: &Command,
+        command: &LogCommand,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<SessionReply> {
         let (index, version) = (entry.log_id.index, command.version);
         let reads = self.application.command_version();
         let failed = if version > reads {
@@ -381,29 +388,29 @@ impl<C: NodeTypes> Shared<C> {
         Err(io::Error::other(self.failure.get_or_init(|| failed).clone()))
     }
 
-    fn sessions(&self) -> MutexGuard<'_, Sessions<Answer>> {
+    fn sessions(&self) -> MutexGuard<'_, Sessions<SessionReply>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Freezes the current state. Call this from the task that applies entries, so that none is applied at the
     /// same time.
-    pub(crate) fn freeze(&self) -> Frozen<C> {
+    pub(crate) fn freeze(&self) -> FrozenState<C> {
         let sessions = self.sessions().clone();
         let write = self.call(|| self.application.freeze());
         let write = match &self.on_disk {
             Some(on_disk) => on_disk.damage().watch(write),
             None => write,
         };
-        Frozen { position: self.position(), sessions, write }
+        FrozenState { position: self.position(), sessions, write }
     }
 
     /// Moves the state to the beginning of another log, with other members. Requests from before are not applied to it.
-    pub(crate) fn move_to(&self, position: Position<C>) {
+    pub(crate) fn move_to(&self, position: AppliedPosition<C>) {
         let sessions = position.first_sessions();
         self.set(position, sessions);
     }
 
-    fn set(&self, position: Position<C>, sessions: Sessions<Answer>) {
+    fn set(&self, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
         let applied = position.applied.clone();
         *self.position.write().unwrap_or_else(PoisonError::into_inner) = position;
         *self.sessions() = sessions;
@@ -425,7 +432,7 @@ impl<C: NodeTypes> Shared<C> {
     /// Replaces the state on disk with another one. Blocks.
     pub(crate) fn replace(
         &self,
-        on_disk: &OnDisk,
+        on_disk: &DiskState,
         expected: Option<LogId<C>>,
         state: Prepared<C>,
     ) -> io::Result<()> {
@@ -441,7 +448,10 @@ fn index_of<L: quorate::vote::RaftCommittedLeaderId>(last: Option<&quorate::LogI
     last.map_or(0, |last| last.index)
 }
 
-fn check_announced<C: NodeTypes>(position: &Position<C>, expected: Option<LogId<C>>) -> io::Result<()> {
+fn check_announced<C: NodeTypes>(
+    position: &AppliedPosition<C>,
+    expected: Option<LogId<C>>,
+) -> io::Result<()> {
     if position.applied == expected {
         return Ok(());
     }
@@ -467,8 +477,8 @@ mod tests {
     use crate::api::member::{Member, NodeId, Uid};
     use crate::api::status::Tombstone;
     use crate::golden_tests;
-    use crate::state::application::State;
-    use crate::state::command::{Request, encode};
+    use crate::state::application::ApplicationState;
+    use crate::state::command::{CallerRequest, encode};
     use crate::state::header::{
         SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS, read_header,
     };
@@ -500,14 +510,14 @@ mod tests {
     }
 
     fn add(index: u64, number: u64) -> Entry {
-        entry(index, EntryPayload::Normal(Command::new(encode(&number).unwrap())))
+        entry(index, EntryPayload::Normal(LogCommand::new(encode(&number).unwrap())))
     }
 
     /// A copy of a request that was first proposed after entry 4.
     fn repeated(index: u64, number: u64, leader: Option<(u64, NodeId)>) -> Entry {
         let id = RequestId { client: 7, session: 0, number: 1, after: 4 };
-        let command = Command::new(encode(&number).unwrap());
-        entry(index, EntryPayload::Normal(command.with_request(Request { id, leader })))
+        let command = LogCommand::new(encode(&number).unwrap());
+        entry(index, EntryPayload::Normal(command.with_request(CallerRequest { id, leader })))
     }
 
     fn members(index: u64, ids: &[NodeId]) -> Entry {
@@ -519,13 +529,13 @@ mod tests {
         entry(index, EntryPayload::Membership(Membership::from(nodes)))
     }
 
-    fn apply(shared: &Shared, entry: Entry) -> io::Result<Reply> {
+    fn apply(shared: &ReplicatedState, entry: Entry) -> io::Result<ApplyReply> {
         shared.apply(entry, true)
     }
 
     /// Members 1, 2 and 3, of which 3 was removed at index 4; the sum is 12 at index 5.
-    fn used() -> Arc<Shared> {
-        let shared = Shared::new(State::new(Sum::default()));
+    fn used() -> Arc<ReplicatedState> {
+        let shared = ReplicatedState::new(ApplicationState::new(Sum::default()));
         for entry in
             [members(1, &[1, 2, 3]), add(2, 5), entry(3, EntryPayload::Blank), members(4, &[1, 2]), add(5, 7)]
         {
@@ -534,7 +544,7 @@ mod tests {
         shared
     }
 
-    fn snapshot(shared: &Shared) -> Vec<u8> {
+    fn snapshot(shared: &ReplicatedState) -> Vec<u8> {
         let mut bytes = Vec::new();
         shared.freeze().write(&mut bytes).unwrap();
         bytes
@@ -545,8 +555,8 @@ mod tests {
         let shared = used();
         let tombstone = Tombstone { id: 3, uid: Uid(103), index: 4 };
         assert_eq!(shared.members().tombstones, [(3, tombstone)].into());
-        let state = State::new(Sum::default());
-        let other = Shared::new(state.clone());
+        let state = ApplicationState::new(Sum::default());
+        let other = ReplicatedState::new(state.clone());
         other.install(shared.position().applied, &mut snapshot(&shared).as_slice()).unwrap();
         assert_eq!(other.members(), shared.members());
         assert_eq!((state.read().0, other.applied()), (12, Some(5)));
@@ -554,14 +564,14 @@ mod tests {
     }
 
     /// Member 2 is in zone b, and member 9 is unknown.
-    fn settings() -> Settings {
+    fn settings() -> ClusterSettings {
         let attributes = |zone: &str| Attributes { zone: zone.to_owned(), ..Attributes::default() };
-        Settings { rule: QuorumRule::Copies(2), ..Settings::default() }
+        ClusterSettings { rule: QuorumRule::Copies(2), ..ClusterSettings::default() }
             .with(2, attributes("b"))
             .with(9, attributes("c"))
     }
 
-    fn set(shared: &Shared, index: u64, settings: &Settings) {
+    fn set(shared: &ReplicatedState, index: u64, settings: &ClusterSettings) {
         apply(shared, entry(index, EntryPayload::Normal(settings.to_command().unwrap()))).unwrap();
     }
 
@@ -585,8 +595,8 @@ mod tests {
         }
         for version in SNAPSHOT_FORMAT_MIN..=SNAPSHOT_FORMAT_PLAIN {
             let golden = golden::read(&golden_tests::folder(&format!("snapshot-{version}"))).unwrap();
-            let state = State::new(Sum::default());
-            let shared: Arc<Shared> = Shared::new(state.clone());
+            let state = ApplicationState::new(Sum::default());
+            let shared: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
             shared.install(used().position().applied, &mut golden["snapshot"].as_slice()).unwrap();
             assert_eq!((shared.position(), state.read().0), (used().position(), 12));
         }
@@ -597,14 +607,14 @@ mod tests {
         let shared = used();
         let before = snapshot(&shared);
         set(&shared, 6, &settings());
-        let other: Arc<Shared> = Shared::new(State::new(Sum::default()));
+        let other: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
         other.install(shared.position().applied, &mut snapshot(&shared).as_slice()).unwrap();
         assert_eq!((&other.members().settings, other.members()), (&settings(), shared.members()));
         let position = read_header::<NodeConfig>(&mut snapshot(&shared).as_slice()).unwrap();
         assert_eq!(position, shared.position());
         apply(&other, members(7, &[1])).unwrap();
         assert_eq!(other.members().settings.members, BTreeMap::new(), "members that leave are forgotten");
-        set(&other, 8, &Settings::default());
+        set(&other, 8, &ClusterSettings::default());
         assert_eq!(snapshot(&other)[..4], before[..4], "earlier versions read it again");
     }
 
@@ -612,7 +622,7 @@ mod tests {
     fn settings_of_a_later_version_stop_the_node() {
         let shared = used();
         let command = settings().to_command().unwrap();
-        let later = Command { envelope: command.envelope + 1, ..command };
+        let later = LogCommand { envelope: command.envelope + 1, ..command };
         let error = apply(&shared, entry(6, EntryPayload::Normal(later))).unwrap_err().to_string();
         assert!(error.contains("log entry 6") && error.contains("format 129"), "{error}");
         assert!(apply(&shared, add(7, 1)).is_err());
@@ -620,10 +630,10 @@ mod tests {
 
     #[test]
     fn a_command_is_applied_once_also_after_a_snapshot() {
-        let (shared, state) = (used(), State::new(Sum::default()));
+        let (shared, state) = (used(), ApplicationState::new(Sum::default()));
         let first = apply(&shared, repeated(6, 10, None)).unwrap();
         assert_eq!(apply(&shared, repeated(7, 10, None)).unwrap(), first);
-        let other = Shared::new(state.clone());
+        let other = ReplicatedState::new(state.clone());
         other.install(shared.position().applied, &mut snapshot(&shared).as_slice()).unwrap();
         assert_eq!(apply(&other, repeated(8, 10, None)).unwrap(), first);
         assert_eq!((state.read().0, other.applied()), (22, Some(8)));
@@ -634,10 +644,10 @@ mod tests {
         let shared = used();
         let first = apply(&shared, repeated(6, 10, None)).unwrap();
         let before = snapshot(&shared);
-        assert_eq!(apply(&shared, repeated(7, 11, None)).unwrap(), Reply::Reused);
+        assert_eq!(apply(&shared, repeated(7, 11, None)).unwrap(), ApplyReply::Reused);
         assert_eq!(apply(&shared, repeated(8, 10, None)).unwrap(), first);
         // A member that read the first request from a snapshot cannot tell.
-        let other: Arc<Shared> = Shared::new(State::new(Sum::default()));
+        let other: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
         other.install(Some(entry(6, EntryPayload::Blank).log_id), &mut before.as_slice()).unwrap();
         assert_eq!(apply(&other, repeated(7, 11, None)).unwrap(), first);
         apply(&other, repeated(8, 10, None)).unwrap();
@@ -648,20 +658,20 @@ mod tests {
     fn a_command_for_one_leader_is_not_applied_for_another() {
         let shared = used();
         let refused = apply(&shared, repeated(6, 10, Some((1, 2)))).unwrap();
-        assert_eq!(refused, Reply::NotLeader(1));
+        assert_eq!(refused, ApplyReply::NotLeader(1));
         let again = apply(&shared, repeated(7, 10, Some((1, 1)))).unwrap();
         assert_eq!(again, refused, "the answer holds for all copies");
-        assert_eq!(apply(&shared, add(8, 1)).unwrap(), Reply::Response(encode(&13u64).unwrap()));
+        assert_eq!(apply(&shared, add(8, 1)).unwrap(), ApplyReply::Response(encode(&13u64).unwrap()));
     }
 
     #[test]
     fn a_restored_state_takes_no_requests_from_before() {
-        let frozen = Frozen::new(used().position(), State::new(Sum(12)).freeze());
+        let frozen = FrozenState::new(used().position(), ApplicationState::new(Sum(12)).freeze());
         let mut bytes = Vec::new();
         frozen.write(&mut bytes).unwrap();
-        let shared: Arc<Shared> = Shared::new(State::new(Sum::default()));
+        let shared: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
         shared.install(used().position().applied, &mut bytes.as_slice()).unwrap();
-        assert_eq!(apply(&shared, repeated(6, 10, None)).unwrap(), Reply::Expired(6));
+        assert_eq!(apply(&shared, repeated(6, 10, None)).unwrap(), ApplyReply::Expired(6));
     }
 
     #[test]
@@ -671,9 +681,11 @@ mod tests {
         apply(&shared, add(6, 100)).unwrap();
         let mut bytes = Vec::new();
         frozen.write(&mut bytes).unwrap();
-        let state = State::new(Sum::default());
+        let state = ApplicationState::new(Sum::default());
         let position = read_header::<NodeConfig>(&mut bytes.as_slice()).unwrap();
-        Shared::<NodeConfig>::new(state.clone()).install(position.applied, &mut bytes.as_slice()).unwrap();
+        ReplicatedState::<NodeConfig>::new(state.clone())
+            .install(position.applied, &mut bytes.as_slice())
+            .unwrap();
         assert_eq!((position.applied.unwrap().index, state.read().0), (5, 12));
     }
 
@@ -681,8 +693,8 @@ mod tests {
     fn a_damaged_snapshot_is_an_error_and_changes_nothing() {
         let shared = used();
         let bytes = snapshot(&shared);
-        let state = State::new(Sum(1));
-        let target: Arc<Shared> = Shared::new(state.clone());
+        let state = ApplicationState::new(Sum(1));
+        let target: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
         let expected = shared.position().applied;
         // Without its last byte, the state still decodes, to 1 instead of 12. The checksum of the file covers
         // that case.
@@ -711,7 +723,7 @@ mod tests {
         assert!(panicked.contains("entry 6") && panicked.contains("unlucky"), "{panicked}");
         assert!(apply(&shared, add(7, 1)).is_err(), "nothing is applied to what a panic left");
         assert_eq!(shared.applied(), Some(5));
-        let unknown = EntryPayload::Normal(Command::new(Bytes::from_static(&[0xff])));
+        let unknown = EntryPayload::Normal(LogCommand::new(Bytes::from_static(&[0xff])));
         let unknown = apply(&used(), entry(6, unknown)).unwrap_err().to_string();
         assert!(unknown.contains("entry 6") && unknown.contains("cannot be read"), "{unknown}");
     }

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
-use crate::state::command::{Command, ENVELOPE_STAMPED, Reply, STAMP_BYTES};
+use crate::state::command::{ApplyReply, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES};
 
 /// The envelope of an entry that wakes the state. Its payload is only the stamp.
 const ENVELOPE_WAKE: u8 = 5;
 /// The envelope of a new annex. Its payload is the revision that it replaces, in eight bytes, and then its content.
-const ENVELOPE_ANNEX: u8 = 6;
+const ENVELOPE_METADATA: u8 = 6;
 
 /// Maximum size of commands that never wait for room in the leader's log, in bytes.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
@@ -20,13 +20,13 @@ pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extras {
     pub(crate) time: Option<Time>,
-    pub(crate) annex: Annex,
+    pub(crate) metadata: ReplicatedMetadata,
 }
 
-/// A few bytes that are replicated beside a state which knows nothing of them; see [`Node::annex`](crate::Node::annex).
+/// A few bytes that are replicated beside a state which knows nothing of them; see [`Node::metadata`](crate::Node::metadata).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Annex {
+pub struct ReplicatedMetadata {
     /// The log index of the last change; 0 before the first.
     pub revision: u64,
     /// The content.
@@ -41,36 +41,36 @@ pub struct At {
     pub(crate) time: Option<Time>,
 }
 
-impl Annex {
+impl ReplicatedMetadata {
     /// Maximum size of the content, in bytes. A state on disk stores it with each transaction.
     pub const BYTES_MAX: usize = 16 * 1024;
 }
 
 impl Extras {
     /// Where and when a command is applied that follows. Stamps may enter the log out of order, but the time never goes back.
-    pub(crate) fn at(&self, index: u64, command: &Command) -> At {
+    pub(crate) fn at(&self, index: u64, command: &LogCommand) -> At {
         At { index, time: self.time.max(command.stamp()) }
     }
 
     /// Moves past a command.
-    pub(crate) fn advance(&mut self, index: u64, command: &Command) {
+    pub(crate) fn advance(&mut self, index: u64, command: &LogCommand) {
         self.time = self.at(index, command).time;
-        if let Some((replaced, bytes)) = command.annex()
-            && replaced == self.annex.revision
+        if let Some((replaced, bytes)) = command.metadata()
+            && replaced == self.metadata.revision
         {
-            self.annex = Annex { revision: index, bytes: Bytes::copy_from_slice(bytes) };
+            self.metadata = ReplicatedMetadata { revision: index, bytes: Bytes::copy_from_slice(bytes) };
         }
     }
 
     /// The reply to a new annex that follows: whether the annex has its content afterwards. So a second copy gets the same reply.
-    pub(crate) fn reply_to(&self, command: &Command) -> Option<Reply> {
-        let (replaced, bytes) = command.annex()?;
-        let is_set = replaced == self.annex.revision || bytes == self.annex.bytes;
-        Some(Reply::Response(vec![u8::from(is_set)].into()))
+    pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
+        let (replaced, bytes) = command.metadata()?;
+        let is_set = replaced == self.metadata.revision || bytes == self.metadata.bytes;
+        Some(ApplyReply::Response(vec![u8::from(is_set)].into()))
     }
 }
 
-impl Command {
+impl LogCommand {
     /// The same command of an application, with room for a stamp.
     pub(crate) fn with_room_for_stamp(self) -> Self {
         let payload = [&[0; STAMP_BYTES], &self.payload[..]].concat().into();
@@ -83,8 +83,8 @@ impl Command {
     }
 
     /// Replaces the annex, if it has this revision.
-    pub(crate) fn set_annex(replaced: u64, bytes: &[u8]) -> Self {
-        Self { envelope: ENVELOPE_ANNEX, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
+    pub(crate) fn set_metadata(replaced: u64, bytes: &[u8]) -> Self {
+        Self { envelope: ENVELOPE_METADATA, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
     }
 
     /// Whether the command is small and depends on the time, as the renewal of a lease does. It passes other commands that wait.
@@ -111,10 +111,10 @@ impl Command {
     }
 
     /// The revision that a new annex replaces, and its content.
-    pub(crate) fn annex(&self) -> Option<(u64, &[u8])> {
+    pub(crate) fn metadata(&self) -> Option<(u64, &[u8])> {
         let (replaced, bytes) =
-            self.payload.split_first_chunk().filter(|_| self.envelope == ENVELOPE_ANNEX)?;
-        (bytes.len() <= Annex::BYTES_MAX).then_some((u64::from_le_bytes(*replaced), bytes))
+            self.payload.split_first_chunk().filter(|_| self.envelope == ENVELOPE_METADATA)?;
+        (bytes.len() <= ReplicatedMetadata::BYTES_MAX).then_some((u64::from_le_bytes(*replaced), bytes))
     }
 }
 
@@ -123,8 +123,8 @@ mod tests {
     use super::*;
     use crate::state::command::encode;
 
-    fn stamped(millis: u64) -> Command {
-        let mut command = Command::new(encode(&7_u64).unwrap()).with_room_for_stamp();
+    fn stamped(millis: u64) -> LogCommand {
+        let mut command = LogCommand::new(encode(&7_u64).unwrap()).with_room_for_stamp();
         command.set_stamp(Time::from_millis(millis));
         command
     }
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn the_time_is_the_newest_stamp() {
         let mut extras = Extras::default();
-        let mut plain = Command::new(encode(&u64::MAX).unwrap());
+        let mut plain = LogCommand::new(encode(&u64::MAX).unwrap());
         plain.set_stamp(Time::from_millis(99));
         let times = [plain.clone(), stamped(20), stamped(10), plain, stamped(30)].map(|command| {
             extras.advance(1, &command);
@@ -147,12 +147,12 @@ mod tests {
         let mut extras = Extras::default();
         let changes: [(u64, u64, &[u8]); 4] = [(5, 0, b"a"), (6, 0, b"a"), (7, 0, b"b"), (8, 5, b"c")];
         let results = changes.map(|(index, replaced, bytes)| {
-            let command = Command::set_annex(replaced, bytes);
+            let command = LogCommand::set_metadata(replaced, bytes);
             let reply = extras.reply_to(&command).unwrap().into_result().unwrap();
             extras.advance(index, &command);
-            (reply[0], extras.annex.revision)
+            (reply[0], extras.metadata.revision)
         });
         assert_eq!(results, [(1, 5), (1, 5), (0, 5), (1, 8)]);
-        assert_eq!(Command::set_annex(8, &[0; Annex::BYTES_MAX + 1]).annex(), None);
+        assert_eq!(LogCommand::set_metadata(8, &[0; ReplicatedMetadata::BYTES_MAX + 1]).metadata(), None);
     }
 }

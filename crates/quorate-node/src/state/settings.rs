@@ -8,7 +8,7 @@
 //! they understand them. A member of an earlier version that joins later stops at the command with
 //! [`StopReason::TooOld`](crate::StopReason::TooOld).
 //!
-//! To give an attribute a meaning, read it with [`Settings::of`] from `Shared::members().settings`.
+//! To give an attribute a meaning, read it with [`ClusterSettings::of`] from `Shared::members().settings`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::attributes::{Attributes, QuorumRule};
 use crate::api::member::NodeId;
-use crate::state::command::{Command, decode, encode};
+use crate::state::command::{LogCommand, decode, encode};
 
 /// The envelope of a command that holds settings. Commands of the application have lower numbers. If the bytes of the settings
 /// change, they get the next number, and a member that does not know it stops.
@@ -24,14 +24,14 @@ const ENVELOPE: u8 = 128;
 
 /// What operators have set for the whole cluster. All members hold it alike.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Settings {
+pub(crate) struct ClusterSettings {
     /// The kind of the quorum rule. Each change of the voters derives the rule itself from it.
     pub(crate) rule: QuorumRule,
     /// The attributes of members. A member without an entry has the default ones.
     pub(crate) members: BTreeMap<NodeId, Attributes>,
 }
 
-impl Settings {
+impl ClusterSettings {
     /// The attributes of a member.
     pub(crate) fn of(&self, id: NodeId) -> Attributes {
         self.members.get(&id).cloned().unwrap_or_default()
@@ -61,15 +61,15 @@ impl Settings {
     /// # Errors
     ///
     /// The error of the encoding.
-    pub(crate) fn to_command(&self) -> Result<Command, String> {
-        let command = Command::new(encode(self)?);
+    pub(crate) fn to_command(&self) -> Result<LogCommand, String> {
+        let command = LogCommand::new(encode(self)?);
         // No member of an earlier version reads this version of commands.
-        Ok(Command { envelope: ENVELOPE, version: u32::MAX, ..command })
+        Ok(LogCommand { envelope: ENVELOPE, version: u32::MAX, ..command })
     }
 
     /// The settings in a command. `None` if it is one of the application.
-    pub(crate) fn of_command(command: &Command) -> Option<Result<Self, String>> {
-        let Command { envelope, payload, .. } = command;
+    pub(crate) fn of_command(command: &LogCommand) -> Option<Result<Self, String>> {
+        let LogCommand { envelope, payload, .. } = command;
         (*envelope >= ENVELOPE).then(|| match *envelope {
             ENVELOPE => decode::<Self>(payload),
             _ => Err(format!(

@@ -12,16 +12,16 @@ use quorate_log::{
 };
 
 use crate::api::error::is_lack_of_space;
-use crate::state::application::{Application, WriteSnapshot};
+use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
-use crate::state::header::{Frozen, check_format, read_header};
-use crate::state::on_disk::{OnDisk, Prepared};
-use crate::state::raft_types::{LogId, NodeConfig, NodeTypes, Position};
-use crate::state::replicated::Shared;
-use crate::state::stream::Stream;
-use crate::state::transfers::{Failure, Views, Written};
-use quorate_host::SiteDirectory;
+use crate::state::header::{FrozenState, check_format, read_header};
+use crate::state::on_disk::{DiskState, Prepared};
+use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig, NodeTypes};
+use crate::state::replicated::ReplicatedState;
+use crate::state::stream::ViewStream;
+use crate::state::transfers::{SerializedView, SerializedViews, TransferFailure};
+use quorate_host::HostDirectory;
 
 /// Number of snapshots to keep: the newest, and the one before, in case the newest is damaged.
 const SNAPSHOTS_KEPT: usize = 2;
@@ -38,39 +38,39 @@ const WORTHWHILE_PART: u64 = 4;
 const LOG_ROOM_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The snapshots of a node, in a directory of their own.
-pub struct Snapshots<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
+pub struct NodeSnapshots<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
     store: SnapshotStore<D>,
     /// The newest snapshot. The lock is held while a snapshot is published. So a snapshot that took long to write
     /// cannot replace a later one, whose log entries are purged already.
     /// Tasks of the node read this, so it is not locked while the disk works.
-    newest: Mutex<Option<Stored<C, D>>>,
+    newest: Mutex<Option<DurableSnapshot<C, D>>>,
     /// Held while the newest snapshot changes.
     changing: Mutex<()>,
     /// The errors of damaged snapshots that are newer than the newest intact one, when the directory was opened.
     damaged: Vec<LogError>,
-    growth: Mutex<Growth>,
+    growth: Mutex<LogGrowth>,
     /// Whether only the headers of received snapshots are stored, because the node holds no state.
     headers_only: bool,
     /// What differs if the state is in an engine on disk. Then files are written only to send them.
     engine: Option<EngineFiles<C, D>>,
-    transfer_failure: Arc<Failure>,
+    transfer_failure: Arc<TransferFailure>,
 }
 
 struct EngineFiles<C: NodeTypes, D: Directory> {
-    on_disk: Arc<OnDisk>,
+    on_disk: Arc<DiskState>,
     /// The state that callers see.
-    application: Arc<dyn Application>,
+    application: Arc<dyn UntypedStateMachine>,
     directory: D,
     /// The folder of the states, if it is on another disk than `directory`.
     apart: Option<D>,
-    views: Views<C, D>,
+    views: SerializedViews<C, D>,
     /// `None` in the simulator, which has no threads.
     streams: bool,
 }
 
 /// Bytes of the log that were applied since the newest snapshot.
 #[derive(Debug, Default)]
-struct Growth {
+struct LogGrowth {
     bytes: u64,
     /// The bytes that the snapshot in progress covers, if there is one.
     in_build: Option<u64>,
@@ -84,29 +84,29 @@ struct Growth {
 
 /// A durable snapshot, and its log position.
 #[derive(Clone)]
-pub struct Stored<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
+pub struct DurableSnapshot<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
     /// The log position and the members of the snapshot.
-    pub position: Position<C>,
+    pub position: AppliedPosition<C>,
     reader: Arc<SnapshotReader<D>>,
 }
 
 /// The content of a snapshot, as the library passes it on.
-pub enum SnapshotFile<C: NodeTypes = NodeConfig, D: Directory = SiteDirectory> {
+pub enum SnapshotFile<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
     /// A durable file, whose checksum was verified.
-    Stored(Stored<C, D>),
+    Stored(DurableSnapshot<C, D>),
     /// A completely received file. It has no effect until the library accepts it.
     Received(Box<SnapshotWriter<D>>),
     /// A view of a state on disk, which is written when it is sent.
-    View(Mutex<Option<Frozen<C>>>),
+    View(Mutex<Option<FrozenState<C>>>),
     /// A view that was sent before, without a file.
-    Streamed(Arc<Stream>),
+    Streamed(Arc<ViewStream>),
     /// A received state in an engine. It has no effect until the library accepts it.
     Prepared(Box<Prepared<C>>),
     /// No file: the first snapshot could not be written, or the state is on disk.
     Missing,
 }
 
-impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
+impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     /// Opens the directory, checks the newest snapshot, and removes unfinished ones. Blocks.
     ///
     /// # Errors
@@ -115,7 +115,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     pub fn open(directory: D) -> io::Result<Self> {
         let store = SnapshotStore::open(directory, SNAPSHOTS_KEPT).map_err(io::Error::other)?;
         let NewestSnapshot { snapshot, damaged } = store.newest().map_err(io::Error::other)?;
-        let newest = snapshot.map(Stored::of).transpose()?;
+        let newest = snapshot.map(DurableSnapshot::of).transpose()?;
         Ok(Self {
             store,
             newest: Mutex::new(newest),
@@ -131,12 +131,12 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     /// The snapshots of this state, which may be on disk. `reaches` tells whether the log holds all entries after an index.
     pub fn of(
         self,
-        shared: &Shared<C>,
+        shared: &ReplicatedState<C>,
         directory: D,
         reaches: impl Fn(u64) -> bool + Send + Sync + 'static,
     ) -> Self {
         let headers_only = !shared.application.holds_state();
-        let (application, views) = (shared.application.clone(), Views::new(reaches));
+        let (application, views) = (shared.application.clone(), SerializedViews::new(reaches));
         let files =
             |on_disk| EngineFiles { on_disk, application, directory, apart: None, views, streams: false };
         Self { headers_only, engine: shared.on_disk.clone().map(files), ..self }
@@ -169,7 +169,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     }
 
     /// The newest snapshot.
-    pub fn newest(&self) -> Option<Stored<C, D>> {
+    pub fn newest(&self) -> Option<DurableSnapshot<C, D>> {
         self.lock().clone()
     }
 
@@ -245,7 +245,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     }
 
     /// The last snapshot of a state on disk that was written to be sent, if it is still of use.
-    pub(crate) fn sent(&self) -> Option<Written<C, D>> {
+    pub(crate) fn sent(&self) -> Option<SerializedView<C, D>> {
         self.engine.as_ref()?.views.sent()
     }
 
@@ -284,7 +284,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         next.saturating_sub(older).saturating_sub(unfinished)
     }
 
-    fn growth(&self) -> MutexGuard<'_, Growth> {
+    fn growth(&self) -> MutexGuard<'_, LogGrowth> {
         self.growth.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -298,8 +298,8 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     pub(crate) fn publish(
         &self,
         writer: SnapshotWriter<D>,
-        position: &Position<C>,
-    ) -> io::Result<Stored<C, D>> {
+        position: &AppliedPosition<C>,
+    ) -> io::Result<DurableSnapshot<C, D>> {
         let changing = self.changing();
         match self.newest().filter(|stored| position.applied < stored.position.applied) {
             Some(later) => Ok(later),
@@ -308,7 +308,7 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     }
 
     /// Makes a snapshot that is about to be installed durable and the newest. Blocks.
-    pub(crate) fn keep(&self, snapshot: SnapshotFile<C, D>) -> io::Result<Stored<C, D>> {
+    pub(crate) fn keep(&self, snapshot: SnapshotFile<C, D>) -> io::Result<DurableSnapshot<C, D>> {
         match snapshot {
             SnapshotFile::Stored(stored) => Ok(stored),
             SnapshotFile::Received(writer) => self.finish(*writer, &self.changing()),
@@ -320,36 +320,36 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
     }
 
     /// Writes a view to a file without a name, whose space is free again when nobody reads it. Blocks.
-    pub(crate) fn write_unnamed(&self, view: Frozen<C>) -> io::Result<Stored<C, D>> {
+    pub(crate) fn write_unnamed(&self, view: FrozenState<C>) -> io::Result<DurableSnapshot<C, D>> {
         self.write_file(&mut self.writer(view))
     }
 
     /// As [`write_unnamed`](Self::write_unnamed) if there is space. Otherwise, the view is written while it is read. A file is better:
     /// the engine need not keep old data for a slow reader. Blocks.
-    pub(crate) fn write_view(&self, view: Frozen<C>) -> io::Result<Written<C, D>> {
+    pub(crate) fn write_view(&self, view: FrozenState<C>) -> io::Result<SerializedView<C, D>> {
         let (position, mut write) = (view.position.clone(), self.writer(view));
         match (self.write_file(&mut write), &self.engine) {
             (Err(error), Some(EngineFiles { streams: true, views, .. })) if is_lack_of_space(&error) => {
-                let stream = Arc::new(Stream::new(write)?);
+                let stream = Arc::new(ViewStream::new(write)?);
                 views.add(&stream);
-                Ok(Written::Stream(position, stream))
+                Ok(SerializedView::Stream(position, stream))
             }
-            (stored, _) => stored.map(Written::File),
+            (stored, _) => stored.map(SerializedView::File),
         }
     }
 
-    fn writer(&self, mut view: Frozen<C>) -> WriteSnapshot {
+    fn writer(&self, mut view: FrozenState<C>) -> WriteSnapshot {
         match &self.engine {
             Some(engine) => engine.on_disk.writer(view),
             None => Box::new(move |out| view.write_and_keep(out)),
         }
     }
 
-    fn write_file(&self, write: &mut WriteSnapshot) -> io::Result<Stored<C, D>> {
+    fn write_file(&self, write: &mut WriteSnapshot) -> io::Result<DurableSnapshot<C, D>> {
         self.check_free(self.state_bytes(), 0)?;
         let mut writer = self.begin()?;
         write(&mut writer)?;
-        Stored::of(writer.finish_unnamed().map_err(io::Error::other)?)
+        DurableSnapshot::of(writer.finish_unnamed().map_err(io::Error::other)?)
     }
 
     /// Checks that a state on disk and its log still have enough space when files and another state of these sizes are written.
@@ -376,10 +376,10 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         }
     }
 
-    fn open_to_send(&self, data: &SnapshotFile<C, D>) -> io::Result<Sending<D>> {
+    fn open_to_send(&self, data: &SnapshotFile<C, D>) -> io::Result<SnapshotSend<D>> {
         match data {
-            SnapshotFile::Stored(stored) => Ok(Sending::File(stored.reader.clone())),
-            SnapshotFile::Streamed(stream) => Ok(Sending::Stream(stream.clone())),
+            SnapshotFile::Stored(stored) => Ok(SnapshotSend::File(stored.reader.clone())),
+            SnapshotFile::Streamed(stream) => Ok(SnapshotSend::Stream(stream.clone())),
             SnapshotFile::View(view) => {
                 let view = view.lock().unwrap_or_else(PoisonError::into_inner).take();
                 let written = self.write_view(view.ok_or_else(|| invalid("this view was sent already"))?)?;
@@ -395,13 +395,17 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         }
     }
 
-    fn finish(&self, writer: SnapshotWriter<D>, _changing: &MutexGuard<'_, ()>) -> io::Result<Stored<C, D>> {
-        let stored = Stored::of(writer.finish().map_err(io::Error::other)?)?;
+    fn finish(
+        &self,
+        writer: SnapshotWriter<D>,
+        _changing: &MutexGuard<'_, ()>,
+    ) -> io::Result<DurableSnapshot<C, D>> {
+        let stored = DurableSnapshot::of(writer.finish().map_err(io::Error::other)?)?;
         self.set_newest(Some(stored.clone()));
         Ok(stored)
     }
 
-    fn set_newest(&self, newest: Option<Stored<C, D>>) {
+    fn set_newest(&self, newest: Option<DurableSnapshot<C, D>>) {
         let former = std::mem::replace(&mut *self.lock(), newest);
         // Closing a removed file can take long.
         drop(former);
@@ -411,15 +415,15 @@ impl<C: NodeTypes, D: Directory> Snapshots<C, D> {
         self.changing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Stored<C, D>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<DurableSnapshot<C, D>>> {
         self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<C: NodeTypes, D: Directory> Stored<C, D> {
+impl<C: NodeTypes, D: Directory> DurableSnapshot<C, D> {
     fn of(reader: SnapshotReader<D>) -> io::Result<Self> {
         let reader = Arc::new(reader);
-        let position = read_header(&mut Reading { reader: reader.clone(), offset: 0, running: 0 })?;
+        let position = read_header(&mut SnapshotRead { reader: reader.clone(), offset: 0, running: 0 })?;
         Ok(Self { position, reader })
     }
 
@@ -429,21 +433,21 @@ impl<C: NodeTypes, D: Directory> Stored<C, D> {
     }
 
     /// Reads the snapshot from its beginning.
-    pub fn read(&self) -> Reading<D> {
-        Reading { reader: self.reader.clone(), offset: 0, running: 0 }
+    pub fn read(&self) -> SnapshotRead<D> {
+        SnapshotRead { reader: self.reader.clone(), offset: 0, running: 0 }
     }
 }
 
 /// Reads a stored snapshot from its beginning. Reading the last bytes fails if the file has changed since its checksum
 /// was verified.
-pub struct Reading<D: Directory> {
+pub struct SnapshotRead<D: Directory> {
     reader: Arc<SnapshotReader<D>>,
     offset: u64,
     /// The checksum of what was read.
     running: u32,
 }
 
-impl<D: Directory> Read for Reading<D> {
+impl<D: Directory> Read for SnapshotRead<D> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.reader.read_at(buffer, self.offset)?;
         self.offset = self.offset.saturating_add(read as u64);
@@ -457,12 +461,12 @@ impl<D: Directory> Read for Reading<D> {
     }
 }
 
-impl<C: NodeTypes, D: Directory> SnapshotFiles for Snapshots<C, D> {
+impl<C: NodeTypes, D: Directory> SnapshotFiles for NodeSnapshots<C, D> {
     type Data = SnapshotFile<C, D>;
-    type Source = Sending<D>;
+    type Source = SnapshotSend<D>;
     type Sink = Receiving<C, D>;
 
-    fn open(&self, data: &SnapshotFile<C, D>) -> io::Result<Sending<D>> {
+    fn open(&self, data: &SnapshotFile<C, D>) -> io::Result<SnapshotSend<D>> {
         let failure = &self.transfer_failure;
         self.open_to_send(data).inspect(|_| failure.forget()).inspect_err(|error| failure.note("send", error))
     }
@@ -482,33 +486,33 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for Snapshots<C, D> {
         })
     }
 
-    fn salvage(&self, unfinished: Receiving<C, D>) -> io::Result<Option<Sending<D>>> {
+    fn salvage(&self, unfinished: Receiving<C, D>) -> io::Result<Option<SnapshotSend<D>>> {
         let reader = unfinished.writer.finish_unnamed().map_err(io::Error::other)?;
-        Ok(Some(Sending::File(Arc::new(reader))))
+        Ok(Some(SnapshotSend::File(Arc::new(reader))))
     }
 
-    fn own(&self, length: u64) -> io::Result<Option<Sending<D>>> {
+    fn own(&self, length: u64) -> io::Result<Option<SnapshotSend<D>>> {
         let Some(engine) = &self.engine else {
-            return Ok(self.newest().map(|stored| Sending::File(stored.reader)));
+            return Ok(self.newest().map(|stored| SnapshotSend::File(stored.reader)));
         };
         // Leave room for what is received.
         self.check_free(length.saturating_add(self.state_bytes()), length)?;
         // Only the bytes count, and not the position.
         let write = engine.on_disk.between_batches(|| engine.application.freeze())?;
-        self.write_unnamed(Frozen::new(Position::default(), write))
-            .map(|stored| Some(Sending::File(stored.reader)))
+        self.write_unnamed(FrozenState::new(AppliedPosition::default(), write))
+            .map(|stored| Some(SnapshotSend::File(stored.reader)))
     }
 }
 
 /// A snapshot that is sent to a follower.
-pub enum Sending<D: Directory> {
+pub enum SnapshotSend<D: Directory> {
     /// From a file.
     File(Arc<SnapshotReader<D>>),
     /// From a view.
-    Stream(Arc<Stream>),
+    Stream(Arc<ViewStream>),
 }
 
-impl<D: Directory> SnapshotSource for Sending<D> {
+impl<D: Directory> SnapshotSource for SnapshotSend<D> {
     fn length(&self) -> u64 {
         match self {
             Self::File(reader) => reader.data_len(),
@@ -544,7 +548,7 @@ impl<D: Directory> SnapshotSource for Sending<D> {
 /// A snapshot that is received from the leader.
 pub struct Receiving<C, D: Directory> {
     writer: SnapshotWriter<D>,
-    failure: Arc<Failure>,
+    failure: Arc<TransferFailure>,
     /// The first bytes, which hold the format version and the length of the header.
     start: Vec<u8>,
     /// Bytes written so far.
@@ -552,7 +556,7 @@ pub struct Receiving<C, D: Directory> {
     /// Whether everything after the header is dropped.
     header_only: bool,
     /// The state to replace, if it is in an engine on disk.
-    on_disk: Option<Arc<OnDisk>>,
+    on_disk: Option<Arc<DiskState>>,
     types: PhantomData<C>,
 }
 
@@ -590,7 +594,7 @@ impl<C: NodeTypes, D: Directory> Receiving<C, D> {
         // would stop the node.
         if let Some(on_disk) = self.on_disk {
             let received = self.writer.finish_unnamed().map_err(io::Error::other)?;
-            let state = on_disk.read(&mut Stored::<C, D>::of(received)?.read())?;
+            let state = on_disk.read(&mut DurableSnapshot::<C, D>::of(received)?.read())?;
             return Ok(SnapshotFile::Prepared(Box::new(state)));
         }
         self.writer.sync()?;
@@ -606,12 +610,15 @@ mod tests {
     use crate::state::application::LogOnly;
     use crate::state::command::encode;
 
-    fn position(index: u64) -> Position {
+    fn position(index: u64) -> AppliedPosition {
         let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
-        Position { applied: Some(LogId::<NodeConfig> { leader_id, index }), ..Position::default() }
+        AppliedPosition {
+            applied: Some(LogId::<NodeConfig> { leader_id, index }),
+            ..AppliedPosition::default()
+        }
     }
 
-    fn written(snapshots: &Snapshots, index: u64) -> SnapshotWriter<SiteDirectory> {
+    fn written(snapshots: &NodeSnapshots, index: u64) -> SnapshotWriter<HostDirectory> {
         let header = encode(&position(index)).unwrap();
         let mut writer = snapshots.begin().unwrap();
         writer.write_all(&1u32.to_le_bytes()).unwrap();
@@ -620,15 +627,15 @@ mod tests {
         writer
     }
 
-    fn newest_on_disk(dir: &std::path::Path) -> Option<Position> {
-        let snapshots = <Snapshots>::open(SiteDirectory::open(dir).unwrap()).unwrap();
+    fn newest_on_disk(dir: &std::path::Path) -> Option<AppliedPosition> {
+        let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir).unwrap()).unwrap();
         snapshots.newest().map(|stored| stored.position)
     }
 
     #[test]
     fn a_snapshot_received_whole_is_installed_on_a_full_disk() {
         let disk = SimDisk::new(1);
-        let snapshots = Snapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
+        let snapshots = NodeSnapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
         let mut receiving = snapshots.create("the leader", 0).unwrap();
         let header = encode(&position(7)).unwrap();
         for bytes in [&1u32.to_le_bytes(), &u32::try_from(header.len()).unwrap().to_le_bytes(), &header[..]] {
@@ -642,7 +649,7 @@ mod tests {
     #[test]
     fn a_transfer_that_finds_no_space_is_reported_while_it_is_repeated() {
         let disk = SimDisk::new(1);
-        let snapshots = Snapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
+        let snapshots = NodeSnapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
         let receive = || {
             let mut receiving = snapshots.create("the leader", 4)?;
             SnapshotSink::write(&mut receiving, &2u32.to_le_bytes())?;
@@ -665,8 +672,8 @@ mod tests {
     #[test]
     fn a_log_only_node_stores_the_header_of_a_received_snapshot_alone() {
         let disk = SimDisk::new(1);
-        let log_only = Shared::<NodeConfig>::new(Arc::new(LogOnly { command_version: 0 }));
-        let snapshots = Snapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
+        let log_only = ReplicatedState::<NodeConfig>::new(Arc::new(LogOnly { command_version: 0 }));
+        let snapshots = NodeSnapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
         let snapshots = snapshots.of(&log_only, disk, |_| true);
         let header = encode(&position(7)).unwrap();
         let length = u32::try_from(header.len()).unwrap();
@@ -684,7 +691,7 @@ mod tests {
 
     #[test]
     fn the_data_of_an_unfinished_transfer_can_be_read() {
-        let snapshots = Snapshots::<NodeConfig, _>::open(SimDisk::new(1)).unwrap();
+        let snapshots = NodeSnapshots::<NodeConfig, _>::open(SimDisk::new(1)).unwrap();
         let mut receiving = snapshots.create("the leader", 99).unwrap();
         SnapshotSink::write(&mut receiving, &[2, 0, 0, 0, 7]).unwrap();
         let (mut salvaged, mut data) = (snapshots.salvage(receiving).unwrap().unwrap(), [9; 5]);
@@ -694,7 +701,7 @@ mod tests {
 
     #[test]
     fn a_received_snapshot_of_a_newer_format_is_refused_at_its_beginning() {
-        let snapshots = Snapshots::<NodeConfig, _>::open(SimDisk::new(1)).unwrap();
+        let snapshots = NodeSnapshots::<NodeConfig, _>::open(SimDisk::new(1)).unwrap();
         let mut receiving = snapshots.create("the leader", 0).unwrap();
         SnapshotSink::write(&mut receiving, &[9, 0]).unwrap();
         let error = SnapshotSink::write(&mut receiving, &[0, 0, 1]).unwrap_err().to_string();
@@ -704,7 +711,7 @@ mod tests {
     #[test]
     fn a_snapshot_long_in_the_making_does_not_take_the_place_of_a_later_one() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir.path()).unwrap()).unwrap();
         assert!(snapshots.newest().is_none());
         let slow = written(&snapshots, 100);
         let received = SnapshotFile::Received(Box::new(written(&snapshots, 200)));
@@ -716,7 +723,7 @@ mod tests {
     #[test]
     fn a_received_snapshot_counts_for_nothing_until_it_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir.path()).unwrap()).unwrap();
         snapshots.publish(written(&snapshots, 100), &position(100)).unwrap();
         drop(<SnapshotFile>::Received(Box::new(written(&snapshots, 50))));
         assert_eq!(snapshots.newest().map(|stored| stored.position), Some(position(100)));
@@ -726,7 +733,7 @@ mod tests {
     #[test]
     fn a_snapshot_is_read_at_any_place_and_not_beyond_its_end() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir.path()).unwrap()).unwrap();
         let mut writer = written(&snapshots, 7);
         writer.write_all(b"content").unwrap();
         let stored = snapshots.publish(writer, &position(7)).unwrap();
@@ -741,7 +748,7 @@ mod tests {
     #[test]
     fn a_log_that_begins_after_the_newest_intact_snapshot_is_refused_with_the_damaged_one() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir.path()).unwrap()).unwrap();
         for index in [100, 200] {
             snapshots.publish(written(&snapshots, index), &position(index)).unwrap();
         }
@@ -754,7 +761,7 @@ mod tests {
         let mut bytes = std::fs::read(&newest).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&newest, bytes).unwrap();
-        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir.path()).unwrap()).unwrap();
         assert!(snapshots.check_reach(None).is_ok() && snapshots.check_reach(purged(100).as_ref()).is_ok());
         let damaged = snapshots.check_reach(purged(150).as_ref()).unwrap_err();
         assert!(damaged.to_string().contains("snapshot-0000000000000002.snap"), "{damaged}");
@@ -763,7 +770,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_changed_since_it_was_checked_is_neither_read_nor_passed_on() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = <Snapshots>::open(SiteDirectory::open(dir.path()).unwrap()).unwrap();
+        let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir.path()).unwrap()).unwrap();
         let mut writer = written(&snapshots, 7);
         writer.write_all(b"content").unwrap();
         let stored = snapshots.publish(writer, &position(7)).unwrap();

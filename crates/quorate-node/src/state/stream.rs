@@ -12,7 +12,7 @@ use std::{fmt, mem};
 
 use crate::state::application::WriteSnapshot;
 use crate::state::command::unpanicked;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Maximum size of the pieces that the thread passes on, in bytes.
 const PIECE_BYTES: usize = 256 * 1024;
@@ -30,7 +30,7 @@ type Piece = io::Result<Vec<u8>>;
 type Request = Box<dyn FnMut() -> Option<Receiver<Piece>> + Send>;
 
 /// The bytes of a view, for one reader at a time.
-pub struct Stream {
+pub struct ViewStream {
     length: u64,
     checksum: u32,
     /// `None` once the stream is closed.
@@ -49,7 +49,7 @@ struct Pass {
     end: u64,
 }
 
-impl Stream {
+impl ViewStream {
     /// Writes a view once, to count it. `write` must give the same bytes each time. Blocks.
     pub(crate) fn new(mut write: WriteSnapshot) -> io::Result<Self> {
         let (mut length, mut checksum) = (0_u64, 0);
@@ -58,8 +58,8 @@ impl Stream {
             checksum = crc32c::crc32c_append(checksum, piece);
             Ok(())
         })?;
-        let site = Site::default();
-        let requests = if site.is_simulated() { in_place(write) } else { on_thread(&site, write)? };
+        let host = Host::default();
+        let requests = if host.is_simulated() { in_place(write) } else { on_thread(&host, write)? };
         let (pass, idle) = Default::default();
         Ok(Self { length, checksum, requests: Mutex::new(Some(requests)), pass, idle })
     }
@@ -131,9 +131,9 @@ impl Stream {
 }
 
 /// Writes a view as fast as it is read.
-fn on_thread(site: &Site, mut write: WriteSnapshot) -> io::Result<Request> {
+fn on_thread(host: &Host, mut write: WriteSnapshot) -> io::Result<Request> {
     let (requests, requested) = channel::<SyncSender<Piece>>();
-    site.thread("quorate-view", move || {
+    host.thread("quorate-view", move || {
         requested.into_iter().for_each(|pieces| send_pieces(&mut write, |piece| pieces.send(piece)));
     })?;
     Ok(Box::new(move || {
@@ -180,15 +180,15 @@ impl Pass {
 
 /// Writes a view, and passes it to `take` in pieces.
 fn write_pieces(write: &mut WriteSnapshot, take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-    let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces(take));
+    let mut out = BufWriter::with_capacity(PIECE_BYTES, ChunkWriter(take));
     let panicked = |panic| io::Error::other(format!("the state machine panicked: {panic}"));
     unpanicked(|| write(&mut out)).map_err(panicked)??;
     out.flush()
 }
 
-struct Pieces<F>(F);
+struct ChunkWriter<F>(F);
 
-impl<F: FnMut(&[u8]) -> io::Result<()>> Write for Pieces<F> {
+impl<F: FnMut(&[u8]) -> io::Result<()>> Write for ChunkWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
         self.0(piece).map(|()| piece.len())
@@ -209,7 +209,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl fmt::Debug for Stream {
+impl fmt::Debug for ViewStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Stream").field("length", &self.length).finish_non_exhaustive()
     }
@@ -223,13 +223,13 @@ mod tests {
     const LENGTH: usize = (PIECES_BEHIND_MAX + 9) * PIECE_BYTES + 5;
 
     /// A stream of these bytes, and a channel with a message for each time that they are written. It ends with the view.
-    fn stream(bytes: Vec<u8>) -> (Stream, Receiver<()>) {
+    fn stream(bytes: Vec<u8>) -> (ViewStream, Receiver<()>) {
         let (begun, passes) = channel();
         let write = Box::new(move |out: &mut dyn Write| {
             begun.send(()).unwrap();
             out.write_all(&bytes)
         });
-        (Stream::new(write).unwrap(), passes)
+        (ViewStream::new(write).unwrap(), passes)
     }
 
     #[test]

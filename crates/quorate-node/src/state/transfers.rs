@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quorate_log::Directory;
 
-use crate::state::raft_types::{NodeTypes, Position};
-use crate::state::snapshots::{SnapshotFile, Stored};
-use crate::state::stream::Stream;
+use crate::state::raft_types::{AppliedPosition, NodeTypes};
+use crate::state::snapshots::{DurableSnapshot, SnapshotFile};
+use crate::state::stream::ViewStream;
 
 /// Time without a read after which a view is not kept for another transfer.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -21,29 +21,29 @@ const FAILURE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The bytes of a view.
 #[derive(Clone)]
-pub(crate) enum Written<C: NodeTypes, D: Directory> {
+pub(crate) enum SerializedView<C: NodeTypes, D: Directory> {
     /// In a file without a name.
-    File(Stored<C, D>),
+    File(DurableSnapshot<C, D>),
     /// Written when they are read.
-    Stream(Position<C>, Arc<Stream>),
+    Stream(AppliedPosition<C>, Arc<ViewStream>),
 }
 
 /// The views that were written.
-pub(crate) struct Views<C: NodeTypes, D: Directory> {
+pub(crate) struct SerializedViews<C: NodeTypes, D: Directory> {
     /// The last one that was sent. It serves further members, and transfers that were interrupted, for as long as the log holds all
     /// entries after it.
-    sent: Mutex<Option<Written<C, D>>>,
-    streams: Mutex<Vec<Weak<Stream>>>,
+    sent: Mutex<Option<SerializedView<C, D>>>,
+    streams: Mutex<Vec<Weak<ViewStream>>>,
     /// Whether the log holds all entries after this index.
     reaches: Box<dyn Fn(u64) -> bool + Send + Sync>,
 }
 
 /// Why the last transfer of a snapshot failed on this node, and how long ago.
 #[derive(Debug, Default)]
-pub(crate) struct Failure(Mutex<Option<(String, Duration)>>);
+pub(crate) struct TransferFailure(Mutex<Option<(String, Duration)>>);
 
-impl<C: NodeTypes, D: Directory> Written<C, D> {
-    pub(crate) fn position(&self) -> &Position<C> {
+impl<C: NodeTypes, D: Directory> SerializedView<C, D> {
+    pub(crate) fn position(&self) -> &AppliedPosition<C> {
         match self {
             Self::File(stored) => &stored.position,
             Self::Stream(position, _) => position,
@@ -58,25 +58,25 @@ impl<C: NodeTypes, D: Directory> Written<C, D> {
     }
 }
 
-impl<C: NodeTypes, D: Directory> Views<C, D> {
+impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
     pub(crate) fn new(reaches: impl Fn(u64) -> bool + Send + Sync + 'static) -> Self {
         Self { sent: Mutex::default(), streams: Mutex::default(), reaches: Box::new(reaches) }
     }
 
-    pub(crate) fn add(&self, stream: &Arc<Stream>) {
+    pub(crate) fn add(&self, stream: &Arc<ViewStream>) {
         lock(&self.streams).push(Arc::downgrade(stream));
     }
 
-    pub(crate) fn set_sent(&self, written: Written<C, D>) {
+    pub(crate) fn set_sent(&self, written: SerializedView<C, D>) {
         *lock(&self.sent) = Some(written);
     }
 
     /// The last view that was sent, if another transfer can use it.
-    pub(crate) fn sent(&self) -> Option<Written<C, D>> {
+    pub(crate) fn sent(&self) -> Option<SerializedView<C, D>> {
         let mut sent = lock(&self.sent);
         sent.take_if(|sent| sent.position().applied.as_ref().is_none_or(|last| !(self.reaches)(last.index)));
         match sent.as_ref()? {
-            Written::Stream(_, stream) if stream.is_closed() || Arc::strong_count(stream) > 1 => None,
+            SerializedView::Stream(_, stream) if stream.is_closed() || Arc::strong_count(stream) > 1 => None,
             sent => Some(sent.clone()),
         }
     }
@@ -91,8 +91,8 @@ impl<C: NodeTypes, D: Directory> Views<C, D> {
             }
         }
         lock(&self.sent).take_if(|sent| match sent {
-            Written::File(_) => is_disk_full,
-            Written::Stream(_, stream) => stream.age(Duration::ZERO) >= IDLE_MAX,
+            SerializedView::File(_) => is_disk_full,
+            SerializedView::Stream(_, stream) => stream.age(Duration::ZERO) >= IDLE_MAX,
         });
     }
 
@@ -102,7 +102,7 @@ impl<C: NodeTypes, D: Directory> Views<C, D> {
     }
 }
 
-impl Failure {
+impl TransferFailure {
     /// Notes why this node cannot do that with a snapshot.
     pub(crate) fn note(&self, action: &str, error: &io::Error) {
         let text = format!("this node cannot {action} a snapshot ({error}), so a member cannot catch up");

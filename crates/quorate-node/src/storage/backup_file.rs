@@ -17,14 +17,14 @@ use crate::api::member::{ClusterId, NodeId};
 use crate::api::time::Time;
 use crate::atomic_files::{sync_parent, unfinished_name};
 use crate::state::header::read_header;
-use crate::state::raft_types::{NodeConfig, Position};
-use crate::state::stream::Stream;
-use crate::state::transfers::Written;
+use crate::state::raft_types::{AppliedPosition, NodeConfig};
+use crate::state::stream::ViewStream;
+use crate::state::transfers::SerializedView;
 use crate::storage::group_backup_file::{Verified, has_groups, verify};
 use crate::storage::time_file::TimeRecord;
-use quorate_host::SiteDirectory;
+use quorate_host::HostDirectory;
 use quorate_host::fs::{self, File, OpenOptions};
-use quorate_host::locked::Locked;
+use quorate_host::locked::FileLock;
 
 /// Size of the data after which a backup is synced, in bytes. A log on the same disk would wait for more.
 const SYNC_EVERY: usize = 4 * 1024 * 1024;
@@ -130,20 +130,20 @@ pub enum BackupError {
 /// fails once the node has stopped, or after a pause of 10 s while that disk is full.
 #[derive(Debug)]
 pub struct Backup {
-    source: Source,
+    source: BackupSource,
     info: BackupInfo,
 }
 
 #[derive(Debug)]
-enum Source {
-    File(SnapshotExport<SiteDirectory>),
+enum BackupSource {
+    File(SnapshotExport<HostDirectory>),
     /// The beginning of the file, its data, and how much of that was read.
-    Stream(io::Cursor<Vec<u8>>, Arc<Stream>, u64),
+    Stream(io::Cursor<Vec<u8>>, Arc<ViewStream>, u64),
 }
 
 impl Backup {
     pub(crate) fn of(
-        written: &Written<NodeConfig, SiteDirectory>,
+        written: &SerializedView<NodeConfig, HostDirectory>,
         cluster_id: ClusterId,
         time_and_date: Option<(Time, Time)>,
     ) -> Result<Self, BackupError> {
@@ -151,15 +151,15 @@ impl Backup {
         let meta = serde_json::to_vec(&Meta { cluster_id, time_and_date })
             .map_err(|error| unusable(error.into()))?;
         let (bytes, source) = match written {
-            Written::File(stored) => {
+            SerializedView::File(stored) => {
                 let export = stored.export(&meta).map_err(unusable)?;
-                (export.file_len(), Source::File(export))
+                (export.file_len(), BackupSource::File(export))
             }
-            Written::Stream(_, stream) => {
+            SerializedView::Stream(_, stream) => {
                 let head = snapshot_head(&meta, stream.length(), stream.checksum());
                 let head = head.map_err(|error| unusable(error.into()))?;
                 let bytes = stream.length().saturating_add(head.len() as u64);
-                (bytes, Source::Stream(io::Cursor::new(head), stream.clone(), 0))
+                (bytes, BackupSource::Stream(io::Cursor::new(head), stream.clone(), 0))
             }
         };
         Ok(Self { source, info: BackupInfo::of(written.position(), Some(cluster_id), bytes) })
@@ -189,8 +189,8 @@ impl Backup {
 impl Read for Backup {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match &mut self.source {
-            Source::File(export) => export.read(buffer),
-            Source::Stream(head, stream, offset) => match head.read(buffer)? {
+            BackupSource::File(export) => export.read(buffer),
+            BackupSource::Stream(head, stream, offset) => match head.read(buffer)? {
                 0 => stream
                     .read_at(buffer, *offset)
                     .inspect(|read| *offset = offset.saturating_add(*read as u64)),
@@ -201,7 +201,7 @@ impl Read for Backup {
 }
 
 impl BackupInfo {
-    pub(crate) fn of(position: &Position, cluster_id: Option<ClusterId>, bytes: u64) -> Self {
+    pub(crate) fn of(position: &AppliedPosition, cluster_id: Option<ClusterId>, bytes: u64) -> Self {
         let members = position.members.membership.nodes().map(|(id, member)| (*id, member.peer_addr.clone()));
         let index = position.applied.map_or(0, |applied| applied.index);
         Self { cluster_id, index, members: members.collect(), bytes }
@@ -226,7 +226,7 @@ impl BackupInfo {
     }
 }
 
-type Opened = (SnapshotReader<SiteDirectory>, Position, BackupInfo);
+type Opened = (SnapshotReader<HostDirectory>, AppliedPosition, BackupInfo);
 
 /// Verifies a backup. Returns its content after the header of this crate, the log position of the content, and a
 /// description.
@@ -268,7 +268,7 @@ fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
         [] => None,
         meta => Some(serde_json::from_slice(meta).map_err(|error| damaged(error.to_string()))?),
     };
-    let position: Position = read_header(&mut reader).map_err(|error| damaged(error.to_string()))?;
+    let position: AppliedPosition = read_header(&mut reader).map_err(|error| damaged(error.to_string()))?;
     reader.rewind();
     let bytes = fs::metadata(file).map_err(|error| BackupError::io("read", file, &error))?.len;
     let info = BackupInfo::of(&position, meta.map(|meta| meta.cluster_id), bytes);
@@ -283,7 +283,7 @@ fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
 pub struct BackupFile {
     path: PathBuf,
     unfinished: PathBuf,
-    file: Locked,
+    file: FileLock,
     /// Size of the data that was written since the last sync.
     unsynced: usize,
     is_complete: bool,
@@ -304,7 +304,7 @@ impl BackupFile {
         let io = |error: io::Error| BackupError::io("write", &unfinished, &error);
         loop {
             let opened = OpenOptions::new().create(true).read(true).write(true).mode(0o600).open(&unfinished);
-            let Ok(file) = opened.and_then(Locked::try_new).map_err(io)? else {
+            let Ok(file) = opened.and_then(FileLock::try_new).map_err(io)? else {
                 return Err(BackupError::InUse { file: unfinished });
             };
             // The previous owner of the lock may have renamed or removed the file since it was opened.

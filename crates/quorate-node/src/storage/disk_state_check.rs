@@ -13,12 +13,12 @@ use quorate::vote::leader_id_adv::LeaderId;
 
 use crate::api::member::Uid;
 use crate::state::check::{digest, time_of};
-use crate::state::command::{Command, Reply};
+use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::old_formats::StoredEntry;
-use crate::state::on_disk::{Engines, OnDisk, Opener, Place, Prepared};
-use crate::state::raft_types::{EntryPayload, NodeConfig, Position};
-use crate::state::replicated::Shared;
+use crate::state::on_disk::{DiskState, Engines, Opener, Prepared, StoreLocation};
+use crate::state::raft_types::{AppliedPosition, EntryPayload, NodeConfig};
+use crate::state::replicated::ReplicatedState;
 use crate::storage::state_folders::StateFolders;
 
 /// Checks that a state on disk can be replicated. For the tests of an application.
@@ -49,22 +49,23 @@ pub fn check_disk_state_machine<S: DiskStateMachine>(
         let open = open.clone();
         Opener::new(move |folder: &Path| open(folder))
     };
-    let commands = commands.into_iter().map(|command| Command::of::<Disk<S>>(&command, S::USES_TIME));
+    let commands = commands.into_iter().map(|command| LogCommand::of::<Disk<S>>(&command, S::USES_TIME));
     check(&engines, commands, digest::<Disk<S>>)
 }
 
 fn check(
     engines: &dyn Fn() -> Arc<dyn Engines>,
-    commands: impl Iterator<Item = Result<Command, String>>,
-    digest: impl Fn(Reply) -> Result<u64, String>,
+    commands: impl Iterator<Item = Result<LogCommand, String>>,
+    digest: impl Fn(ApplyReply) -> Result<u64, String>,
 ) -> Result<(), String> {
     let folder = Temporary::new().map_err(|error| format!("cannot create a temporary folder: {error}"))?;
-    let opened = |name: &str| Copy::open(folder.0.join(name), engines()).map_err(|error| error.to_string());
+    let opened =
+        |name: &str| CheckedCopy::open(folder.0.join(name), engines()).map_err(|error| error.to_string());
     let (plain, mut moved, mut log) = (opened("plain")?, opened("0")?, Vec::new());
     for (index, command) in (1_u64..).zip(commands) {
         let (failed, time) = (|cause: String| format!("command {index}: {cause}"), time_of(index));
         let due = plain.on_disk.next_wake().map_err(|error| failed(error.to_string()))?;
-        let wake = due.filter(|due| *due <= time).map(|_| Command::wake(0));
+        let wake = due.filter(|due| *due <= time).map(|_| LogCommand::wake(0));
         let first = log.len();
         for mut command in wake.into_iter().chain([command.map_err(failed)?]) {
             command.set_stamp(time);
@@ -88,10 +89,10 @@ fn check(
         if !written.map_err(|error| failed(error.to_string()))? {
             return Err(failed("it changes a view that was taken before".to_owned()));
         }
-        let killed = Copy::after_kill(&moved, folder.0.join(index.to_string()), engines(), &log);
+        let killed = CheckedCopy::after_kill(&moved, folder.0.join(index.to_string()), engines(), &log);
         let killed = killed.map_err(|error| failed(format!("the state after a kill: {error}")))?;
         plain.compare(&killed, "after a kill").map_err(failed)?;
-        let received = Copy::received(&killed, folder.0.join(format!("{index}-sent")), engines());
+        let received = CheckedCopy::received(&killed, folder.0.join(format!("{index}-sent")), engines());
         moved = received.map_err(|error| failed(format!("the snapshot: {error}")))?;
         plain.compare(&moved, "after it was read from a snapshot").map_err(failed)?;
     }
@@ -99,29 +100,29 @@ fn check(
 }
 
 /// One of the copies.
-struct Copy {
+struct CheckedCopy {
     dir: PathBuf,
-    on_disk: Arc<OnDisk>,
-    shared: Arc<Shared>,
+    on_disk: Arc<DiskState>,
+    shared: Arc<ReplicatedState>,
 }
 
-impl Copy {
+impl CheckedCopy {
     fn open(dir: PathBuf, engines: Arc<dyn Engines>) -> io::Result<Self> {
         Self::of(dir, engines, |place| match place.open()? {
             Some(state) => Ok(state),
-            None => place.create(Position::default(), Sessions::default(), |_| Ok(())),
+            None => place.create(AppliedPosition::default(), Sessions::default(), |_| Ok(())),
         })
     }
 
     fn of(
         dir: PathBuf,
         engines: Arc<dyn Engines>,
-        open: impl FnOnce(&Place) -> io::Result<Prepared<NodeConfig>>,
+        open: impl FnOnce(&StoreLocation) -> io::Result<Prepared<NodeConfig>>,
     ) -> io::Result<Self> {
-        let place = Place { engines, folders: Arc::new(StateFolders::of(&dir)), owner: Uid(1) };
+        let place = StoreLocation { engines, folders: Arc::new(StateFolders::of(&dir)), owner: Uid(1) };
         let state = open(&place)?;
         state.keep()?;
-        let (on_disk, shared) = Shared::on_disk(place, state);
+        let (on_disk, shared) = ReplicatedState::on_disk(place, state);
         Ok(Self { dir, on_disk, shared })
     }
 
@@ -146,9 +147,9 @@ impl Copy {
         Self::of(dir, engines, |place| place.read(&mut snapshot.as_slice()))
     }
 
-    fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<Reply> {
+    fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<ApplyReply> {
         let replies = self.shared.apply_batch(&self.on_disk, entry, Duration::MAX)?;
-        Ok(replies.into_iter().next_back().unwrap_or(Reply::EMPTY))
+        Ok(replies.into_iter().next_back().unwrap_or(ApplyReply::EMPTY))
     }
 
     fn snapshot(&self) -> io::Result<Vec<u8>> {

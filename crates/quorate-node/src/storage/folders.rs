@@ -26,7 +26,7 @@ use crate::repair::quarantine;
 use crate::storage::groups_folder::OPENINGS_FILE;
 use crate::storage::state_folders::{self, STATE};
 use quorate_host::fs;
-use quorate_host::probe::Folder;
+use quorate_host::probe::ProbedFolder;
 
 /// The folder of the log.
 pub(crate) const LOG: &str = "log";
@@ -36,12 +36,12 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const GROUPS: &str = "groups";
 
 /// The folders of a data directory. The directory itself has a copy of the vote.
-pub(crate) const FOLDERS: [Folder; 5] = [
-    Folder { path: "", name: "the data directory", is_for_votes: true },
-    Folder { path: LOG, name: "the log", is_for_votes: true },
-    Folder { path: SNAPSHOTS, name: "the snapshots", is_for_votes: false },
-    Folder { path: STATE, name: "the state", is_for_votes: false },
-    Folder { path: GROUPS, name: "the groups", is_for_votes: false },
+pub(crate) const FOLDERS: [ProbedFolder; 5] = [
+    ProbedFolder { path: "", name: "the data directory", is_for_votes: true },
+    ProbedFolder { path: LOG, name: "the log", is_for_votes: true },
+    ProbedFolder { path: SNAPSHOTS, name: "the snapshots", is_for_votes: false },
+    ProbedFolder { path: STATE, name: "the state", is_for_votes: false },
+    ProbedFolder { path: GROUPS, name: "the groups", is_for_votes: false },
 ];
 
 /// The file in the log's folder that names its owner.
@@ -53,7 +53,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 
 /// A data directory, and one of its starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Owner {
+pub(crate) struct FolderOwner {
     pub(crate) node: NodeId,
     pub(crate) directory: Uid,
     pub(crate) start: u64,
@@ -61,7 +61,7 @@ pub(crate) struct Owner {
 
 /// What a start found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Found {
+struct FoundFolders {
     /// The last start of any kind.
     start: u64,
     /// The last start whose number is in the log's folder.
@@ -80,8 +80,12 @@ struct Found {
 /// identity counted, and `is_member` tells whether the directory belongs to a cluster.
 ///
 /// Returns the folders that do not exist at all. A disk that is not mounted leaves a folder or a link, so these were removed.
-pub(crate) fn check(dir: &Path, last: &Owner, is_member: bool) -> Result<Vec<&'static str>, StartError> {
-    let found = read::<Found>(&dir.join(FOUND_FILE))?.filter(|found| found.start >= last.start);
+pub(crate) fn check(
+    dir: &Path,
+    last: &FolderOwner,
+    is_member: bool,
+) -> Result<Vec<&'static str>, StartError> {
+    let found = read::<FoundFolders>(&dir.join(FOUND_FILE))?.filter(|found| found.start >= last.start);
     if !is_member && found.is_none() {
         return Ok(Vec::new());
     }
@@ -111,16 +115,16 @@ pub(crate) fn check(dir: &Path, last: &Owner, is_member: bool) -> Result<Vec<&'s
     Ok(removed)
 }
 
-fn check_log(log: &Path, last: &Owner, found: Option<&Found>) -> Result<(), StartError> {
+fn check_log(log: &Path, last: &FolderOwner, found: Option<&FoundFolders>) -> Result<(), StartError> {
     if !holds(log, |name| name.starts_with("vote.") || name.ends_with(".seg"))? {
         return Err(missing(log, "holds no log"));
     }
     let owner_file = log.join(OWNER_FILE);
-    match read::<Owner>(&owner_file)? {
-        Some(Owner { node, directory, .. }) if directory != last.directory => {
+    match read::<FolderOwner>(&owner_file)? {
+        Some(FolderOwner { node, directory, .. }) if directory != last.directory => {
             Err(missing(log, format!("belongs to node {node} (data directory {directory})")))
         }
-        Some(Owner { start, .. }) if found.is_some_and(|found| start < found.log) => {
+        Some(FolderOwner { start, .. }) if found.is_some_and(|found| start < found.log) => {
             Err(missing(log, format!("is an older copy, from start {start} of {}", last.start)))
         }
         None if found.is_some() && !fs::exists(&owner_file) => {
@@ -137,66 +141,67 @@ pub(crate) fn missing(part: &Path, cause: impl Into<String>) -> StartError {
 
 /// Whether the last start of a directory had its state on disk.
 pub(crate) fn had_state(dir: &Path) -> bool {
-    matches!(read(&dir.join(FOUND_FILE)), Ok(Some(Found { state: true, .. })))
+    matches!(read(&dir.join(FOUND_FILE)), Ok(Some(FoundFolders { state: true, .. })))
 }
 
 /// The last start that has marked the log. `None` if it is unknown, or an older version was started since.
-pub(crate) fn last_marked(dir: &Path, last: &Owner) -> Option<u64> {
-    let found = read::<Found>(&dir.join(FOUND_FILE)).ok()??;
+pub(crate) fn last_marked(dir: &Path, last: &FolderOwner) -> Option<u64> {
+    let found = read::<FoundFolders>(&dir.join(FOUND_FILE)).ok()??;
     (found.start >= last.start).then_some(found.log)
 }
 
 /// Notes the next start, if the files are up to date, and returns its number. Call this before the identity counts it.
 ///
 /// The number is greater than that of any earlier start, also if the identity was restored from an older copy.
-pub(crate) fn note_start(dir: &Path, last: &Owner) -> u64 {
-    let found = read::<Found>(&dir.join(FOUND_FILE)).ok().flatten();
+pub(crate) fn note_start(dir: &Path, last: &FolderOwner) -> u64 {
+    let found = read::<FoundFolders>(&dir.join(FOUND_FILE)).ok().flatten();
     let Some(found) = found.filter(|found| found.start >= last.start) else {
         return last.start.saturating_add(1);
     };
     let start = found.start.saturating_add(1);
-    if let Err(error) = write(dir, FOUND_FILE, &Found { start, ..found }) {
+    if let Err(error) = write(dir, FOUND_FILE, &FoundFolders { start, ..found }) {
         tracing::warn!(dir = %dir.display(), %error, "cannot note the start of the node");
     }
     start
 }
 
 /// Marks the folders, which are open, as those of the present start.
-pub(crate) fn mark(dir: &Path, owner: &Owner) -> io::Result<()> {
+pub(crate) fn mark(dir: &Path, owner: &FolderOwner) -> io::Result<()> {
     mark_log(&dir.join(LOG), owner)?;
     let state = state_folders::exists(dir)?;
     // A state on disk replaces the snapshots.
     let snapshots = !state && holds_snapshot(dir).map_err(io::Error::other)?;
     let groups = had_groups(dir).map_err(io::Error::other)? || fs::exists(dir.join(OPENINGS_FILE));
-    write(dir, FOUND_FILE, &Found { start: owner.start, log: owner.start, snapshots, state, groups })
+    write(dir, FOUND_FILE, &FoundFolders { start: owner.start, log: owner.start, snapshots, state, groups })
 }
 
 /// Whether a directory is known to have had the folder of the groups.
 pub(crate) fn had_groups(dir: &Path) -> Result<bool, StartError> {
-    Ok(read::<Found>(&dir.join(FOUND_FILE))?.is_some_and(|found| found.groups))
+    Ok(read::<FoundFolders>(&dir.join(FOUND_FILE))?.is_some_and(|found| found.groups))
 }
 
 /// The number of the last start; 0 if it is unknown.
 pub(crate) fn last_start(dir: &Path) -> Result<u64, StartError> {
-    Ok(read::<Found>(&dir.join(FOUND_FILE))?.map_or(0, |found| found.start))
+    Ok(read::<FoundFolders>(&dir.join(FOUND_FILE))?.map_or(0, |found| found.start))
 }
 
 /// Notes that there is a folder of the groups, whose log is durable.
 pub(crate) fn note_groups(dir: &Path) -> io::Result<()> {
-    let found = read::<Found>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?.filter(|found| !found.groups);
-    found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &Found { groups: true, ..found }))
+    let found =
+        read::<FoundFolders>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?.filter(|found| !found.groups);
+    found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &FoundFolders { groups: true, ..found }))
 }
 
 /// Notes that there is no snapshot any more.
 pub(crate) fn forget_snapshots(dir: &Path) -> io::Result<()> {
-    let found = read::<Found>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?;
-    found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &Found { snapshots: false, ..found }))
+    let found = read::<FoundFolders>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?;
+    found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &FoundFolders { snapshots: false, ..found }))
 }
 
 /// Removes all snapshots.
 pub(crate) fn remove_snapshots(dir: &Path) -> io::Result<()> {
     let snapshots = dir.join(SNAPSHOTS);
-    for fs::Entry { path, .. } in fs::list(&snapshots)? {
+    for fs::DirEntry { path, .. } in fs::list(&snapshots)? {
         if path.extension().is_some_and(|extension| extension == "snap") {
             remove_file(&path)?;
         }
@@ -210,7 +215,7 @@ pub(crate) fn forget(dir: &Path) -> io::Result<()> {
 }
 
 /// Writes the owner of a log to its folder.
-pub(crate) fn mark_log(log: &Path, owner: &Owner) -> io::Result<()> {
+pub(crate) fn mark_log(log: &Path, owner: &FolderOwner) -> io::Result<()> {
     write(log, OWNER_FILE, owner)
 }
 

@@ -5,11 +5,11 @@
 //! | bytes | part of a record |
 //! |--:|---|
 //! | 4, 8 | lengths of the description and of the data |
-//! | | the description: a [`Record`] in JSON |
+//! | | the description: a [`BackupRecord`] in JSON |
 //! | | the data: the annex after the head, the state after a group |
 //! | 4 | crc32c of the file up to here, without earlier checksums. So records cannot be lost or swapped unnoticed |
 //!
-//! A partial backup ends with [`Record::Failed`] and [`Record::Partial`]. Earlier versions stop at the first of these, and report the
+//! A partial backup ends with [`BackupRecord::Failed`] and [`BackupRecord::Partial`]. Earlier versions stop at the first of these, and report the
 //! file as incomplete, with its cause.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,10 +36,10 @@ const CAUSES_MAX: usize = 3;
 /// The description of a record. `G` describes a group.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Record<G> {
-    Head(Head),
+pub(crate) enum BackupRecord<G> {
+    Head(BackupHeader),
     Group(G),
-    End(End),
+    End(BackupTrailer),
     /// Why the backup was given up. It is in the file, so that the receiver of a stream learns it.
     Failed(String),
     /// The end of a partial backup: the number of its groups, and the ids of the others.
@@ -50,7 +50,7 @@ pub(crate) enum Record<G> {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct BackupHeader {
     pub(crate) cluster_id: ClusterId,
     /// The log index of the catalog.
     pub(crate) index: u64,
@@ -60,7 +60,7 @@ pub(crate) struct Head {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct End {
+pub(crate) struct BackupTrailer {
     pub(crate) groups: u64,
     /// The groups without a quorum that had no survivor.
     pub(crate) lost: Vec<u64>,
@@ -85,7 +85,7 @@ pub(crate) struct Missing {
 /// What a verified file holds.
 pub(crate) struct Verified {
     pub(crate) info: BackupInfo,
-    pub(crate) end: End,
+    pub(crate) end: BackupTrailer,
     /// The groups that a partial backup lacks, and why.
     pub(crate) missing: Vec<u64>,
     pub(crate) cause: Option<String>,
@@ -128,7 +128,7 @@ impl Encoder {
     /// The bytes before `data_len` bytes of data.
     pub(crate) fn begin(
         &mut self,
-        record: &Record<impl Serialize>,
+        record: &BackupRecord<impl Serialize>,
         data_len: usize,
     ) -> serde_json::Result<Bytes> {
         let (json, mut bytes) = (serde_json::to_vec(record)?, Vec::new());
@@ -162,20 +162,27 @@ pub(crate) fn has_groups(file: &File) -> bool {
 
 /// Reads a whole file, which may be a partial backup, and returns what it holds. Blocks.
 pub(crate) fn verify(path: &Path, file: File) -> Result<Verified, BackupError> {
-    let (mut decoder, Head { cluster_id, index, members, .. }, _) = Decoder::open(path, file)?;
+    let (mut decoder, BackupHeader { cluster_id, index, members, .. }, _) = Decoder::open(path, file)?;
     let info = BackupInfo { cluster_id: Some(cluster_id), index, members, bytes: decoder.size };
     let (mut count, mut cause) = (0_u64, None);
     loop {
         let (record, _) = decoder.next::<IgnoredAny>()?;
         match (record, decoder.offset == decoder.size, cause.is_some()) {
-            (Record::Group(_), _, false) => count = count.saturating_add(1),
-            (Record::End(end), true, false) if end.groups == count => {
+            (BackupRecord::Group(_), _, false) => count = count.saturating_add(1),
+            (BackupRecord::End(end), true, false) if end.groups == count => {
                 return Ok(Verified { info, end, missing: Vec::new(), cause });
             }
-            (Record::Failed(cause), true, false) => return Err(BackupError::Incomplete { cause }),
-            (Record::Failed(found), false, false) => cause = Some(found),
-            (Record::Partial { groups, missing }, true, true) if groups == count && !missing.is_empty() => {
-                return Ok(Verified { info, end: End { groups, ..End::default() }, missing, cause });
+            (BackupRecord::Failed(cause), true, false) => return Err(BackupError::Incomplete { cause }),
+            (BackupRecord::Failed(found), false, false) => cause = Some(found),
+            (BackupRecord::Partial { groups, missing }, true, true)
+                if groups == count && !missing.is_empty() =>
+            {
+                return Ok(Verified {
+                    info,
+                    end: BackupTrailer { groups, ..BackupTrailer::default() },
+                    missing,
+                    cause,
+                });
             }
             _ => return Err(decoder.damaged("it has parts that do not belong to it")),
         }
@@ -184,7 +191,7 @@ pub(crate) fn verify(path: &Path, file: File) -> Result<Verified, BackupError> {
 
 impl Decoder {
     /// Reads the head, and the annex.
-    pub(crate) fn open(path: &Path, file: File) -> Result<(Self, Head, Bytes), BackupError> {
+    pub(crate) fn open(path: &Path, file: File) -> Result<(Self, BackupHeader, Bytes), BackupError> {
         let size = file.size().map_err(|error| BackupError::io("read", path, &error))?;
         let mut this = Self { path: path.to_owned(), file, size, offset: 0, checksum: 0 };
         if this.array()? != MAGIC {
@@ -195,12 +202,12 @@ impl Decoder {
             return Err(StartError::FormatTooNew { file: this.path, found, max: VERSION }.into());
         }
         match this.next::<IgnoredAny>()? {
-            (Record::Head(head), annex) => Ok((this, head, annex)),
+            (BackupRecord::Head(head), metadata) => Ok((this, head, metadata)),
             _ => Err(this.damaged("it has no head")),
         }
     }
 
-    pub(crate) fn next<G: DeserializeOwned>(&mut self) -> Result<(Record<G>, Bytes), BackupError> {
+    pub(crate) fn next<G: DeserializeOwned>(&mut self) -> Result<(BackupRecord<G>, Bytes), BackupError> {
         let (json_len, data_len) = (u32::from_le_bytes(self.array()?), u64::from_le_bytes(self.array()?));
         let (json, data) = (self.bytes(json_len.into())?, self.bytes(data_len)?);
         let expected = self.checksum;

@@ -22,7 +22,7 @@ use crate::api::member::Uid;
 use crate::atomic_files::{create_whole, read_small, replace_file_in_place, with_checksum, without_checksum};
 use crate::storage::folders::{self, GROUPS};
 use crate::storage::log::{refusal, unwritten};
-use quorate_host::{SiteDirectory, fs};
+use quorate_host::{HostDirectory, fs};
 
 /// The file that holds the number of openings of the shared log.
 pub(crate) const OPENINGS_FILE: &str = "fleet";
@@ -45,11 +45,11 @@ pub(crate) enum OpenError {
 }
 
 /// The snapshots of the groups.
-pub(crate) type GroupSnapshots = shared::Snapshots<SiteDirectory>;
+pub(crate) type GroupSnapshots = shared::Snapshots<HostDirectory>;
 
 /// The open folder. Dropping it makes all writes durable and closes the log, which blocks.
 pub(crate) struct GroupStorage {
-    pub(crate) log: SharedLog<SiteDirectory>,
+    pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
     _runner: Box<dyn Send + Sync>,
 }
@@ -70,7 +70,7 @@ impl GroupStorage {
             let error = LogError::WrongLog { directory: folder.display().to_string(), what };
             return Err(refusal(error, &folder).into());
         }
-        let directory = SiteDirectory::open(&folder).map_err(|error| unwritten(&folder, &error))?;
+        let directory = HostDirectory::open(&folder).map_err(|error| unwritten(&folder, &error))?;
         let options = options(&directory, used.unwrap_or(0), log_bytes_max);
         let opened = shared::open_or_salvage(directory.clone(), owner, options);
         let (Opened { log, snapshots, writer, owner, .. }, salvage) =
@@ -113,7 +113,7 @@ impl GroupStorage {
 }
 
 /// The options of a log that takes `used` bytes. A small disk needs small segments.
-fn options(directory: &SiteDirectory, used: u64, log_bytes_max: u64) -> Options {
+fn options(directory: &HostDirectory, used: u64, log_bytes_max: u64) -> Options {
     let space = directory.free().unwrap_or(u64::MAX).saturating_add(used);
     let mut options = Options::with_limit(log_bytes_max.min(space));
     options.bytes_max = log_bytes_max;
@@ -136,7 +136,7 @@ fn replace_removed(data_dir: &Path, owner: Owner, log_bytes_max: u64) -> Result<
     let owner =
         Owner { openings: folders::last_start(data_dir)?.saturating_mul(OPENINGS_PER_START), ..owner };
     create_whole(folder, |new| {
-        let directory = SiteDirectory::open(new).map_err(|error| unwritten(folder, &error))?;
+        let directory = HostDirectory::open(new).map_err(|error| unwritten(folder, &error))?;
         let options = options(&directory, 0, log_bytes_max);
         shared::create_incomplete(directory, owner, options).map_err(|error| refusal(error, folder))
     })?;
@@ -178,7 +178,7 @@ mod tests {
 
     use super::*;
     use crate::atomic_files::remove_all;
-    use crate::storage::identity::Identity;
+    use crate::storage::identity::DirectoryIdentity;
     use crate::testing::World;
 
     fn open(data_dir: &str, owner: u128) -> Result<GroupStorage, OpenError> {
@@ -206,7 +206,7 @@ mod tests {
             }
             fs::rename("/away", "/data/groups").unwrap();
             assert_eq!(open("/data", 1).unwrap().log.groups().len(), 1);
-            let formatted = Identity::open(Path::new("/data"), 1, true);
+            let formatted = DirectoryIdentity::open(Path::new("/data"), 1, true);
             assert!(
                 matches!(formatted, Err(StartError::CorruptIdentity { .. })),
                 "the groups lack an identity"
@@ -239,7 +239,7 @@ mod tests {
 
     /// Opens the groups as the start of a node does, and returns their note.
     fn start(dir: &Path) -> Result<Option<bytes::Bytes>, OpenError> {
-        folders::mark(dir, &folders::Owner { node: 1, directory: Uid(1), start: 1 }).unwrap();
+        folders::mark(dir, &folders::FolderOwner { node: 1, directory: Uid(1), start: 1 }).unwrap();
         Ok(GroupStorage::open(dir, Uid(1), 0)?.log.note())
     }
 
@@ -249,7 +249,7 @@ mod tests {
         let (dir, folder) = (place.path(), place.path().join(GROUPS));
         [folders::LOG, folders::SNAPSHOTS].iter().for_each(|part| fs::create_dir(dir.join(part)).unwrap());
         // The first start crashed before it came to the groups.
-        folders::mark(dir, &folders::Owner { node: 1, directory: Uid(1), start: 1 }).unwrap();
+        folders::mark(dir, &folders::FolderOwner { node: 1, directory: Uid(1), start: 1 }).unwrap();
         assert_eq!(start(dir).unwrap(), None);
         remove_all(&folder).unwrap();
         assert!(start(dir).unwrap_err().to_string().contains("to declare its replicas lost"));
@@ -258,7 +258,7 @@ mod tests {
         assert!(start(dir).unwrap_err().to_string().contains("holds no log"));
         fs::remove_file(&folder).unwrap();
         // A crash interrupted the first attempt.
-        let unfinished = SiteDirectory::open(dir.join("groups.unfinished")).unwrap();
+        let unfinished = HostDirectory::open(dir.join("groups.unfinished")).unwrap();
         drop(shared::open(unfinished, Owner { id: 1, openings: 0 }, Options::with_limit(0)).unwrap());
         for _ in 0..2 {
             assert_eq!(start(dir).unwrap(), Some("".into()));

@@ -20,13 +20,13 @@ use crate::atomic_files::{
 };
 use crate::repair::quarantine;
 use crate::repair::quarantine::create_first_log;
-use crate::storage::folders::{self, Owner};
+use crate::storage::folders::{self, FolderOwner};
 use crate::storage::join_file;
-use crate::storage::replace::{self, Part, Recovery};
+use crate::storage::replace::{self, DirectoryPart, Recovery};
 use crate::storage::state_folders::StateFolders;
-use quorate_host::Site;
+use quorate_host::Host;
 use quorate_host::fs::{self, File};
-use quorate_host::locked::Locked;
+use quorate_host::locked::FileLock;
 
 const FILE: &str = "identity";
 const FILE_NEW: &str = "identity.new";
@@ -43,7 +43,7 @@ const FILE_BYTES_MAX: u64 = 4096;
 
 /// The identity of an open data directory, and the lock that keeps other processes out of it.
 #[derive(Debug)]
-pub(crate) struct Identity {
+pub(crate) struct DirectoryIdentity {
     node_id: NodeId,
     uid: Uid,
     incarnation: u64,
@@ -102,7 +102,7 @@ pub fn id_on_machine(machine: u64, data_dir: impl AsRef<Path>) -> NodeId {
     let (dir, first) = (data_dir.as_ref(), machine.saturating_mul(MACHINE_IDS));
     let new_id = |old: NodeId| {
         let mut ids =
-            std::iter::repeat_with(|| first.saturating_add(1 + Site::default().random() % (MACHINE_IDS - 1)))
+            std::iter::repeat_with(|| first.saturating_add(1 + Host::default().random() % (MACHINE_IDS - 1)))
                 .take(8);
         ids.find(|id| *id != old).unwrap_or(old)
     };
@@ -120,7 +120,7 @@ pub(crate) fn is_same_machine(one: NodeId, other: NodeId) -> bool {
     one >= MACHINE_IDS && one / MACHINE_IDS == other / MACHINE_IDS
 }
 
-impl Identity {
+impl DirectoryIdentity {
     /// Whether the directory was formatted before. Changes nothing.
     pub(crate) fn exists(dir: &Path) -> bool {
         fs::exists(dir.join(FILE))
@@ -234,7 +234,11 @@ impl Identity {
     /// it to another cluster, in which its node leads alone. If this is interrupted, the next opening completes it. Blocks.
     ///
     /// Nothing has changed after an error, or the next opening completes the change.
-    pub(crate) fn replace(&self, parts: Vec<Part>, recovery: Option<Recovery>) -> Result<(), StartError> {
+    pub(crate) fn replace(
+        &self,
+        parts: Vec<DirectoryPart>,
+        recovery: Option<Recovery>,
+    ) -> Result<(), StartError> {
         let (_changing, mut file) = (self.changing(), self.file());
         let failed = |error: io::Error| StartError::io("change", &file.dir, &error);
         file.ensure_locked().map_err(failed)?;
@@ -245,7 +249,7 @@ impl Identity {
     }
 
     /// The owner of the log in this directory, as of this start.
-    pub(crate) fn owner(&self) -> Owner {
+    pub(crate) fn owner(&self) -> FolderOwner {
         self.file().body.owner()
     }
 
@@ -363,7 +367,7 @@ impl Identity {
 impl Body {
     /// The identity of a new directory.
     fn new(node_id: NodeId) -> Self {
-        let uid = Uid(Site::default().random_id());
+        let uid = Uid(Host::default().random_id());
         let (settled, skipped) = (Vec::new(), Vec::new());
         Self { node_id, uid, incarnation: 0, cluster_id: None, founder: false, settled, skipped }
     }
@@ -378,8 +382,8 @@ impl Body {
         self.settled.iter().copied().chain(self.skipped.iter().map(|skipped| skipped.entry))
     }
 
-    fn owner(&self) -> Owner {
-        Owner { node: self.node_id, directory: self.uid, start: self.incarnation }
+    fn owner(&self) -> FolderOwner {
+        FolderOwner { node: self.node_id, directory: self.uid, start: self.incarnation }
     }
 }
 
@@ -568,7 +572,7 @@ fn fnv1a(domain: &[u8], bytes: &[u8]) -> u128 {
 /// An exclusive lock of a directory. The system releases it when the process ends.
 #[derive(Debug)]
 struct DirLock {
-    _file: Locked,
+    _file: FileLock,
     inode: Inode,
 }
 
@@ -585,7 +589,7 @@ impl DirLock {
     fn acquire(dir: &Path) -> Result<Self, StartError> {
         let path = dir.join(LOCK_FILE);
         let failed = |error: io::Error| StartError::io("lock", &path, &error);
-        let locked = Locked::for_process(&path, 0o666).map_err(failed)?;
+        let locked = FileLock::for_process(&path, 0o666).map_err(failed)?;
         let file = locked.map_err(|pid| StartError::DataDirLocked { dir: dir.to_owned(), pid })?;
         let metadata = file.metadata().map_err(failed)?;
         Ok(Self { _file: file, inode: (metadata.device, metadata.inode) })
@@ -599,7 +603,7 @@ mod tests {
     use super::*;
     use crate::golden_tests;
     use crate::storage::log::create_log;
-    use quorate_host::SiteDirectory;
+    use quorate_host::HostDirectory;
 
     fn dir() -> tempfile::TempDir {
         tempfile::tempdir().unwrap()
@@ -608,29 +612,29 @@ mod tests {
     /// What a start creates after the identity.
     fn create_parts(dir: &Path) {
         fs::create_dir(dir.join(folders::SNAPSHOTS)).unwrap();
-        create_log(SiteDirectory::open(dir.join(folders::LOG)).unwrap(), None).unwrap();
+        create_log(HostDirectory::open(dir.join(folders::LOG)).unwrap(), None).unwrap();
     }
 
     #[test]
     fn a_start_counts_and_the_uid_stays() {
         let dir = dir();
-        let first = Identity::open(dir.path(), 7, true).unwrap();
+        let first = DirectoryIdentity::open(dir.path(), 7, true).unwrap();
         let uid = first.uid();
         assert_eq!((first.incarnation(), first.cluster_id()), (1, None));
         drop(first);
-        let second = Identity::open(dir.path(), 7, false).unwrap();
+        let second = DirectoryIdentity::open(dir.path(), 7, false).unwrap();
         assert_eq!((second.incarnation(), second.uid()), (2, uid));
     }
 
     #[test]
     fn the_first_cluster_is_adopted_permanently() {
         let dir = dir();
-        let identity = Identity::open(dir.path(), 7, true).unwrap();
+        let identity = DirectoryIdentity::open(dir.path(), 7, true).unwrap();
         assert_eq!(identity.adopt(ClusterId(1), true).unwrap(), ClusterId(1));
         assert_eq!(identity.adopt(ClusterId(2), false).unwrap(), ClusterId(1));
         create_parts(dir.path());
         drop(identity);
-        let identity = Identity::open(dir.path(), 7, false).unwrap();
+        let identity = DirectoryIdentity::open(dir.path(), 7, false).unwrap();
         assert_eq!((identity.cluster_id(), identity.is_founder()), (Some(ClusterId(1)), true));
     }
 
@@ -638,7 +642,7 @@ mod tests {
     #[test]
     fn a_directory_is_released_after_the_last_change() {
         let dir = dir();
-        let identity = Identity::open(dir.path(), 7, true).unwrap();
+        let identity = DirectoryIdentity::open(dir.path(), 7, true).unwrap();
         let (begun, has_begun) = std::sync::mpsc::channel();
         let (go_on, may_go_on) = std::sync::mpsc::channel();
         let (identity, dir) = (&identity, dir.path());
@@ -659,18 +663,18 @@ mod tests {
             release.join().unwrap();
         });
         assert!(identity.while_locked(|| Ok(())).is_err());
-        Identity::open(dir, 7, false).unwrap();
+        DirectoryIdentity::open(dir, 7, false).unwrap();
     }
 
     #[test]
     fn a_retired_directory_says_why_until_the_note_is_removed() {
         let dir = dir();
-        Identity::open(dir.path(), 7, true).unwrap().retire("an older copy").unwrap();
+        DirectoryIdentity::open(dir.path(), 7, true).unwrap().retire("an older copy").unwrap();
         let file = dir.path().join(RETIRED_FILE);
-        let error = Identity::open(dir.path(), 7, true).unwrap_err();
+        let error = DirectoryIdentity::open(dir.path(), 7, true).unwrap_err();
         assert_eq!(error, StartError::Retired { file: file.clone(), reason: "an older copy".to_owned() });
         fs::remove_file(file).unwrap();
-        assert_eq!(Identity::open(dir.path(), 7, true).unwrap().incarnation(), 2);
+        assert_eq!(DirectoryIdentity::open(dir.path(), 7, true).unwrap().incarnation(), 2);
     }
 
     fn skipped(index: u64) -> Skipped {
@@ -680,11 +684,11 @@ mod tests {
     #[test]
     fn skipped_entries_make_the_same_other_cluster_of_every_member_in_any_order() {
         let (one, two) = (dir(), dir());
-        let founder = Identity::open(one.path(), 7, true).unwrap();
+        let founder = DirectoryIdentity::open(one.path(), 7, true).unwrap();
         create_parts(one.path());
         let cluster = founder.founding_cluster_id();
         founder.adopt(cluster, true).unwrap();
-        let member = Identity::open(two.path(), 8, true).unwrap();
+        let member = DirectoryIdentity::open(two.path(), 8, true).unwrap();
         member.adopt(cluster, false).unwrap();
         founder.set_skipped(vec![skipped(5)]).unwrap();
         founder.set_skipped(vec![skipped(5), skipped(9)]).unwrap();
@@ -696,7 +700,10 @@ mod tests {
         member.set_skipped(Vec::new()).unwrap();
         assert_eq!(member.cluster_id(), Some(cluster), "what is taken back leaves no trace");
         drop(founder);
-        assert_eq!(Identity::open(one.path(), 7, false).unwrap().skipped(), [skipped(5), skipped(9)]);
+        assert_eq!(
+            DirectoryIdentity::open(one.path(), 7, false).unwrap().skipped(),
+            [skipped(5), skipped(9)]
+        );
     }
 
     /// Version 1 stored the cluster id after the skipped entries, in the order in which they were skipped.
@@ -716,7 +723,7 @@ mod tests {
     fn a_directory_without_data_is_not_guessed_about() {
         let dir = dir();
         let path = dir.path().join("absent");
-        let error = Identity::open(&path, 7, false).unwrap_err();
+        let error = DirectoryIdentity::open(&path, 7, false).unwrap_err();
         assert_eq!(error, StartError::NoData { dir: path.clone() });
         assert!(error.to_string().contains("(bootstrap)") && error.to_string().contains("(join)"));
         assert!(!path.exists(), "nothing may be created");
@@ -725,8 +732,8 @@ mod tests {
     #[test]
     fn two_users_of_a_directory_are_one_too_many() {
         let dir = dir();
-        let _first = Identity::open(dir.path(), 7, true).unwrap();
-        let error = Identity::open(dir.path(), 7, true).unwrap_err();
+        let _first = DirectoryIdentity::open(dir.path(), 7, true).unwrap();
+        let error = DirectoryIdentity::open(dir.path(), 7, true).unwrap_err();
         let pid = Some(std::process::id());
         assert_eq!(error, StartError::DataDirLocked { dir: dir.path().to_owned(), pid });
     }
@@ -736,8 +743,8 @@ mod tests {
     fn a_directory_that_appears_under_a_running_node_is_left_alone() {
         let place = dir();
         let [data, disk, covered] = ["data", "disk", "covered"].map(|name| place.path().join(name));
-        drop(Identity::open(&disk, 7, true).unwrap());
-        let running = Identity::open(&data, 8, true).unwrap();
+        drop(DirectoryIdentity::open(&disk, 7, true).unwrap());
+        let running = DirectoryIdentity::open(&data, 8, true).unwrap();
         create_parts(&disk);
         create_parts(&data);
         assert_eq!(running.missing(), None);
@@ -745,14 +752,14 @@ mod tests {
         fs::rename(disk, &data).unwrap();
         assert_eq!(running.missing(), Some(data.clone()));
         assert!(running.adopt(ClusterId(1), false).is_err());
-        assert_eq!(Identity::reopen(&data).unwrap().node_id(), 7);
+        assert_eq!(DirectoryIdentity::reopen(&data).unwrap().node_id(), 7);
     }
 
     #[test]
     fn another_nodes_directory_is_refused() {
         let dir = dir();
-        drop(Identity::open(dir.path(), 7, true).unwrap());
-        let error = Identity::open(dir.path(), 8, true).unwrap_err();
+        drop(DirectoryIdentity::open(dir.path(), 7, true).unwrap());
+        let error = DirectoryIdentity::open(dir.path(), 8, true).unwrap_err();
         assert_eq!(error, StartError::WrongNode { dir: dir.path().to_owned(), expected: 8, found: 7 });
     }
 
@@ -760,7 +767,7 @@ mod tests {
     #[test]
     fn an_entry_that_an_older_version_skipped_can_be_taken_back() {
         let dir = dir();
-        let identity = Identity::open(dir.path(), 7, true).unwrap();
+        let identity = DirectoryIdentity::open(dir.path(), 7, true).unwrap();
         let founder = (3, Uid(0xab));
         let cluster = founded_by(founder.0, founder.1);
         let wrong = Skipped { unmet_at: Some((1, 5)), ..skipped(99_999) };
@@ -819,7 +826,7 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = dir();
-        drop(Identity::open(dir.path(), 7, true).unwrap());
+        drop(DirectoryIdentity::open(dir.path(), 7, true).unwrap());
         let file = dir.path().join(FILE);
         let mut bytes = fs::read(&file).unwrap();
         bytes.truncate(bytes.len() - CRC_BYTES);
@@ -827,7 +834,7 @@ mod tests {
         let crc = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         fs::write(&file, &bytes).unwrap();
-        let error = Identity::open(dir.path(), 7, true).unwrap_err();
+        let error = DirectoryIdentity::open(dir.path(), 7, true).unwrap_err();
         assert_eq!(error, StartError::FormatTooNew { file: file.clone(), found: 9, max: FORMAT });
         assert_eq!(fs::read(&file).unwrap(), bytes);
     }
@@ -835,7 +842,7 @@ mod tests {
     #[test]
     fn a_flipped_bit_or_a_lost_tail_anywhere_is_damage_and_never_a_panic() {
         let dir = dir();
-        drop(Identity::open(dir.path(), 7, true).unwrap());
+        drop(DirectoryIdentity::open(dir.path(), 7, true).unwrap());
         let file = dir.path().join(FILE);
         let bytes = fs::read(&file).unwrap();
         for at in 0..bytes.len() {
@@ -858,7 +865,7 @@ mod tests {
         fs::create_dir(dir.path().join("log")).unwrap();
         fs::write(dir.path().join("log/segment"), b"data").unwrap();
         for format in [false, true] {
-            let error = Identity::open(dir.path(), 7, format).unwrap_err();
+            let error = DirectoryIdentity::open(dir.path(), 7, format).unwrap_err();
             assert!(matches!(error, StartError::CorruptIdentity { .. }), "{error}");
         }
     }

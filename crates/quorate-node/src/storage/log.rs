@@ -8,17 +8,17 @@ use quorate::vote::RaftVote as _;
 use quorate_log::{Codec, Directory as _, LogError, LogStore, Options, Postcard};
 
 use crate::api::error::{StartError, is_lack_of_space};
-use crate::state::header::Frozen;
+use crate::state::header::FrozenState;
 use crate::state::raft_types::{LogId, NodeConfig, Vote};
-use crate::state::snapshots::Snapshots;
-use quorate_host::SiteDirectory;
+use crate::state::snapshots::NodeSnapshots;
+use quorate_host::HostDirectory;
 
 /// Minimum number of log segments that fit into the free disk space, unless commands need larger segments.
 const SEGMENTS_MIN: u64 = 16;
 
 /// The log is purged in whole segments, and always has two. So a small disk needs small segments, but each must hold
 /// any command.
-pub(crate) fn log_options(directory: &SiteDirectory, command_max: u64) -> Options {
+pub(crate) fn log_options(directory: &HostDirectory, command_max: u64) -> Options {
     let options = Options::default();
     let free = directory.free().unwrap_or(u64::MAX);
     let least = command_max.saturating_mul(2).min(options.segment_bytes);
@@ -52,7 +52,7 @@ pub(crate) fn refusal(error: LogError, dir: &Path) -> StartError {
 }
 
 /// Creates an empty log with this vote. Blocks.
-pub(crate) fn create_log(directory: SiteDirectory, vote: Option<&[u8]>) -> io::Result<()> {
+pub(crate) fn create_log(directory: HostDirectory, vote: Option<&[u8]>) -> io::Result<()> {
     // Larger commands get a larger segment when they come.
     let options = log_options(&directory, 0);
     let (log, mut writer) = <LogStore<NodeConfig, Postcard, _>>::stepped(directory, options)?;
@@ -71,8 +71,8 @@ pub(crate) fn encoded_vote(last: LogId) -> io::Result<Vec<u8>> {
 }
 
 /// Writes a snapshot to this directory.
-pub(crate) fn write_snapshot(dir: &Path, state: Frozen) -> io::Result<()> {
-    let snapshots = <Snapshots>::open(SiteDirectory::open(dir)?)?;
+pub(crate) fn write_snapshot(dir: &Path, state: FrozenState) -> io::Result<()> {
+    let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir)?)?;
     let (mut writer, position) = (snapshots.begin()?, state.position.clone());
     state.write(&mut writer)?;
     snapshots.publish(writer, &position).map(drop)

@@ -13,7 +13,7 @@ use crate::api::builder::Builder;
 use crate::api::error::StartError;
 use crate::atomic_files::{create_private_dir, remove_all, replace_file};
 use crate::state::disk_state_machine::io_error;
-use crate::state::on_disk::Machines;
+use crate::state::on_disk::StoreFactory;
 use quorate_host::fs;
 
 /// The file that marks such a directory.
@@ -50,8 +50,8 @@ fn settle_in(dir: &Path, wanted: bool, is_fresh: bool) -> Result<bool, StartErro
 }
 
 /// Shows callers the state before any command, as with a state in memory. It is created at each start, so its damage does no harm.
-pub(crate) async fn show_empty_state(options: &Builder, machines: &Machines) -> Result<(), StartError> {
-    let Machines::Disk(engines) = machines.clone() else { return Ok(()) };
+pub(crate) async fn show_empty_state(options: &Builder, machines: &StoreFactory) -> Result<(), StartError> {
+    let StoreFactory::Disk(engines) = machines.clone() else { return Ok(()) };
     let dir = options.data_dir.join(EMPTY_STATE);
     let shown = TokioRuntime::spawn_blocking(move || {
         remove_all(&dir).map_err(|error| StartError::io("remove", &dir, &error))?;

@@ -17,39 +17,39 @@ use crate::atomic_files::replace_file;
 use crate::repair::quarantine;
 use crate::repair::quarantine::REPAIR_FILE;
 use crate::state::old_formats::EntryCodec;
-use crate::state::on_disk::{Engines, Machines, Place, Prepared};
-use crate::state::raft_types::{LogId, NodeConfig, Position};
-use crate::state::replicated::Shared;
-use crate::state::snapshots::Snapshots;
+use crate::state::on_disk::{Engines, Prepared, StoreFactory, StoreLocation};
+use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
+use crate::state::replicated::ReplicatedState;
+use crate::state::snapshots::NodeSnapshots;
 use crate::storage::folders::{self, LOG, SNAPSHOTS};
-use crate::storage::identity::Identity;
+use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
 use crate::storage::log_only;
-use crate::storage::replace::{self, Part};
-use crate::storage::space::{Folders, Space};
+use crate::storage::replace::{self, DirectoryPart};
+use crate::storage::space::{NodeFolders, Space};
 use crate::storage::state_folders::{self, STATE, StateFolders};
 use crate::storage::vote_copy;
-use quorate_host::SiteDirectory;
+use quorate_host::HostDirectory;
 
 /// The open log, snapshots and state.
-pub(crate) struct Storage {
+pub(crate) struct NodeStorage {
     /// Holds nothing yet, unless it is on disk.
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) log: LogStore<NodeConfig, EntryCodec, SiteDirectory>,
-    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) shared: Arc<ReplicatedState>,
+    pub(crate) log: LogStore<NodeConfig, EntryCodec, HostDirectory>,
+    pub(crate) snapshots: Arc<NodeSnapshots>,
     pub(crate) space: Arc<Space>,
     /// Whether no other voter was known when the node ran last.
     pub(crate) is_only_voter: bool,
 }
 
-impl Storage {
+impl NodeStorage {
     /// Opens or creates the log and the snapshots. Reads and checks the log and the newest snapshot.
     ///
     /// If they are damaged, and other voters have the data, begins to [repair](crate::repair) them.
     pub(crate) async fn open(
         options: Builder,
-        identity: Arc<Identity>,
-        machines: Machines,
+        identity: Arc<DirectoryIdentity>,
+        machines: StoreFactory,
     ) -> Result<Self, StartError> {
         let opened = TokioRuntime::spawn_blocking(move || {
             let storage = Self::open_or_repair(&options, &identity, &machines)?;
@@ -65,7 +65,7 @@ impl Storage {
     }
 
     /// The position of the newest state that is stored; `None` if there is none.
-    pub(crate) fn position(&self) -> Option<Position> {
+    pub(crate) fn position(&self) -> Option<AppliedPosition> {
         let present = Some(self.shared.position()).filter(|position| position.applied.is_some());
         let newest = self.snapshots.newest().map(|newest| newest.position);
         present.into_iter().chain(newest).max_by_key(|position| position.applied)
@@ -73,8 +73,8 @@ impl Storage {
 
     fn open_or_repair(
         options: &Builder,
-        identity: &Identity,
-        machines: &Machines,
+        identity: &DirectoryIdentity,
+        machines: &StoreFactory,
     ) -> Result<Self, StartError> {
         let dir = &options.data_dir;
         let fault = match Self::open_parts(options, identity, machines) {
@@ -97,7 +97,7 @@ impl Storage {
 
     /// Checks that the log has no history if the node belongs to no cluster. Otherwise, the identity is not that of the log,
     /// and the node could bootstrap a second cluster.
-    fn check_identity(&self, dir: &Path, identity: &Identity) -> Result<(), StartError> {
+    fn check_identity(&self, dir: &Path, identity: &DirectoryIdentity) -> Result<(), StartError> {
         let bounds = self.log.log().bounds().map_err(|error| unusable(&error))?;
         if identity.cluster_id().is_some() || (bounds.entries.is_none() && bounds.purged.is_none()) {
             return Ok(());
@@ -106,23 +106,31 @@ impl Storage {
         Err(StartError::CorruptIdentity { file: dir.join("identity"), cause })
     }
 
-    fn open_parts(options: &Builder, identity: &Identity, machines: &Machines) -> Result<Self, Fault> {
+    fn open_parts(
+        options: &Builder,
+        identity: &DirectoryIdentity,
+        machines: &StoreFactory,
+    ) -> Result<Self, OpenFailure> {
         let open = |dir: &Path| {
-            SiteDirectory::open(dir).map_err(|error| Fault::other(StartError::io("open", dir, &error)))
+            HostDirectory::open(dir).map_err(|error| OpenFailure::other(StartError::io("open", dir, &error)))
         };
         let snapshot_dir = options.data_dir.join(SNAPSHOTS);
         let directory = open(&snapshot_dir)?;
-        let snapshots = <Snapshots>::open(directory.clone()).map_err(|error| match error.downcast() {
-            Ok(error) => Fault { is_log: false, are_snapshots: true, ..Fault::of(error, &snapshot_dir) },
-            Err(error) => Fault::other(unusable(&error)),
+        let snapshots = <NodeSnapshots>::open(directory.clone()).map_err(|error| match error.downcast() {
+            Ok(error) => {
+                OpenFailure { is_log: false, are_snapshots: true, ..OpenFailure::of(error, &snapshot_dir) }
+            }
+            Err(error) => OpenFailure::other(unusable(&error)),
         })?;
         let log_dir = options.data_dir.join(LOG);
         let log_folder = open(&log_dir)?;
         let log_options = log_options(&log_folder, options.limits.command_bytes as u64);
         let opened = LogStore::stepped(log_folder.clone(), log_options);
-        let (mut log, writer) = opened.map_err(|error| Fault::of(error, &log_dir))?;
+        let (mut log, writer) = opened.map_err(|error| OpenFailure::of(error, &log_dir))?;
         log.set_runner(
-            log_folder.run(writer).map_err(|error| Fault::other(StartError::io("open", &log_dir, &error)))?,
+            log_folder
+                .run(writer)
+                .map_err(|error| OpenFailure::other(StartError::io("open", &log_dir, &error)))?,
         );
         if let Some(cut) = &log.report().cut {
             tracing::warn!(
@@ -130,24 +138,24 @@ impl Storage {
                 "a crash interrupted the last write to the log, which is discarded; no acknowledged entry is lost"
             );
         }
-        let state = at_once(log.get_log_state()).map_err(|error| Fault::other(unusable(&error)))?;
+        let state = at_once(log.get_log_state()).map_err(|error| OpenFailure::other(unusable(&error)))?;
         let purged = state.last_purged_log_id;
         let shared = match machines {
-            Machines::Memory(application) => {
-                state_folders::refuse(&options.data_dir).map_err(Fault::other)?;
+            StoreFactory::Memory(application) => {
+                state_folders::refuse(&options.data_dir).map_err(OpenFailure::other)?;
                 check_reach(&options.data_dir, &snapshots, purged)?;
-                Shared::new(application.clone())
+                ReplicatedState::new(application.clone())
             }
-            Machines::Disk(engines) => {
+            StoreFactory::Disk(engines) => {
                 let (place, state) = open_state(&options.data_dir, identity, engines.clone())?;
                 let applied = state.position().applied;
                 if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
                     return Err(behind(&options.data_dir, applied, purged));
                 }
                 if snapshots.newest().is_some_and(|newest| newest.position.applied <= applied) {
-                    snapshots.clear().map_err(|error| Fault::other(unusable(&error)))?;
+                    snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
                 }
-                Shared::on_disk(place, state).1
+                ReplicatedState::on_disk(place, state).1
             }
         };
         let reached = log.log().clone();
@@ -156,7 +164,7 @@ impl Storage {
         };
         let states = shared.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
         let snapshots = snapshots.of(&shared, directory.clone(), reaches);
-        let folders = Folders { log: log_folder, snapshots: directory, states };
+        let folders = NodeFolders { log: log_folder, snapshots: directory, states };
         let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
         let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
         Ok(Self { shared, log, snapshots, space: Arc::new(space), is_only_voter })
@@ -164,45 +172,51 @@ impl Storage {
 }
 
 /// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
-fn check_reach(data_dir: &Path, snapshots: &Snapshots, purged: Option<LogId>) -> Result<(), Fault> {
+fn check_reach(data_dir: &Path, snapshots: &NodeSnapshots, purged: Option<LogId>) -> Result<(), OpenFailure> {
     if let Some(purged) = purged
-        && !folders::holds_snapshot(data_dir).map_err(Fault::other)?
+        && !folders::holds_snapshot(data_dir).map_err(OpenFailure::other)?
     {
         let cause = format!("holds no snapshot, and the log begins after entry {}", purged.index);
         let is_damage = quarantine::is_running(data_dir);
-        return Err(Fault { is_damage, ..Fault::other(folders::missing(&data_dir.join(SNAPSHOTS), cause)) });
+        return Err(OpenFailure {
+            is_damage,
+            ..OpenFailure::other(folders::missing(&data_dir.join(SNAPSHOTS), cause))
+        });
     }
     let reach = snapshots.check_reach(purged.as_ref());
-    reach.map_err(|error| Fault { is_damage: true, ..Fault::other(unusable(&error)) })
+    reach.map_err(|error| OpenFailure { is_damage: true, ..OpenFailure::other(unusable(&error)) })
 }
 
 /// Opens the newest state on disk, or creates an empty one.
 fn open_state(
     data_dir: &Path,
-    identity: &Identity,
+    identity: &DirectoryIdentity,
     engines: Arc<dyn Engines>,
-) -> Result<(Place, Prepared<NodeConfig>), Fault> {
-    let place = Place { engines, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
+) -> Result<(StoreLocation, Prepared<NodeConfig>), OpenFailure> {
+    let place =
+        StoreLocation { engines, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
     match place.open_or_create(Sessions::default()) {
         Ok(state) => Ok((place, state)),
-        Err(error) if is_lack_of_space(&error) => Err(Fault::other(unwritten(&data_dir.join(STATE), &error))),
+        Err(error) if is_lack_of_space(&error) => {
+            Err(OpenFailure::other(unwritten(&data_dir.join(STATE), &error)))
+        }
         Err(error) => {
             let is_damage = error.kind() == io::ErrorKind::InvalidData;
             let error = StartError::State { dir: data_dir.join(STATE), cause: error.to_string() };
-            Err(Fault { is_damage, is_state: true, ..Fault::other(error) })
+            Err(OpenFailure { is_damage, is_state: true, ..OpenFailure::other(error) })
         }
     }
 }
 
 /// The state on disk lacks entries that the log does not hold any more.
-fn behind(data_dir: &Path, applied: Option<LogId>, purged: Option<LogId>) -> Fault {
+fn behind(data_dir: &Path, applied: Option<LogId>, purged: Option<LogId>) -> OpenFailure {
     let [applied, purged] = [applied, purged].map(|last| last.map_or(0, |last| last.index));
     let cause = format!("ends at entry {applied}, and the log begins after entry {purged}");
-    Fault { is_damage: true, ..Fault::other(folders::missing(&data_dir.join(STATE), cause)) }
+    OpenFailure { is_damage: true, ..OpenFailure::other(folders::missing(&data_dir.join(STATE), cause)) }
 }
 
 /// Why the log or the snapshots cannot be opened.
-struct Fault {
+struct OpenFailure {
     error: StartError,
     /// Whether data is damaged or missing that other members have.
     is_damage: bool,
@@ -214,7 +228,7 @@ struct Fault {
     is_state: bool,
 }
 
-impl Fault {
+impl OpenFailure {
     fn of(error: LogError, dir: &Path) -> Self {
         // There is a copy of the vote.
         let is_damage = error.is_damage() || matches!(error, LogError::VoteLost { .. });
@@ -230,8 +244,8 @@ impl Fault {
     }
 }
 
-impl From<Fault> for StartError {
-    fn from(fault: Fault) -> Self {
+impl From<OpenFailure> for StartError {
+    fn from(fault: OpenFailure) -> Self {
         fault.error
     }
 }
@@ -241,7 +255,12 @@ impl From<Fault> for StartError {
 /// # Errors
 ///
 /// The vote is damaged too, or the disk fails.
-fn set_aside(data_dir: &Path, identity: &Identity, cause: &str, are_damaged: bool) -> Result<(), StartError> {
+fn set_aside(
+    data_dir: &Path,
+    identity: &DirectoryIdentity,
+    cause: &str,
+    are_damaged: bool,
+) -> Result<(), StartError> {
     let parts = prepare(data_dir, identity, cause, are_damaged);
     identity.replace(parts.map_err(|error| unwritten(data_dir, &error))?, None)
 }
@@ -249,20 +268,20 @@ fn set_aside(data_dir: &Path, identity: &Identity, cause: &str, are_damaged: boo
 /// Writes the new parts beside the damaged ones.
 pub(crate) fn prepare(
     data_dir: &Path,
-    identity: &Identity,
+    identity: &DirectoryIdentity,
     cause: &str,
     are_damaged: bool,
-) -> io::Result<Vec<Part>> {
-    let vote = read_vote(&SiteDirectory::open(data_dir.join(LOG))?);
+) -> io::Result<Vec<DirectoryPart>> {
+    let vote = read_vote(&HostDirectory::open(data_dir.join(LOG))?);
     let vote = vote.or_else(|error| vote_copy::read(data_dir, &identity.owner()).map_err(|_| error))?;
     // From now on, a crash leaves a node that does not vote.
     replace_file(data_dir, REPAIR_FILE, format!("{cause}\n").as_bytes())?;
-    let next = Part::Log.next(data_dir)?;
-    create_log(SiteDirectory::open(&next)?, vote.as_deref())?;
+    let next = DirectoryPart::Log.next(data_dir)?;
+    create_log(HostDirectory::open(&next)?, vote.as_deref())?;
     folders::mark_log(&next, &identity.owner())?;
     if !are_damaged {
-        return Ok(vec![Part::Log]);
+        return Ok(vec![DirectoryPart::Log]);
     }
-    Part::Snapshots.next(data_dir)?;
-    Ok(vec![Part::Snapshots, Part::Log])
+    DirectoryPart::Snapshots.next(data_dir)?;
+    Ok(vec![DirectoryPart::Snapshots, DirectoryPart::Log])
 }

@@ -37,15 +37,15 @@ const OLD: &str = "old";
 /// A part whose files can be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Part {
+pub(crate) enum DirectoryPart {
     Snapshots,
     Log,
 }
 
 /// A decided change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Change {
-    parts: Vec<Part>,
+pub(crate) struct Replacement {
+    parts: Vec<DirectoryPart>,
     /// The recovery that this change is a part of. Without one, the identity stays.
     pub(crate) recovery: Option<Recovery>,
 }
@@ -77,7 +77,7 @@ pub struct Recovered {
     pub lost: u64,
 }
 
-impl Part {
+impl DirectoryPart {
     fn folder(self, dir: &Path) -> PathBuf {
         dir.join(match self {
             Self::Snapshots => SNAPSHOTS,
@@ -95,26 +95,26 @@ impl Part {
 }
 
 /// Decides to replace these parts, whose new files are complete. This cannot be undone.
-pub(crate) fn decide(dir: &Path, parts: Vec<Part>, recovery: Option<Recovery>) -> io::Result<()> {
+pub(crate) fn decide(dir: &Path, parts: Vec<DirectoryPart>, recovery: Option<Recovery>) -> io::Result<()> {
     for part in &parts {
         let folder = part.folder(dir);
         remove_all(&folder.join(READY))?;
         sync(folder.join(NEXT))?;
         sync(&folder)?;
     }
-    let change = serde_json::to_vec(&Change { parts, recovery }).map_err(io::Error::other)?;
+    let change = serde_json::to_vec(&Replacement { parts, recovery }).map_err(io::Error::other)?;
     replace_file(dir, CHANGE_FILE, &change)
 }
 
 /// Puts the new files of a decided change into their place. Returns the change, until it is [finished](finish).
-pub(crate) fn complete(dir: &Path) -> Result<Option<Change>, StartError> {
+pub(crate) fn complete(dir: &Path) -> Result<Option<Replacement>, StartError> {
     let Some(change) = decided(dir)? else { return Ok(None) };
     while advance(dir, &change)? {}
     Ok(Some(change))
 }
 
 /// Makes the next step of a decided change. Returns whether there was one.
-fn advance(dir: &Path, change: &Change) -> Result<bool, StartError> {
+fn advance(dir: &Path, change: &Replacement) -> Result<bool, StartError> {
     for part in &change.parts {
         let folder = part.folder(dir);
         let [next, ready, old] = [NEXT, READY, OLD].map(|name| folder.join(name));
@@ -140,7 +140,7 @@ fn advance(dir: &Path, change: &Change) -> Result<bool, StartError> {
 }
 
 /// Ends a change that is complete, and removes what is left over. The replaced files stay if `keep_old`.
-pub(crate) fn finish(dir: &Path, change: &Change, keep_old: bool) -> io::Result<()> {
+pub(crate) fn finish(dir: &Path, change: &Replacement, keep_old: bool) -> io::Result<()> {
     let decided = dir.join(CHANGE_FILE);
     match &change.recovery {
         Some(_) => fs::rename(decided, dir.join(RECOVERED_FILE))?,
@@ -152,7 +152,7 @@ pub(crate) fn finish(dir: &Path, change: &Change, keep_old: bool) -> io::Result<
 
 /// Removes the files of changes that were never decided, and the replaced ones unless `keep_old`.
 pub(crate) fn tidy(dir: &Path, keep_old: bool) -> io::Result<()> {
-    for part in [Part::Log, Part::Snapshots] {
+    for part in [DirectoryPart::Log, DirectoryPart::Snapshots] {
         let folder = part.folder(dir);
         remove_all(&folder.join(NEXT))?;
         remove_all(&folder.join(READY))?;
@@ -165,7 +165,7 @@ pub(crate) fn tidy(dir: &Path, keep_old: bool) -> io::Result<()> {
 
 /// The recovery with which this directory came to its cluster, unless it is [forgotten](forget_recovery).
 pub(crate) fn recovery(dir: &Path) -> Option<Recovery> {
-    let change: Change = serde_json::from_slice(&read_small(&dir.join(RECOVERED_FILE)).ok()?).ok()?;
+    let change: Replacement = serde_json::from_slice(&read_small(&dir.join(RECOVERED_FILE)).ok()?).ok()?;
     change.recovery
 }
 
@@ -174,7 +174,7 @@ pub(crate) fn forget_recovery(dir: &Path) -> io::Result<()> {
     if fs::exists(dir.join(GROUPS)) { Ok(()) } else { remove_file(&dir.join(RECOVERED_FILE)) }
 }
 
-fn decided(dir: &Path) -> Result<Option<Change>, StartError> {
+fn decided(dir: &Path) -> Result<Option<Replacement>, StartError> {
     let file = dir.join(CHANGE_FILE);
     let failed = |error: io::Error| StartError::io("read", &file, &error);
     match read_small(&file) {
@@ -207,7 +207,7 @@ fn first_file(folder: &Path) -> io::Result<Option<PathBuf>> {
 #[cfg(test)]
 pub(crate) fn interrupted(
     dir: &Path,
-    parts: &[Part],
+    parts: &[DirectoryPart],
     recovery: Option<&Recovery>,
     states: &Path,
 ) -> Vec<PathBuf> {

@@ -20,8 +20,8 @@ use crate::api::error::StartError;
 use crate::api::member::{EntryId, NodeId, Uid};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
-use crate::storage::identity::{Identity, Skipped};
-use crate::storage::open::Storage;
+use crate::storage::identity::{DirectoryIdentity, Skipped};
+use crate::storage::open::NodeStorage;
 
 /// Makes a starting node skip these entries, unless it has applied them.
 ///
@@ -29,8 +29,8 @@ use crate::storage::open::Storage;
 /// blank, stay as they are.
 pub(crate) async fn skip(
     named: &[EntryId],
-    identity: &Arc<Identity>,
-    storage: &mut Storage,
+    identity: &Arc<DirectoryIdentity>,
+    storage: &mut NodeStorage,
 ) -> Result<(), StartError> {
     // A node without a cluster receives blank entries from the members that it joins.
     if identity.cluster_id().is_some() {
@@ -59,8 +59,8 @@ pub(crate) async fn skip(
 /// Handles the entries that an older version skipped like all others, if this node has not met one of them, or is about to
 /// skip others. Older versions cannot start with the directory after that.
 async fn renew_settled(
-    identity: &Arc<Identity>,
-    storage: &mut Storage,
+    identity: &Arc<DirectoryIdentity>,
+    storage: &mut NodeStorage,
     end: (u64, u64),
     is_due: bool,
 ) -> Result<(), StartError> {
@@ -77,8 +77,8 @@ async fn renew_settled(
 }
 
 async fn change(
-    identity: &Arc<Identity>,
-    change: impl FnOnce(&Identity) -> io::Result<()> + Send + 'static,
+    identity: &Arc<DirectoryIdentity>,
+    change: impl FnOnce(&DirectoryIdentity) -> io::Result<()> + Send + 'static,
 ) -> Result<(), StartError> {
     let identity = identity.clone();
     let changed = TokioRuntime::spawn_blocking(move || change(&identity)).await;
@@ -86,7 +86,7 @@ async fn change(
 }
 
 /// Whether a node holds an entry, or a blank one in its place, or a snapshot that covers it.
-async fn has_met(entry: &EntryId, storage: &mut Storage) -> Result<bool, StartError> {
+async fn has_met(entry: &EntryId, storage: &mut NodeStorage) -> Result<bool, StartError> {
     let applied = storage.position().and_then(|newest| newest.applied);
     if applied.is_some_and(|applied| applied.index >= entry.index) {
         return Ok(true);
@@ -100,7 +100,7 @@ async fn has_met(entry: &EntryId, storage: &mut Storage) -> Result<bool, StartEr
 }
 
 /// All members that the log and the newest snapshot name, also removed ones.
-async fn members_of(storage: &mut Storage) -> Result<BTreeSet<(NodeId, Uid)>, StartError> {
+async fn members_of(storage: &mut NodeStorage) -> Result<BTreeSet<(NodeId, Uid)>, StartError> {
     let mut members = BTreeSet::new();
     if let Some(newest) = storage.position() {
         let known = newest.members;
@@ -139,7 +139,7 @@ fn kept(before: &[Skipped], named: &[EntryId], end: (u64, u64)) -> Vec<Skipped> 
 }
 
 /// Term and index of the last entry that a node holds.
-async fn end_of(storage: &mut Storage) -> Result<(u64, u64), StartError> {
+async fn end_of(storage: &mut NodeStorage) -> Result<(u64, u64), StartError> {
     let state = storage.log.get_log_state().await.map_err(unusable)?;
     let applied = storage.position().and_then(|newest| newest.applied);
     Ok(state.last_log_id.max(applied).map_or((0, 0), |last| (last.leader_id.term, last.index)))
@@ -148,7 +148,7 @@ async fn end_of(storage: &mut Storage) -> Result<(u64, u64), StartError> {
 /// Whether to skip an entry, and [from where on](Skipped::unmet_at) it is unmet.
 async fn is_to_skip(
     entry: &EntryId,
-    storage: &mut Storage,
+    storage: &mut NodeStorage,
     end: (u64, u64),
 ) -> Result<Option<Option<(u64, u64)>>, StartError> {
     let covers = |log_id: Option<LogId>| log_id.is_some_and(|log_id| log_id.index >= entry.index);

@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 use crate::api::error::NotAccepted;
 use crate::state::apply::entry_size;
 use crate::state::raft_types::NodeConfig;
-use crate::state::snapshots::Snapshots;
-use quorate_host::SiteDirectory;
+use crate::state::snapshots::NodeSnapshots;
+use quorate_host::HostDirectory;
 
 /// Interval between checks whether there is room for a waiting write.
 const ROOM_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,21 +39,21 @@ const GROWTH_MIN: u64 = 1024 * 1024;
 const UNSTORED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The folders of a node. Each may be on a disk of its own.
-pub(crate) struct Folders {
-    pub(crate) log: SiteDirectory,
-    pub(crate) snapshots: SiteDirectory,
+pub(crate) struct NodeFolders {
+    pub(crate) log: HostDirectory,
+    pub(crate) snapshots: HostDirectory,
     /// `None` if the state is in memory.
-    pub(crate) states: Option<SiteDirectory>,
+    pub(crate) states: Option<HostDirectory>,
 }
 
 /// The disk space of a node.
 pub(crate) struct Space {
-    log: Log<SiteDirectory>,
-    snapshots: Arc<Snapshots>,
+    log: Log<HostDirectory>,
+    snapshots: Arc<NodeSnapshots>,
     /// Where the state is stored: in an engine, or as snapshots.
-    directory: SiteDirectory,
+    directory: HostDirectory,
     /// The folder of the log, if it is on another disk.
-    log_apart: Option<SiteDirectory>,
+    log_apart: Option<HostDirectory>,
     log_bytes_min: u64,
     /// Bytes of entries from the leader that were admitted, but are not in the log yet.
     arriving: AtomicU64,
@@ -67,7 +67,7 @@ pub(crate) struct Space {
 
 /// Disk usage in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub(crate) struct DiskUsage {
     /// Free space on the disk of the state.
     pub(crate) free: u64,
     /// Free space on the disk of the log, if that is another one.
@@ -84,7 +84,7 @@ pub(crate) struct Usage {
     log_bytes_min: u64,
 }
 
-impl Usage {
+impl DiskUsage {
     /// The size of the state, and of the log that was applied since.
     pub(crate) fn data(&self) -> u64 {
         self.state.saturating_add(self.grown)
@@ -139,11 +139,11 @@ impl Usage {
 impl Space {
     /// Also returns the snapshots, which then know where the state is.
     pub(crate) fn new(
-        log: Log<SiteDirectory>,
-        folders: Folders,
-        snapshots: Snapshots,
+        log: Log<HostDirectory>,
+        folders: NodeFolders,
+        snapshots: NodeSnapshots,
         log_bytes_min: u64,
-    ) -> (Self, Arc<Snapshots>) {
+    ) -> (Self, Arc<NodeSnapshots>) {
         let states_apart = folders.states.clone().filter(|states| states.is_apart_from(&folders.snapshots));
         let snapshots = Arc::new(snapshots.with_streams(states_apart));
         let directory = folders.states.unwrap_or(folders.snapshots);
@@ -177,8 +177,8 @@ impl Space {
         self.snapshots.request();
     }
 
-    pub(crate) fn usage(&self) -> Usage {
-        Usage {
+    pub(crate) fn usage(&self) -> DiskUsage {
+        DiskUsage {
             free: self.directory.free().unwrap_or(u64::MAX),
             log_free: self.log_apart.as_ref().map(|log| log.free().unwrap_or(u64::MAX)),
             state: self.snapshots.state_bytes(),
@@ -195,10 +195,10 @@ impl Space {
     }
 
     /// Bytes of entries that the log can take at all, also in the space that is reserved.
-    fn room_max(&self) -> u64 {
+    fn available_bytes_max(&self) -> u64 {
         let has_failed = self.snapshots.is_of_engine() && self.snapshots.failure().is_some();
         let is_behind = has_failed && self.snapshots.grown() >= UNSTORED_BYTES_MAX;
-        if is_behind { 0 } else { self.log.room_max() }
+        if is_behind { 0 } else { self.log.available_bytes_max() }
     }
 
     /// Whether a snapshot is being taken.
@@ -261,7 +261,9 @@ impl Space {
     fn fits(&self, bytes: u64, reserved: u64) -> bool {
         let needed = bytes.saturating_add(reserved);
         let is_tight = self.is_tight.load(Ordering::Relaxed);
-        self.log.room() >= needed && (!is_tight || self.usage().left() >= needed) && !self.is_unstored()
+        self.log.available_bytes() >= needed
+            && (!is_tight || self.usage().left() >= needed)
+            && !self.is_unstored()
     }
 
     /// Admits a command on the leader. `in_flight` returns the bytes of all proposals in flight, including this one. If
@@ -273,7 +275,7 @@ impl Space {
         within: Duration,
     ) -> Result<(), NotAccepted> {
         let fits = || !self.is_quorum_full() && self.fits(in_flight(), RESERVED_BYTES);
-        if fits() || (frees_space() && self.room_max() >= in_flight().saturating_add(LOG_BYTES)) {
+        if fits() || (frees_space() && self.available_bytes_max() >= in_flight().saturating_add(LOG_BYTES)) {
             return Ok(());
         }
         let waited = timeout(within, async {
@@ -293,24 +295,27 @@ impl Space {
     /// heartbeats continue. In the log, they would block everything after them.
     ///
     /// The entries count as arriving until the result is dropped.
-    pub(crate) async fn arrive(self: &Arc<Self>, request: &AppendEntriesRequest<NodeConfig>) -> Arriving {
+    pub(crate) async fn arrive(
+        self: &Arc<Self>,
+        request: &AppendEntriesRequest<NodeConfig>,
+    ) -> ArrivingEntries {
         let bytes = request.entries.iter().map(entry_size::<NodeConfig>).sum();
         let needed = || self.arriving.load(Ordering::Relaxed).saturating_add(bytes).saturating_add(LOG_BYTES);
-        while bytes > 0 && self.room_max() < needed() {
+        while bytes > 0 && self.available_bytes_max() < needed() {
             sleep(ROOM_INTERVAL).await;
         }
         self.arriving.fetch_add(bytes, Ordering::Relaxed);
-        Arriving { space: self.clone(), bytes }
+        ArrivingEntries { space: self.clone(), bytes }
     }
 }
 
 /// Entries from the leader that were admitted, but are not in the log yet.
-pub(crate) struct Arriving {
+pub(crate) struct ArrivingEntries {
     space: Arc<Space>,
     bytes: u64,
 }
 
-impl Drop for Arriving {
+impl Drop for ArrivingEntries {
     fn drop(&mut self) {
         self.space.arriving.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -323,10 +328,10 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     /// A disk with two snapshots of the state and the log since the newer one. The older snapshot will be deleted.
-    fn usage(total: u64, state: u64, grown: u64) -> Usage {
+    fn usage(total: u64, state: u64, grown: u64) -> DiskUsage {
         let free = total.saturating_sub(2 * state + grown) * MIB;
         let (state, grown) = (state * MIB, grown * MIB);
-        Usage {
+        DiskUsage {
             free,
             log_free: None,
             state,
@@ -355,7 +360,7 @@ mod tests {
 
     #[test]
     fn a_large_state_on_disk_is_synced_often_and_keeps_a_part_of_the_log() {
-        let on_disk = |total, state, grown| Usage {
+        let on_disk = |total, state, grown| DiskUsage {
             free: total * MIB,
             needed: 2 * grown * MIB,
             is_of_engine: true,
@@ -367,7 +372,7 @@ mod tests {
         assert_eq!(on_disk(90_000, 50_000, 0).kept(), (1024 * MIB, 45_000 * MIB));
         assert_eq!(on_disk(1_000, 50_000, 0).kept(), (500 * MIB, 500 * MIB));
         assert_eq!(on_disk(90_000, 100, 0).kept(), (50 * MIB, 200 * MIB));
-        let apart = Usage { log_free: Some(100 * MIB), ..on_disk(90_000, 50_000, 0) };
+        let apart = DiskUsage { log_free: Some(100 * MIB), ..on_disk(90_000, 50_000, 0) };
         assert_eq!(apart.kept(), (50 * MIB, 50 * MIB));
     }
 

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::error::StartError;
 use crate::atomic_files::{create_private_dir, remove_all, remove_file, replace_file, sync};
-use crate::state::on_disk::Folders;
+use crate::state::on_disk::StoreFolders;
 use crate::state::raft_metadata::decode_row;
-use crate::state::raft_types::Position;
+use crate::state::raft_types::AppliedPosition;
 use crate::storage::folders;
-use quorate_host::{Site, fs, lacks_descriptors};
+use quorate_host::{Host, fs, lacks_descriptors};
 
 /// File descriptors that must be free for a flush. That of `lsm-tree` needs three, and may begin a merge.
 const FLUSH_DESCRIPTORS: usize = 16;
@@ -31,7 +31,7 @@ const DAMAGED: &str = "damaged";
 /// The states in a data directory.
 #[derive(Debug)]
 pub(crate) struct StateFolders {
-    site: Site,
+    host: Host,
     dir: PathBuf,
     /// The greatest number that was used when the directory was opened. It is not used again: a process that is ending may
     /// still close a state in such a folder, and its engine would remove files of the new one.
@@ -40,7 +40,7 @@ pub(crate) struct StateFolders {
 
 impl StateFolders {
     pub(crate) fn of(data_dir: &Path) -> Self {
-        Self { site: Site::default(), dir: data_dir.join(STATE), used: AtomicU64::new(0) }
+        Self { host: Host::default(), dir: data_dir.join(STATE), used: AtomicU64::new(0) }
     }
 
     /// Moves the present state out of the way. It is kept until it is [forgotten](Self::forget_damaged). Blocks.
@@ -62,7 +62,7 @@ impl StateFolders {
     }
 
     /// The position up to which the newest state is durable at least. `None` if there is no state on disk. Blocks.
-    pub(crate) fn noted_position(&self) -> io::Result<Option<Position>> {
+    pub(crate) fn noted_position(&self) -> io::Result<Option<AppliedPosition>> {
         let Some(number) = self.newest_number()? else { return Ok(None) };
         let (_, position, _) = decode_row(&fs::read(self.mark_of(number))?)?;
         Ok(Some(position))
@@ -98,7 +98,7 @@ impl StateFolders {
 
     fn names(&self) -> io::Result<Vec<String>> {
         match fs::list(&self.dir) {
-            Ok(entries) => Ok(entries.iter().map(fs::Entry::name).collect()),
+            Ok(entries) => Ok(entries.iter().map(fs::DirEntry::name).collect()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -113,7 +113,7 @@ impl StateFolders {
     }
 }
 
-impl Folders for StateFolders {
+impl StoreFolders for StateFolders {
     fn check_descriptors(&self) -> io::Result<()> {
         let opened: io::Result<Vec<_>> = (0..FLUSH_DESCRIPTORS).map(|_| fs::File::open(&self.dir)).collect();
         opened.err().filter(lacks_descriptors).map_or(Ok(()), Err)
@@ -156,7 +156,7 @@ impl Folders for StateFolders {
 
     fn remove(&self, folder: &Path) -> io::Result<()> {
         // Destructors call this, and a simulated node may be dropped outside of its process.
-        self.site.ensure_current()?;
+        self.host.ensure_current()?;
         // Without its mark, the next start removes what is left.
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         for ending in [WHOLE, RECOVERED] {
@@ -166,7 +166,7 @@ impl Folders for StateFolders {
     }
 
     fn size(&self, folder: &Path) -> u64 {
-        let size = |entry: fs::Entry| match entry.is_dir {
+        let size = |entry: fs::DirEntry| match entry.is_dir {
             true => self.size(&entry.path),
             // An engine may remove a file at any time.
             false => fs::symlink_metadata(&entry.path).map_or(0, |metadata| metadata.len),

@@ -14,16 +14,16 @@ use quorate_log::{Log, StoredFile as _};
 use serde::{Deserialize, Serialize};
 
 use crate::atomic_files::{read_text, remove_file, sync, sync_parent, with_checksum, without_checksum};
-use crate::storage::folders::{self, Owner};
-use quorate_host::SiteDirectory;
+use crate::storage::folders::{self, FolderOwner};
+use quorate_host::HostDirectory;
 use quorate_host::fs::{File, OpenOptions};
 
 const FILE: &str = "vote";
 
 /// The first line of the file, as JSON. The second one is a checksum.
 #[derive(Debug, Serialize, Deserialize)]
-struct Copy {
-    owner: Owner,
+struct VoteRecord {
+    owner: FolderOwner,
     /// As the log encodes it; empty if there was none.
     vote: Vec<u8>,
 }
@@ -33,7 +33,7 @@ struct Copy {
 /// # Errors
 ///
 /// An outdated copy cannot be removed. A full disk is no error.
-pub(crate) fn keep(dir: &Path, owner: &Owner, log: &Log<SiteDirectory>) -> io::Result<()> {
+pub(crate) fn keep(dir: &Path, owner: &FolderOwner, log: &Log<HostDirectory>) -> io::Result<()> {
     let path = dir.join(FILE);
     let opened = OpenOptions::new().create(true).write(true).open(&path);
     let file = match opened.and_then(|file| sync(dir).map(|()| file)) {
@@ -42,7 +42,7 @@ pub(crate) fn keep(dir: &Path, owner: &Owner, log: &Log<SiteDirectory>) -> io::R
     };
     let owner = owner.clone();
     let save = move |vote: &[u8]| {
-        let written = write(&file, Copy { owner: owner.clone(), vote: vote.to_vec() });
+        let written = write(&file, VoteRecord { owner: owner.clone(), vote: vote.to_vec() });
         written.or_else(|error| empty(&file, &path, &error).or_else(|_| give_up(&path, &error)))
     };
     save(&log.vote()?.unwrap_or_default())?;
@@ -51,7 +51,7 @@ pub(crate) fn keep(dir: &Path, owner: &Owner, log: &Log<SiteDirectory>) -> io::R
 }
 
 /// Overwrites the file in place, which works on a full disk too.
-fn write(file: &File, copy: Copy) -> io::Result<()> {
+fn write(file: &File, copy: VoteRecord) -> io::Result<()> {
     let line = serde_json::to_string(&copy).map_err(io::Error::other)? + "\n";
     file.write_at(with_checksum(&line).as_bytes(), 0)?;
     file.sync_data()
@@ -80,10 +80,10 @@ fn warn(path: &Path, error: &io::Error) {
 /// # Errors
 ///
 /// There is no valid copy.
-pub(crate) fn read(dir: &Path, last: &Owner) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read(dir: &Path, last: &FolderOwner) -> io::Result<Option<Vec<u8>>> {
     let text = read_text(&dir.join(FILE))?;
     let damaged = || io::Error::other("the copy of the vote is damaged");
-    let Copy { owner, vote } = serde_json::from_str(without_checksum(&text).ok_or_else(damaged)?)?;
+    let VoteRecord { owner, vote } = serde_json::from_str(without_checksum(&text).ok_or_else(damaged)?)?;
     let marked = folders::last_marked(dir, last);
     if owner.directory != last.directory || marked.is_none_or(|marked| owner.start < marked) {
         return Err(io::Error::other("the copy of the vote is outdated"));

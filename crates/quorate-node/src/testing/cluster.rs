@@ -44,12 +44,12 @@ const USUAL_HEARTBEAT_MS: u64 = 100;
 /// So does a panic of a [task](Program::task). A cluster cannot be used inside an async runtime.
 pub struct TestCluster<S> {
     pub(super) program: Program<S>,
-    pub(super) machines: Machines,
+    pub(super) machines: TestMachines,
 }
 
 /// The part of a cluster that stays when its program changes.
-pub(super) struct Machines {
-    pub(super) members: BTreeMap<NodeId, Member>,
+pub(super) struct TestMachines {
+    pub(super) members: BTreeMap<NodeId, TestMember>,
     pub(super) world: World,
     pub(super) seed: u64,
     pub(super) random: Random,
@@ -61,14 +61,14 @@ pub(super) struct Machines {
     real_folders: RealFolders,
 }
 
-pub(super) struct Member {
+pub(super) struct TestMember {
     pub(super) machine: Machine,
     /// `None` while the member is down.
-    pub(super) running: Option<Running>,
+    pub(super) running: Option<RunningMember>,
     pub(super) is_removed: bool,
 }
 
-pub(super) struct Running {
+pub(super) struct RunningMember {
     pub(super) process: Process,
     pub(super) node: Node<()>,
     /// The `Node` with the state of its program, which may be an earlier one.
@@ -90,7 +90,7 @@ impl<S: StateMachine> TestCluster<S> {
         }
         let (members, cuts, panic, real_folders) = Default::default();
         let (world, random) = (World::new(seed), Random::new(!seed));
-        let machines = Machines { members, world, seed, random, cuts, panic, real_folders };
+        let machines = TestMachines { members, world, seed, random, cuts, panic, real_folders };
         let mut cluster = Self { program: program.into(), machines };
         for _ in 0..size {
             cluster.add_member();
@@ -107,7 +107,7 @@ impl<S: StateMachine> TestCluster<S> {
         }
         let machine = self.machines.world.machine(ip(id));
         machine.disk(DATA).set_capacity(Some(DISK_BYTES));
-        self.machines.members.insert(id, Member { machine, running: None, is_removed: false });
+        self.machines.members.insert(id, TestMember { machine, running: None, is_removed: false });
         self.restart(id);
         id
     }
@@ -263,7 +263,7 @@ impl<S: StateMachine> TestCluster<S> {
             self.machines.spawn(id, &process, process.with(|| task(node.clone())));
         }
         self.machines.member(id).running =
-            Some(Running { process, node: node.untyped(), typed: Box::new(node) });
+            Some(RunningMember { process, node: node.untyped(), typed: Box::new(node) });
         Ok(())
     }
 
@@ -320,7 +320,8 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// The running members that hold a state of the present type.
     pub(super) fn with_state(&self) -> Vec<NodeId> {
-        let has_state = |running: &Running| running.typed.is::<Node<S>>() && !running.node.is_log_only();
+        let has_state =
+            |running: &RunningMember| running.typed.is::<Node<S>>() && !running.node.is_log_only();
         self.machines.running().filter(|(_, running)| has_state(running)).map(|(id, _)| id).collect()
     }
 
@@ -341,7 +342,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     #[track_caller]
     fn node(&self, id: NodeId) -> (&Process, &Node<S>) {
-        let Some(Running { process, typed, .. }) =
+        let Some(RunningMember { process, typed, .. }) =
             self.machines.members.get(&id).and_then(|member| member.running.as_ref())
         else {
             fail(self.failure(format_args!("node {id} does not run{}", self.machines.report())));
@@ -365,9 +366,9 @@ impl<S: StateMachine> TestCluster<S> {
     }
 }
 
-impl Machines {
+impl TestMachines {
     #[track_caller]
-    pub(super) fn member(&mut self, id: NodeId) -> &mut Member {
+    pub(super) fn member(&mut self, id: NodeId) -> &mut TestMember {
         let count = self.members.len();
         match self.members.get_mut(&id) {
             Some(member) => member,
@@ -376,15 +377,16 @@ impl Machines {
     }
 
     /// The members that are neither down, halted nor stopped.
-    pub(super) fn running(&self) -> impl Iterator<Item = (NodeId, &Running)> {
+    pub(super) fn running(&self) -> impl Iterator<Item = (NodeId, &RunningMember)> {
         let all = self.members.iter().filter_map(|(id, member)| Some((*id, member.running.as_ref()?)));
         all.filter(|(_, running)| running.process.is_running() && running.node.stop_reason().is_none())
     }
 
     /// The running member that leads in the greatest term, as far as it knows. No time passes.
-    pub(super) fn leading(&self) -> Option<(NodeId, &Running)> {
-        let leads = |running: &Running| running.process.with(|| running.node.role()) == Role::Leader;
-        let token = |running: &Running| running.node.leadership().current().map(|leader| leader.token());
+    pub(super) fn leading(&self) -> Option<(NodeId, &RunningMember)> {
+        let leads = |running: &RunningMember| running.process.with(|| running.node.role()) == Role::Leader;
+        let token =
+            |running: &RunningMember| running.node.leadership().current().map(|leader| leader.token());
         self.running().filter(|(_, running)| leads(running)).max_by_key(|(_, running)| token(running))
     }
 
@@ -439,8 +441,8 @@ impl Machines {
 
     /// A line for each member: what it does, or why it cannot.
     pub(super) fn report(&self) -> String {
-        let line = |(id, member): (&NodeId, &Member)| {
-            let Some(Running { process, node, .. }) = &member.running else {
+        let line = |(id, member): (&NodeId, &TestMember)| {
+            let Some(RunningMember { process, node, .. }) = &member.running else {
                 return format!("\n  node {id} is down");
             };
             let state = match node.stop_reason() {
@@ -471,14 +473,14 @@ impl Machines {
     }
 }
 
-impl Member {
+impl TestMember {
     pub(super) fn is_removed(&self) -> bool {
         let reason = self.running.as_ref().and_then(|running| running.node.stop_reason());
         self.is_removed || matches!(reason, Some(StopReason::Removed { .. }))
     }
 }
 
-impl Drop for Machines {
+impl Drop for TestMachines {
     /// An assertion of the test does not name the seed.
     fn drop(&mut self) {
         if thread::panicking() {

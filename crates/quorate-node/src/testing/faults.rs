@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::cluster::{DISK_BYTES, Running, TestCluster, ip};
+use super::cluster::{DISK_BYTES, RunningMember, TestCluster, ip};
 use super::program::DATA;
 use super::{Random, fail};
 use crate::api::builder::millis;
@@ -14,14 +14,14 @@ const CLOCK_ERROR_MAX_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// A part of a drawn sequence. Each can follow any other, so a sequence stays valid if parts are left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
-    Fault(Fault, Target),
+pub(super) enum SequenceStep {
+    Fault(MemberFault, FaultTarget),
     Repair,
     Pass { ms: u64 },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum MemberFault {
     Kill,
     Shutdown,
     FailPower,
@@ -32,7 +32,7 @@ pub(super) enum Fault {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Target {
+pub(super) enum FaultTarget {
     /// The member that leads at that moment, if any.
     Leader,
     /// The member at this position, counted around.
@@ -58,7 +58,7 @@ impl<S: StateMachine> TestCluster<S> {
     #[track_caller]
     pub fn shutdown(&mut self, id: NodeId) {
         self.resume(id);
-        if let Some(Running { process, node, .. }) = &self.machines.member(id).running {
+        if let Some(RunningMember { process, node, .. }) = &self.machines.member(id).running {
             let (process, node) = (process.clone(), node.clone());
             self.machines.call(id, &process, async move { node.shutdown().await });
         }
@@ -121,7 +121,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// Sets how far the calendar of a member's machine is ahead, in milliseconds; behind, if negative. Timers do not notice.
     #[track_caller]
     pub fn set_clock(&mut self, id: NodeId, offset_ms: i64) {
-        self.machines.member(id).machine.set_calendar_offset(offset_ms);
+        self.machines.member(id).machine.set_wall_clock_offset(offset_ms);
     }
 
     /// Sets the rate of a member's clocks; see [`SimulatedMachine::set_clock_rate`](super::SimulatedMachine::set_clock_rate).
@@ -165,11 +165,15 @@ impl<S: StateMachine> TestCluster<S> {
         while self.elapsed() < end {
             let size = self.ids().len() as u64;
             let mut steps = draw_faults(&mut self.machines.random, size, election);
-            steps.push(Step::Pass { ms: self.machines.random.below(millis(election) * 12) });
+            steps.push(SequenceStep::Pass { ms: self.machines.random.below(millis(election) * 12) });
             for step in steps {
                 let left = millis(end.saturating_sub(self.elapsed()));
                 self.play(
-                    if let Step::Pass { ms } = step { Step::Pass { ms: ms.min(left) } } else { step },
+                    if let SequenceStep::Pass { ms } = step {
+                        SequenceStep::Pass { ms: ms.min(left) }
+                    } else {
+                        step
+                    },
                     &mut Vec::new(),
                 );
             }
@@ -179,27 +183,27 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Takes a step. Notes each call in `calls` before it is made, as code.
     #[track_caller]
-    pub(super) fn play(&mut self, step: Step, calls: &mut Vec<String>) {
+    pub(super) fn play(&mut self, step: SequenceStep, calls: &mut Vec<String>) {
         match step {
-            Step::Pass { ms } => {
+            SequenceStep::Pass { ms } => {
                 calls.push(format!("pass(Duration::from_millis({ms}))"));
                 self.pass(Duration::from_millis(ms));
             }
-            Step::Repair => {
+            SequenceStep::Repair => {
                 calls.push("repair()".to_owned());
                 self.repair();
             }
-            Step::Fault(fault, target) => {
+            SequenceStep::Fault(fault, target) => {
                 for id in self.targets(target) {
                     calls.push(fault.call(id));
                     match fault {
-                        Fault::Kill => self.kill(id),
-                        Fault::Shutdown => self.shutdown(id),
-                        Fault::FailPower => self.fail_power(id),
-                        Fault::Halt => self.halt(id),
-                        Fault::Cut => self.cut(&[id]),
-                        Fault::FillDisk => self.fill_disk(id),
-                        Fault::SetClock { offset_ms } => self.set_clock(id, offset_ms),
+                        MemberFault::Kill => self.kill(id),
+                        MemberFault::Shutdown => self.shutdown(id),
+                        MemberFault::FailPower => self.fail_power(id),
+                        MemberFault::Halt => self.halt(id),
+                        MemberFault::Cut => self.cut(&[id]),
+                        MemberFault::FillDisk => self.fill_disk(id),
+                        MemberFault::SetClock { offset_ms } => self.set_clock(id, offset_ms),
                     }
                 }
             }
@@ -208,20 +212,22 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Fails the test if a node has stopped by itself, because a fault would hide that.
     #[track_caller]
-    fn targets(&self, target: Target) -> Vec<NodeId> {
+    fn targets(&self, target: FaultTarget) -> Vec<NodeId> {
         if let Err(failure) = self.check_none_stopped() {
             fail(failure);
         }
         let ids = self.ids();
         match target {
-            Target::Leader => self.machines.leading().map(|(id, _)| id).into_iter().collect(),
-            Target::Member(position) => ids.iter().copied().cycle().skip(position as usize).take(1).collect(),
-            Target::All => ids,
+            FaultTarget::Leader => self.machines.leading().map(|(id, _)| id).into_iter().collect(),
+            FaultTarget::Member(position) => {
+                ids.iter().copied().cycle().skip(position as usize).take(1).collect()
+            }
+            FaultTarget::All => ids,
         }
     }
 }
 
-impl Fault {
+impl MemberFault {
     fn call(self, id: NodeId) -> String {
         match self {
             Self::Kill => format!("kill({id})"),
@@ -236,32 +242,32 @@ impl Fault {
 }
 
 /// One fault or two, the time that they last, and the repair.
-pub(super) fn draw_faults(random: &mut Random, size: u64, election: Duration) -> Vec<Step> {
+pub(super) fn draw_faults(random: &mut Random, size: u64, election: Duration) -> Vec<SequenceStep> {
     let mut steps = Vec::new();
     for is_first in [true, false].into_iter().take(random.pick([1, 1, 1, 2])) {
-        let member = Target::Member(random.below(size));
-        let target = random.pick([Target::Leader, member]);
+        let member = FaultTarget::Member(random.below(size));
+        let target = random.pick([FaultTarget::Leader, member]);
         steps.push(match random.below(10) {
-            0 => Step::Fault(Fault::FailPower, Target::All),
+            0 => SequenceStep::Fault(MemberFault::FailPower, FaultTarget::All),
             // A majority of wrong calendars would be the cluster's time.
             1 if is_first && size >= 3 => {
                 let offset_ms = random.below(2 * CLOCK_ERROR_MAX_MS) as i64 - CLOCK_ERROR_MAX_MS as i64;
-                Step::Fault(Fault::SetClock { offset_ms }, target)
+                SequenceStep::Fault(MemberFault::SetClock { offset_ms }, target)
             }
             _ => {
                 let faults = [
-                    Fault::Kill,
-                    Fault::Shutdown,
-                    Fault::FailPower,
-                    Fault::Halt,
-                    Fault::Cut,
-                    Fault::FillDisk,
+                    MemberFault::Kill,
+                    MemberFault::Shutdown,
+                    MemberFault::FailPower,
+                    MemberFault::Halt,
+                    MemberFault::Cut,
+                    MemberFault::FillDisk,
                 ];
-                Step::Fault(random.pick(faults), target)
+                SequenceStep::Fault(random.pick(faults), target)
             }
         });
-        steps.push(Step::Pass { ms: random.below(millis(election) * 3) });
+        steps.push(SequenceStep::Pass { ms: random.below(millis(election) * 3) });
     }
-    steps.push(Step::Repair);
+    steps.push(SequenceStep::Repair);
     steps
 }

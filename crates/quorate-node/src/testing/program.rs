@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::state_machine::StateMachine;
 use crate::storage::disk_state_check::Temporary;
-use quorate_host::{Site, fs};
+use quorate_host::{Host, fs};
 
 /// The data directory on each machine.
 pub(super) const DATA: &str = "/data";
@@ -137,7 +137,7 @@ fn real_folder(real: &RealFolders, simulated: &Path) -> io::Result<PathBuf> {
     let link = simulated.join(LINK);
     // A full disk may have left it empty.
     if !fs::read(&link).is_ok_and(|name| !name.is_empty()) {
-        fs::write(&link, format!("{:032x}", Site::default().random_id()))?;
+        fs::write(&link, format!("{:032x}", Host::default().random_id()))?;
         fs::sync(&link)?;
     }
     let folder = all.path().join(&*String::from_utf8_lossy(&fs::read(&link)?));

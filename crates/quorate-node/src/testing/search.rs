@@ -4,7 +4,7 @@ use std::fmt::{self, Debug};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::faults::{Step, draw_faults};
+use super::faults::{SequenceStep, draw_faults};
 use super::settle::{Compare, difference};
 use super::{Program, Random, TestCluster, TestFailure, text_of};
 use crate::api::builder::millis;
@@ -48,11 +48,11 @@ enum Act {
         seed: u64,
         position: u64,
     },
-    Step(Step),
+    Step(SequenceStep),
 }
 
 /// A run that has failed.
-struct Found {
+struct FailedRun {
     /// The rule that is broken. A shorter sequence counts only if it breaks the same one.
     rule: Option<String>,
     cause: String,
@@ -134,7 +134,7 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
             let acts = self.draw(seed);
             let Err(first) = self.attempt(seed, &acts, compare) else { continue };
             let before = first.calls.len();
-            let Found { cause, calls, .. } =
+            let FailedRun { cause, calls, .. } =
                 shrink(acts, first, |acts| self.attempt(seed, acts, compare).err());
             let code: String = calls.iter().map(|call| format!("\n    cluster.{call};")).collect();
             return Err(TestFailure(format!(
@@ -155,7 +155,7 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
             acts.push(Act::Submit { seed: random.below(u64::MAX), position: random.below(self.size) });
             // A command takes a few milliseconds. So the next act often meets it in flight.
             let pause_max = random.pick([10, 100, millis(timeouts.heartbeat) * 2]);
-            acts.push(Act::Step(Step::Pass { ms: random.below(pause_max) }));
+            acts.push(Act::Step(SequenceStep::Pass { ms: random.below(pause_max) }));
             if faults.len() == 0 && random.below(COMMANDS_PER_FAULT / 2) == 0 {
                 faults = draw_faults(&mut random, self.size, timeouts.election_max).into_iter();
             }
@@ -165,11 +165,11 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
         acts
     }
 
-    fn attempt(&self, seed: u64, acts: &[Act], compare: Compare<'_, S>) -> Result<(), Found> {
+    fn attempt(&self, seed: u64, acts: &[Act], compare: Compare<'_, S>) -> Result<(), FailedRun> {
         let (mut calls, mut rule) = (Vec::new(), None);
         let played = catch_unwind(AssertUnwindSafe(|| self.play(seed, acts, compare, &mut calls, &mut rule)));
         let played = played.unwrap_or_else(|panic| Err(TestFailure(text_of(&*panic).to_owned())));
-        played.map_err(|TestFailure(cause)| Found { rule, cause, calls })
+        played.map_err(|TestFailure(cause)| FailedRun { rule, cause, calls })
     }
 
     /// Notes each call in `calls` before it is made, and the rule that is checked in `rule`, because both may panic.
@@ -183,7 +183,7 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
     ) -> Result<(), TestFailure> {
         let mut cluster = TestCluster::<S>::start(seed, self.size, self.program.clone());
         let (command, mut submitted) = (|seed| (self.generate)(&mut Random::new(seed)), Vec::new());
-        for act in acts.iter().chain([&Act::Step(Step::Repair)]) {
+        for act in acts.iter().chain([&Act::Step(SequenceStep::Repair)]) {
             match *act {
                 Act::Step(step) => cluster.play(step, calls),
                 Act::Submit { seed, position } => {
@@ -197,7 +197,8 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
             self.check_always(&cluster, rule)?;
         }
         // `settle` alone would not wait for commands that have not reached a leader yet. Each ends within its timeout.
-        let (mut outcomes, pause) = (Vec::new(), Step::Pass { ms: millis(cluster.timeouts().election_max) });
+        let (mut outcomes, pause) =
+            (Vec::new(), SequenceStep::Pass { ms: millis(cluster.timeouts().election_max) });
         for (seed, mut task) in submitted {
             let result = loop {
                 match task.take() {
@@ -242,7 +243,11 @@ fn check<S: StateMachine>(
 }
 
 /// Leaves out halves of a sequence, then quarters, and so on, as long as it fails in the same way.
-fn shrink(mut acts: Vec<Act>, mut found: Found, attempt: impl Fn(&[Act]) -> Option<Found>) -> Found {
+fn shrink(
+    mut acts: Vec<Act>,
+    mut found: FailedRun,
+    attempt: impl Fn(&[Act]) -> Option<FailedRun>,
+) -> FailedRun {
     let (mut length, mut runs) = (acts.len().div_ceil(2), 0);
     while length > 0 {
         let (mut end, before) = (acts.len(), acts.len());

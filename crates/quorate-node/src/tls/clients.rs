@@ -13,7 +13,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use super::files::{Expiry, Reloaded, TlsError, decode_chain, decode_key};
+use super::files::{CertificateExpiry, Reloaded, TlsError, decode_chain, decode_key};
 use super::{describe, explain, invalid, provider};
 
 /// Many proxies use only TLS 1.2 unless they are told otherwise.
@@ -25,7 +25,7 @@ pub struct ServerTls(Arc<Reloaded<Serving>>);
 
 struct Serving {
     acceptor: TlsAcceptor,
-    expiry: Option<Expiry>,
+    expiry: Option<CertificateExpiry>,
 }
 
 /// TLS for connections to servers. Reads its file again when it changes, at most every five seconds.
@@ -61,8 +61,8 @@ impl ServerTls {
             let content = |index: usize| contents.get(index).map_or(&[][..], Vec::as_slice);
             let failed = |error| TlsError::new(&key, describe(&error));
             let chain = decode_chain(&cert, content(0))?;
-            let expiry = Expiry::of(&chain);
-            let config = ServerConfig::builder_with_details(provider(), Arc::new(super::Calendar))
+            let expiry = CertificateExpiry::of(&chain);
+            let config = ServerConfig::builder_with_details(provider(), Arc::new(super::HostClock))
                 .with_protocol_versions(VERSIONS)
                 .map_err(failed)?
                 .with_no_client_auth()
@@ -78,7 +78,7 @@ impl ServerTls {
         self.0.alarm("HTTPS", self.expiry())
     }
 
-    pub(crate) fn expiry(&self) -> Option<Expiry> {
+    pub(crate) fn expiry(&self) -> Option<CertificateExpiry> {
         self.0.current().expiry
     }
 
@@ -121,7 +121,7 @@ impl ClientTls {
             for ca in decode_chain(&file, content)? {
                 roots.add(ca).map_err(|error| TlsError::new(&file, error))?;
             }
-            let config = ClientConfig::builder_with_details(provider(), Arc::new(super::Calendar))
+            let config = ClientConfig::builder_with_details(provider(), Arc::new(super::HostClock))
                 .with_protocol_versions(VERSIONS)
                 .map_err(|error| TlsError::new(&file, error))?
                 .with_root_certificates(roots)

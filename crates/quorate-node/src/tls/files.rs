@@ -89,10 +89,10 @@ impl<T> Reloaded<T> {
     }
 
     /// What the operator should know about these files, and the certificate in them that expires then.
-    pub(crate) fn alarm(&self, whose: &str, expiry: Option<Expiry>) -> Option<String> {
+    pub(crate) fn alarm(&self, whose: &str, expiry: Option<CertificateExpiry>) -> Option<String> {
         let problem = self.made().problem.clone();
         let problem = problem.map(|problem| format!("the new certificates are not in use: {problem}"));
-        if expiry.is_some_and(Expiry::is_over) {
+        if expiry.is_some_and(CertificateExpiry::is_over) {
             let advice = problem.as_deref().unwrap_or("issue a new one");
             return Some(format!("the {whose} certificate has expired, so new connections fail; {advice}"));
         }
@@ -175,12 +175,12 @@ pub(super) fn decode_chain(file: &Path, content: &[u8]) -> Result<Vec<Certificat
 
 /// When a certificate expires, and when the operator should replace it, in seconds of Unix time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Expiry {
+pub(crate) struct CertificateExpiry {
     due: u64,
     end: u64,
 }
 
-impl Expiry {
+impl CertificateExpiry {
     /// Reads the lifetime of the certificate in a chain that expires first. That of a root is never checked.
     pub(super) fn of(chain: &[CertificateDer<'_>]) -> Option<Self> {
         let mut chain = chain.iter().filter_map(|der| EndEntityCert::try_from(der).ok());

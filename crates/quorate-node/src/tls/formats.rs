@@ -28,18 +28,19 @@ const OBJECT_IDENTIFIER: u8 = 0x06;
 const TIMES: [u8; 2] = [0x17, 0x18];
 const SEQUENCE: u8 = 0x30;
 
-const ENCRYPTED: Kind = Kind::Other(
+const ENCRYPTED: PartKind = PartKind::Other(
     "an encrypted private key; write it without a password (`openssl pkey`), in a file that only the node reads",
 );
-const PKCS_7: Kind = Kind::Other("a bundle in PKCS #7; convert it with `openssl pkcs7 -print_certs`");
-const PKCS_12: Kind = Kind::Other("an archive in PKCS #12; convert it with `openssl pkcs12 -nodes`");
-const PUBLIC_KEY: Kind = Kind::Other("a public key");
-const REQUEST: Kind = Kind::Other("a request for a certificate, which an authority has to sign first");
-const UNKNOWN: Kind = Kind::Other("something else in PEM or DER");
+const PKCS_7: PartKind = PartKind::Other("a bundle in PKCS #7; convert it with `openssl pkcs7 -print_certs`");
+const PKCS_12: PartKind = PartKind::Other("an archive in PKCS #12; convert it with `openssl pkcs12 -nodes`");
+const PUBLIC_KEY: PartKind = PartKind::Other("a public key");
+const REQUEST: PartKind =
+    PartKind::Other("a request for a certificate, which an authority has to sign first");
+const UNKNOWN: PartKind = PartKind::Other("something else in PEM or DER");
 
 /// What a part of a file is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum PartKind {
     Certificate,
     Key,
     List,
@@ -48,7 +49,7 @@ enum Kind {
 }
 
 /// A part of a file, and its DER or why that cannot be decoded.
-type Part = (Kind, Result<Vec<u8>, &'static str>);
+type Part = (PartKind, Result<Vec<u8>, &'static str>);
 
 /// A value in DER.
 struct Element<'a> {
@@ -65,21 +66,21 @@ pub(super) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
 
 /// Decodes at least one certificate.
 pub(super) fn certificates(content: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    decode(content, Kind::Certificate)
+    decode(content, PartKind::Certificate)
 }
 
 /// Decodes at least one revocation list.
 pub(super) fn lists(content: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
-    decode(content, Kind::List)
+    decode(content, PartKind::List)
 }
 
 /// Decodes the first private key.
 pub(super) fn key(content: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
-    let first: Option<Vec<u8>> = decode(content, Kind::Key)?.into_iter().next();
+    let first: Option<Vec<u8>> = decode(content, PartKind::Key)?.into_iter().next();
     first.and_then(|der| der.try_into().ok()).ok_or_else(|| "the private key is damaged".to_owned())
 }
 
-fn decode<T: From<Vec<u8>>>(content: &[u8], wanted: Kind) -> Result<Vec<T>, String> {
+fn decode<T: From<Vec<u8>>>(content: &[u8], wanted: PartKind) -> Result<Vec<T>, String> {
     let parts = der_parts(content).unwrap_or_else(|| {
         // PEM itself is ASCII. Comments around it may be in any encoding.
         let text = input::decode(content).unwrap_or_else(|_| String::from_utf8_lossy(content).into_owned());
@@ -90,8 +91,9 @@ fn decode<T: From<Vec<u8>>>(content: &[u8], wanted: Kind) -> Result<Vec<T>, Stri
         return found.into_iter().map(|(_, der)| Ok(der?.into())).collect();
     }
     // In a file with a certificate and an encrypted key, the key is the cause.
-    let rank = |kind: &Kind| (*kind == UNKNOWN, !matches!(kind, Kind::Other(_)));
-    let other = others.into_iter().map(|(kind, _)| kind).min_by_key(rank).or_else(|| Kind::of_start(content));
+    let rank = |kind: &PartKind| (*kind == UNKNOWN, !matches!(kind, PartKind::Other(_)));
+    let other =
+        others.into_iter().map(|(kind, _)| kind).min_by_key(rank).or_else(|| PartKind::of_start(content));
     let wanted = wanted.name().trim_start_matches("a ");
     Err(match other {
         Some(ENCRYPTED) => format!("it holds no usable {wanted}, but {}", ENCRYPTED.name()),
@@ -114,7 +116,8 @@ fn pem_parts(text: &str) -> Vec<Part> {
     });
     let part = |(_, section): (&str, &str)| {
         let (label, rest) = section.split_once(HYPHENS).unwrap_or((section, ""));
-        let kind = if rest.contains("Proc-Type: 4,ENCRYPTED") { ENCRYPTED } else { Kind::of_label(label) };
+        let kind =
+            if rest.contains("Proc-Type: 4,ENCRYPTED") { ENCRYPTED } else { PartKind::of_label(label) };
         let Some((body, _)) = rest.split_once("-----END ") else {
             return (kind, Err("it is cut off: a line that begins with -----END is missing"));
         };
@@ -131,7 +134,7 @@ fn pem_parts(text: &str) -> Vec<Part> {
 fn der_parts(content: &[u8]) -> Option<Vec<Part>> {
     let values: Vec<Element<'_>> = elements(content).take_while(|value| value.tag == SEQUENCE).collect();
     let rest = content.get(values.iter().map(|value| value.whole.len()).sum::<usize>()..)?;
-    let part = |value: &Element<'_>| (Kind::of_der(value.content), Ok(value.whole.to_vec()));
+    let part = |value: &Element<'_>| (PartKind::of_der(value.content), Ok(value.whole.to_vec()));
     rest.trim_ascii().is_empty().then(|| values.iter().map(part).collect())
 }
 
@@ -154,7 +157,7 @@ fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
     })
 }
 
-impl Kind {
+impl PartKind {
     fn of_label(label: &str) -> Self {
         match label {
             "CERTIFICATE" => Self::Certificate,
@@ -237,7 +240,7 @@ mod tests {
 
     #[test]
     fn files_are_read_as_people_have_them() {
-        for (pem, kind) in issued().iter().zip([Kind::Certificate, Kind::Key, Kind::List]) {
+        for (pem, kind) in issued().iter().zip([PartKind::Certificate, PartKind::Key, PartKind::List]) {
             let each_line = |change: fn(&str) -> String| pem.lines().map(change).collect::<String>();
             let texts = [
                 format!("tls.crt: |\n{}", each_line(|line| format!("    {line}\n"))),
@@ -270,7 +273,7 @@ mod tests {
             format!("#CA={former:?}\n"),
         ] {
             let file = comment + &trusted;
-            assert_eq!(decode::<Vec<u8>>(file.as_bytes(), Kind::Certificate), Ok(der_of(&trusted)));
+            assert_eq!(decode::<Vec<u8>>(file.as_bytes(), PartKind::Certificate), Ok(der_of(&trusted)));
         }
     }
 

@@ -20,7 +20,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
-use super::files::{Expiry, Reloaded, TlsError, TlsFiles, decode_chain, decode_key};
+use super::files::{CertificateExpiry, Reloaded, TlsError, TlsFiles, decode_chain, decode_key};
 use super::revocation::ListExpiry;
 use super::{RELOAD_INTERVAL, describe, explain, formats, invalid, provider};
 
@@ -37,7 +37,7 @@ struct Configs {
     connector: TlsConnector,
     verifier: Arc<dyn ClientCertVerifier>,
     cluster: String,
-    expiry: Option<Expiry>,
+    expiry: Option<CertificateExpiry>,
     list_expiry: Option<ListExpiry>,
 }
 
@@ -78,7 +78,7 @@ impl PeerTls {
         self.0.alarm("node's", self.expiry()).into_iter().chain(of_lists).collect()
     }
 
-    pub(crate) fn expiry(&self) -> Option<Expiry> {
+    pub(crate) fn expiry(&self) -> Option<CertificateExpiry> {
         self.0.current().expiry
     }
 
@@ -158,11 +158,11 @@ impl Configs {
             .map_err(crl_error)?;
         let cluster = check(id, &chain, verifier.as_ref(), of_servers.as_ref())
             .map_err(|cause| TlsError::new(&files.cert, cause))?;
-        let expiry = Expiry::of(&chain);
+        let expiry = CertificateExpiry::of(&chain);
 
         let key_error = |error| TlsError::new(&files.key, describe(&error));
         let versions = &[&rustls::version::TLS13];
-        let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(super::Calendar))
+        let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(super::HostClock))
             .with_protocol_versions(versions)
             .map_err(key_error)?
             .with_client_cert_verifier(verifier.clone())
@@ -171,7 +171,7 @@ impl Configs {
         // A resumed session is not verified again, so a revoked certificate would remain usable.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let mut client = ClientConfig::builder_with_details(provider, Arc::new(super::Calendar))
+        let mut client = ClientConfig::builder_with_details(provider, Arc::new(super::HostClock))
             .with_protocol_versions(versions)
             .map_err(key_error)?
             .with_webpki_verifier(of_servers)

@@ -5,8 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_host::Site;
-use quorate_node::fleet::{Fleet, GroupError, GroupId, GroupStatus, Illness, Limits};
+use quorate_host::Host;
+use quorate_node::fleet::{Fleet, GroupError, GroupId, GroupStatus, HealthProblem, Limits};
 use quorate_node::{Builder, NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval};
@@ -86,7 +86,7 @@ pub async fn lines(fleet: &Fleet<Lines>, group: GroupId) -> Vec<String> {
 
 /// Repeats a call until its result is accepted, on virtual or real time. A failure shows the last result.
 pub async fn eventually<T: Debug>(call: impl AsyncFn() -> T, accept: impl Fn(&T) -> bool) -> T {
-    let pause = Duration::from_millis(if Site::default().is_simulated() { 20 } else { 5 });
+    let pause = Duration::from_millis(if Host::default().is_simulated() { 20 } else { 5 });
     let (mut ticks, end) = (interval(pause), Instant::now() + DEADLINE);
     loop {
         ticks.tick().await;
@@ -115,7 +115,7 @@ pub async fn no_replica(fleet: &Fleet<Lines>, group: GroupId) {
 }
 
 /// Waits until the status of this node names a group with an illness.
-pub async fn ill(fleet: &Fleet<Lines>, group: GroupId, accept: impl Fn(&Illness) -> bool) {
+pub async fn ill(fleet: &Fleet<Lines>, group: GroupId, accept: impl Fn(&HealthProblem) -> bool) {
     let is_it = |status: &GroupStatus| status.id == group && status.illness.as_ref().is_some_and(&accept);
     eventually(async || fleet.status().await.unwrap(), |status| status.ill.iter().any(is_it)).await;
 }

@@ -17,7 +17,7 @@ use std::str::FromStr as _;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use quorate_host::{Site, fs};
+use quorate_host::{Host, fs};
 use quorate_node::{Builder, Leader, Node, NodeId, StartError, StateMachine};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -61,7 +61,7 @@ impl Place {
             )
             .with_test_writer()
             .try_init();
-        if Site::default().is_simulated() {
+        if Host::default().is_simulated() {
             static NEXT_PORT: AtomicU16 = AtomicU16::new(10_000);
             let first = NEXT_PORT.fetch_add(8, Ordering::Relaxed);
             let dir = PathBuf::from(format!("/place{first}"));

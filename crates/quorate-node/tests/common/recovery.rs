@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use quorate_host::{Site, fs};
+use quorate_host::{Host, fs};
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Placement};
 use quorate_node::testing::World;
 use quorate_node::{BackupFile, NodeId, Recovered};
@@ -17,7 +17,7 @@ pub async fn pass(seconds: u64) {
 }
 
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    Site::default().blocking(work).await.unwrap()
+    Host::default().blocking(work).await.unwrap()
 }
 
 pub async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {

@@ -10,8 +10,8 @@ use rand::{Rng as _, RngExt as _};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::load::{self, Progress, milliseconds};
-use crate::cli::Global;
+use super::load::{self, LoadProgress, milliseconds};
+use crate::cli::ServerGlobal;
 use crate::cli::exit::Failure;
 use crate::cli::output::{self, thousands};
 use crate::client::Consistency;
@@ -41,7 +41,7 @@ pub(crate) struct BenchArgs {
 
 /// Results of the benchmark.
 #[derive(Debug, Serialize)]
-struct Report {
+struct BenchReport {
     clients: u16,
     value_size: u32,
     seconds: f64,
@@ -56,7 +56,7 @@ struct Report {
     max_us: u64,
 }
 
-pub(crate) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure> {
+pub(crate) async fn run(global: &ServerGlobal, args: BenchArgs) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     client.learn_members().await?;
     // Fail at once if the cluster does not work, instead of after the timeout of each client.
@@ -71,13 +71,13 @@ pub(crate) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure>
         (Instant::now() < end)
             .then(|| (format!("bench/{:08}", rand::rng().random_range(0..keys)), value.clone()))
     };
-    let progress = Arc::new(Progress::default());
+    let progress = Arc::new(LoadProgress::default());
     let latencies =
         load::run(&client, args.clients.into(), global.timeout(TIMEOUT), Arc::new(source), progress.clone())
             .await?;
     let seconds = started.elapsed().as_secs_f64();
     let acknowledged = progress.acknowledged();
-    let report = Report {
+    let report = BenchReport {
         clients: args.clients,
         value_size: args.value_size,
         seconds,
@@ -94,7 +94,7 @@ pub(crate) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure>
     if global.json { output::json(&report) } else { print(&report, &latencies) }
 }
 
-fn print(report: &Report, latencies: &Histogram<u64>) -> Result<(), Failure> {
+fn print(report: &BenchReport, latencies: &Histogram<u64>) -> Result<(), Failure> {
     output::line(&format!(
         "{} puts of {} bytes acknowledged in {:.1} s by {} clients: {} puts/s",
         thousands(report.acknowledged),

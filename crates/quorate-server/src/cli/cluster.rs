@@ -35,7 +35,7 @@ const LOG_LINES: usize = 20;
 
 /// A node in its own process.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct NodeProcess {
     pub(crate) id: u64,
     pub(crate) client_addr: String,
     peer_addr: String,
@@ -45,18 +45,18 @@ pub(crate) struct Process {
 
 /// Several nodes, and a client that knows all of them.
 #[derive(Debug)]
-pub(crate) struct Cluster {
-    pub(crate) processes: Vec<Process>,
+pub(crate) struct LocalCluster {
+    pub(crate) processes: Vec<NodeProcess>,
     pub(crate) client: Client,
 }
 
-impl Cluster {
+impl LocalCluster {
     /// Chooses the addresses of this number of processes, with data under `dir`.
     pub(crate) fn plan(nodes: u64, dir: &Path, timeout: Duration) -> Result<Self, Failure> {
         let mut ports = free_ports(nodes.saturating_mul(2))?.into_iter();
         let mut address = || format!("127.0.0.1:{}", ports.next().unwrap_or(0));
-        let processes: Vec<Process> = (1..=nodes)
-            .map(|id| Process {
+        let processes: Vec<NodeProcess> = (1..=nodes)
+            .map(|id| NodeProcess {
                 id,
                 client_addr: address(),
                 peer_addr: address(),
@@ -86,7 +86,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(crate) fn process(&mut self, id: u64) -> Result<&mut Process, Failure> {
+    pub(crate) fn process(&mut self, id: u64) -> Result<&mut NodeProcess, Failure> {
         let found = self.processes.iter_mut().find(|process| process.id == id);
         found.ok_or_else(|| Failure::other(format!("node {id} is not part of this cluster")))
     }
@@ -100,7 +100,7 @@ impl Cluster {
     }
 }
 
-impl Process {
+impl NodeProcess {
     /// Starts the process. It is killed when this value is dropped.
     pub(crate) fn spawn(&mut self) -> Result<(), Failure> {
         std::fs::create_dir_all(&self.dir)?;

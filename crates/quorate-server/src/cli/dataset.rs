@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 
 use crate::api::Blob;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::table::Rows;
+use crate::cli::table::CsvRows;
 use crate::machine::{VALUE_BYTES_MAX, check_key};
 use crate::secret::without_value;
 
@@ -42,7 +42,7 @@ impl Dataset {
     fn parse(text: &str) -> Result<Self, String> {
         let mut pairs = Vec::new();
         let mut keys = HashSet::new();
-        for row in Rows::of(text) {
+        for row in CsvRows::of(text) {
             let (number, length) = (row.line, row.text.len());
             if length > VALUE_BYTES_MAX {
                 return Err(format!(
@@ -79,7 +79,7 @@ impl Dataset {
 /// A line of a dump. A pair of `quorate range --json` has a revision too, which is ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a key and a value")]
-struct Line {
+struct DumpLine {
     key: String,
     value: Blob,
     #[serde(default, rename = "revision")]
@@ -90,7 +90,7 @@ struct Line {
 
 /// Parses a key and a value as `quorate dump` prints them.
 pub(crate) fn parse_pair(line: &str) -> Result<(String, Bytes), String> {
-    let Line { key, value, lease, remaining_ms, .. } =
+    let DumpLine { key, value, lease, remaining_ms, .. } =
         serde_json::from_str(line).map_err(|error| without_value(&error.to_string()))?;
     check_key(&key).map_err(|error| error.to_string())?;
     if lease.or(remaining_ms).is_some() {

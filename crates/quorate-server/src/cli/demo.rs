@@ -15,11 +15,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::cluster::Cluster;
+use super::cluster::LocalCluster;
 use super::dataset::Dataset;
-use super::load::{self, Progress, milliseconds};
+use super::load::{self, LoadProgress, milliseconds};
 use crate::api::RANGE_LIMIT_MAX;
-use crate::cli::Global;
+use crate::cli::ServerGlobal;
 use crate::cli::exit::Failure;
 use crate::cli::output::{self, thousands};
 use crate::client::{Client, Consistency, RangeQuery};
@@ -28,7 +28,7 @@ use crate::client::{Client, Consistency, RangeQuery};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Maximum time to wait for a new leader, or for a restarted node to catch up.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Pause between two checks of the progress.
 const LOOK_PAUSE: Duration = Duration::from_millis(2);
@@ -68,7 +68,7 @@ pub(crate) struct DemoArgs {
 
 /// Results of the demo.
 #[derive(Debug, Serialize)]
-struct Summary {
+struct DemoSummary {
     nodes: u64,
     seconds: f64,
     puts_per_second: u64,
@@ -103,16 +103,16 @@ struct Outage {
 }
 
 /// Progress messages, except with `--json`, and a progress bar on terminals.
-struct Stage {
+struct DemoOutput {
     bar: ProgressBar,
     talks: bool,
 }
 
-pub(crate) async fn run(global: &Global, args: DemoArgs) -> Result<(), Failure> {
+pub(crate) async fn run(global: &ServerGlobal, args: DemoArgs) -> Result<(), Failure> {
     let dataset = Arc::new(Dataset::load(args.load.as_deref())?);
-    let directory = Directory::prepare(args.dir.as_deref())?;
-    let mut stage = Stage { bar: ProgressBar::hidden(), talks: !global.json };
-    let mut cluster = Cluster::plan(args.nodes, directory.path(), REQUEST_TIMEOUT)?;
+    let directory = DemoDirectory::prepare(args.dir.as_deref())?;
+    let mut stage = DemoOutput { bar: ProgressBar::hidden(), talks: !global.json };
+    let mut cluster = LocalCluster::plan(args.nodes, directory.path(), REQUEST_TIMEOUT)?;
     // One stream for all of the time: a signal that comes while nothing waits for it is not lost.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -156,9 +156,9 @@ pub(crate) async fn run(global: &Global, args: DemoArgs) -> Result<(), Failure> 
 async fn play(
     args: &DemoArgs,
     dataset: Arc<Dataset>,
-    cluster: &mut Cluster,
-    stage: &mut Stage,
-) -> Result<Summary, Failure> {
+    cluster: &mut LocalCluster,
+    stage: &mut DemoOutput,
+) -> Result<DemoSummary, Failure> {
     if let Some(process) = cluster.processes.first() {
         let time = if args.keep { "" } else { " (with --keep, there is time to look)" };
         stage.say(&format!("watch it in a browser: http://{}/{time}", process.client_addr));
@@ -167,12 +167,12 @@ async fn play(
     cluster.start().await?;
     let client = cluster.client.clone();
 
-    let progress = Arc::new(Progress::default());
+    let progress = Arc::new(LoadProgress::default());
     let started = Instant::now();
     let end = args.seconds.map(|seconds| started + Duration::from_secs(seconds));
     stage.begin(&dataset, args.seconds);
     let source = source(dataset.clone(), progress.clone(), end);
-    let writing = load::run(&client, args.clients.into(), PATIENCE, source, progress.clone());
+    let writing = load::run(&client, args.clients.into(), WAIT_MAX, source, progress.clone());
     let striking = strike(cluster, &progress, started, half(args, &dataset), stage);
     let (latencies, outage) = tokio::select! {
         both = async { tokio::try_join!(writing, striking) } => both?,
@@ -187,7 +187,7 @@ async fn play(
     let mut read_back = BTreeMap::new();
     let mut applied = BTreeMap::new();
     for process in &cluster.processes {
-        let node = client.pinned(&process.client_addr).with_timeout(PATIENCE);
+        let node = client.pinned(&process.client_addr).with_timeout(WAIT_MAX);
         read_back.insert(process.id, compare(&node, &expected).await?);
         applied.insert(process.id, node.status(false).await?.node.applied);
     }
@@ -195,7 +195,7 @@ async fn play(
 }
 
 /// Returns the records in order, then again under new keys until the time is up and the cluster has recovered.
-fn source(dataset: Arc<Dataset>, progress: Arc<Progress>, end: Option<Instant>) -> load::Source {
+fn source(dataset: Arc<Dataset>, progress: Arc<LoadProgress>, end: Option<Instant>) -> load::Source {
     Arc::new(move |number| {
         let enough = match end {
             Some(end) => Instant::now() >= end,
@@ -206,7 +206,7 @@ fn source(dataset: Arc<Dataset>, progress: Arc<Progress>, end: Option<Instant>) 
 }
 
 /// Returns a function that tells whether half of the work is done.
-fn half(args: &DemoArgs, dataset: &Dataset) -> impl Fn(&Progress, Duration) -> bool + use<> {
+fn half(args: &DemoArgs, dataset: &Dataset) -> impl Fn(&LoadProgress, Duration) -> bool + use<> {
     let (seconds, records) = (args.seconds, dataset.len());
     move |progress, elapsed| match seconds {
         Some(seconds) => elapsed >= Duration::from_secs(seconds) / 2,
@@ -216,11 +216,11 @@ fn half(args: &DemoArgs, dataset: &Dataset) -> impl Fn(&Progress, Duration) -> b
 
 /// Kills the leader halfway, waits for the next acknowledged write, restarts the node, and waits for it to catch up.
 async fn strike(
-    cluster: &mut Cluster,
-    progress: &Progress,
+    cluster: &mut LocalCluster,
+    progress: &LoadProgress,
     started: Instant,
-    half: impl Fn(&Progress, Duration) -> bool,
-    stage: &Stage,
+    half: impl Fn(&LoadProgress, Duration) -> bool,
+    stage: &DemoOutput,
 ) -> Result<Outage, Failure> {
     while !half(progress, started.elapsed()) {
         tokio::time::sleep(LOOK_PAUSE).await;
@@ -244,10 +244,10 @@ async fn strike(
     let resumed = loop {
         match progress.resumed() {
             Some(resumed) => break resumed,
-            None if moment.elapsed() > PATIENCE => {
+            None if moment.elapsed() > WAIT_MAX => {
                 return Err(Failure::other(format!(
                     "no write was acknowledged for {} s",
-                    PATIENCE.as_secs()
+                    WAIT_MAX.as_secs()
                 )));
             }
             None => tokio::time::sleep(LOOK_PAUSE).await,
@@ -263,7 +263,7 @@ async fn strike(
     }
     let process = cluster.process(killed)?;
     process.ready(&client).await?;
-    let node = client.pinned(&process.client_addr).with_timeout(PATIENCE);
+    let node = client.pinned(&process.client_addr).with_timeout(WAIT_MAX);
     // A linearizable read on this node succeeds once the node has applied what the leader has committed.
     node.get("caught up?", Consistency::Linearizable).await?;
     let caught_up = back.elapsed();
@@ -272,7 +272,11 @@ async fn strike(
 }
 
 /// Writes and reads a little, kills the leader regularly, and restarts it. Returns only on errors.
-async fn keep(cluster: &mut Cluster, dataset: &Arc<Dataset>, stage: &Stage) -> Result<Infallible, Failure> {
+async fn keep(
+    cluster: &mut LocalCluster,
+    dataset: &Arc<Dataset>,
+    stage: &DemoOutput,
+) -> Result<Infallible, Failure> {
     let client = cluster.client.clone();
     let mut users = JoinSet::new();
     for first in 0..KEPT_USERS {
@@ -303,7 +307,7 @@ async fn use_a_little(client: Client, dataset: Arc<Dataset>, first: usize) {
 }
 
 async fn leader(client: &Client) -> Result<u64, Failure> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_MAX;
     loop {
         match client.status(false).await?.node.leader {
             Some(leader) => return Ok(leader),
@@ -337,14 +341,14 @@ async fn compare(node: &Client, expected: &BTreeMap<String, Bytes>) -> Result<Re
 fn summary(
     args: &DemoArgs,
     seconds: f64,
-    progress: &Progress,
+    progress: &LoadProgress,
     latencies: &Histogram<u64>,
     outage: &Outage,
     applied: BTreeMap<u64, Option<u64>>,
     read_back: BTreeMap<u64, ReadBack>,
-) -> Summary {
+) -> DemoSummary {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    Summary {
+    DemoSummary {
         nodes: args.nodes,
         seconds,
         puts_per_second: (progress.acknowledged() as f64 / seconds) as u64,
@@ -362,7 +366,7 @@ fn summary(
     }
 }
 
-fn print(summary: &Summary) -> Result<(), Failure> {
+fn print(summary: &DemoSummary) -> Result<(), Failure> {
     let per_node = |value: &dyn Fn(u64) -> String| {
         let nodes: Vec<String> =
             summary.read_back.keys().map(|id| format!("node {id}: {}", value(*id))).collect();
@@ -394,7 +398,7 @@ fn print(summary: &Summary) -> Result<(), Failure> {
     Ok(())
 }
 
-impl Stage {
+impl DemoOutput {
     fn say(&self, text: &str) {
         if self.talks {
             self.bar.suspend(|| output::note(text));
@@ -418,7 +422,7 @@ impl Stage {
     }
 
     /// Updates the progress bar until the future is dropped.
-    async fn follow(&self, progress: &Progress, started: Instant, timed: bool) -> Infallible {
+    async fn follow(&self, progress: &LoadProgress, started: Instant, timed: bool) -> Infallible {
         let mut last = (started, 0);
         loop {
             tokio::time::sleep(BAR_PERIOD).await;
@@ -432,12 +436,12 @@ impl Stage {
 }
 
 /// Directory for the data of the nodes. A temporary one is removed at the end.
-enum Directory {
+enum DemoDirectory {
     Temporary(tempfile::TempDir),
     Kept(PathBuf),
 }
 
-impl Directory {
+impl DemoDirectory {
     fn prepare(dir: Option<&Path>) -> Result<Self, Failure> {
         let Some(dir) = dir else {
             return Ok(Self::Temporary(tempfile::Builder::new().prefix("quorate-demo-").tempdir()?));

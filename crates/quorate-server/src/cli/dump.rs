@@ -21,8 +21,8 @@ use crate::cli::backup::download;
 use crate::cli::dataset::parse_pair;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::files::{OutputFile, PRIVATE, no_copy, temporary};
-use crate::cli::load::{self, Progress};
-use crate::cli::{Global, output};
+use crate::cli::load::{self, LoadProgress};
+use crate::cli::{ServerGlobal, output};
 use crate::client::Consistency;
 use crate::machine::Value;
 use crate::snapshot;
@@ -31,7 +31,7 @@ use crate::snapshot;
 const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Maximum time until a write is acknowledged, including its repetitions.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum length of a line in bytes. A key and a value of the largest size fit, escaped.
 const LINE_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -66,7 +66,7 @@ pub(crate) struct LoadArgs {
 }
 
 /// Prints all permanent pairs of one moment, in key order. Keeps only a part of them in memory.
-pub(crate) async fn dump(global: &Global, args: DumpArgs) -> Result<(), Failure> {
+pub(crate) async fn dump(global: &ServerGlobal, args: DumpArgs) -> Result<(), Failure> {
     let mut to = args.to.map(|to| OutputFile::create(&to, PRIVATE)).transpose()?;
     let mut downloaded = None;
     let file = match args.from {
@@ -122,7 +122,7 @@ pub(crate) async fn dump(global: &Global, args: DumpArgs) -> Result<(), Failure>
 }
 
 /// Sets all keys of a dump. Other keys stay as they are.
-pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure> {
+pub(crate) async fn load(global: &ServerGlobal, args: LoadArgs) -> Result<(), Failure> {
     let (folder, copied);
     let name = &*args.file;
     let file = if name.is_file() {
@@ -143,11 +143,11 @@ pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure>
     client.learn_members().await?;
     // Fail at once if the cluster does not work, instead of after the timeout of each write.
     client.get(&first, Consistency::Linearizable).await?;
-    let pairs = Mutex::new(Pairs::open(name, file)?);
+    let pairs = Mutex::new(DumpPairs::open(name, file)?);
     let source = move |_| pairs.lock().unwrap_or_else(PoisonError::into_inner).next()?.ok();
-    let progress = Arc::new(Progress::default());
+    let progress = Arc::new(LoadProgress::default());
     let mut loading =
-        pin!(load::run(&client, CLIENTS, global.timeout(PATIENCE), Arc::new(source), progress.clone()));
+        pin!(load::run(&client, CLIENTS, global.timeout(WAIT_MAX), Arc::new(source), progress.clone()));
     line.step("loading");
     let mut is_told = false;
     loop {
@@ -176,7 +176,7 @@ pub(crate) async fn load(global: &Global, args: LoadArgs) -> Result<(), Failure>
 
 /// Copies a dump from a pipe. Stops at the first line that is no pair, so that other input does not fill the disk.
 fn copy(name: &Path, to: &Path) -> Result<(), Failure> {
-    let mut from = Pairs::open(name, name)?;
+    let mut from = DumpPairs::open(name, name)?;
     let mut to = BufWriter::new(File::create(to).map_err(|error| no_copy(&error))?);
     while let Some(line) = from.lines.next() {
         let line = line.map_err(|error| unusable(name, error))?;
@@ -190,7 +190,7 @@ fn copy(name: &Path, to: &Path) -> Result<(), Failure> {
 /// Returns the number of pairs, and the first key.
 fn check(name: &Path, file: &Path) -> Result<Option<(u64, String)>, Failure> {
     let (mut count, mut first, mut last, mut is_sorted) = (0_u64, None, None, true);
-    for pair in Pairs::open(name, file)? {
+    for pair in DumpPairs::open(name, file)? {
         let (key, _) = pair?;
         first.get_or_insert_with(|| key.clone());
         is_sorted &= last.as_ref().is_none_or(|last| *last < key);
@@ -200,7 +200,7 @@ fn check(name: &Path, file: &Path) -> Result<Option<(u64, String)>, Failure> {
     // A dump is sorted. Only keys of other files have to be in memory together.
     if !is_sorted {
         let mut keys = HashSet::new();
-        for pair in Pairs::open(name, file)? {
+        for pair in DumpPairs::open(name, file)? {
             if let Some(key) = keys.replace(pair?.0) {
                 return Err(unusable(name, format!("the key {key:?} is in two lines; remove one of them")));
             }
@@ -210,13 +210,13 @@ fn check(name: &Path, file: &Path) -> Result<Option<(u64, String)>, Failure> {
 }
 
 /// The pairs of a dump.
-struct Pairs {
+struct DumpPairs {
     /// As the operator gave it.
     name: PathBuf,
     lines: Lines<Box<dyn Read + Send>>,
 }
 
-impl Pairs {
+impl DumpPairs {
     fn open(name: &Path, file: &Path) -> Result<Self, Failure> {
         let input: Box<dyn Read + Send> = if file == Path::new(STDIN) && !file.is_file() {
             Box::new(io::stdin())
@@ -243,7 +243,7 @@ impl Pairs {
     }
 }
 
-impl Iterator for Pairs {
+impl Iterator for DumpPairs {
     type Item = Result<(String, Bytes), Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     fn pairs(input: impl Read + Send + 'static) -> Result<Vec<(String, Bytes)>, String> {
-        let pairs = Pairs { name: "file".into(), lines: Lines::new(Box::new(input), LINE_BYTES_MAX) };
+        let pairs = DumpPairs { name: "file".into(), lines: Lines::new(Box::new(input), LINE_BYTES_MAX) };
         pairs.collect::<Result<_, _>>().map_err(|failure| failure.message().to_owned())
     }
 

@@ -15,7 +15,7 @@ use crate::access::TokenId;
 use crate::api::{Blob, EventId, KeyInfoPage, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::leases::ExpiryArgs;
-use crate::cli::{Global, output};
+use crate::cli::{ServerGlobal, output};
 use crate::client::{Consistency, RangeQuery};
 use crate::machine::{Expect, VALUE_BYTES_MAX, check_key};
 
@@ -126,7 +126,7 @@ struct ResumableEvent {
     after: Option<String>,
 }
 
-pub(crate) async fn put(global: &Global, args: PutArgs) -> Result<(), Failure> {
+pub(crate) async fn put(global: &ServerGlobal, args: PutArgs) -> Result<(), Failure> {
     checked(&args.key)?;
     let (client, value) = (global.client(TIMEOUT), value(args.value)?);
     let written = match args.expiry.expiry() {
@@ -136,7 +136,7 @@ pub(crate) async fn put(global: &Global, args: PutArgs) -> Result<(), Failure> {
     if global.json { output::json(&written) } else { output::line(&format!("revision {}", written.revision)) }
 }
 
-pub(crate) async fn get(global: &Global, args: GetArgs) -> Result<(), Failure> {
+pub(crate) async fn get(global: &ServerGlobal, args: GetArgs) -> Result<(), Failure> {
     checked(&args.key)?;
     let (client, consistency) = (global.client(TIMEOUT), consistency(args.stale));
     if global.json {
@@ -157,7 +157,7 @@ pub(crate) async fn get(global: &Global, args: GetArgs) -> Result<(), Failure> {
     if io::stdout().is_terminal() { output::line("") } else { Ok(()) }
 }
 
-pub(crate) async fn delete(global: &Global, args: DeleteArgs) -> Result<(), Failure> {
+pub(crate) async fn delete(global: &ServerGlobal, args: DeleteArgs) -> Result<(), Failure> {
     checked(&args.key)?;
     if args.prefix {
         return delete_prefix(global, &args.key).await;
@@ -173,7 +173,7 @@ pub(crate) async fn delete(global: &Global, args: DeleteArgs) -> Result<(), Fail
     }
 }
 
-async fn delete_prefix(global: &Global, prefix: &str) -> Result<(), Failure> {
+async fn delete_prefix(global: &ServerGlobal, prefix: &str) -> Result<(), Failure> {
     let (client, mut all) =
         (global.client(TIMEOUT), PrefixDeleted { more: true, ..PrefixDeleted::default() });
     while all.more {
@@ -191,7 +191,7 @@ async fn delete_prefix(global: &Global, prefix: &str) -> Result<(), Failure> {
 }
 
 pub(crate) async fn transaction(
-    global: &Global,
+    global: &ServerGlobal,
     TransactionArgs { file }: TransactionArgs,
 ) -> Result<(), Failure> {
     let request = read_transaction(&file).map_err(|cause| {
@@ -221,7 +221,7 @@ fn read_transaction(file: &Path) -> Result<TransactionRequest, String> {
         .map_err(|error| format!("{}; see `quorate transaction --help`", without_value(&error.to_string())))
 }
 
-async fn transact(global: &Global, request: &TransactionRequest) -> Result<(), Failure> {
+async fn transact(global: &ServerGlobal, request: &TransactionRequest) -> Result<(), Failure> {
     let transacted = global.client(TIMEOUT).transaction(request).await?;
     match transacted.revision {
         _ if global.json => output::json(&transacted),
@@ -230,7 +230,7 @@ async fn transact(global: &Global, request: &TransactionRequest) -> Result<(), F
     }
 }
 
-pub(crate) async fn range(global: &Global, mut args: RangeArgs) -> Result<(), Failure> {
+pub(crate) async fn range(global: &ServerGlobal, mut args: RangeArgs) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     let mut left = args.limit.unwrap_or(usize::MAX);
     let mut query = RangeQuery { prefix: args.prefix, start: args.start, end: args.end, limit: None };
@@ -250,7 +250,7 @@ pub(crate) async fn range(global: &Global, mut args: RangeArgs) -> Result<(), Fa
     Ok(())
 }
 
-pub(crate) async fn cas(global: &Global, args: CasArgs) -> Result<(), Failure> {
+pub(crate) async fn cas(global: &ServerGlobal, args: CasArgs) -> Result<(), Failure> {
     checked(&args.key)?;
     let expect = match (args.revision, args.expect) {
         (Some(revision), _) => Expect::Revision(revision),
@@ -266,7 +266,7 @@ pub(crate) async fn cas(global: &Global, args: CasArgs) -> Result<(), Failure> {
     if global.json { output::json(&written) } else { output::line(&format!("revision {}", written.revision)) }
 }
 
-pub(crate) async fn watch(global: &Global, args: WatchArgs) -> Result<(), Failure> {
+pub(crate) async fn watch(global: &ServerGlobal, args: WatchArgs) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     // Learn about other nodes, on which the watch can resume if this one fails.
     client.learn_members().await?;

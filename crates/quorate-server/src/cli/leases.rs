@@ -10,7 +10,7 @@ use crate::access::TokenId;
 use crate::api::{Pair, RANGE_LIMIT_MAX, RangePage, TTL_MS_MAX, TransactionRequest};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::kv::TIMEOUT;
-use crate::cli::{Global, output};
+use crate::cli::{ServerGlobal, output};
 use crate::client::{Client, ClientError, Consistency, RangeQuery};
 use crate::config::interval;
 use crate::machine::{EXPIRING_BYTES_MAX, EXPIRING_MAX, Expect, Expiry, Rejection};
@@ -83,7 +83,7 @@ pub(super) fn seconds(text: &str) -> Result<u64, String> {
     })
 }
 
-pub(crate) async fn run(global: &Global, command: LeaseCommand) -> Result<(), Failure> {
+pub(crate) async fn run(global: &ServerGlobal, command: LeaseCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     let ended = || Failure::new(Exit::NotFound, "no_lease", Rejection::NoLease);
     let (id, text) = match command {
@@ -116,7 +116,7 @@ pub(crate) async fn run(global: &Global, command: LeaseCommand) -> Result<(), Fa
     if global.json { output::json(&json!({ "id": id })) } else { output::line(&text) }
 }
 
-async fn list(global: &Global, client: &Client, token: Option<TokenId>) -> Result<(), Failure> {
+async fn list(global: &ServerGlobal, client: &Client, token: Option<TokenId>) -> Result<(), Failure> {
     let mut start = Some(0);
     while let Some(first) = start {
         let page = client.leases(first, token).await?;
@@ -138,7 +138,7 @@ async fn list(global: &Global, client: &Client, token: Option<TokenId>) -> Resul
 }
 
 async fn revoke_all(
-    global: &Global,
+    global: &ServerGlobal,
     client: &Client,
     token: TokenId,
     with_keys: bool,
@@ -202,7 +202,7 @@ async fn keys_of_token(client: &Client, token: TokenId, deletes: bool) -> Result
     }
 }
 
-async fn usage(global: &Global, client: &Client) -> Result<(), Failure> {
+async fn usage(global: &ServerGlobal, client: &Client) -> Result<(), Failure> {
     let usage = client.lease_usage().await?;
     if global.json {
         return output::json(&usage);

@@ -24,7 +24,7 @@ pub(crate) type Source = Arc<dyn Fn(u64) -> Option<(String, Bytes)> + Send + Syn
 
 /// Progress of all clients.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct LoadProgress {
     next: Mutex<u64>,
     acknowledged: AtomicU64,
     unknown: AtomicU64,
@@ -35,7 +35,7 @@ pub(crate) struct Progress {
     refusal: watch::Sender<String>,
 }
 
-impl Progress {
+impl LoadProgress {
     /// Number of acknowledged writes.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
@@ -93,7 +93,7 @@ pub(crate) async fn run(
     clients: usize,
     patience: Duration,
     source: Source,
-    progress: Arc<Progress>,
+    progress: Arc<LoadProgress>,
 ) -> Result<Histogram<u64>, Failure> {
     let mut workers = JoinSet::new();
     for _ in 0..clients {
@@ -110,7 +110,7 @@ async fn work(
     client: Client,
     patience: Duration,
     source: Source,
-    progress: Arc<Progress>,
+    progress: Arc<LoadProgress>,
 ) -> Result<Histogram<u64>, Failure> {
     let mut latencies = histogram()?;
     while let Some((key, value)) = progress.take(&source) {

@@ -20,7 +20,7 @@ use crate::cli::kv::{TIMEOUT, checked};
 use crate::cli::leases::seconds;
 use crate::cli::process_group::{Guard, ProcessGroup};
 use crate::cli::signals::{Signals, allow_background_output, exit_as_interrupted};
-use crate::cli::{Global, output};
+use crate::cli::{ServerGlobal, output};
 use crate::client::{Client, ClientError, Lock};
 
 /// The end of `--help`.
@@ -92,7 +92,7 @@ enum Interruption {
     Lost,
 }
 
-pub(crate) async fn run(global: &Global, args: LockArgs) -> Result<(), Failure> {
+pub(crate) async fn run(global: &ServerGlobal, args: LockArgs) -> Result<(), Failure> {
     let failed = |failure: Failure| args.with_status(failure, FAILED);
     checked(&args.key).map_err(failed)?;
     let guard = Guard::start()
@@ -113,7 +113,7 @@ pub(crate) async fn run(global: &Global, args: LockArgs) -> Result<(), Failure> 
     outcome(&args, result?)
 }
 
-async fn acquire(global: &Global, args: &LockArgs, signals: &mut Signals) -> Result<Lock, Failure> {
+async fn acquire(global: &ServerGlobal, args: &LockArgs, signals: &mut Signals) -> Result<Lock, Failure> {
     let (client, host) = (global.client(TIMEOUT), rustix::system::uname());
     let holder =
         format!("{} (pid {} on {})", args.name(), std::process::id(), host.nodename().to_string_lossy());
@@ -181,7 +181,7 @@ async fn wait_for_lock(
 }
 
 /// Says what the command waits for, whenever that changes. Never ends.
-async fn note_obstacles(global: &Global, client: &Client, key: &str, own: &str) {
+async fn note_obstacles(global: &ServerGlobal, client: &Client, key: &str, own: &str) {
     if global.json {
         return pending().await;
     }
@@ -220,7 +220,7 @@ async fn obstacle(client: &Client, key: &str, own: &str) -> Result<Option<String
 }
 
 async fn run_program(
-    global: &Global,
+    global: &ServerGlobal,
     args: &LockArgs,
     lock: &Lock,
     guard: Guard,
@@ -268,7 +268,7 @@ fn outcome(args: &LockArgs, ended: (ExitStatus, Option<Interruption>)) -> Result
 
 /// Waits until all processes of the group have ended, and ends them before the lock does.
 async fn supervise(
-    global: &Global,
+    global: &ServerGlobal,
     args: &LockArgs,
     lock: &Lock,
     mut group: ProcessGroup,
@@ -347,7 +347,7 @@ fn status_of_signal(signal: i32) -> u8 {
 }
 
 /// Prints a note from another thread. Standard error may be a pipe that is full, and this task must go on supervising the program.
-fn note(global: &Global, text: &str) {
+fn note(global: &ServerGlobal, text: &str) {
     static UNWRITTEN: Semaphore = Semaphore::const_new(NOTES_MAX);
     if let Some(permit) = UNWRITTEN.try_acquire().ok().filter(|_| !global.json) {
         let text = message(text);

@@ -10,7 +10,7 @@ use quorate_node::{NodeId, create_cluster};
 use serde_json::json;
 
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::{Global, output};
+use crate::cli::{ServerGlobal, output};
 use crate::config::server_address;
 use crate::machine::KeyValue;
 use crate::old_store::{OldStore, state_of};
@@ -37,7 +37,7 @@ fn member(text: &str) -> Result<(NodeId, String), String> {
     Ok((id, server_address(addr).map_err(|error| error.to_string())?))
 }
 
-pub(crate) async fn run(global: &Global, args: MigrateArgs) -> Result<(), Failure> {
+pub(crate) async fn run(global: &ServerGlobal, args: MigrateArgs) -> Result<(), Failure> {
     let json = global.json;
     TokioRuntime::spawn_blocking(move || migrate(&args, json)).await.map_err(Failure::other)?
 }

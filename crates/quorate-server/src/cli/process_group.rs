@@ -24,12 +24,12 @@ use tokio::time::{Instant, timeout};
 use crate::cli::descendants::{Descendants, HOLDER_VARIABLE, has_other_child};
 use crate::cli::signals::Signals;
 
-/// The running guard process. Each line of its input is an [`Order`].
+/// The running guard process. Each line of its input is an [`GuardOrder`].
 pub(super) struct Guard(Child);
 
 /// What the guard does unless another order follows in time.
 #[derive(Default, Serialize, Deserialize)]
-struct Order {
+struct GuardOrder {
     kill_after: Duration,
     groups: BTreeSet<i32>,
     descendants: Descendants,
@@ -69,7 +69,7 @@ impl Guard {
         Pid::from_child(&self.0)
     }
 
-    fn send(&mut self, order: &Order) {
+    fn send(&mut self, order: &GuardOrder) {
         let line = serde_json::to_string(order).unwrap_or_default() + "\n";
         // Without its guard, this process still does all that it can.
         self.0.stdin.take_if(|input| input.write_all(line.as_bytes()).is_err());
@@ -189,7 +189,7 @@ impl ProcessGroup {
 
     fn tell_guard(&mut self) {
         let kill_after = self.deadline.saturating_duration_since(Instant::now());
-        self.guard.send(&Order {
+        self.guard.send(&GuardOrder {
             kill_after,
             groups: self.groups.clone(),
             descendants: self.descendants.clone(),
@@ -202,11 +202,11 @@ pub(super) async fn guard() -> io::Result<()> {
     // `pkill quorate` and service managers signal the guard too. It must outlast the time that the program has to end.
     let _ignored = Signals::listen()?;
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    let mut order = Order { kill_after: Duration::MAX, ..Order::default() };
+    let mut order = GuardOrder { kill_after: Duration::MAX, ..GuardOrder::default() };
     while let Ok(Ok(Some(line))) = timeout(order.kill_after, lines.next_line()).await {
         order = serde_json::from_str(&line)?;
     }
-    let Order { groups, mut descendants, .. } = order;
+    let GuardOrder { groups, mut descendants, .. } = order;
     if groups.is_empty() {
         return Ok(());
     }

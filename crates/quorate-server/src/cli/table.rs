@@ -10,7 +10,7 @@ const ROWS_SAMPLED: usize = 100;
 
 /// The rows of a text whose lines end with LF. Empty lines are left out.
 #[derive(Debug, Clone)]
-pub(super) struct Rows<'a> {
+pub(super) struct CsvRows<'a> {
     rest: &'a str,
     separator: char,
     /// Number of the line with which the rest begins.
@@ -19,7 +19,7 @@ pub(super) struct Rows<'a> {
 
 /// A line, or several if a cell in quotes has line breaks.
 #[derive(Debug)]
-pub(super) struct Row<'a> {
+pub(super) struct CsvRow<'a> {
     /// Number of the first line.
     pub(super) line: usize,
     pub(super) text: &'a str,
@@ -27,7 +27,7 @@ pub(super) struct Row<'a> {
     cells: usize,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> CsvRows<'a> {
     /// Excel may name the separator in a first line, such as `sep=;`. Otherwise it is the one that gives all rows the same number
     /// of cells, or else the first one in the table.
     pub(super) fn of(text: &'a str) -> Self {
@@ -47,10 +47,10 @@ impl<'a> Rows<'a> {
     }
 }
 
-impl<'a> Iterator for Rows<'a> {
-    type Item = Row<'a>;
+impl<'a> Iterator for CsvRows<'a> {
+    type Item = CsvRow<'a>;
 
-    fn next(&mut self) -> Option<Row<'a>> {
+    fn next(&mut self) -> Option<CsvRow<'a>> {
         while !self.rest.is_empty() {
             let (mut rest, mut cells) = (cell(self.rest, self.separator).1, 1);
             while let Some(next) = rest.strip_prefix(self.separator) {
@@ -60,14 +60,14 @@ impl<'a> Iterator for Rows<'a> {
             self.rest = rest.get(1..).unwrap_or_default();
             self.line += text.split('\n').count();
             if !text.trim().is_empty() {
-                return Some(Row { line, text, separator: self.separator, cells });
+                return Some(CsvRow { line, text, separator: self.separator, cells });
             }
         }
         None
     }
 }
 
-impl<'a> Row<'a> {
+impl<'a> CsvRow<'a> {
     /// The first cell without its quotes, and the others as they are written. `None` if there is only one.
     pub(super) fn split(&self) -> Option<(Cow<'a, str>, &'a str)> {
         let (first, rest) = cell(self.text, self.separator);
@@ -105,11 +105,11 @@ mod tests {
 
     /// Each row as `line:first|rest`.
     fn rows(text: &str) -> Vec<String> {
-        let shown = |row: Row<'_>| match row.split() {
+        let shown = |row: CsvRow<'_>| match row.split() {
             Some((first, rest)) => format!("{}:{first}|{rest}", row.line),
             None => format!("{}:{}", row.line, row.text),
         };
-        Rows::of(text).map(shown).collect()
+        CsvRows::of(text).map(shown).collect()
     }
 
     #[test]

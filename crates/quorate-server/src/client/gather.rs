@@ -17,7 +17,7 @@ use hyper::{Request, StatusCode};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::sessions::RequestId;
-use quorate_service::client::http::{Http, NO_RESPONSE, NoResponse, Response, unsent};
+use quorate_service::client::http::{Http, HttpResponse, NO_RESPONSE, NoResponse, unsent};
 use quorate_service::client::served_within;
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -46,11 +46,11 @@ const LANES_MAX: usize = 128;
 
 /// Two queues per server, for writes and for reads, so that a server that hangs delays only its own operations.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Lanes(Arc<Mutex<HashMap<Target, Lane>>>);
+pub(super) struct Lanes(Arc<Mutex<HashMap<BatchTarget, BatchQueue>>>);
 
 /// An operation that may be sent in a batch.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Operation<'a> {
+pub(super) enum BatchOperation<'a> {
     Write(&'a Command),
     /// A linearizable read of this key.
     Read(&'a str),
@@ -58,16 +58,16 @@ pub(super) enum Operation<'a> {
 
 /// Where the batches of a lane go.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Target {
+struct BatchTarget {
     server: String,
     reads: bool,
 }
 
 /// The writes for one server, or the reads.
 #[derive(Debug, Clone)]
-pub(super) struct Lane {
+pub(super) struct BatchQueue {
     requests: Arc<Semaphore>,
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedOperation>,
     /// Whether the server accepts batches. An older one never gets any: it would close the connection without reading
     /// them, and leave the next request on it in doubt.
     accepts: Arc<AtomicBool>,
@@ -81,11 +81,11 @@ pub(super) enum Way {
 }
 
 /// The response to one operation; `None` if it must be sent in a request of its own.
-type Answer = Result<Option<Response>, NoResponse>;
+type Answer = Result<Option<HttpResponse>, NoResponse>;
 
 /// A queued operation.
-struct Waiting {
-    operation: Offer,
+struct QueuedOperation {
+    operation: PendingOperation,
     /// The id of a write.
     id: Option<RequestId>,
     since: Instant,
@@ -95,7 +95,7 @@ struct Waiting {
 
 /// Operations that are sent together.
 #[derive(Default)]
-struct Batch {
+struct RequestBatch {
     body: Vec<u8>,
     /// The ids of the writes, in JSON.
     ids: Vec<String>,
@@ -106,12 +106,13 @@ struct Batch {
 
 impl Lanes {
     /// The lane for an operation, unless it is too large for a batch.
-    pub(super) fn of(&self, http: &Http, server: &str, operation: Operation<'_>) -> Option<Lane> {
-        let target = Target { server: server.to_owned(), reads: matches!(operation, Operation::Read(_)) };
+    pub(super) fn of(&self, http: &Http, server: &str, operation: BatchOperation<'_>) -> Option<BatchQueue> {
+        let target =
+            BatchTarget { server: server.to_owned(), reads: matches!(operation, BatchOperation::Read(_)) };
         (operation.size() <= OPERATION_BYTES_MAX).then(|| self.to(http, target))
     }
 
-    fn to(&self, http: &Http, target: Target) -> Lane {
+    fn to(&self, http: &Http, target: BatchTarget) -> BatchQueue {
         let mut lanes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The queue is closed if the runtime that served it has ended.
         if let Some(lane) = lanes.get(&target).filter(|lane| !lane.queue.is_closed()) {
@@ -121,7 +122,8 @@ impl Lanes {
             lanes.clear();
         }
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
-        let lane = Lane { requests: Arc::new(Semaphore::new(REQUESTS_MAX)), queue, accepts: Arc::default() };
+        let lane =
+            BatchQueue { requests: Arc::new(Semaphore::new(REQUESTS_MAX)), queue, accepts: Arc::default() };
         let (requests, accepts) = (lane.requests.clone(), lane.accepts.clone());
         TokioRuntime::spawn(run(http.clone(), target.clone(), requests, accepts, queued));
         lanes.insert(target, lane.clone());
@@ -129,7 +131,7 @@ impl Lanes {
     }
 }
 
-impl Lane {
+impl BatchQueue {
     /// An operation is sent at once if no other one is in flight.
     pub(super) fn way(&self) -> Way {
         if !self.accepts.load(Ordering::Relaxed) {
@@ -142,7 +144,7 @@ impl Lane {
     }
 
     /// Learns from the response to a single request whether the server accepts batches.
-    pub(super) fn learn(&self, response: &Response) {
+    pub(super) fn learn(&self, response: &HttpResponse) {
         if response.header(BATCH_HEADER) == Some(BATCH_FORMAT) {
             self.accepts.store(true, Ordering::Relaxed);
         }
@@ -151,14 +153,15 @@ impl Lane {
     /// Sends an operation together with others.
     pub(super) async fn send(
         &self,
-        operation: Operation<'_>,
+        operation: BatchOperation<'_>,
         id: Option<RequestId>,
         deadline: Instant,
     ) -> Answer {
         let (reply, answer) = oneshot::channel();
-        let offer = Offer::new(operation.json().map_err(unsent)?);
-        let _withdrawn = Withdrawn(&offer);
-        let waiting = Waiting { operation: offer.clone(), id, since: Instant::now(), deadline, reply };
+        let offer = PendingOperation::new(operation.json().map_err(unsent)?);
+        let _withdrawn = OperationGuard(&offer);
+        let waiting =
+            QueuedOperation { operation: offer.clone(), id, since: Instant::now(), deadline, reply };
         let answered = async { self.queue.send(waiting).await.ok().map(|()| answer)?.await.ok() };
         match timeout_at(deadline, answered).await {
             Ok(Some(answer)) => answer,
@@ -172,10 +175,10 @@ impl Lane {
 /// Sends queued operations in batches until all senders are dropped.
 async fn run(
     http: Http,
-    target: Target,
+    target: BatchTarget,
     requests: Arc<Semaphore>,
     accepts: Arc<AtomicBool>,
-    mut queue: mpsc::Receiver<Waiting>,
+    mut queue: mpsc::Receiver<QueuedOperation>,
 ) {
     let mut next = None;
     loop {
@@ -189,7 +192,7 @@ async fn run(
         let Ok(place) = requests.clone().acquire_owned().await else { return };
         // Callers whose responses have just arrived often continue at once.
         tokio::task::yield_now().await;
-        let mut batch = Batch::default();
+        let mut batch = RequestBatch::default();
         next = batch.add(first);
         while next.is_none()
             && let Ok(waiting) = queue.try_recv()
@@ -204,9 +207,9 @@ async fn run(
     }
 }
 
-impl Batch {
+impl RequestBatch {
     /// Adds an operation, unless its caller has given up. Returns it if it belongs into the next batch.
-    fn add(&mut self, waiting: Waiting) -> Option<Waiting> {
+    fn add(&mut self, waiting: QueuedOperation) -> Option<QueuedOperation> {
         if self.replies.len() >= BATCH_MAX || self.body.len() >= BATCH_BYTES_MAX {
             return Some(waiting);
         }
@@ -238,7 +241,7 @@ impl Batch {
     }
 
     /// Sends the batch, and passes the responses on.
-    async fn deliver(self, http: &Http, target: &Target, accepts: &AtomicBool) {
+    async fn deliver(self, http: &Http, target: &BatchTarget, accepts: &AtomicBool) {
         let Some((first, last)) = self.deadlines else { return };
         let within = served_within(first.saturating_duration_since(Instant::now()));
         let answered = async {
@@ -272,7 +275,7 @@ impl Batch {
             let (status, body) = results.next().unwrap_or_else(|| (status, body.clone()));
             // The values of a batch of reads are limited together.
             let is_over = target.reads && status == StatusCode::PAYLOAD_TOO_LARGE;
-            let response = (!is_over).then(|| Response::whole(status, headers.clone(), body));
+            let response = (!is_over).then(|| HttpResponse::whole(status, headers.clone(), body));
             // Ignore callers that gave up.
             let _ = reply.send(Ok(response));
         }
@@ -284,7 +287,7 @@ fn too_late() -> NoResponse {
     NoResponse { is_unseen: true, cause: "it did not respond to earlier requests in time".to_owned() }
 }
 
-impl Target {
+impl BatchTarget {
     /// The request for a batch of operations, which are separated by commas.
     fn request(
         &self,
@@ -305,7 +308,7 @@ impl Target {
     }
 }
 
-impl Operation<'_> {
+impl BatchOperation<'_> {
     /// Bytes of keys and values.
     fn size(self) -> usize {
         match self {
@@ -342,9 +345,9 @@ fn split(status: StatusCode, body: &Bytes, number: usize) -> Option<Vec<(StatusC
 /// An operation in JSON. It is taken once: by the task that sends it, or by its caller when it gives up. So an operation
 /// that was given up first is certainly never sent, and uses no memory in the queue.
 #[derive(Debug, Clone)]
-struct Offer(Arc<Mutex<Option<Vec<u8>>>>);
+struct PendingOperation(Arc<Mutex<Option<Vec<u8>>>>);
 
-impl Offer {
+impl PendingOperation {
     fn new(json: Vec<u8>) -> Self {
         Self(Arc::new(Mutex::new(Some(json))))
     }
@@ -355,9 +358,9 @@ impl Offer {
 }
 
 /// Takes an offer back when its caller is dropped.
-struct Withdrawn<'a>(&'a Offer);
+struct OperationGuard<'a>(&'a PendingOperation);
 
-impl Drop for Withdrawn<'_> {
+impl Drop for OperationGuard<'_> {
     fn drop(&mut self) {
         self.0.take();
     }
@@ -367,11 +370,17 @@ impl Drop for Withdrawn<'_> {
 mod tests {
     use super::*;
 
-    fn waiting(json: &[u8], left: Duration) -> (Waiting, oneshot::Receiver<Answer>) {
+    fn waiting(json: &[u8], left: Duration) -> (QueuedOperation, oneshot::Receiver<Answer>) {
         let (reply, answer) = oneshot::channel();
         let since = Instant::now();
         (
-            Waiting { operation: Offer::new(json.to_vec()), id: None, since, deadline: since + left, reply },
+            QueuedOperation {
+                operation: PendingOperation::new(json.to_vec()),
+                id: None,
+                since,
+                deadline: since + left,
+                reply,
+            },
             answer,
         )
     }
@@ -380,21 +389,21 @@ mod tests {
 
     #[test]
     fn a_batch_is_limited_in_number_and_bytes() {
-        let mut batch = Batch::default();
+        let mut batch = RequestBatch::default();
         for _ in 0..BATCH_MAX {
             assert!(batch.add(waiting(b"1", SECOND).0).is_none());
         }
         assert!(batch.add(waiting(b"1", SECOND).0).is_some());
-        let mut batch = Batch::default();
+        let mut batch = RequestBatch::default();
         assert!(batch.add(waiting(&[b'1'; BATCH_BYTES_MAX], SECOND).0).is_none());
         assert!(batch.add(waiting(b"1", SECOND).0).is_some());
     }
 
     #[test]
     fn a_write_whose_caller_gave_up_is_not_sent() {
-        let mut batch = Batch::default();
+        let mut batch = RequestBatch::default();
         let given_up = waiting(b"1", SECOND).0;
-        drop(Withdrawn(&given_up.operation));
+        drop(OperationGuard(&given_up.operation));
         assert!(batch.add(given_up).is_none());
         assert!(batch.add(waiting(b"2", SECOND).0).is_none());
         assert_eq!((batch.body.as_slice(), batch.replies.len()), (&b"2"[..], 1));
@@ -402,7 +411,7 @@ mod tests {
 
     #[test]
     fn a_write_that_waited_too_long_is_not_sent() {
-        let mut batch = Batch::default();
+        let mut batch = RequestBatch::default();
         let (mut late, mut answer) = waiting(b"1", SECOND);
         late.since -= 2 * SECOND;
         assert!(batch.add(late).is_none());
@@ -413,7 +422,7 @@ mod tests {
     #[test]
     fn a_patient_caller_does_not_share_the_deadline_of_a_hasty_one() {
         for (one, other, together) in [(10, 9, true), (9, 10, true), (10, 1, false), (1, 10, false)] {
-            let mut batch = Batch::default();
+            let mut batch = RequestBatch::default();
             assert!(batch.add(waiting(b"1", one * SECOND).0).is_none());
             assert_eq!(batch.add(waiting(b"2", other * SECOND).0).is_none(), together);
         }

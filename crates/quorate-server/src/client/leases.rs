@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 
-use super::{Call, Client, ClientError, Kind, Response, decode};
+use super::{Call, CallKind, Client, ClientError, HttpResponse, decode};
 use crate::access::TokenId;
 use crate::api::{BATCH_HEADER, Done, Written};
 use crate::machine::Expiry;
@@ -22,7 +22,7 @@ impl Client {
     ///
     /// As [`put_expiring`](Self::put_expiring). [`ClientError::Refused`] has the code `mismatch` if a comparison does not hold.
     pub async fn transaction(&self, request: &TransactionRequest) -> Result<Transacted, ClientError> {
-        self.post("/v1/transaction", request, Kind::Write, None).await
+        self.post("/v1/transaction", request, CallKind::Write, None).await
     }
 
     /// Deletes the keys with a prefix at one revision, up to [a limit](crate::machine::PREFIX_KEYS_MAX). Repeat the call while the
@@ -32,7 +32,8 @@ impl Client {
     ///
     /// As [`put`](Self::put). An empty prefix is refused.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<PrefixDeleted, ClientError> {
-        self.post("/v1/delete-prefix", &PrefixRequest { prefix: prefix.to_owned() }, Kind::Write, None).await
+        self.post("/v1/delete-prefix", &PrefixRequest { prefix: prefix.to_owned() }, CallKind::Write, None)
+            .await
     }
 
     /// Sets a key that is deleted after a time, or when a lease ends.
@@ -51,7 +52,8 @@ impl Client {
             Expiry::Lease(id) => ("lease", id.to_string()),
         };
         let (query, body) = (vec![("key", key), (name, &number)], Some((value, "application/octet-stream")));
-        self.json(&Call { method: Method::PUT, path: "/v1/kv", query, body, kind: Kind::Write }, None).await
+        self.json(&Call { method: Method::PUT, path: "/v1/kv", query, body, kind: CallKind::Write }, None)
+            .await
     }
 
     /// Creates a lease that ends after `ttl`, unless it is renewed. Returns its id. [`keep_lease`](Self::keep_lease) also renews it.
@@ -66,7 +68,7 @@ impl Client {
     /// The same for a lease that this client will renew. If a proxy makes that impossible, it fails before a lock is taken.
     pub(super) async fn grant_renewable_lease(&self, ttl: Duration) -> Result<u64, ClientError> {
         // An error of `read` would leave the outcome unknown, and a waiter would ask for one lease after the other.
-        let read = |server: &str, response: Response| {
+        let read = |server: &str, response: HttpResponse| {
             let check = check_sender(&response)
                 .map_err(|cause| ClientError::Protocol { server: server.to_owned(), cause });
             decode(&response).map(|granted: LeaseGranted| (granted.id, check))
@@ -86,9 +88,10 @@ impl Client {
     pub async fn renew_lease(&self, id: u64) -> Result<bool, ClientError> {
         let path = format!("/v1/leases/{id}/renew");
         let call =
-            Call { method: Method::POST, path: &path, query: Vec::new(), body: None, kind: Kind::Write };
-        let read =
-            |_: &str, response: Response| check_sender(&response).and_then(|()| decode::<Done>(&response));
+            Call { method: Method::POST, path: &path, query: Vec::new(), body: None, kind: CallKind::Write };
+        let read = |_: &str, response: HttpResponse| {
+            check_sender(&response).and_then(|()| decode::<Done>(&response))
+        };
         Ok(unless_ended(self.send(&call, None, read).await)?.is_some())
     }
 
@@ -121,7 +124,7 @@ impl Client {
         let query =
             [("start", &*start)].into_iter().chain(token.as_deref().map(|token| ("token", token))).collect();
         self.json(
-            &Call { method: Method::GET, path: "/v1/leases", query, body: None, kind: Kind::Read },
+            &Call { method: Method::GET, path: "/v1/leases", query, body: None, kind: CallKind::Read },
             None,
         )
         .await
@@ -139,7 +142,7 @@ impl Client {
                 path: "/v1/lease-usage",
                 query: Vec::new(),
                 body: None,
-                kind: Kind::Read,
+                kind: CallKind::Read,
             },
             None,
         )
@@ -152,14 +155,14 @@ impl Client {
         method: Method,
         path: &str,
     ) -> Result<Option<T>, ClientError> {
-        let kind = if method == Method::GET { Kind::Read } else { Kind::Write };
+        let kind = if method == Method::GET { CallKind::Read } else { CallKind::Write };
         unless_ended(self.json(&Call { method, path, query: Vec::new(), body: None, kind }, None).await)
     }
 }
 
 fn grant_call(ttl: Duration) -> Result<Call<'static>, ClientError> {
     let request = LeaseRequest { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX), prefix: None };
-    Call::post("/v1/leases", &request, Kind::Write)
+    Call::post("/v1/leases", &request, CallKind::Write)
 }
 
 fn unless_ended<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
@@ -173,7 +176,7 @@ fn unless_ended<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientEr
 ///
 /// Another program may have taken the address of a node, and respond with `{"ok":true}` to any request. If that counted as a renewal,
 /// the holder would keep a lock that the cluster has given away. Every release with leases sends this header.
-fn check_sender(response: &Response) -> Result<(), String> {
+fn check_sender(response: &HttpResponse) -> Result<(), String> {
     let missing = || format!("it lacks the header {BATCH_HEADER}, which a proxy must pass on");
     response.header(BATCH_HEADER).map(drop).ok_or_else(missing)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::Method;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Call, Client, ClientError, Kind, Response};
+use super::{Call, CallKind, Client, ClientError, HttpResponse};
 use crate::api::{ErrorBody, EventId, PROGRESS_HEADER, WatchEvent};
 
 /// Maximum size of an event: a pair of the largest size, escaped.
@@ -27,16 +27,16 @@ pub struct WatchStream {
     after: Option<u64>,
     /// The number of changes after that revision that the caller had before this watch.
     further: usize,
-    connection: Option<Connection>,
+    connection: Option<WatchConnection>,
     buffer: Vec<u8>,
     ready: VecDeque<WatchEvent>,
 }
 
 /// Connection to the server that sends the events.
 #[derive(Debug)]
-struct Connection {
+struct WatchConnection {
     server: String,
-    response: Response,
+    response: HttpResponse,
     heard: Instant,
     silence_max: Duration,
     /// The changes of a revision whose last one has not arrived yet, and the size of their events.
@@ -102,7 +102,7 @@ impl WatchStream {
     }
 
     async fn advance(&mut self) -> Result<(), ClientError> {
-        let Some(Connection { server, response, heard, silence_max, .. }) = &mut self.connection else {
+        let Some(WatchConnection { server, response, heard, silence_max, .. }) = &mut self.connection else {
             self.connection = Some(self.connect().await?);
             self.buffer.clear();
             return Ok(());
@@ -127,20 +127,20 @@ impl WatchStream {
     }
 
     /// Connects to a server that still has the changes after the last revision. After a restart, a server has fewer.
-    async fn connect(&self) -> Result<Connection, ClientError> {
+    async fn connect(&self) -> Result<WatchConnection, ClientError> {
         let after = self.position().map(|after| after.to_string());
         let mut query = vec![("prefix", self.prefix.as_str())];
         query.extend(after.as_deref().map(|after| ("after", after)));
-        let call = Call { method: Method::GET, path: "/v1/watch", query, body: None, kind: Kind::Stream };
+        let call = Call { method: Method::GET, path: "/v1/watch", query, body: None, kind: CallKind::Stream };
         let call = &call;
-        let read = |server: &str, response: Response| {
+        let read = |server: &str, response: HttpResponse| {
             let period = response.header(PROGRESS_HEADER).and_then(|value| value.parse::<u32>().ok());
             Ok((server.to_owned(), period.ok_or("the progress header is missing")?, response))
         };
         let ask = |member| async move { Client::over(member).send(call, None, read).await };
         let (server, period, response) = self.client.service.on_any_member(ask).await?;
         let silence_max = Duration::from_millis(period.into()).saturating_mul(PERIODS_MAX);
-        Ok(Connection {
+        Ok(WatchConnection {
             server,
             response,
             heard: Instant::now(),
@@ -154,7 +154,7 @@ impl WatchStream {
         while let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\n\n") {
             let block: Vec<u8> = self.buffer.drain(..end.saturating_add(2)).collect();
             let parsed = parse(&block).map_err(|cause| self.nonsense(cause))?;
-            let Some(Connection { begun, begun_bytes, .. }) = &mut self.connection else { break };
+            let Some(WatchConnection { begun, begun_bytes, .. }) = &mut self.connection else { break };
             match parsed {
                 Block::Progress(revision, is_part) => {
                     (self.after, self.further) =

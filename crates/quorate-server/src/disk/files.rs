@@ -26,7 +26,7 @@ pub(super) struct Files {
     /// Handles of the files that were merged, each with the first moment that does not need it. The tree deletes a file when its
     /// last handle is dropped. Without these, it would delete many at once, under a lock or in the thread of a reader.
     merged: Mutex<VecDeque<(SeqNo, Box<dyn Send>)>>,
-    pub(super) folder: Arc<Folder>,
+    pub(super) folder: Arc<TreeFolder>,
     /// Counts the changes of the tree.
     changes: SequenceNumberCounter,
     /// The moments that somebody may read, the oldest first.
@@ -40,7 +40,7 @@ pub(super) struct Files {
 }
 
 /// The folder of a tree.
-pub(super) struct Folder {
+pub(super) struct TreeFolder {
     path: PathBuf,
     /// Holds the lock of the folder.
     file: File,
@@ -50,8 +50,8 @@ pub(super) struct Folder {
 }
 
 /// Syncs the files for keys and small values while they are written. The tree syncs each only at its end.
-pub(super) struct Syncs {
-    folder: Arc<Folder>,
+pub(super) struct BackgroundSyncs {
+    folder: Arc<TreeFolder>,
     /// The newest file that was found.
     newest: TableId,
     /// Size of the rows since the last sync, in bytes.
@@ -62,7 +62,7 @@ pub(super) struct Syncs {
 pub(super) type Adding<'a> = MutexGuard<'a, u64>;
 
 impl Files {
-    pub(super) fn new(tree: AnyTree, folder: Arc<Folder>, changes: SequenceNumberCounter) -> Self {
+    pub(super) fn new(tree: AnyTree, folder: Arc<TreeFolder>, changes: SequenceNumberCounter) -> Self {
         let (merged, moments, current_bytes, changing, listed) = Default::default();
         Self { tree, merged, folder, changes, moments, current_bytes, changing, listed }
     }
@@ -111,8 +111,8 @@ impl Files {
     }
 
     /// For the files that are created from now on.
-    pub(super) fn syncs(&self) -> Syncs {
-        Syncs { folder: self.folder.clone(), newest: self.tree.next_table_id(), bytes: 0 }
+    pub(super) fn syncs(&self) -> BackgroundSyncs {
+        BackgroundSyncs { folder: self.folder.clone(), newest: self.tree.next_table_id(), bytes: 0 }
     }
 
     /// Runs a merge, which gets the oldest moment that somebody may read. Its inputs stay until they are [released](Self::release).
@@ -202,7 +202,7 @@ impl Files {
     }
 }
 
-impl Syncs {
+impl BackgroundSyncs {
     /// Counts a row that is about to be written.
     pub(super) fn count(&mut self, key: &[u8], value: &[u8]) {
         self.bytes += key.len() + if value.len() < LARGE_VALUE_BYTES as usize { value.len() } else { 0 };
@@ -222,14 +222,14 @@ impl Syncs {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TreeFolder {
     /// Closing is not enough: a child process that another thread is starting has a copy of the file until it runs.
     fn drop(&mut self) {
         let _ = flock(&self.file, FlockOperation::Unlock);
     }
 }
 
-impl Folder {
+impl TreeFolder {
     pub(super) fn new(path: &Path, file: File) -> io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             path: path::absolute(path)?,

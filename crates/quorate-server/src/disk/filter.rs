@@ -7,7 +7,7 @@ use std::{io, mem};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
-use crate::disk::files::{Folder, Syncs, lock};
+use crate::disk::files::{BackgroundSyncs, TreeFolder, lock};
 
 /// Number of rows after which the free space is measured again. They take about 1 MiB at most.
 const ROWS: u32 = 1024;
@@ -20,7 +20,7 @@ pub(super) type Keys = HashSet<Box<[u8]>>;
 
 /// Controls the merges of a tree, which run one after the other.
 pub(super) struct Control {
-    folder: Arc<Folder>,
+    folder: Arc<TreeFolder>,
     is_stopped: AtomicBool,
     /// For the next merge.
     orders: Mutex<Orders>,
@@ -39,7 +39,7 @@ pub(super) struct Orders {
     pub(super) free_min: u64,
     /// Keys to leave out of the last level, because a level above has newer rows for them.
     pub(super) outdated: Keys,
-    pub(super) syncs: Option<Syncs>,
+    pub(super) syncs: Option<BackgroundSyncs>,
 }
 
 /// Creates the filter of each merge.
@@ -53,7 +53,7 @@ struct Filter {
 }
 
 impl Control {
-    pub(super) fn new(folder: Arc<Folder>) -> Arc<Self> {
+    pub(super) fn new(folder: Arc<TreeFolder>) -> Arc<Self> {
         let (is_stopped, orders, taken, failure) = Default::default();
         Arc::new(Self { folder, is_stopped, orders, taken, failure })
     }

@@ -28,15 +28,15 @@ const NEW: &str = "new";
 pub(super) struct Flat {
     folder: PathBuf,
     /// The number of files, and their rows.
-    state: Mutex<(u64, Index)>,
+    state: Mutex<(u64, FlatIndex)>,
 }
 
 #[derive(Clone, Default)]
-struct Index(OrdMap<Vec<u8>, Place>);
+struct FlatIndex(OrdMap<Vec<u8>, ValuePosition>);
 
 /// Where a value is.
 #[derive(Clone)]
-struct Place {
+struct ValuePosition {
     file: File,
     offset: u64,
     size: usize,
@@ -71,7 +71,10 @@ impl Flat {
             if size == DELETED {
                 state.1.0.remove(&name);
             } else {
-                state.1.0.insert(name, Place { file: file.clone(), offset, size: size as usize, checksum });
+                state.1.0.insert(
+                    name,
+                    ValuePosition { file: file.clone(), offset, size: size as usize, checksum },
+                );
                 offset = offset.saturating_add(size);
             }
         }
@@ -115,10 +118,11 @@ impl Store for Flat {
     }
 }
 
-impl Rows for Index {
+impl Rows for FlatIndex {
     fn get_within(&self, name: &[u8], bytes_max: usize) -> io::Result<Option<Result<Slice, TooLarge>>> {
-        let load =
-            |place: &Place| if place.size > bytes_max { Ok(Err(TooLarge)) } else { place.load().map(Ok) };
+        let load = |place: &ValuePosition| {
+            if place.size > bytes_max { Ok(Err(TooLarge)) } else { place.load().map(Ok) }
+        };
         self.0.get(name).map(load).transpose()
     }
 
@@ -133,7 +137,7 @@ impl Rows for Index {
     }
 }
 
-impl Place {
+impl ValuePosition {
     fn load(&self) -> io::Result<Slice> {
         let value = read(&self.file, self.offset, self.size)?;
         match xxh3_64(&value) == self.checksum {

@@ -24,29 +24,29 @@ pub(super) struct Gaps {
 
 /// Where a span of keys ends.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum End {
+pub(super) enum SpanEnd {
     Before(Arc<str>),
     Open,
 }
 
 /// A span of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct KeySpan {
     pub(super) first: Arc<str>,
-    pub(super) end: End,
+    pub(super) end: SpanEnd,
 }
 
 #[derive(Debug, Clone)]
 struct Gap {
-    end: End,
+    end: SpanEnd,
     number: u64,
-    part: Part,
+    part: GapRemainder,
 }
 
 /// What is left of a gap into which keys were written. Only the parts before and after all of them are kept. Otherwise, each
 /// new key of a queue would add a gap, and displace the one that matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum GapRemainder {
     Whole,
     Front,
     Back,
@@ -54,8 +54,8 @@ enum Part {
 
 impl Gaps {
     /// Splits a span into its first part outside of the gaps, and the rest. `None` if it has no such part.
-    pub(super) fn split(&self, span: Span) -> Option<(Span, Option<Span>)> {
-        let Span { mut first, end } = span;
+    pub(super) fn split(&self, span: KeySpan) -> Option<(KeySpan, Option<KeySpan>)> {
+        let KeySpan { mut first, end } = span;
         while let Some((_, gap)) = self.around(&first) {
             first = gap.end.key()?.clone();
         }
@@ -63,27 +63,28 @@ impl Gaps {
             return None;
         }
         Some(match self.gaps.get_next(&first).filter(|(next, _)| end.is_after(next)) {
-            Some((next, _)) => {
-                (Span { first, end: End::Before(next.clone()) }, Some(Span { first: next.clone(), end }))
-            }
-            None => (Span { first, end }, None),
+            Some((next, _)) => (
+                KeySpan { first, end: SpanEnd::Before(next.clone()) },
+                Some(KeySpan { first: next.clone(), end }),
+            ),
+            None => (KeySpan { first, end }, None),
         })
     }
 
     /// Notes that a span has no keys, and joins it with the gaps that it touches.
-    pub(super) fn add(&mut self, Span { mut first, mut end }: Span) {
-        let reached = End::Before(first.clone());
+    pub(super) fn add(&mut self, KeySpan { mut first, mut end }: KeySpan) {
+        let reached = SpanEnd::Before(first.clone());
         if let Some((before, _)) = self.gaps.get_prev(&first).filter(|(_, gap)| gap.end >= reached) {
             first = before.clone();
         }
         while let Some((next, gap)) = self.gaps.get_next(&first)
-            && End::Before(next.clone()) <= end
+            && SpanEnd::Before(next.clone()) <= end
         {
             end = end.max(gap.end.clone());
             self.gaps.remove(&next.clone());
         }
         self.added = self.added.saturating_add(1);
-        self.insert(first, Gap { end, number: self.added, part: Part::Whole });
+        self.insert(first, Gap { end, number: self.added, part: GapRemainder::Whole });
     }
 
     /// Notes that a key exists now.
@@ -91,11 +92,11 @@ impl Gaps {
         let Some((first, gap)) = self.around(key) else { return };
         let (first, gap) = (first.clone(), gap.clone());
         self.gaps.remove(&first);
-        if gap.part != Part::Back {
-            self.insert(first, Gap { end: End::Before(key.clone()), part: Part::Front, ..gap });
+        if gap.part != GapRemainder::Back {
+            self.insert(first, Gap { end: SpanEnd::Before(key.clone()), part: GapRemainder::Front, ..gap });
         }
-        if gap.part != Part::Front {
-            self.insert(after(key), Gap { part: Part::Back, ..gap });
+        if gap.part != GapRemainder::Front {
+            self.insert(after(key), Gap { part: GapRemainder::Back, ..gap });
         }
     }
 
@@ -116,7 +117,7 @@ impl Gaps {
     }
 }
 
-impl End {
+impl SpanEnd {
     pub(super) fn key(&self) -> Option<&Arc<str>> {
         match self {
             Self::Before(key) => Some(key),
@@ -129,10 +130,10 @@ impl End {
     }
 }
 
-impl Span {
+impl KeySpan {
     /// The keys from this one on.
     pub(super) fn from(first: &str) -> Self {
-        Self { first: first.into(), end: End::Open }
+        Self { first: first.into(), end: SpanEnd::Open }
     }
 
     pub(super) fn bounds(&self) -> (Bound<&str>, Bound<&str>) {
@@ -150,13 +151,16 @@ pub(super) fn after(key: &str) -> Arc<str> {
 mod tests {
     use super::*;
 
-    fn span(first: &str, end: &str) -> Span {
-        Span { first: first.into(), end: if end.is_empty() { End::Open } else { End::Before(end.into()) } }
+    fn span(first: &str, end: &str) -> KeySpan {
+        KeySpan {
+            first: first.into(),
+            end: if end.is_empty() { SpanEnd::Open } else { SpanEnd::Before(end.into()) },
+        }
     }
 
     /// What a range of all keys has to walk.
-    fn walked(gaps: &Gaps) -> Vec<Span> {
-        let (mut parts, mut rest) = (Vec::new(), Some(Span::from("")));
+    fn walked(gaps: &Gaps) -> Vec<KeySpan> {
+        let (mut parts, mut rest) = (Vec::new(), Some(KeySpan::from("")));
         while let Some((part, later)) = rest.and_then(|rest| gaps.split(rest)) {
             parts.push(part);
             rest = later;

@@ -350,7 +350,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::disk::tables::{Changes, Summary, Tables};
+    use crate::disk::tables::{RowChanges, StateSummary, Tables};
     use crate::watch::Change;
 
     /// Files, and the revision and the size of the value that each key must have in them.
@@ -370,7 +370,7 @@ mod tests {
         /// Sets keys to values of this size, or deletes them.
         fn write(&mut self, keys: impl IntoIterator<Item = u64>, size: Option<usize>) {
             self.revision += 1;
-            let (mut changes, revision) = (Changes::default(), self.revision);
+            let (mut changes, revision) = (RowChanges::default(), self.revision);
             let value = size.map(|size| Bytes::from(vec![1; size]));
             for key in keys {
                 match size {
@@ -381,7 +381,8 @@ mod tests {
                 changes.pairs.insert(key.clone(), Change { key, value: value.clone(), revision });
             }
             let bytes = self.model.values().map(|(_, size)| 7 + *size as u64).sum();
-            changes.summary = Summary { keys: self.model.len() as u64, bytes, ..Summary::default() };
+            changes.summary =
+                StateSummary { keys: self.model.len() as u64, bytes, ..StateSummary::default() };
             self.tables.write(&changes).unwrap();
         }
 

@@ -24,10 +24,10 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::disk::files::Folder;
-use crate::disk::known::{Known, Place, Places};
-use crate::disk::recent::Found;
-use crate::disk::tables::{Changes, Summary};
+use crate::disk::files::TreeFolder;
+use crate::disk::key_cache::{KeyCache, KeyHash, Places};
+use crate::disk::tables::{RowChanges, StateSummary};
+use crate::disk::write_buffer::ExistingKey;
 
 const FILE: &str = "revisions";
 
@@ -67,18 +67,18 @@ const FREE_MIN: u64 = 256 * 1024 * 1024;
 const STEP_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The file of a state.
-pub(super) struct Revisions {
+pub(super) struct RevisionsFile {
     /// `None` on a simulated machine.
-    folder: Option<Arc<Folder>>,
+    folder: Option<Arc<TreeFolder>>,
     file: Option<File>,
     /// `None` unless the file has all changes since its beginning.
-    list: Option<List>,
+    list: Option<ValidRecords>,
     /// The state after the last changes.
     stamp: Stamp,
 }
 
 /// The records that count.
-struct List {
+struct ValidRecords {
     places: Places,
     /// Their size and that of the changes among them, in bytes.
     bytes: u64,
@@ -91,28 +91,29 @@ struct List {
 type Stamp = [u64; 3];
 
 /// A record without its length and its checksum.
-pub(super) struct Record(Vec<u8>);
+pub(super) struct RevisionRecord(Vec<u8>);
 
-impl Revisions {
+impl RevisionsFile {
     /// Opens the file of the state that the tree has. Returns its keys, if it has them.
-    pub(super) fn open(folder: Option<Arc<Folder>>, summary: &Summary) -> (Self, Option<Known>) {
-        let open =
-            |folder: &Arc<Folder>| File::options().read(true).write(true).open(folder.path().join(FILE)).ok();
+    pub(super) fn open(folder: Option<Arc<TreeFolder>>, summary: &StateSummary) -> (Self, Option<KeyCache>) {
+        let open = |folder: &Arc<TreeFolder>| {
+            File::options().read(true).write(true).open(folder.path().join(FILE)).ok()
+        };
         let (file, stamp) = (folder.as_ref().and_then(open), stamp(summary));
         let (list, known) = file.as_ref().and_then(|file| load(BufReader::new(file), stamp)).unzip();
         (Self { folder, file, list, stamp }, known)
     }
 
     /// Appends changes that the tree is about to store.
-    pub(super) fn add(&mut self, changes: &Changes) {
+    pub(super) fn add(&mut self, changes: &RowChanges) {
         let before = std::mem::replace(&mut self.stamp, stamp(&changes.summary));
         let Some(list) = self.list.as_mut().filter(|_| before != self.stamp || !changes.pairs.is_empty())
         else {
             return;
         };
-        let mut record = Record::new(CHANGES, self.stamp);
+        let mut record = RevisionRecord::new(CHANGES, self.stamp);
         for (key, change) in &changes.pairs {
-            record.push(list.places.of(key), Found::of(key, change.current()));
+            record.push(list.places.of(key), ExistingKey::of(key, change.current()));
         }
         list.changed_bytes = list.changed_bytes.saturating_add(record.0.len() as u64);
         if let Err(error) = self.append(&record) {
@@ -139,11 +140,11 @@ impl Revisions {
                 .map(|()| false);
         };
         Ok(match (&self.list, &self.file) {
-            (Some(List { bytes, changed_bytes, .. }), _) => {
+            (Some(ValidRecords { bytes, changed_bytes, .. }), _) => {
                 *changed_bytes > (bytes.saturating_sub(*changed_bytes) / CHANGED_PARTS).max(CHANGED_BYTES_MIN)
             }
             (None, Some(_)) => true,
-            (None, None) => room / 2 > keys.min(Known::KEYS_MAX) * FACT_BYTES as u64,
+            (None, None) => room / 2 > keys.min(KeyCache::KEYS_MAX) * FACT_BYTES as u64,
         })
     }
 
@@ -153,16 +154,16 @@ impl Revisions {
             let path = folder.path().join(FILE);
             self.file = Some(File::options().write(true).create(true).truncate(false).open(path)?);
         }
-        self.list = Some(List { places, bytes: 0, changed_bytes: 0, checksum: 0 });
+        self.list = Some(ValidRecords { places, bytes: 0, changed_bytes: 0, checksum: 0 });
         let (mut record, Places { seeds: [first, second], groups }) =
-            (Record::new(BEGIN, self.stamp), places);
+            (RevisionRecord::new(BEGIN, self.stamp), places);
         let numbers = [FORMAT, first, second, groups.into(), RandomState::new().hash_one(0)];
         record.0.extend(numbers.map(u64::to_le_bytes).as_flattened());
         self.append(&record)
     }
 
     /// Appends a record durably, if there is a list. No changes may have been [added](Self::add) since a part was copied.
-    pub(super) fn append(&mut self, Record(record): &Record) -> io::Result<()> {
+    pub(super) fn append(&mut self, RevisionRecord(record): &RevisionRecord) -> io::Result<()> {
         let (Some(mut list), Some(file)) = (self.list.take(), &self.file) else { return Ok(()) };
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
         list.checksum = xxh3_64_with_seed(record, list.checksum);
@@ -183,9 +184,9 @@ impl Revisions {
     }
 }
 
-impl Record {
+impl RevisionRecord {
     /// Copies the keys of some groups from `first` on, which are those of this state. Returns the next group too, if there is one.
-    pub(super) fn part(known: &Known, summary: &Summary, first: u32) -> (Self, Option<u32>) {
+    pub(super) fn part(known: &KeyCache, summary: &StateSummary, first: u32) -> (Self, Option<u32>) {
         let mut record = Self::new(PART, stamp(summary));
         for group in first..known.places().groups {
             if record.0.len() >= PART_BYTES {
@@ -203,8 +204,8 @@ impl Record {
         Self([&[kind], stamp.map(u64::to_le_bytes).as_flattened()].concat())
     }
 
-    fn push(&mut self, Place { group, hash }: Place, found: Option<Found>) {
-        let Found { revision, size } = found.unwrap_or(Found { revision: 0, size: 0 });
+    fn push(&mut self, KeyHash { group, hash }: KeyHash, found: Option<ExistingKey>) {
+        let ExistingKey { revision, size } = found.unwrap_or(ExistingKey { revision: 0, size: 0 });
         let group_and_size = u64::from(group) << u32::BITS | size.min(u32::MAX.into());
         self.0.extend([group_and_size, hash, revision].map(u64::to_le_bytes).as_flattened());
     }
@@ -230,17 +231,18 @@ impl Record {
 }
 
 /// Reads the keys of a state; `None` if the input does not have them.
-fn load(mut input: impl Read, state: Stamp) -> Option<(List, Known)> {
-    let mut record = Record(Vec::new());
+fn load(mut input: impl Read, state: Stamp) -> Option<(ValidRecords, KeyCache)> {
+    let mut record = RevisionRecord(Vec::new());
     let checksum = record.read(&mut input, 0)?;
     let (BEGIN, mut changed, numbers) = record.fields()? else { return None };
     let [FORMAT, first, second, groups] = numbers.first_chunk()?.map(u64::from_le_bytes) else { return None };
     // The number of groups follows the memory of the process.
-    let groups = Some(Known::groups()).filter(|own| u64::from(*own) == groups)?;
+    let groups = Some(KeyCache::groups()).filter(|own| u64::from(*own) == groups)?;
     let places = Places { seeds: [first, second], groups };
-    let stored_bytes = |record: &Record| (size_of::<u32>() + record.0.len() + size_of::<u64>()) as u64;
-    let mut list = List { places, bytes: stored_bytes(&record), changed_bytes: 0, checksum };
-    let (mut known, mut has_all) = (Known::of(places), None);
+    let stored_bytes =
+        |record: &RevisionRecord| (size_of::<u32>() + record.0.len() + size_of::<u64>()) as u64;
+    let mut list = ValidRecords { places, bytes: stored_bytes(&record), changed_bytes: 0, checksum };
+    let (mut known, mut has_all) = (KeyCache::of(places), None);
     // Deleted keys then take no room.
     known.set_all();
     while let Some(checksum) = record.read(&mut input, list.checksum)
@@ -249,9 +251,9 @@ fn load(mut input: impl Read, state: Stamp) -> Option<(List, Known)> {
     {
         for fact in facts.as_chunks().0 {
             let [group_and_size, hash, revision] = fact.map(u64::from_le_bytes);
-            let place = Place { group: (group_and_size >> u32::BITS) as u32, hash };
+            let place = KeyHash { group: (group_and_size >> u32::BITS) as u32, hash };
             let size = group_and_size & u64::from(u32::MAX);
-            known.set_at(place, (size > 0).then_some(Found { revision, size }));
+            known.set_at(place, (size > 0).then_some(ExistingKey { revision, size }));
         }
         match kind {
             CHANGES => (changed, list.changed_bytes) = (stamp, list.changed_bytes + record.0.len() as u64),
@@ -265,7 +267,7 @@ fn load(mut input: impl Read, state: Stamp) -> Option<(List, Known)> {
     (changed == state).then_some((list, known))
 }
 
-fn stamp(summary: &Summary) -> Stamp {
+fn stamp(summary: &StateSummary) -> Stamp {
     [summary.revision, summary.keys, summary.bytes]
 }
 
@@ -282,21 +284,21 @@ mod tests {
 
     /// The keys in memory, the changes that wait, and the revisions of the keys in each state that was passed to the tree.
     struct State {
-        revisions: Revisions,
-        known: Known,
-        waiting: Changes,
+        revisions: RevisionsFile,
+        known: KeyCache,
+        waiting: RowChanges,
         keys: BTreeMap<String, u64>,
-        stored: Vec<(Summary, BTreeMap<String, u64>)>,
-        folder: Arc<Folder>,
+        stored: Vec<(StateSummary, BTreeMap<String, u64>)>,
+        folder: Arc<TreeFolder>,
         _dir: TempDir,
     }
 
     impl State {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let folder = Folder::new(dir.path(), File::open(dir.path()).unwrap()).unwrap();
-            let (revisions, _) = Revisions::open(Some(folder.clone()), &Summary::default());
-            let (mut known, waiting, keys, stored): (Known, _, _, _) = Default::default();
+            let folder = TreeFolder::new(dir.path(), File::open(dir.path()).unwrap()).unwrap();
+            let (revisions, _) = RevisionsFile::open(Some(folder.clone()), &StateSummary::default());
+            let (mut known, waiting, keys, stored): (KeyCache, _, _, _) = Default::default();
             known.set_all();
             Self { revisions, known, waiting, keys, stored, folder, _dir: dir }
         }
@@ -304,16 +306,16 @@ mod tests {
         fn change(&mut self, key: &str, exists: bool) {
             let revision = self.waiting.summary.revision + 1;
             let change = Change { key: key.into(), value: exists.then(Bytes::new), revision };
-            self.known.set(key, Found::of(key, change.current()));
+            self.known.set(key, ExistingKey::of(key, change.current()));
             self.waiting.pairs.insert(change.key.clone(), change);
             let _ = if exists { self.keys.insert(key.into(), revision) } else { self.keys.remove(key) };
             (self.waiting.summary.revision, self.waiting.summary.keys) = (revision, self.keys.len() as u64);
         }
 
         /// Takes the changes that wait, as the writer does.
-        fn take(&mut self) -> Changes {
+        fn take(&mut self) -> RowChanges {
             self.stored.push((self.waiting.summary.clone(), self.keys.clone()));
-            Changes { pairs: std::mem::take(&mut self.waiting.pairs), ..self.waiting.clone() }
+            RowChanges { pairs: std::mem::take(&mut self.waiting.pairs), ..self.waiting.clone() }
         }
 
         fn write(&mut self) {
@@ -323,7 +325,7 @@ mod tests {
 
         fn save(&mut self) {
             self.revisions.begin(self.known.places()).unwrap();
-            let (part, next) = Record::part(&self.known, &self.waiting.summary, 0);
+            let (part, next) = RevisionRecord::part(&self.known, &self.waiting.summary, 0);
             assert_eq!(next, None);
             self.revisions.append(&part).unwrap();
         }
@@ -404,7 +406,7 @@ mod tests {
         let mut state = busy();
         state.stored.pop();
         let (summary, keys) = state.stored.last().unwrap().clone();
-        let (revisions, known) = Revisions::open(Some(state.folder.clone()), &summary);
+        let (revisions, known) = RevisionsFile::open(Some(state.folder.clone()), &summary);
         (state.revisions, state.known, state.keys, state.waiting.summary) =
             (revisions, known.unwrap(), keys, summary);
         state.change("a", false);
@@ -415,7 +417,7 @@ mod tests {
     #[test]
     fn keys_that_were_not_all_known_are_not_all_known_after_a_start() {
         let mut state = State::new();
-        state.known = Known::default();
+        state.known = KeyCache::default();
         state.change("a", true);
         state.write();
         state.save();

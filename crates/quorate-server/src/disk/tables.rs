@@ -14,7 +14,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use lsm_tree::Slice;
 
-use crate::disk::files::{Folder, lock};
+use crate::disk::files::{TreeFolder, lock};
 use crate::disk::tree::Tree;
 use crate::lease_format::{self, Owners, damaged};
 use crate::leases::Leases;
@@ -66,13 +66,13 @@ pub(super) trait Store: Any + Send + Sync {
     /// Notes the size of all rows, after the files were opened.
     fn set_size(&self, _size: u64) {}
 
-    /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`Pairs`] that are kept.
+    /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`StoredPairs`] that are kept.
     fn merge(&self, _move_readers: &dyn Fn()) -> io::Result<bool> {
         Ok(false)
     }
 
     /// The folder, if it is on a real disk.
-    fn folder(&self) -> Option<Arc<Folder>> {
+    fn folder(&self) -> Option<Arc<TreeFolder>> {
         None
     }
 
@@ -105,7 +105,7 @@ pub(super) type Stored = (Vec<u8>, Option<Vec<u8>>);
 pub(super) type Put<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>;
 
 /// The keys and values after a transaction. They stay in the files until this is dropped.
-pub(super) struct Pairs(Box<dyn Rows>);
+pub(super) struct StoredPairs(Box<dyn Rows>);
 
 /// A row of the files.
 pub(super) struct Row {
@@ -115,7 +115,7 @@ pub(super) struct Row {
 
 /// What is known of a state without its pairs.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Summary {
+pub(super) struct StateSummary {
     pub(super) keys: u64,
     /// Size of all keys and values.
     pub(super) bytes: u64,
@@ -126,12 +126,12 @@ pub(super) struct Summary {
 
 /// The keys and notes that changed, each with its newest change.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Changes {
+pub(super) struct RowChanges {
     pub(super) pairs: OrdMap<Arc<str>, Change>,
     pub(super) notes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     pub(super) has_new_tokens: bool,
     /// The state after them.
-    pub(super) summary: Summary,
+    pub(super) summary: StateSummary,
 }
 
 impl Tables {
@@ -140,15 +140,15 @@ impl Tables {
     /// # Errors
     ///
     /// [`InvalidData`](io::ErrorKind::InvalidData) if they are damaged, and errors of the disk.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, Summary)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, StateSummary)> {
         #[cfg(feature = "testing")]
-        if quorate_host::Site::default().is_simulated() {
+        if quorate_host::Host::default().is_simulated() {
             return Self::of(crate::disk::flat::Flat::open(path)?, path);
         }
         Self::of(Tree::open(path)?, path)
     }
 
-    fn of(store: impl Store, path: &Path) -> io::Result<(Self, Summary)> {
+    fn of(store: impl Store, path: &Path) -> io::Result<(Self, StateSummary)> {
         let tables = Self { store: Box::new(store), stored_leases: Mutex::default() };
         let (format, summary) = tables.pairs().summary(path)?;
         *lock(&tables.stored_leases) = (format != 2).then(|| summary.leases.clone());
@@ -157,8 +157,8 @@ impl Tables {
     }
 
     /// The pairs after the last transaction.
-    pub(super) fn pairs(&self) -> Arc<Pairs> {
-        Arc::new(Pairs(self.store.rows()))
+    pub(super) fn pairs(&self) -> Arc<StoredPairs> {
+        Arc::new(StoredPairs(self.store.rows()))
     }
 
     pub(super) fn notes(&self) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
@@ -173,8 +173,8 @@ impl Tables {
     /// # Errors
     ///
     /// After a [lack of space](crate::disk::files::is_lack_of_space), nothing has changed. All other errors are final.
-    pub(super) fn write(&self, changes: &Changes) -> io::Result<()> {
-        let Changes { pairs, notes, has_new_tokens, summary } = changes;
+    pub(super) fn write(&self, changes: &RowChanges) -> io::Result<()> {
+        let RowChanges { pairs, notes, has_new_tokens, summary } = changes;
         let pairs = pairs.iter().map(|(key, Change { revision, value, .. })| {
             (name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)))
         });
@@ -206,8 +206,8 @@ impl Tables {
     pub(super) fn fill(
         &self,
         read: impl FnOnce(&mut dyn FnMut(&str, u64, &[u8]) -> io::Result<()>) -> io::Result<(u64, Leases, Tokens)>,
-    ) -> io::Result<Summary> {
-        let (mut read, mut summary) = (Some(read), Summary::default());
+    ) -> io::Result<StateSummary> {
+        let (mut read, mut summary) = (Some(read), StateSummary::default());
         self.store.fill(&mut |put| {
             let (mut keys, mut bytes) = (0_u64, 0_u64);
             let Some(read) = read.take() else { return Err(io::ErrorKind::UnexpectedEof.into()) };
@@ -216,7 +216,7 @@ impl Tables {
                 bytes = bytes.saturating_add(pair_bytes(key, value));
                 put(name(PAIR, key.as_bytes()), encode(revision, value))
             })?;
-            summary = Summary { keys, bytes, revision, leases, tokens };
+            summary = StateSummary { keys, bytes, revision, leases, tokens };
             lease_rows(&Leases::default(), &summary.leases)
                 .try_for_each(|(name, value)| put(name, value.unwrap_or_default()))?;
             put(NUMBERS.into(), summary.numbers())?;
@@ -233,7 +233,7 @@ impl Tables {
     }
 }
 
-impl Changes {
+impl RowChanges {
     /// Their size in a file without the leases, in bytes.
     fn stored_bytes(&self) -> u64 {
         let pairs = self
@@ -253,7 +253,7 @@ impl Changes {
     }
 }
 
-impl Pairs {
+impl StoredPairs {
     /// Passes the revision and the value of a key to `look`, if the key exists.
     pub(super) fn look<T>(&self, key: &str, look: impl FnOnce(Option<(u64, &[u8])>) -> T) -> io::Result<T> {
         let stored = self.0.get(&name(PAIR, key.as_bytes()))?;
@@ -300,8 +300,8 @@ impl Pairs {
     }
 
     /// The format of the rows, and what they hold beside pairs and notes.
-    fn summary(&self, path: &Path) -> io::Result<(u64, Summary)> {
-        let Some(numbers) = self.0.get(NUMBERS)? else { return Ok((FORMAT, Summary::default())) };
+    fn summary(&self, path: &Path) -> io::Result<(u64, StateSummary)> {
+        let Some(numbers) = self.0.get(NUMBERS)? else { return Ok((FORMAT, StateSummary::default())) };
         let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_le_bytes(*number));
         let mut next = || numbers.next().ok_or_else(|| invalid("the numbers of the state are incomplete"));
         let format = next()?;
@@ -322,7 +322,7 @@ impl Pairs {
             )?,
             _ => self.leases()?,
         };
-        Ok((format, Summary { keys, bytes, revision, leases, tokens: tokens.unwrap_or_default() }))
+        Ok((format, StateSummary { keys, bytes, revision, leases, tokens: tokens.unwrap_or_default() }))
     }
 
     fn leases(&self) -> io::Result<Leases> {
@@ -359,7 +359,7 @@ impl Row {
     }
 }
 
-impl Summary {
+impl StateSummary {
     fn numbers(&self) -> Vec<u8> {
         let format = if self.leases.is_empty() { 1 } else { FORMAT };
         [format, self.revision, self.keys, self.bytes].map(u64::to_le_bytes).concat()
@@ -402,7 +402,7 @@ fn lease_rows<'a>(before: &'a Leases, after: &'a Leases) -> impl Iterator<Item =
     }))
 }
 
-/// What a pair counts in [`Summary::bytes`].
+/// What a pair counts in [`StateSummary::bytes`].
 pub(super) fn pair_bytes(key: &str, value: &[u8]) -> u64 {
     key.len().saturating_add(value.len()) as u64
 }
@@ -433,7 +433,7 @@ mod tests {
     /// If this fails, raise [`FORMAT`], and read both.
     #[test]
     fn rows_are_stored_as_before() {
-        let summary = Summary { keys: 2, bytes: 3, revision: 258, ..Summary::default() };
+        let summary = StateSummary { keys: 2, bytes: 3, revision: 258, ..StateSummary::default() };
         let numbers = [[1, 0], [2, 1], [2, 0], [3, 0]].map(|[low, high]| [low, high, 0, 0, 0, 0, 0, 0]);
         assert_eq!(summary.numbers(), numbers.concat());
         let stored = encode(258, b"value");
@@ -482,7 +482,7 @@ mod tests {
         for _ in 0..2 {
             let (tables, summary) = Tables::open(dir.path()).unwrap();
             assert_eq!(summary.leases.parts(), leases.parts());
-            tables.write(&Changes { summary, ..Changes::default() }).unwrap();
+            tables.write(&RowChanges { summary, ..RowChanges::default() }).unwrap();
             assert!(tables.store.rows().get(LEASES).unwrap().is_none());
         }
     }

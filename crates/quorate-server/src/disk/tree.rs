@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::budget::Buffer;
-use crate::disk::files::{Files, Folder};
+use crate::disk::files::{Files, TreeFolder};
 use crate::disk::filter::{Control, Filters};
 use crate::disk::merges::{LARGE_VALUES_FILE_BYTES, LARGE_VALUES_PART, Merges};
 use crate::disk::tables::{Put, Row, Rows, Store, Stored};
@@ -44,7 +44,7 @@ pub(super) struct Tree {
 }
 
 /// Its rows after a transaction.
-struct Version {
+struct TreeVersion {
     tree: AnyTree,
     /// The first change that is not visible.
     end: Arc<SeqNo>,
@@ -56,7 +56,7 @@ impl Tree {
         let folder = File::open(path)?;
         lock_folder(&folder)?;
         check_list(path)?;
-        let folder = Folder::new(path, folder)?;
+        let folder = TreeFolder::new(path, folder)?;
         let changes = SequenceNumberCounter::default();
         // Otherwise, a read may load the whole index of a large file.
         let in_parts = PartitioningPolicy::new([false, true]);
@@ -86,7 +86,7 @@ impl Tree {
 
 impl Store for Tree {
     fn rows(&self) -> Box<dyn Rows> {
-        Box::new(Version { tree: self.files.tree.clone(), end: self.files.moment() })
+        Box::new(TreeVersion { tree: self.files.tree.clone(), end: self.files.moment() })
     }
 
     fn add(&self, changes: &mut dyn Iterator<Item = Stored>, bytes: u64, size: u64) -> io::Result<()> {
@@ -132,7 +132,7 @@ impl Store for Tree {
         self.merges.merger(&self.files, move_readers).merge()
     }
 
-    fn folder(&self) -> Option<Arc<Folder>> {
+    fn folder(&self) -> Option<Arc<TreeFolder>> {
         Some(self.files.folder.clone())
     }
 
@@ -145,7 +145,7 @@ impl Store for Tree {
     }
 }
 
-impl Rows for Version {
+impl Rows for TreeVersion {
     fn get_within(&self, name: &[u8], bytes_max: usize) -> io::Result<Option<Result<Slice, TooLarge>>> {
         // The row has a small value itself, which saves a second search.
         let Some(row) = guard(|| self.tree.get_internal_entry(name, *self.end))? else { return Ok(None) };

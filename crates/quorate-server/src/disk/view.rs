@@ -7,29 +7,29 @@ use std::{io, iter};
 
 use imbl::OrdMap;
 
-use crate::disk::gaps::{End, Gaps, Span, after};
-use crate::disk::tables::{Changes, Pairs, Row, Summary};
+use crate::disk::gaps::{Gaps, KeySpan, SpanEnd, after};
+use crate::disk::tables::{Row, RowChanges, StateSummary, StoredPairs};
 use crate::machine::TooLarge;
 use crate::watch::Change;
 
 /// The data of one moment.
-pub(super) struct View {
-    pub(super) stored: Arc<Pairs>,
-    pub(super) writing: Arc<Changes>,
+pub(super) struct DiskView {
+    pub(super) stored: Arc<StoredPairs>,
+    pub(super) writing: Arc<RowChanges>,
     pub(super) waiting: OrdMap<Arc<str>, Change>,
     pub(super) gaps: Gaps,
-    pub(super) summary: Summary,
+    pub(super) summary: StateSummary,
     /// Number of batches that it shows.
     pub(super) added: u64,
 }
 
 /// A pair of a view, or a key that was deleted.
-pub(super) enum Pair<'a> {
+pub(super) enum ViewPair<'a> {
     Stored(Row),
     Recent(&'a Change),
 }
 
-impl View {
+impl DiskView {
     /// Passes the revision and the value of a key to `look`, if the key exists.
     pub(super) fn look<T>(&self, key: &str, look: impl FnOnce(Option<(u64, &[u8])>) -> T) -> io::Result<T> {
         match self.change(key) {
@@ -38,7 +38,7 @@ impl View {
         }
     }
 
-    /// As [`Pairs::look_within`].
+    /// As [`StoredPairs::look_within`].
     pub(super) fn look_within<T>(
         &self,
         key: &str,
@@ -53,19 +53,22 @@ impl View {
     }
 
     /// The pairs in a span, in order.
-    pub(super) fn pairs<'a>(&'a self, span: &Span) -> impl Iterator<Item = io::Result<Pair<'a>>> + use<'a> {
+    pub(super) fn pairs<'a>(
+        &'a self,
+        span: &KeySpan,
+    ) -> impl Iterator<Item = io::Result<ViewPair<'a>>> + use<'a> {
         let stored = self.stored.between(&span.first, span.end.key().map(|end| end.as_bytes()));
-        let stored = stored.map(|row| row.map(Pair::Stored));
+        let stored = stored.map(|row| row.map(ViewPair::Stored));
         merged(changes(&self.waiting, &self.writing, span), stored).filter(exists)
     }
 
     /// As [`pairs`](Self::pairs), but skips the gaps. Passes a new gap to `note` where finding the next pair took `slow` or longer.
     pub(super) fn walk<'a>(
         &'a self,
-        span: Span,
+        span: KeySpan,
         slow: Duration,
-        mut note: impl FnMut(Span) + 'a,
-    ) -> impl Iterator<Item = io::Result<Pair<'a>>> {
+        mut note: impl FnMut(KeySpan) + 'a,
+    ) -> impl Iterator<Item = io::Result<ViewPair<'a>>> {
         let (mut rest, mut open, mut last) = (Some(span), None, None::<Vec<u8>>);
         iter::from_fn(move || {
             loop {
@@ -101,39 +104,40 @@ impl View {
 }
 
 /// The part of a span between two of its pairs, if there is room for a key.
-fn between(span: &Span, last: Option<&[u8]>, next: Option<&Pair<'_>>) -> Option<Span> {
+fn between(span: &KeySpan, last: Option<&[u8]>, next: Option<&ViewPair<'_>>) -> Option<KeySpan> {
     let first = match last {
         Some(last) => after(str::from_utf8(last).ok()?),
         None => span.first.clone(),
     };
     let end = match next {
-        Some(next) => End::Before(str::from_utf8(next.key()).ok()?.into()),
+        Some(next) => SpanEnd::Before(str::from_utf8(next.key()).ok()?.into()),
         None => span.end.clone(),
     };
-    end.is_after(&first).then_some(Span { first, end })
+    end.is_after(&first).then_some(KeySpan { first, end })
 }
 
 /// The newest recent change of each key in a span, in order.
 pub(super) fn changes<'a>(
     waiting: &'a OrdMap<Arc<str>, Change>,
-    writing: &'a Changes,
-    span: &Span,
-) -> impl Iterator<Item = io::Result<Pair<'a>>> + use<'a> {
-    let [newer, older] = [waiting, &writing.pairs]
-        .map(|changes| changes.range::<_, str>(span.bounds()).map(|(_, change)| Ok(Pair::Recent(change))));
+    writing: &'a RowChanges,
+    span: &KeySpan,
+) -> impl Iterator<Item = io::Result<ViewPair<'a>>> + use<'a> {
+    let [newer, older] = [waiting, &writing.pairs].map(|changes| {
+        changes.range::<_, str>(span.bounds()).map(|(_, change)| Ok(ViewPair::Recent(change)))
+    });
     merged(newer, older)
 }
 
 /// Whether this is not a deleted key.
-pub(super) fn exists(pair: &io::Result<Pair<'_>>) -> bool {
-    !matches!(pair, Ok(Pair::Recent(Change { value: None, .. })))
+pub(super) fn exists(pair: &io::Result<ViewPair<'_>>) -> bool {
+    !matches!(pair, Ok(ViewPair::Recent(Change { value: None, .. })))
 }
 
 /// Merges pairs in order. Of a key in both, only the newer one stays.
 fn merged<'a>(
-    newer: impl Iterator<Item = io::Result<Pair<'a>>>,
-    older: impl Iterator<Item = io::Result<Pair<'a>>>,
-) -> impl Iterator<Item = io::Result<Pair<'a>>> {
+    newer: impl Iterator<Item = io::Result<ViewPair<'a>>>,
+    older: impl Iterator<Item = io::Result<ViewPair<'a>>>,
+) -> impl Iterator<Item = io::Result<ViewPair<'a>>> {
     let (mut newer, mut older) = (newer.peekable(), older.peekable());
     iter::from_fn(move || {
         let order = match (newer.peek(), older.peek()) {
@@ -149,7 +153,7 @@ fn merged<'a>(
     })
 }
 
-impl Pair<'_> {
+impl ViewPair<'_> {
     fn key(&self) -> &[u8] {
         match self {
             Self::Stored(row) => row.key(),

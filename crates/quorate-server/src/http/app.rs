@@ -13,24 +13,24 @@ use quorate_service::http::app::{self as service, time_limit};
 pub(super) use quorate_service::http::app::{Requested, request_id};
 use tokio::sync::watch::Receiver;
 
-use super::authorize::Authorizer;
+use super::authorize::WatchAuthorizer;
 use super::error::ApiError;
 use super::kv::unexpected;
 use super::routes::router;
-use super::watch::Watches;
+use super::watch::KeyWatches;
 use crate::access::{AccessError, TOKENS_MAX};
 use crate::machine::{Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Response, check_key};
 use crate::node::KeyValueNode;
 
 /// State shared by all request handlers. Each request clones it several times.
 #[derive(Clone)]
-pub(super) struct App(Arc<Shared>);
+pub(super) struct KvApp(Arc<KvAppInner>);
 
-pub(super) struct Shared {
+pub(super) struct KvAppInner {
     pub(super) service: service::App,
     pub(super) node: KeyValueNode,
-    pub(super) authorizer: Authorizer,
-    pub(super) watches: Watches,
+    pub(super) authorizer: WatchAuthorizer,
+    pub(super) watches: KeyWatches,
     pub(super) closing: Receiver<bool>,
 }
 
@@ -40,16 +40,16 @@ impl Hosted for KeyValueNode {
     }
 
     fn routes(&self, service: &service::App) -> Router {
-        let (watches, count, bytes) = (Watches::default(), self.lease_usage(), self.lease_usage());
+        let (watches, count, bytes) = (KeyWatches::default(), self.lease_usage(), self.lease_usage());
         let advice =
             "no lease or lock can be created at the limit; `quorate lease usage` shows who holds them";
         self.watch_limit("leases_and_expiring_keys", advice, move || (count.get().count, EXPIRING_MAX));
         self.watch_limit("expiring_key_bytes", advice, move || (bytes.get().bytes, EXPIRING_BYTES_MAX));
         watches.show_limits(self);
-        router(App(Arc::new(Shared {
+        router(KvApp(Arc::new(KvAppInner {
             service: service.clone(),
             node: self.clone(),
-            authorizer: Authorizer::new(self),
+            authorizer: WatchAuthorizer::new(self),
             watches,
             closing: service.closing.clone(),
         })))
@@ -99,30 +99,30 @@ impl Hosted for KeyValueNode {
     }
 }
 
-impl Deref for App {
-    type Target = Shared;
+impl Deref for KvApp {
+    type Target = KvAppInner;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &KvAppInner {
         &self.0
     }
 }
 
 /// The node, with the time limit that the client sent for this request.
-pub(super) struct Caller(pub(super) KeyValueNode);
+pub(super) struct KvCaller(pub(super) KeyValueNode);
 
-impl FromRequestParts<App> for Caller {
+impl FromRequestParts<KvApp> for KvCaller {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, app: &KvApp) -> Result<Self, ApiError> {
         let limit = time_limit(&parts.headers)?;
         Ok(Self(limit.map_or_else(|| app.node.clone(), |limit| app.node.with_timeout(limit))))
     }
 }
 
-impl FromRequestParts<App> for Requested {
+impl FromRequestParts<KvApp> for Requested {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, app: &KvApp) -> Result<Self, ApiError> {
         Self::from_request_parts(parts, &app.service).await
     }
 }

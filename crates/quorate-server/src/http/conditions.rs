@@ -41,7 +41,7 @@ struct Tag {
 
 /// What the conditions of a read allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ReadVerdict {
     Send,
     /// The client has the value already.
     NotModified,
@@ -60,7 +60,7 @@ impl Conditions {
     }
 
     /// Whether a read sends the value with this entity tag. `If-Match` counts first.
-    pub(super) fn of_read(&self, entity_tag: &str) -> Verdict {
+    pub(super) fn of_read(&self, entity_tag: &str) -> ReadVerdict {
         // Weak tags are never the same bytes, but good enough to keep what the client has.
         let includes = |tags: &Tags, weak: bool| match tags {
             Tags::Any => true,
@@ -69,11 +69,11 @@ impl Conditions {
             }
         };
         if self.if_match.as_ref().is_some_and(|tags| !includes(tags, false)) {
-            Verdict::Failed
+            ReadVerdict::Failed
         } else if self.if_none_match.as_ref().is_some_and(|tags| includes(tags, true)) {
-            Verdict::NotModified
+            ReadVerdict::NotModified
         } else {
-            Verdict::Send
+            ReadVerdict::Send
         }
     }
 
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_read_compares_the_tag_of_what_it_would_send() {
-        use Verdict::{Failed, NotModified, Send};
+        use ReadVerdict::{Failed, NotModified, Send};
         for (text, matched, unmatched) in [
             ("*", Send, NotModified),
             ("\"17\"", Send, NotModified),

@@ -28,7 +28,7 @@ const EVENT_BYTES: usize = 80;
 
 /// Events that clients have not read yet.
 #[derive(Debug, Default)]
-pub(super) struct Unread(Mutex<Texts>);
+pub(super) struct UnreadEvents(Mutex<Texts>);
 
 /// Texts by number. The lowest number is the one that has waited for its readers for the longest time.
 #[derive(Debug, Default)]
@@ -47,14 +47,14 @@ type Selection = (u64, Arc<str>, usize);
 
 #[derive(Debug)]
 struct KeptText {
-    text: Arc<Text>,
+    text: Arc<EventText>,
     readers: usize,
     selection: Option<Selection>,
 }
 
 /// A text that one client reads. Dropping the last page of a text frees its memory.
-pub(super) struct Page {
-    unread: Arc<Unread>,
+pub(super) struct EventPage {
+    unread: Arc<UnreadEvents>,
     number: u64,
     sent: usize,
     /// The id of the last event that was sent completely.
@@ -63,25 +63,25 @@ pub(super) struct Page {
 
 /// The text of one or more events.
 #[derive(Debug, Default)]
-pub(super) struct Text {
+pub(super) struct EventText {
     text: String,
     /// Where each event ends in the text, and its id.
     ends: Vec<(usize, EventId)>,
 }
 
-impl Unread {
+impl UnreadEvents {
     /// The bytes in use, and their limit.
     pub(super) fn usage(&self) -> (usize, usize) {
         (self.lock().bytes, Buffer::Events.bytes(UNREAD_BYTES_MAX))
     }
 
     /// Buffers a text until its client has read it. Beyond the limit, the slowest watches lose their text and end.
-    pub(super) fn keep(self: &Arc<Self>, text: Text) -> Page {
+    pub(super) fn keep(self: &Arc<Self>, text: EventText) -> EventPage {
         self.page(self.lock().insert(text, None))
     }
 
     /// Buffers the events for whole revisions, without the first `known` changes of the first one.
-    pub(super) fn keep_changes(self: &Arc<Self>, changes: &[Change], known: usize) -> Vec<Page> {
+    pub(super) fn keep_changes(self: &Arc<Self>, changes: &[Change], known: usize) -> Vec<EventPage> {
         // A batch ends with the revision that makes it large.
         let last = revisions(changes).next_back().filter(|last| known == 0 || last.len() < changes.len());
         let size =
@@ -89,20 +89,20 @@ impl Unread {
         let large =
             last.filter(|last| last.iter().map(size).sum::<usize>() >= SHARED_BYTES_MIN).unwrap_or_default();
         let small = changes.get(..changes.len() - large.len()).filter(|small| !small.is_empty());
-        let own = small.map(|small| self.keep(Text::of_changes(small, known)));
+        let own = small.map(|small| self.keep(EventText::of_changes(small, known)));
         let shared = large.first().map(|first| {
             let (selection, mut texts) = ((first.revision, first.key.clone(), large.len()), self.lock());
             // Encoded under the lock, or each thread would make a copy of its own.
             let number = texts
                 .join(&selection)
-                .unwrap_or_else(|| texts.insert(Text::of_changes(large, 0), Some(selection)));
+                .unwrap_or_else(|| texts.insert(EventText::of_changes(large, 0), Some(selection)));
             self.page(number)
         });
         own.into_iter().chain(shared).collect()
     }
 
-    fn page(self: &Arc<Self>, number: u64) -> Page {
-        Page { unread: self.clone(), number, sent: 0, last_id: None }
+    fn page(self: &Arc<Self>, number: u64) -> EventPage {
+        EventPage { unread: self.clone(), number, sent: 0, last_id: None }
     }
 
     fn lock(&self) -> MutexGuard<'_, Texts> {
@@ -112,7 +112,7 @@ impl Unread {
 
 impl Texts {
     /// Adds a text with one reader, and returns its number.
-    fn insert(&mut self, mut text: Text, selection: Option<Selection>) -> u64 {
+    fn insert(&mut self, mut text: EventText, selection: Option<Selection>) -> u64 {
         let number = self.next;
         text.text.shrink_to_fit();
         (self.next, self.bytes) = (number.saturating_add(1), self.bytes.saturating_add(text.text.len()));
@@ -156,11 +156,11 @@ impl Texts {
     }
 }
 
-impl Page {
+impl EventPage {
     /// Returns the next part of the text, if there is more.
     pub(super) fn piece(&mut self) -> Result<Option<Bytes>, WatchError> {
         let kept = self.unread.lock().kept.get(&self.number).map(|kept| kept.text.clone());
-        let Text { text, ends } = &*kept.ok_or(WatchError::TooSlow)?;
+        let EventText { text, ends } = &*kept.ok_or(WatchError::TooSlow)?;
         // Cut between two characters, so that the client gets valid UTF-8 even if nothing follows.
         let end =
             (self.sent..=text.len().min(self.sent + PIECE_BYTES)).rfind(|end| text.is_char_boundary(*end));
@@ -178,13 +178,13 @@ impl Page {
     }
 }
 
-impl Drop for Page {
+impl Drop for EventPage {
     fn drop(&mut self) {
         self.unread.lock().leave(self.number);
     }
 }
 
-impl Text {
+impl EventText {
     /// The events for whole revisions, without the first `known` changes of the first one.
     fn of_changes(changes: &[Change], mut known: usize) -> Self {
         let mut text = Self::default();
@@ -244,7 +244,7 @@ pub(super) fn cut(last_id: EventId) -> String {
 mod tests {
     use super::*;
 
-    fn text(page: &mut Page) -> Result<String, WatchError> {
+    fn text(page: &mut EventPage) -> Result<String, WatchError> {
         let mut text = String::new();
         while let Some(piece) = page.piece()? {
             assert!(piece.len() <= PIECE_BYTES);
@@ -253,7 +253,7 @@ mod tests {
         Ok(text)
     }
 
-    impl From<String> for Text {
+    impl From<String> for EventText {
         fn from(text: String) -> Self {
             Self { text, ends: Vec::new() }
         }
@@ -284,7 +284,7 @@ mod tests {
     /// The client would otherwise reconnect after a change that it has ignored.
     #[test]
     fn a_change_that_was_cut_off_does_not_keep_its_id() {
-        let unread = Arc::new(Unread::default());
+        let unread = Arc::new(UnreadEvents::default());
         let change =
             |revision, bytes| Change { key: "k".into(), value: Some(vec![b'v'; bytes].into()), revision };
         // The first value moves the rest, so that each byte of an event is once the last one that was sent.
@@ -292,7 +292,7 @@ mod tests {
         for moved in 0..200 {
             let changes =
                 (101..300).map(|revision| change(revision, if revision == 101 { moved } else { 10 }));
-            let mut page = unread.keep(Text::of_changes(&changes.collect::<Vec<_>>(), 0));
+            let mut page = unread.keep(EventText::of_changes(&changes.collect::<Vec<_>>(), 0));
             let piece = page.piece().unwrap().unwrap();
             let last_id = page.last_id().unwrap();
             let piece = std::str::from_utf8(&piece).unwrap();
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_page_is_read_in_pieces_and_then_forgotten() {
-        let unread = Arc::new(Unread::default());
+        let unread = Arc::new(UnreadEvents::default());
         let long = "й".repeat(PIECE_BYTES) + "x";
         let mut page = unread.keep(long.clone().into());
         assert_eq!(text(&mut page), Ok(long));
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn the_slowest_watch_makes_room_for_the_others() {
-        let unread = Arc::new(Unread::default());
+        let unread = Arc::new(UnreadEvents::default());
         let page = || unread.keep("x".repeat(UNREAD_BYTES_MAX / 4).into());
         let (mut slowest, quick) = (page(), page());
         assert_eq!(slowest.piece().unwrap().unwrap().len(), PIECE_BYTES);
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_large_revision_is_kept_once_for_all_watches_of_the_same_changes() {
-        let unread = Arc::new(Unread::default());
+        let unread = Arc::new(UnreadEvents::default());
         let change = |key: &str, revision, bytes| Change {
             key: key.into(),
             value: Some(vec![b'v'; bytes].into()),
@@ -360,7 +360,7 @@ mod tests {
 
     #[test]
     fn a_single_event_always_has_room() {
-        let unread = Arc::new(Unread::default());
+        let unread = Arc::new(UnreadEvents::default());
         let mut page = unread.keep("x".repeat(UNREAD_BYTES_MAX + 1).into());
         assert!(page.piece().is_ok());
     }

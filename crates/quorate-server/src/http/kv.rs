@@ -10,12 +10,12 @@ use bytes::Bytes;
 use quorate_node::{Node, Time};
 use serde::Serialize;
 
-use super::app::{Caller, Requested, request_id};
-use super::authorize::Grant;
-use super::conditions::{Conditions, Verdict, entity_tag};
+use super::app::{KvCaller, Requested, request_id};
+use super::authorize::KvGrant;
+use super::conditions::{Conditions, ReadVerdict, entity_tag};
 use super::error::{ApiError, response_full, unreceived};
 use super::headers::wants_json;
-use super::json::Sent;
+use super::json::JsonBody;
 use super::leases::{expiry, remaining_ms, token_of};
 use super::memory::Reserved;
 use super::query::{Params, key};
@@ -40,8 +40,8 @@ const WRITE_OVERHEAD: usize = 512;
 type KeyEnd = Option<(Time, Option<u64>)>;
 
 pub(super) async fn get(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     conditions: Conditions,
     uri: Uri,
     headers: HeaderMap,
@@ -56,10 +56,10 @@ pub(super) async fn get(
     let (revision, in_json) = (value.revision, wants_json(&headers));
     let entity_tag = entity_tag(revision, in_json);
     let mut response = match conditions.of_read(&entity_tag) {
-        Verdict::Failed => return Err(mismatch(Some(revision))),
-        Verdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        Verdict::Send if in_json => Json(key_info(&node, &key, &value, end)).into_response(),
-        Verdict::Send => value.bytes.into_response(),
+        ReadVerdict::Failed => return Err(mismatch(Some(revision))),
+        ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        ReadVerdict::Send if in_json => Json(key_info(&node, &key, &value, end)).into_response(),
+        ReadVerdict::Send => value.bytes.into_response(),
     };
     let headers = response.headers_mut();
     headers.insert(REVISION_HEADER, HeaderValue::from(revision));
@@ -99,8 +99,8 @@ pub(super) fn wanted(uri: &Uri) -> Result<(String, bool), ApiError> {
 }
 
 pub(super) async fn put(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
     conditions: Conditions,
     uri: Uri,
@@ -131,8 +131,8 @@ pub(super) async fn put(
 }
 
 pub(super) async fn delete(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
     conditions: Conditions,
     uri: Uri,
@@ -147,10 +147,10 @@ pub(super) async fn delete(
 }
 
 pub(super) async fn cas(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
-    Sent(body): Sent<CasRequest>,
+    JsonBody(body): JsonBody<CasRequest>,
 ) -> Result<Json<Written>, ApiError> {
     let command = grant.command(cas_command(body)?)?;
     Ok(Json(written(node.propose_for_client(id, command).await?)?))
@@ -184,10 +184,10 @@ pub(super) enum WriteReply {
 }
 
 pub(super) async fn batch(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Extension(memory): Extension<Arc<Reserved>>,
-    Sent(BatchRequest { writes, requests }): Sent<BatchRequest>,
+    JsonBody(BatchRequest { writes, requests }): JsonBody<BatchRequest>,
 ) -> Result<Json<BatchReply<WriteReply>>, ApiError> {
     if !requests.is_empty() && requests.len() != writes.len() {
         let error = format!("{} requests for {} writes: give an id for each", requests.len(), writes.len());
@@ -249,9 +249,9 @@ pub(super) enum ReadReply {
 
 /// Reads several keys from one state.
 pub(super) async fn read_many(
-    Caller(node): Caller,
-    grant: Grant,
-    Sent(ReadRequest { keys }): Sent<ReadRequest>,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
+    JsonBody(ReadRequest { keys }): JsonBody<ReadRequest>,
 ) -> Result<Json<BatchReply<ReadReply>>, ApiError> {
     let read = move |state: &dyn Readable| {
         let view = grant.view(state)?;
@@ -292,8 +292,8 @@ fn read_next(view: &View<'_>, key: &str, bytes: &mut usize) -> Result<Option<Val
 }
 
 pub(super) async fn range(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     mut params: Params,
 ) -> Result<Json<KeyInfoPage>, ApiError> {
     let owner = token_of(&mut params)?;

@@ -6,10 +6,10 @@ use axum::Json;
 use axum::http::Uri;
 use quorate_node::{Node, Time};
 
-use super::app::{Caller, Requested};
-use super::authorize::Grant;
+use super::app::{KvCaller, Requested};
+use super::authorize::KvGrant;
 use super::error::ApiError;
-use super::json::Sent;
+use super::json::JsonBody;
 use super::query::Params;
 use super::transaction::{refusal, rejected};
 use crate::access::{AccessError, TokenId};
@@ -28,10 +28,10 @@ const EXAMINED_MAX: usize = 16 * 1024;
 const USAGE_TOKENS_MAX: usize = 1000;
 
 pub(super) async fn grant(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
-    Sent(LeaseRequest { ttl_ms, prefix }): Sent<LeaseRequest>,
+    JsonBody(LeaseRequest { ttl_ms, prefix }): JsonBody<LeaseRequest>,
 ) -> Result<Json<LeaseGranted>, ApiError> {
     let prefix = prefix.unwrap_or_else(|| grant.prefix().to_owned());
     if !prefix.is_empty() {
@@ -45,8 +45,8 @@ pub(super) async fn grant(
 }
 
 pub(super) async fn renew(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
     uri: Uri,
 ) -> Result<Json<Done>, ApiError> {
@@ -54,8 +54,8 @@ pub(super) async fn renew(
 }
 
 pub(super) async fn revoke(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
     uri: Uri,
 ) -> Result<Json<Done>, ApiError> {
@@ -63,8 +63,8 @@ pub(super) async fn revoke(
 }
 
 pub(super) async fn inspect(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     uri: Uri,
 ) -> Result<Json<LeaseInfo>, ApiError> {
     let id = lease_of(&uri)?;
@@ -80,8 +80,8 @@ pub(super) async fn inspect(
 }
 
 pub(super) async fn list(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     mut params: Params,
 ) -> Result<Json<LeasePage>, ApiError> {
     let owner = token_of(&mut params)?;
@@ -111,7 +111,7 @@ pub(super) async fn list(
     Ok(Json(node.query(false, read).await??))
 }
 
-pub(super) async fn usage(Caller(node): Caller, grant: Grant) -> Result<Json<LeaseUsage>, ApiError> {
+pub(super) async fn usage(KvCaller(node): KvCaller, grant: KvGrant) -> Result<Json<LeaseUsage>, ApiError> {
     let leases = node.query(false, move |state| grant.view(state).map(|_| state.leases().clone())).await??;
     let (total, shares) = leases.usage();
     let mut shares: Vec<_> = shares.iter().collect();

@@ -7,7 +7,7 @@ use axum::routing::{get, post};
 use quorate_service::application::Profile;
 use quorate_service::http::routes::{JSON_BYTES_MAX, Terms, guard, strict};
 
-use super::app::App;
+use super::app::KvApp;
 use super::{kv, leases, transaction, watch};
 use crate::access::TokenRole;
 use crate::api::{BATCH_FORMAT, BATCH_HEADER};
@@ -49,7 +49,7 @@ pub(super) fn terms(method: &Method, route: &str) -> Terms {
     }
 }
 
-pub(super) fn router(app: App) -> Router {
+pub(super) fn router(app: KvApp) -> Router {
     let without_parameters = Router::new()
         .route("/v1/cas", post(kv::cas))
         .route("/v1/batch", post(kv::batch))

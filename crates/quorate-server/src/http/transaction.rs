@@ -3,22 +3,22 @@
 use axum::Json;
 use axum::http::StatusCode;
 
-use super::app::{Caller, Requested};
-use super::authorize::Grant;
+use super::app::{KvCaller, Requested};
+use super::authorize::KvGrant;
 use super::error::ApiError;
-use super::json::Sent;
+use super::json::JsonBody;
 use super::kv::{check_value, unexpected};
 use super::leases::expiry;
 use crate::machine::{
     Command, Comparison, Operation, Rejection, Response as Applied, Transaction, check_key,
 };
-use crate::requests::{Compared, PrefixDeleted, PrefixRequest, Step, Transacted, TransactionRequest};
+use crate::requests::{Compared, PrefixDeleted, PrefixRequest, RequestStep, Transacted, TransactionRequest};
 
 pub(super) async fn transaction(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
-    Sent(request): Sent<TransactionRequest>,
+    JsonBody(request): JsonBody<TransactionRequest>,
 ) -> Result<Json<Transacted>, ApiError> {
     match node.propose_for_client(id, grant.command(transaction_command(request)?)?).await? {
         Applied::Written { revision, .. } => Ok(Json(Transacted { revision: Some(revision) })),
@@ -34,10 +34,10 @@ pub(super) fn transaction_command(request: TransactionRequest) -> Result<Command
     }
     for write in request.writes {
         transaction.writes.push(match write {
-            Step::Put { key, value, ttl_ms, lease } => {
+            RequestStep::Put { key, value, ttl_ms, lease } => {
                 Operation::Put { key, value: value.into_bytes()?, expiry: expiry(ttl_ms, lease)? }
             }
-            Step::Delete { key } => Operation::Delete { key },
+            RequestStep::Delete { key } => Operation::Delete { key },
         });
     }
     // These errors say more than that of the whole transaction.
@@ -48,10 +48,10 @@ pub(super) fn transaction_command(request: TransactionRequest) -> Result<Command
 }
 
 pub(super) async fn delete_prefix(
-    Caller(node): Caller,
-    grant: Grant,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     Requested(id): Requested,
-    Sent(PrefixRequest { prefix }): Sent<PrefixRequest>,
+    JsonBody(PrefixRequest { prefix }): JsonBody<PrefixRequest>,
 ) -> Result<Json<PrefixDeleted>, ApiError> {
     // A variable was empty, most likely.
     if prefix.is_empty() {

@@ -20,10 +20,10 @@ use futures_util::FutureExt as _;
 use futures_util::stream::{self, Stream};
 use quorate_node::Node;
 
-use super::app::{App, Caller};
-use super::authorize::Grant;
+use super::app::{KvApp, KvCaller};
+use super::authorize::KvGrant;
 use super::error::ApiError;
-use super::events::{Page, Text, Unread, cut, revisions};
+use super::events::{EventPage, EventText, UnreadEvents, cut, revisions};
 use super::query::Params;
 use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
 use crate::access::{AccessError, TokenId};
@@ -43,9 +43,9 @@ const LAST_EVENT_ID: &str = "last-event-id";
 
 /// State shared by all watches of a node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Watches {
+pub(super) struct KeyWatches {
     places: Arc<Mutex<WatchCounts>>,
-    unread: Arc<Unread>,
+    unread: Arc<UnreadEvents>,
 }
 
 #[derive(Debug, Default)]
@@ -61,11 +61,11 @@ struct WatchPlace {
 }
 
 /// Event stream of one watch.
-struct Events {
-    app: App,
-    grant: Grant,
+struct WatchEvents {
+    app: KvApp,
+    grant: KvGrant,
     watcher: Watcher,
-    pages: VecDeque<Page>,
+    pages: VecDeque<EventPage>,
     /// The id of the last event that was sent completely.
     last_id: EventId,
     /// Number of changes of the first revision that the client has from an earlier watch.
@@ -81,9 +81,9 @@ struct Events {
 
 /// Sends changes as server-sent events. The last event has the type `error`.
 pub(super) async fn watch(
-    State(app): State<App>,
-    Caller(node): Caller,
-    grant: Grant,
+    State(app): State<KvApp>,
+    KvCaller(node): KvCaller,
+    grant: KvGrant,
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, ApiError> {
@@ -107,9 +107,9 @@ pub(super) async fn watch(
     if is_single && ahead.next().now_or_never().transpose()?.is_some_and(|changes| singles(&changes) == 0) {
         return Err(several_changes());
     }
-    let pages = [app.watches.unread.keep(Text::of_start(last_id))].into();
+    let pages = [app.watches.unread.keep(EventText::of_start(last_id))].into();
     let confirmed = confirm(Node::clone(&app.node));
-    let events = Events {
+    let events = WatchEvents {
         app,
         grant,
         watcher,
@@ -184,7 +184,7 @@ fn confirm(node: Node<()>) -> Pin<Box<dyn Future<Output = bool> + Send>> {
     })
 }
 
-impl Events {
+impl WatchEvents {
     fn stream(self) -> impl Stream<Item = Result<Bytes, Infallible>> + Send {
         stream::unfold(self, |mut events| async move {
             let piece = events.next().await?;
@@ -235,7 +235,7 @@ impl Events {
                     if !is_confirmed {
                         continue;
                     }
-                    vec![unread.keep(Text::of_progress(self.position()))]
+                    vec![unread.keep(EventText::of_progress(self.position()))]
                 }
             };
             self.pages = pages.into();
@@ -251,7 +251,7 @@ impl Events {
     /// could not tell that they were all of other keys.
     fn stop(&mut self) -> Bytes {
         self.last_id = self.position();
-        let progress = self.app.watches.unread.keep(Text::of_progress(self.last_id)).piece();
+        let progress = self.app.watches.unread.keep(EventText::of_progress(self.last_id)).piece();
         [progress.ok().flatten().unwrap_or_default(), self.end(WatchError::Stopped)].concat().into()
     }
 
@@ -264,7 +264,7 @@ impl Events {
     }
 }
 
-impl Watches {
+impl KeyWatches {
     pub(super) fn show_limits(&self, node: &Node<()>) {
         let (places, unread) = (self.places.clone(), self.unread.clone());
         node.watch_limit("watches", "spread the watches over more members", move || {
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn each_token_finds_room_beside_the_others() {
-        let watches = Watches::default();
+        let watches = KeyWatches::default();
         let fill = |token| std::iter::from_fn(|| watches.admit(token).ok()).collect::<Vec<_>>();
         let held = [Some(TokenId(1)), Some(TokenId(2)), None].map(fill);
         assert_eq!(held.each_ref().map(Vec::len), [768, 192, 64]);

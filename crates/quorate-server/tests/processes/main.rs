@@ -13,7 +13,7 @@ mod deployment;
 mod disasters;
 mod disk;
 #[cfg(target_os = "linux")]
-mod fitness;
+mod eligibility;
 mod full_disk;
 mod guide;
 mod life;

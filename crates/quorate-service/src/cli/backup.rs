@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::files::{Place, temporary, unwritable};
+use crate::cli::files::{FileTarget, temporary, unwritable};
 use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, output, place};
 use crate::config::StatePlace;
@@ -66,17 +66,17 @@ pub async fn backup(global: &Global, application: &dyn Application, args: Backup
         let PartialBackup { file, info, missing, cause, .. } = backup;
         Ok((file, info, cause.map(|cause| (missing, cause))))
     };
-    let (file, info, lacks, is_stdout) = match Place::of(&args.to).map_err(failed)? {
-        Place::Regular(path) => {
+    let (file, info, lacks, is_stdout) = match FileTarget::of(&args.to).map_err(failed)? {
+        FileTarget::Regular(path) => {
             let (file, info, lacks) = take(path).await?;
             (if lacks.is_some() { file } else { args.to.clone() }, info, lacks, false)
         }
-        Place::Stream { file, .. } if file.is_terminal() => {
+        FileTarget::Stream { file, .. } if file.is_terminal() => {
             let message =
                 "a backup is not text, and would garble this terminal: give a file with --to, or use a pipe";
             return Err(Failure::new(Exit::Usage, "backup", message));
         }
-        Place::Stream { mut file, is_stdout } => {
+        FileTarget::Stream { mut file, is_stdout } => {
             // The reader of a pipe gets a whole and verified file, or nothing.
             let dir = temporary()?;
             let (path, info, lacks) = take(dir.path().join("backup")).await?;

@@ -9,7 +9,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_host::Site;
+use quorate_host::Host;
 use tempfile::{TempDir, TempPath};
 
 use crate::cli::exit::{Exit, Failure};
@@ -29,7 +29,7 @@ const LINKS_MAX: usize = 40;
 
 /// What a name refers to.
 #[derive(Debug)]
-pub enum Place {
+pub enum FileTarget {
     /// A regular file that exists, or can be created. It is not a link.
     Regular(PathBuf),
     /// Standard output, or something else that is open for writing and must not be replaced.
@@ -69,10 +69,10 @@ struct Unnamed {
     path: PathBuf,
 }
 
-impl Place {
+impl FileTarget {
     /// Looks up a name. Blocks until someone reads, if it is a named pipe.
     pub fn of(name: &Path) -> io::Result<Self> {
-        if Site::default().is_simulated() {
+        if Host::default().is_simulated() {
             return Ok(Self::Regular(name.to_owned()));
         }
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
@@ -122,10 +122,10 @@ pub fn sync_folder(path: &Path) -> io::Result<()> {
 impl OutputFile {
     /// Reserves the place for a file with this mode. [`STDOUT`] is standard output.
     pub fn create(name: &Path, mode: u32) -> Result<Self, Failure> {
-        let content = Place::of(name).and_then(|place| match place {
-            Place::Stream { file, is_stdout } => Ok(Content::Stream { file, is_stdout }),
-            Place::Regular(path) => {
-                let new = folder(&path).join(format!(".quorate-{:016x}.new", Site::default().random()));
+        let content = FileTarget::of(name).and_then(|place| match place {
+            FileTarget::Stream { file, is_stdout } => Ok(Content::Stream { file, is_stdout }),
+            FileTarget::Regular(path) => {
+                let new = folder(&path).join(format!(".quorate-{:016x}.new", Host::default().random()));
                 let file = quorate_host::fs::OpenOptions::new()
                     .write(true)
                     .create_new(true)

@@ -23,7 +23,7 @@ use tracing::{error, info, warn};
 use crate::access::{AccessError, Token, TokenRole};
 use crate::application::{Hosted, TokenChange};
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::files::{OutputFile, PRIVATE, Place, sync_folder};
+use crate::cli::files::{FileTarget, OutputFile, PRIVATE, sync_folder};
 use crate::secret::{Secret, SecretError};
 
 /// Pause between two attempts. It doubles with each failure.
@@ -32,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// The secret of the operator.
 #[derive(Debug, Clone)]
-enum Found {
+enum OperatorSecret {
     /// The file holds it.
     Given(Secret),
     /// It is new. The file gets its name once the cluster has the token, so a file with that name holds a token that worked.
@@ -69,8 +69,8 @@ pub(super) async fn provide(file: &Path, hosted: &dyn Hosted) {
     }
     persist("cannot create the access token of --admin-token yet; trying again", || async {
         match &found {
-            Found::Given(secret) => give(secret, file, hosted).await,
-            Found::New { secret, pending, file } => create(secret, pending, file, hosted).await,
+            OperatorSecret::Given(secret) => give(secret, file, hosted).await,
+            OperatorSecret::New { secret, pending, file } => create(secret, pending, file, hosted).await,
         }
     })
     .await;
@@ -95,10 +95,10 @@ async fn persist<T, F: Future<Output = Result<T, String>>>(what: &str, mut attem
 }
 
 /// Reads the file, or creates a secret next to it. Blocks.
-fn find(file: &Path) -> Result<Found, String> {
+fn find(file: &Path) -> Result<OperatorSecret, String> {
     let named = |error: &dyn Display| format!("{}: {error}", file.display());
     if is_there(file).map_err(|error| named(&error))? {
-        return Secret::read(file).map(Found::Given).map_err(|error| {
+        return Secret::read(file).map(OperatorSecret::Given).map_err(|error| {
             let cause = match error {
                 SecretError::Read { error, .. } => named(&error),
                 SecretError::Invalid => named(&error),
@@ -106,13 +106,13 @@ fn find(file: &Path) -> Result<Found, String> {
             format!("{cause}; put a token into the file, or remove it to get a new one")
         });
     }
-    let Place::Regular(file) = Place::of(file).map_err(|error| named(&error))? else {
+    let FileTarget::Regular(file) = FileTarget::of(file).map_err(|error| named(&error))? else {
         return Err(named(&"it is not a regular file"));
     };
     let pending = PathBuf::from([file.as_os_str(), OsStr::new(".pending")].join(OsStr::new("")));
     let found = reserve(&pending).and_then(|()| Ok(Secret::read(&pending)?));
     let secret = found.map_err(|failure| failure.message().to_owned())?;
-    Ok(Found::New { secret, pending, file })
+    Ok(OperatorSecret::New { secret, pending, file })
 }
 
 /// Writes a new secret to a file, unless the file exists. Another node on this machine may have the same one.

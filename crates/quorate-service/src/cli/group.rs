@@ -22,7 +22,7 @@ use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, backup};
 use crate::client::{Client, ClientError};
 use crate::groups::{
-    GroupsReply, IllGroup, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece,
+    GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece, UnhealthyGroup,
 };
 
 /// Timeout for the restore of one group, until it has reached all its nodes.
@@ -117,7 +117,7 @@ pub(super) fn print_status(reply: &GroupsReply) -> Result<(), Failure> {
     output::lines(["", &format!("groups: {}{verdict}", thousands(reply.groups as u64))])?;
     let head = ["node", "replicas", "leads", "no leader", "moving", "ill", "log bytes"];
     output::bytes(output::table(&head, &reply.nodes.iter().map(row).collect::<Vec<_>>()).as_bytes())?;
-    output::lines(reply.ill.iter().map(|IllGroup { id, nodes, text }| match &nodes[..] {
+    output::lines(reply.ill.iter().map(|UnhealthyGroup { id, nodes, text }| match &nodes[..] {
         [] => format!("group {id}: {text}"),
         [node] => format!("group {id} on node {node}: {text}"),
         nodes => format!("group {id} on nodes {}: {text}", list(nodes)),
@@ -159,7 +159,7 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
     line.step("verifying the file");
     let saved = SavedGroups::open(from.clone()).await?;
     line.step("restoring groups");
-    let (origin, count, annex) = (saved.origin, saved.count, saved.annex.clone());
+    let (origin, count, metadata) = (saved.origin, saved.count, saved.metadata.clone());
     // One node gets all pieces of a state, and holds those of one state at a time.
     let (client, turn) =
         (this_node(global)?.with_timeout(global.timeout(RESTORE_TIMEOUT)), tokio::sync::Mutex::new(()));
@@ -185,9 +185,11 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
     let restored = restored.await?;
     let missing = progress.into_inner().map(|(_, _, missing)| missing).unwrap_or_default();
     let mut has_tokens = None;
-    if ids.is_empty() && !annex.is_empty() {
+    if ids.is_empty() && !metadata.is_empty() {
         has_tokens = Some(
-            client.admin("restore-tokens", &RestoreTokens { annex: BASE64_STANDARD.encode(annex) }).await?,
+            client
+                .admin("restore-tokens", &RestoreTokens { metadata: BASE64_STANDARD.encode(metadata) })
+                .await?,
         );
     }
     if global.json {

@@ -36,20 +36,20 @@ const TICK: Duration = Duration::from_secs(1);
 const LINES_MAX: usize = 1024;
 
 /// The logger of this process. Dropping it logs the remaining counts.
-pub(crate) struct Logger(Log);
+pub(crate) struct Logger(LogWriter);
 
 /// Writes lines with their time, unless they repeat.
 #[derive(Clone)]
-struct Log(Arc<Shared>);
+struct LogWriter(Arc<LoggerState>);
 
-struct Shared {
+struct LoggerState {
     repeats: Mutex<Repeats>,
     output: Box<dyn Fn(&str) + Send + Sync>,
 }
 
 /// Takes the line of one event.
-struct Line<'a> {
-    log: &'a Log,
+struct LineWriter<'a> {
+    log: &'a LogWriter,
     is_counted: bool,
 }
 
@@ -64,7 +64,7 @@ struct Repeat {
 }
 
 /// Formats the fields of events and spans.
-struct Fields;
+struct FieldFormatter;
 
 impl Logger {
     /// Logs to standard error: by default from level `info` on, or as `QUORATE_LOG` says. Colours are for terminals only, and
@@ -80,7 +80,7 @@ impl Logger {
         let filter = with_former_targets(filter);
         let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         // A node keeps running when the reader of its log is gone.
-        let log = Log::new(|line| drop(io::stderr().write_all(line.as_bytes())));
+        let log = LogWriter::new(|line| drop(io::stderr().write_all(line.as_bytes())));
         let layer = log.layer(!is_plain && io::stderr().is_terminal());
         tracing_subscriber::registry().with(layer.with_filter(filter)).with(traces.map(Traces::layer)).init();
         drop(TokioRuntime::spawn(log_counts(log.clone())));
@@ -103,21 +103,21 @@ impl Drop for Logger {
     }
 }
 
-async fn log_counts(log: Log) {
+async fn log_counts(log: LogWriter) {
     loop {
         log.write_counts(|repeat| repeat.is_due(Instant::now()));
         tokio::time::sleep(TICK).await;
     }
 }
 
-impl Log {
+impl LogWriter {
     fn new(output: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        Self(Arc::new(Shared { repeats: Mutex::default(), output: Box::new(output) }))
+        Self(Arc::new(LoggerState { repeats: Mutex::default(), output: Box::new(output) }))
     }
 
     fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(&self, has_colours: bool) -> impl Layer<S> + use<S> {
         let layer = tracing_subscriber::fmt::layer().with_ansi(has_colours).without_time();
-        layer.fmt_fields(Fields).with_writer(self.clone())
+        layer.fmt_fields(FieldFormatter).with_writer(self.clone())
     }
 
     fn write(&self, line: &str) {
@@ -137,20 +137,20 @@ impl Log {
     }
 }
 
-impl<'a> MakeWriter<'a> for Log {
-    type Writer = Line<'a>;
+impl<'a> MakeWriter<'a> for LogWriter {
+    type Writer = LineWriter<'a>;
 
-    fn make_writer(&'a self) -> Line<'a> {
-        Line { log: self, is_counted: true }
+    fn make_writer(&'a self) -> LineWriter<'a> {
+        LineWriter { log: self, is_counted: true }
     }
 
     /// Debugging needs each line in its place.
-    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Line<'a> {
-        Line { log: self, is_counted: *event.level() <= Level::INFO }
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> LineWriter<'a> {
+        LineWriter { log: self, is_counted: *event.level() <= Level::INFO }
     }
 }
 
-impl Write for Line<'_> {
+impl Write for LineWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let line = String::from_utf8_lossy(bytes.trim_ascii_end());
         if !self.is_counted || self.log.repeats().is_new(&line, Instant::now()) {
@@ -203,7 +203,7 @@ impl Repeat {
     }
 }
 
-impl<'a> FormatFields<'a> for Fields {
+impl<'a> FormatFields<'a> for FieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'a>, fields: R) -> fmt::Result {
         let mut texts = Vec::new();
         fields.record(&mut |field: &Field, value: &dyn Debug| {
@@ -238,7 +238,7 @@ mod tests {
     /// The lines that these events leave in the log of a process, without their time.
     fn logged(events: impl FnOnce()) -> Vec<String> {
         let written = Arc::new(Mutex::new(String::new()));
-        let log = Log::new({
+        let log = LogWriter::new({
             let written = written.clone();
             move |line| written.lock().unwrap().push_str(line)
         });

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
-use quorate_host::Site;
+use quorate_host::Host;
 use tokio::time::Instant;
 
 use crate::cli::Global;
@@ -28,7 +28,7 @@ pub struct ProgressLine {
 
 impl ProgressLine {
     pub fn new(global: &Global) -> Self {
-        let is_shown = !global.json && !Site::default().is_simulated() && io::stderr().is_terminal();
+        let is_shown = !global.json && !Host::default().is_simulated() && io::stderr().is_terminal();
         Self { is_shown, width: 0, step: Instant::now(), counted: None }
     }
 

@@ -27,7 +27,7 @@ use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output, place};
 use crate::config::{Options, Settings};
-use crate::http::{Port, Server};
+use crate::http::{ClientPort, Server};
 use crate::threads::ProtocolThread;
 
 /// Number of attempts to listen on a port that is in use or a name that does not resolve, and the pause between them.
@@ -244,7 +244,7 @@ fn follow_memory_limit() {
 
 fn serve_clients(
     application: &dyn Application,
-    listener: Port,
+    listener: ClientPort,
     local: SocketAddr,
     https: Option<ServerTls>,
 ) -> Server {
@@ -350,10 +350,10 @@ fn client_addr(settings: &Settings, local: SocketAddr) -> String {
     settings.advertise.clone().unwrap_or_else(|| format!("{host}:{}", local.port()))
 }
 
-async fn bind(address: &str) -> Result<Port, Failure> {
+async fn bind(address: &str) -> Result<ClientPort, Failure> {
     let mut attempt = 0_u32;
     loop {
-        let error = match Port::bind(address).await {
+        let error = match ClientPort::bind(address).await {
             Ok(listener) => return Ok(listener),
             Err(error) => error,
         };

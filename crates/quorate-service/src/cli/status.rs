@@ -30,7 +30,7 @@ pub struct StatusArgs {
 
 /// The members of the cluster, and the status of each node.
 #[derive(Debug, Serialize)]
-struct Cluster {
+struct ClusterOverview {
     members: Members,
     nodes: Vec<Seen>,
     /// `None` if the node that was asked is too old to know it.
@@ -84,7 +84,7 @@ pub(crate) async fn run(
     let groups = if has_groups { Some(global.client(GROUPS_TIMEOUT).groups().await) } else { None };
     let (groups, no_groups) =
         groups.transpose().map_or_else(|error| (None, Some(error)), |groups| (groups, None));
-    let cluster = Cluster { members, nodes, quorum, groups };
+    let cluster = ClusterOverview { members, nodes, quorum, groups };
     if global.json {
         output::json(&cluster)?
     } else {
@@ -146,7 +146,7 @@ pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
 }
 
 /// Fails unless every member responds, none has an alarm, and each group is healthy.
-fn check_all(Cluster { nodes, groups, .. }: &Cluster) -> Result<(), Failure> {
+fn check_all(ClusterOverview { nodes, groups, .. }: &ClusterOverview) -> Result<(), Failure> {
     let ill = groups
         .as_ref()
         .and_then(|groups| groups.ill.first())
@@ -199,7 +199,7 @@ async fn ask(client: &Client, member: &MemberStatus, is_log_only: bool) -> Seen 
     Seen { member: member.clone(), answer, error }
 }
 
-fn print(cluster: &Cluster, has_keys: bool, has_groups: bool) -> Result<(), Failure> {
+fn print(cluster: &ClusterOverview, has_keys: bool, has_groups: bool) -> Result<(), Failure> {
     let rows: Vec<Vec<String>> = cluster.nodes.iter().map(row).collect();
     let mut head = vec!["node", "role", "votes", "client address", "term", "applied", "lag", "last contact"];
     // Cells without a heading are left out.

@@ -14,7 +14,7 @@ use crate::cli::{Global, entries, output};
 #[derive(Debug, Subcommand)]
 pub enum TlsCommand {
     /// Create a certificate authority: ca.pem, which every node needs, and ca.key, which no node needs
-    Init(Directory),
+    Init(AuthorityDirectory),
     /// Issue certificates for nodes: node-ID.pem and node-ID.key
     Issue(IssueArgs),
     /// Write the list of revoked certificates, crl.pem
@@ -22,7 +22,7 @@ pub enum TlsCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct Directory {
+pub struct AuthorityDirectory {
     /// Directory of the certificate authority
     #[arg(long, value_name = "DIR", default_value = "tls")]
     dir: PathBuf,
@@ -43,7 +43,7 @@ pub struct IssueArgs {
     #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
     #[command(flatten)]
-    directory: Directory,
+    directory: AuthorityDirectory,
 }
 
 #[derive(Debug, Args)]
@@ -52,12 +52,12 @@ pub struct RevokeArgs {
     #[arg(value_name = "FILE")]
     certificates: Vec<PathBuf>,
     #[command(flatten)]
-    directory: Directory,
+    directory: AuthorityDirectory,
 }
 
 pub(crate) fn run(global: &Global, command: TlsCommand) -> Result<(), Failure> {
     let written = match command {
-        TlsCommand::Init(Directory { dir }) => init(&dir),
+        TlsCommand::Init(AuthorityDirectory { dir }) => init(&dir),
         TlsCommand::Issue(args) => issue(&args),
         TlsCommand::Revoke(args) => revoke(&args),
     }?;

@@ -41,20 +41,20 @@ const SEND_MAX: Duration = Duration::from_secs(3);
 
 /// Sends the spans of requests to a collector, in the background.
 pub(crate) struct Traces {
-    queue: mpsc::Sender<Span>,
+    queue: mpsc::Sender<TraceSpan>,
     one_in: u64,
     sending: JoinHandle<()>,
 }
 
 /// Records spans, and never waits.
-struct Recorder {
+struct SpanRecorder {
     /// Weak, because nothing removes this layer at the end.
-    queue: mpsc::WeakSender<Span>,
+    queue: mpsc::WeakSender<TraceSpan>,
     one_in: u64,
 }
 
 /// A span that has begun, or ended.
-struct Span {
+struct TraceSpan {
     name: &'static str,
     id: u64,
     parent: Option<u64>,
@@ -76,7 +76,7 @@ impl Traces {
     /// Records the spans of this process.
     pub(crate) fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(&self) -> impl Layer<S> + use<S> {
         let spans = filter_fn(|metadata| metadata.is_span() && metadata.target().starts_with("quorate"));
-        let recorder = Recorder { queue: self.queue.downgrade(), one_in: self.one_in };
+        let recorder = SpanRecorder { queue: self.queue.downgrade(), one_in: self.one_in };
         recorder.with_filter(spans.with_max_level_hint(LevelFilter::DEBUG))
     }
 
@@ -89,10 +89,10 @@ impl Traces {
     }
 }
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanRecorder {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
-        let mut new = Span::new(span.name());
+        let mut new = TraceSpan::new(span.name());
         attributes.record(&mut new);
         if let Some(request) = new.request {
             let origin = origin_of(request);
@@ -103,7 +103,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
 
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
         if let Some(span) = context.span(id)
-            && let Some(span) = span.extensions_mut().get_mut::<Span>()
+            && let Some(span) = span.extensions_mut().get_mut::<TraceSpan>()
         {
             values.record(span);
         }
@@ -111,9 +111,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
 
     fn on_close(&self, id: Id, context: Context<'_, S>) {
         let Some(place) = context.span(&id) else { return };
-        let Some(mut span) = place.extensions_mut().remove::<Span>() else { return };
+        let Some(mut span) = place.extensions_mut().remove::<TraceSpan>() else { return };
         if let Some(above) = place.parent()
-            && let Some(above) = above.extensions_mut().get_mut::<Span>()
+            && let Some(above) = above.extensions_mut().get_mut::<TraceSpan>()
         {
             // An HTTP request with several writes is in the trace of the first one.
             above.request = above.request.or(span.request);
@@ -130,7 +130,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
     }
 }
 
-impl Span {
+impl TraceSpan {
     fn new(name: &'static str) -> Self {
         let begun = SystemTime::now();
         Self {
@@ -174,7 +174,7 @@ impl Span {
     }
 }
 
-impl Visit for Span {
+impl Visit for TraceSpan {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let text = format!("{value:?}");
         if field.name() == "request" {
@@ -194,7 +194,7 @@ impl Visit for Span {
 }
 
 /// Sends spans until the queue is closed and empty.
-async fn send(name: &'static str, node: u64, collector: String, mut queue: mpsc::Receiver<Span>) {
+async fn send(name: &'static str, node: u64, collector: String, mut queue: mpsc::Receiver<TraceSpan>) {
     let http = Http::new(None, None);
     let mut spans = Vec::new();
     let mut is_open = true;
@@ -218,7 +218,7 @@ async fn send(name: &'static str, node: u64, collector: String, mut queue: mpsc:
 }
 
 /// Fills a batch. Returns false at the end of the queue. Cancellation safe.
-async fn gather(queue: &mut mpsc::Receiver<Span>, spans: &mut Vec<Span>) -> bool {
+async fn gather(queue: &mut mpsc::Receiver<TraceSpan>, spans: &mut Vec<TraceSpan>) -> bool {
     while spans.len() < BATCH_MAX {
         if queue.recv_many(spans, BATCH_MAX.saturating_sub(spans.len())).await == 0 {
             return false;
@@ -227,14 +227,20 @@ async fn gather(queue: &mut mpsc::Receiver<Span>, spans: &mut Vec<Span>) -> bool
     true
 }
 
-async fn post(http: &Http, collector: &str, name: &str, node: u64, spans: &[Span]) -> Result<(), String> {
+async fn post(
+    http: &Http,
+    collector: &str,
+    name: &str,
+    node: u64,
+    spans: &[TraceSpan],
+) -> Result<(), String> {
     let attribute = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
     let resource = [
         attribute("service.name", name),
         attribute("service.version", env!("CARGO_PKG_VERSION")),
         attribute("service.instance.id", &node.to_string()),
     ];
-    let spans: Vec<Value> = spans.iter().map(Span::json).collect();
+    let spans: Vec<Value> = spans.iter().map(TraceSpan::json).collect();
     let body = json!({ "resourceSpans": [{
         "resource": { "attributes": resource },
         "scopeSpans": [{ "scope": { "name": "quorate" }, "spans": spans }],

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use hyper::Method;
 use tokio::time::timeout;
 
-use super::http::{NO_RESPONSE, Response};
-use super::{Call, Client, ClientError, Kind, decode, protocol};
+use super::http::{HttpResponse, NO_RESPONSE};
+use super::{Call, CallKind, Client, ClientError, decode, protocol};
 use crate::api::StatusReply;
 
 /// Maximum pause while a server sends a backup.
@@ -17,7 +17,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct BackupStream {
     server: String,
-    response: Response,
+    response: HttpResponse,
 }
 
 impl<S> Client<S> {
@@ -33,18 +33,18 @@ impl<S> Client<S> {
     pub(crate) async fn backup_at(&self, route: &str) -> Result<BackupStream, ClientError> {
         // A server that is silent for long may be dead, or prepare a backup. So look for one that responds to a short request.
         let responder = |server: &str, response| decode(&response).map(|_: StatusReply| server.to_owned());
-        let first = self.send(&get("/v1/status", Kind::Read), responder).await?;
+        let first = self.send(&get("/v1/status", CallKind::Read), responder).await?;
         let mut servers = self.servers();
         servers.retain(|server| *server != first);
         servers.insert(0, first);
         let mut failure = None;
         for server in servers {
             let only = self.pinned(&server).with_unreachable_max(Duration::ZERO);
-            let stream = |server: &str, response: Response| match response.header("content-type") {
+            let stream = |server: &str, response: HttpResponse| match response.header("content-type") {
                 Some("application/octet-stream") => Ok(BackupStream { server: server.to_owned(), response }),
                 _ => Err("it is no backup".to_owned()),
             };
-            match only.send(&get(route, Kind::Stream), stream).await {
+            match only.send(&get(route, CallKind::Stream), stream).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -53,7 +53,7 @@ impl<S> Client<S> {
     }
 }
 
-pub(super) fn get(path: &str, kind: Kind) -> Call<'_> {
+pub(super) fn get(path: &str, kind: CallKind) -> Call<'_> {
     Call { method: Method::GET, path, query: Vec::new(), body: None, kind }
 }
 

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
-use quorate_host::{Duplex, Site};
+use quorate_host::{Duplex, Host};
 use quorate_node::tls::ClientTls;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::timeout;
@@ -30,7 +30,7 @@ pub(super) struct Connect {
 }
 
 /// A connection, with or without TLS.
-pub(super) struct Stream(Box<dyn Duplex>);
+pub(super) struct ClientStream(Box<dyn Duplex>);
 
 impl Connect {
     pub(super) fn new(tls: Option<ClientTls>, has_token: bool) -> Self {
@@ -42,7 +42,7 @@ impl Connect {
 }
 
 impl Service<Uri> for Connect {
-    type Response = TokioIo<Stream>;
+    type Response = TokioIo<ClientStream>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -51,12 +51,12 @@ impl Service<Uri> for Connect {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let site = Site::default();
+        let site = Host::default();
         if site.is_simulated() {
             let connecting =
                 site.connector().connect(uri.authority().map(ToString::to_string).unwrap_or_default());
             return Box::pin(async {
-                Ok(TokioIo::new(Stream(timeout(CONNECT_TIMEOUT, connecting).await??.stream)))
+                Ok(TokioIo::new(ClientStream(timeout(CONNECT_TIMEOUT, connecting).await??.stream)))
             });
         }
         let host = uri.host().unwrap_or_default().to_owned();
@@ -67,10 +67,10 @@ impl Service<Uri> for Connect {
                 if has_token && is_exposed(tcp.peer_addr()?.ip()) {
                     return Err(io::Error::other(READABLE));
                 }
-                return Ok(TokioIo::new(Stream(Box::new(tcp))));
+                return Ok(TokioIo::new(ClientStream(Box::new(tcp))));
             };
             let stream = timeout(CONNECT_TIMEOUT, tls.connect(&host, tcp)).await??;
-            Ok(TokioIo::new(Stream(Box::new(stream))))
+            Ok(TokioIo::new(ClientStream(Box::new(stream))))
         })
     }
 }
@@ -80,13 +80,13 @@ fn is_exposed(peer: IpAddr) -> bool {
     !peer.to_canonical().is_loopback()
 }
 
-impl Connection for Stream {
+impl Connection for ClientStream {
     fn connected(&self) -> Connected {
         Connected::new()
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for ClientStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -96,7 +96,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for ClientStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -46,7 +46,7 @@ pub struct Http {
 
 /// A response whose body is still to be read.
 #[derive(Debug)]
-pub struct Response {
+pub struct HttpResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     body: Either<Incoming, Full<Bytes>>,
@@ -99,7 +99,7 @@ impl Http {
         mut request: Request<Full<Bytes>>,
         deadline: Instant,
         is_endless: bool,
-    ) -> Result<Response, NoResponse> {
+    ) -> Result<HttpResponse, NoResponse> {
         if let Some(token) = &self.token {
             request.headers_mut().insert(header::AUTHORIZATION, token.clone());
         }
@@ -110,7 +110,7 @@ impl Http {
             Ok(Ok(response)) => {
                 let (head, body) = response.into_parts();
                 let deadline = (!is_endless).then_some(deadline);
-                Ok(Response {
+                Ok(HttpResponse {
                     status: head.status,
                     headers: head.headers,
                     body: Either::Left(body),
@@ -127,7 +127,7 @@ impl Http {
     }
 }
 
-impl Response {
+impl HttpResponse {
     /// A response that has arrived as a part of another one.
     pub fn whole(status: StatusCode, headers: HeaderMap, body: Bytes) -> Self {
         Self { status, headers, body: Either::Right(Full::new(body)), deadline: None }

@@ -7,7 +7,7 @@ use quorate_node::StateMachine;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{ATTEMPT_MAX, Call, Client, ClientError, Kind, decode};
+use super::{ATTEMPT_MAX, Call, CallKind, Client, ClientError, decode};
 use crate::api::{FeedPage, INDEX_HEADER};
 
 impl<S: StateMachine> Client<S> {
@@ -18,7 +18,7 @@ impl<S: StateMachine> Client<S> {
     /// [`ClientError`]. After [`ClientError::OutcomeUnknown`], or if the future is dropped, the command may have been applied, or
     /// may still be.
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        self.post("/v1/command", command, Kind::Write).await
+        self.post("/v1/command", command, CallKind::Write).await
     }
 
     /// Sends a [query](crate::Service::query). The answer includes every command that was acknowledged before.
@@ -27,7 +27,7 @@ impl<S: StateMachine> Client<S> {
     ///
     /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
     pub async fn query<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
-        self.post("/v1/query", query, Kind::Read).await
+        self.post("/v1/query", query, CallKind::Read).await
     }
 
     /// As [`query`](Self::query), from the local state of the contacted member, which may be outdated.
@@ -36,7 +36,7 @@ impl<S: StateMachine> Client<S> {
     ///
     /// As [`query`](Self::query).
     pub async fn query_stale<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
-        self.json(&Call { query: vec![("stale", "true")], ..Call::post("/v1/query", query, Kind::Read)? })
+        self.json(&Call { query: vec![("stale", "true")], ..Call::post("/v1/query", query, CallKind::Read)? })
             .await
     }
 
@@ -50,7 +50,7 @@ impl<S: StateMachine> Client<S> {
         &self,
         query: &impl Serialize,
     ) -> Result<(A, u64), ClientError> {
-        self.send(&Call::post("/v1/query", query, Kind::Read)?, |_, response| {
+        self.send(&Call::post("/v1/query", query, CallKind::Read)?, |_, response| {
             let index = response.header(INDEX_HEADER).and_then(|index| index.parse().ok());
             let index = index.ok_or_else(|| format!("the header {INDEX_HEADER} is missing"))?;
             Ok((decode(&response)?, index))
@@ -82,7 +82,7 @@ impl<S: StateMachine> Client<S> {
             path: "/v1/feed",
             query: vec![("after", &after)],
             body: None,
-            kind: Kind::Read,
+            kind: CallKind::Read,
         };
         let call = &call;
         self.on_any_member(|client| async move { client.json(call).await }).await

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Client, ClientError, Kind};
+use super::{CallKind, Client, ClientError};
 use crate::access::{TokenId, TokenRole};
 use crate::api::{Done, NewToken, RevokeRequest, TokenInfo, TokenList};
 use crate::secret::Secret;
@@ -38,7 +38,7 @@ impl<S> Client<S> {
     /// As [`admin`](Self::admin).
     pub async fn add_token(&self, secret: &Secret, role: TokenRole, prefix: &str) -> Result<(), ClientError> {
         let request = NewToken { digest: secret.digest().to_string(), role, prefix: prefix.to_owned() };
-        let Done { .. } = self.post("/v1/admin/create-token", &request, Kind::Write).await?;
+        let Done { .. } = self.post("/v1/admin/create-token", &request, CallKind::Write).await?;
         Ok(())
     }
 
@@ -49,7 +49,7 @@ impl<S> Client<S> {
     /// As [`admin`](Self::admin).
     pub async fn revoke_token(&self, id: TokenId) -> Result<(), ClientError> {
         let request = RevokeRequest { id: id.to_string() };
-        let Done { .. } = self.post("/v1/admin/revoke-token", &request, Kind::Write).await?;
+        let Done { .. } = self.post("/v1/admin/revoke-token", &request, CallKind::Write).await?;
         Ok(())
     }
 

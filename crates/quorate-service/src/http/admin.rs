@@ -6,15 +6,15 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::routing::post;
 use axum::{Json, Router};
-use quorate_host::Site;
+use quorate_host::Host;
 use quorate_node::address::check_address;
 use quorate_node::sessions::RequestId;
 use quorate_node::{Member, MemberKind, Node, NodeId, QuorumStatus};
 
-use super::app::{App, Caller, Requested, time_limit};
+use super::app::{App, Requested, TimedNode, time_limit};
 use super::authorize::{Admin, Grant};
 use super::error::ApiError;
-use super::json::Sent;
+use super::json::JsonBody;
 use super::query::Params;
 use crate::access::{Digest, Token};
 use crate::api::{
@@ -47,7 +47,11 @@ pub(super) fn routes() -> Router<App> {
 
 /// Returns the status of this node, or with `node=ID` that of another member, as it reports it to this one. With `leader=true`, the
 /// members are those known to the leader.
-pub(super) async fn status(State(app): State<App>, Caller(node): Caller, uri: Uri) -> Answer<StatusReply> {
+pub(super) async fn status(
+    State(app): State<App>,
+    TimedNode(node): TimedNode,
+    uri: Uri,
+) -> Answer<StatusReply> {
     let mut params = Params::of(&uri)?;
     let (from_leader, other) = (params.flag("leader")?, params.number("node")?);
     params.finish()?;
@@ -64,7 +68,11 @@ pub(super) async fn status(State(app): State<App>, Caller(node): Caller, uri: Ur
 }
 
 /// Returns which voters must agree, as the leader knows it. With `explain=true`, also which losses they survive.
-pub(super) async fn quorum(State(app): State<App>, Caller(node): Caller, uri: Uri) -> Answer<QuorumStatus> {
+pub(super) async fn quorum(
+    State(app): State<App>,
+    TimedNode(node): TimedNode,
+    uri: Uri,
+) -> Answer<QuorumStatus> {
     let mut params = Params::of(&uri)?;
     let is_explained = params.flag("explain")?;
     params.finish()?;
@@ -73,35 +81,41 @@ pub(super) async fn quorum(State(app): State<App>, Caller(node): Caller, uri: Ur
         quorum.explanation = fleet.explain_quorum().await;
     } else if is_explained {
         let node = node.untyped();
-        let explained = Site::default().blocking(move || node.explain_quorum()).await;
+        let explained = Host::default().blocking(move || node.explain_quorum()).await;
         quorum.explanation = explained.map_err(ApiError::failed)?;
     }
     Ok(Json(quorum))
 }
 
-async fn init(Caller(node): Caller) -> Answer<Done> {
+async fn init(TimedNode(node): TimedNode) -> Answer<Done> {
     node.bootstrap().await?;
     Ok(DONE)
 }
 
-async fn join(Caller(node): Caller, Sent(JoinRequest { member }): Sent<JoinRequest>) -> Answer<Done> {
+async fn join(
+    TimedNode(node): TimedNode,
+    JsonBody(JoinRequest { member }): JsonBody<JoinRequest>,
+) -> Answer<Done> {
     check_address("member", &member).map_err(ApiError::invalid)?;
     node.join_as_learner(&[member]).await?;
     Ok(DONE)
 }
 
-async fn add_learner(Admin(node): Admin, Sent(body): Sent<NewMember>) -> Answer<Done> {
+async fn add_learner(Admin(node): Admin, JsonBody(body): JsonBody<NewMember>) -> Answer<Done> {
     let (id, member) = described(body)?;
     node.add_learner(id, member).await?;
     Ok(DONE)
 }
 
-async fn promote(Admin(node): Admin, Sent(body): Sent<MemberId>) -> Answer<Done> {
+async fn promote(Admin(node): Admin, JsonBody(body): JsonBody<MemberId>) -> Answer<Done> {
     node.promote(body.id).await?;
     Ok(DONE)
 }
 
-async fn remove(Admin(node): Admin, Sent(RemoveRequest { id, force }): Sent<RemoveRequest>) -> Answer<Done> {
+async fn remove(
+    Admin(node): Admin,
+    JsonBody(RemoveRequest { id, force }): JsonBody<RemoveRequest>,
+) -> Answer<Done> {
     if force {
         node.force_remove(id).await?
     } else {
@@ -112,7 +126,7 @@ async fn remove(Admin(node): Admin, Sent(RemoveRequest { id, force }): Sent<Remo
 
 async fn replace(
     Admin(node): Admin,
-    Sent(ReplaceRequest { old, new }): Sent<ReplaceRequest>,
+    JsonBody(ReplaceRequest { old, new }): JsonBody<ReplaceRequest>,
 ) -> Answer<Done> {
     let (id, member) = described(new)?;
     match node.replace_with(old, id, member).await {
@@ -130,7 +144,7 @@ async fn what_remains(node: &Node<()>, id: NodeId) -> Option<String> {
 
 async fn change_membership(
     Admin(node): Admin,
-    Sent(VotersRequest { voters }): Sent<VotersRequest>,
+    JsonBody(VotersRequest { voters }): JsonBody<VotersRequest>,
 ) -> Answer<Done> {
     node.set_voters(voters).await?;
     Ok(DONE)
@@ -138,23 +152,23 @@ async fn change_membership(
 
 async fn set_attributes(
     Admin(node): Admin,
-    Sent(AttributesRequest { id, attributes }): Sent<AttributesRequest>,
+    JsonBody(AttributesRequest { id, attributes }): JsonBody<AttributesRequest>,
 ) -> Answer<Done> {
     node.set_attributes(id, attributes).await?;
     Ok(DONE)
 }
 
-async fn set_rule(Admin(node): Admin, Sent(body): Sent<RuleRequest>) -> Answer<Done> {
+async fn set_rule(Admin(node): Admin, JsonBody(body): JsonBody<RuleRequest>) -> Answer<Done> {
     node.set_quorum_rule(body.rule).await?;
     Ok(DONE)
 }
 
-async fn transfer_leader(Admin(node): Admin, Sent(body): Sent<MemberId>) -> Answer<Done> {
+async fn transfer_leader(Admin(node): Admin, JsonBody(body): JsonBody<MemberId>) -> Answer<Done> {
     node.transfer_leader(body.id).await?;
     Ok(DONE)
 }
 
-async fn snapshot(Caller(node): Caller) -> Answer<SnapshotReply> {
+async fn snapshot(TimedNode(node): TimedNode) -> Answer<SnapshotReply> {
     let index = node.snapshot().await?;
     Ok(Json(SnapshotReply { index }))
 }
@@ -164,7 +178,7 @@ async fn create_token(
     headers: HeaderMap,
     grant: Grant,
     Requested(id): Requested,
-    Sent(NewToken { digest, role, prefix }): Sent<NewToken>,
+    JsonBody(NewToken { digest, role, prefix }): JsonBody<NewToken>,
 ) -> Answer<Done> {
     let digest: Digest = digest.parse().map_err(ApiError::invalid)?;
     change_tokens(&app, &headers, &grant, id, TokenChange::Create(Token { digest, role, prefix })).await
@@ -175,7 +189,7 @@ async fn revoke_token(
     headers: HeaderMap,
     grant: Grant,
     Requested(id): Requested,
-    Sent(body): Sent<RevokeRequest>,
+    JsonBody(body): JsonBody<RevokeRequest>,
 ) -> Answer<Done> {
     let token =
         body.id.parse().map_err(|error| ApiError::invalid(format!("the id of the token: {error}")))?;

@@ -11,18 +11,18 @@ use tracing::Instrument as _;
 
 use super::app::App;
 use super::authorize::Grant;
-use super::body::{Counted, Held};
+use super::body::{Counted, ReservedBody};
 use super::error::ApiError;
 use super::headers::check_whole;
 use super::memory::ClientId;
-use super::routes::Gate;
+use super::routes::MiddlewareState;
 use crate::api::CLUSTER_HEADER;
 
 /// Memory that a request needs besides its body, in bytes. It covers a small response.
 const REQUEST_OVERHEAD: usize = 4 * 1024;
 
 /// Admits a request if there is memory for it and for its response. Adds the address of the leader to the response.
-pub(super) async fn admit(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+pub(super) async fn admit(State(gate): State<MiddlewareState>, mut request: Request, next: Next) -> Response {
     let (app, terms) = (&gate.app, gate.terms(&request));
     if let Err(error) = check_cluster(&request, app)
         .and_then(|()| check_whole(&request))
@@ -48,11 +48,11 @@ pub(super) async fn admit(State(gate): State<Gate>, mut request: Request, next: 
     );
     let mut response = next.run(request).instrument(span.clone()).await;
     // Handlers do not wait between a read and its response, so few responses exist that are not counted yet.
-    if memory.has_failed() || (terms.is_read && !memory.cover(Held::size(response.body()))) {
+    if memory.has_failed() || (terms.is_read && !memory.cover(ReservedBody::size(response.body()))) {
         response = memory.refusal().into_response();
     }
     span.record("http.response.status_code", response.status().as_u16());
-    let mut response = response.map(|body| Held::body(body, memory));
+    let mut response = response.map(|body| ReservedBody::body(body, memory));
     if let Some((name, value)) = app.profile.header {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
@@ -62,7 +62,7 @@ pub(super) async fn admit(State(gate): State<Gate>, mut request: Request, next: 
 /// Counts the response to a request that is served even without memory, because it shows what is wrong.
 pub(super) async fn count(State(app): State<App>, request: Request, next: Next) -> Response {
     let memory = app.memory.open(client_of(&request));
-    next.run(request).await.map(|body| Held::body(body, memory))
+    next.run(request).await.map(|body| ReservedBody::body(body, memory))
 }
 
 /// The first two parts of a path, such as `/v1/kv`. The rest may be a key.

@@ -13,24 +13,24 @@ use quorate_node::{LeadershipWatch, Node};
 use tokio::sync::watch::Receiver;
 
 use super::authorize::Authorizer;
+use super::delegated_auth::DelegatedAuthorization;
 use super::error::ApiError;
 use super::memory::Memory;
 use super::page::Live;
-use super::vouch::Vouchers;
 use crate::api::{CLUSTER_HEADER, LEADER_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
 use crate::application::{Hosted, Profile};
 use crate::backups::Backups;
 
 /// State shared by all request handlers. Each request clones it several times.
 #[derive(Clone)]
-pub struct App(Arc<Shared>);
+pub struct App(Arc<AppInner>);
 
-pub struct Shared {
+pub struct AppInner {
     pub node: Node<()>,
     pub(super) hosted: Arc<dyn Hosted>,
     pub(super) profile: &'static Profile,
     pub authorizer: Authorizer,
-    pub(super) vouchers: Vouchers,
+    pub(super) vouchers: DelegatedAuthorization,
     pub(super) leadership: LeadershipWatch,
     pub(super) memory: Arc<Memory>,
     pub(super) live: Live,
@@ -48,9 +48,9 @@ impl App {
         closing: Receiver<bool>,
     ) -> Self {
         let node = hosted.node().clone();
-        Self(Arc::new(Shared {
+        Self(Arc::new(AppInner {
             authorizer,
-            vouchers: Vouchers::new(&node, hosted.tokens()),
+            vouchers: DelegatedAuthorization::new(&node, hosted.tokens()),
             leadership: node.leadership(),
             node,
             hosted,
@@ -82,17 +82,17 @@ impl App {
 }
 
 impl Deref for App {
-    type Target = Shared;
+    type Target = AppInner;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &AppInner {
         &self.0
     }
 }
 
 /// The node, with the time limit that the client sent for this request.
-pub(super) struct Caller(pub(super) Node<()>);
+pub(super) struct TimedNode(pub(super) Node<()>);
 
-impl FromRequestParts<App> for Caller {
+impl FromRequestParts<App> for TimedNode {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {

@@ -17,9 +17,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::RETRY_AFTER_MS;
-use super::app::{App, Caller, time_limit};
+use super::app::{App, TimedNode, time_limit};
 use super::error::ApiError;
-use super::routes::Gate;
+use super::routes::MiddlewareState;
 use crate::access::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
 use crate::application::TokenSource;
 use crate::secret::digest_of;
@@ -53,7 +53,11 @@ pub struct Grant(pub Option<Arc<Token>>);
 pub(super) struct Admin(pub(super) Node<()>);
 
 /// Rejects a request without a sufficient token, before its body is read.
-pub(super) async fn authorize(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+pub(super) async fn authorize(
+    State(gate): State<MiddlewareState>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let (app, terms) = (&gate.app, gate.terms(&request));
     if let Some(role) = terms.role {
         // It does not know the tokens of the cluster.
@@ -209,7 +213,7 @@ impl FromRequestParts<App> for Admin {
 
     /// Checks the token in the newest state. This node may lag, and still know a token that was revoked, or none at all.
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
-        let Caller(node) = Caller::from_request_parts(parts, app).await?;
+        let TimedNode(node) = TimedNode::from_request_parts(parts, app).await?;
         let grant = Grant::from_request_parts(parts, app).await?;
         let started = Instant::now();
         node.read(|()| ()).await?;

@@ -17,9 +17,9 @@ use super::memory::Reserved;
 type Next = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
 /// Request body that fails if the client stops sending it, or takes too long for all of it.
-pub(super) struct Arriving {
+pub(super) struct TimedBody {
     body: Body,
-    patience: Patience,
+    patience: BodyTimeouts,
     begun: Instant,
     /// Ends when the client has sent nothing for too long, or when the time for the whole body is over.
     deadline: Pin<Box<Sleep>>,
@@ -28,7 +28,7 @@ pub(super) struct Arriving {
 
 /// How long a client may take for a body.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Patience {
+pub(super) struct BodyTimeouts {
     /// Maximum pause.
     pub(super) silence_max: Duration,
     /// Maximum time for the whole body.
@@ -42,7 +42,7 @@ pub(super) struct Counted {
 }
 
 /// Response body that holds the memory of its request until the connection has written the last byte.
-pub(super) struct Held {
+pub(super) struct ReservedBody {
     body: Body,
     memory: Arc<Reserved>,
     /// Whether each piece counts by itself, until it is written.
@@ -50,14 +50,14 @@ pub(super) struct Held {
 }
 
 /// Response bytes that are not written yet.
-struct Unread {
+struct UnwrittenBytes {
     bytes: Bytes,
     _memory: Arc<Reserved>,
 }
 
-impl Arriving {
+impl TimedBody {
     /// `has_rest` is true until the body was read to its end.
-    pub(super) fn body(body: Body, patience: Patience, has_rest: &Arc<AtomicBool>) -> Body {
+    pub(super) fn body(body: Body, patience: BodyTimeouts, has_rest: &Arc<AtomicBool>) -> Body {
         let is_complete = body.is_end_stream();
         has_rest.store(!is_complete, Ordering::Relaxed);
         if is_complete {
@@ -70,7 +70,7 @@ impl Arriving {
     }
 }
 
-impl Patience {
+impl BodyTimeouts {
     /// When a client that sends nothing from now on is given up.
     fn deadline(&self, begun: Instant) -> Instant {
         (Instant::now() + self.silence_max).min(begun + self.upload_max)
@@ -83,7 +83,7 @@ impl Counted {
     }
 }
 
-impl Held {
+impl ReservedBody {
     /// Counts a response, also beyond the share of its client: the result of a write must be sent.
     pub(super) fn body(body: Body, memory: Arc<Reserved>) -> Body {
         memory.force(Self::size(&body));
@@ -96,12 +96,12 @@ impl Held {
     }
 }
 
-impl HttpBody for Arriving {
+impl HttpBody for TimedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Next {
-        let Patience { silence_max, upload_max } = self.patience;
+        let BodyTimeouts { silence_max, upload_max } = self.patience;
         let is_late = self.begun.elapsed() >= upload_max;
         let next = Pin::new(&mut self.body).poll_frame(context);
         if next.is_ready() && !is_late {
@@ -156,7 +156,7 @@ impl HttpBody for Counted {
     }
 }
 
-impl HttpBody for Held {
+impl HttpBody for ReservedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -164,7 +164,7 @@ impl HttpBody for Held {
         let next = ready!(Pin::new(&mut self.body).poll_frame(context));
         let hold = |bytes: Bytes| {
             let memory = if self.is_stream { self.memory.beside(bytes.len()) } else { self.memory.clone() };
-            Bytes::from_owner(Unread { bytes, _memory: memory })
+            Bytes::from_owner(UnwrittenBytes { bytes, _memory: memory })
         };
         Poll::Ready(next.map(|frame| frame.map(|frame| frame.map_data(hold))))
     }
@@ -178,7 +178,7 @@ impl HttpBody for Held {
     }
 }
 
-impl AsRef<[u8]> for Unread {
+impl AsRef<[u8]> for UnwrittenBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

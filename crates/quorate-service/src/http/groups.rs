@@ -22,7 +22,7 @@ use quorate_node::{BackupError, ProposeError};
 use super::app::{App, time_limit};
 use super::authorize::Admin;
 use super::error::ApiError;
-use super::json::Sent;
+use super::json::JsonBody;
 use super::{RETRY_AFTER_MS, UNBUFFERED};
 use crate::api::Done;
 use crate::groups::{
@@ -42,7 +42,7 @@ const DONE: Json<Done> = Json(Done { ok: true });
 
 /// The first pieces of a state that is too large for one request, with the id of their upload. A new upload replaces them.
 #[derive(Clone, Default)]
-struct Upload(Arc<Mutex<(u64, Vec<Vec<u8>>)>>);
+struct StateUpload(Arc<Mutex<(u64, Vec<Vec<u8>>)>>);
 
 pub(super) fn routes(app: &App) -> Router<App> {
     let Some(fleet) = app.hosted.fleet() else { return Router::new() };
@@ -57,7 +57,7 @@ pub(super) fn routes(app: &App) -> Router<App> {
         .route("/v1/admin/restore-group", post(restore))
         .route("/v1/admin/restore-tokens", post(restore_tokens))
         .layer(Extension(fleet.clone()))
-        .layer(Extension(Upload::default()))
+        .layer(Extension(StateUpload::default()))
 }
 
 async fn all(Extension(fleet): Extension<Fleet<()>>) -> Json<GroupsReply> {
@@ -73,7 +73,7 @@ async fn place(
     _: Admin,
     Extension(fleet): Extension<Fleet<()>>,
     headers: HeaderMap,
-    Sent(MoveGroup { id, placement }): Sent<MoveGroup>,
+    JsonBody(MoveGroup { id, placement }): JsonBody<MoveGroup>,
 ) -> Answer<Done> {
     limited(&fleet, &headers)?.place(id, placement).await?;
     Ok(DONE)
@@ -83,7 +83,7 @@ async fn remove(
     _: Admin,
     Extension(fleet): Extension<Fleet<()>>,
     headers: HeaderMap,
-    Sent(RemoveGroup { id, abandon }): Sent<RemoveGroup>,
+    JsonBody(RemoveGroup { id, abandon }): JsonBody<RemoveGroup>,
 ) -> Answer<Done> {
     let fleet = limited(&fleet, &headers)?;
     if abandon {
@@ -112,8 +112,8 @@ pub(super) fn send_file(file: Result<BoxStream<'static, Bytes>, BackupError>) ->
 
 async fn upload(
     _: Admin,
-    Extension(upload): Extension<Upload>,
-    Sent(StatePiece { upload: id, number, data }): Sent<StatePiece>,
+    Extension(upload): Extension<StateUpload>,
+    JsonBody(StatePiece { upload: id, number, data }): JsonBody<StatePiece>,
 ) -> Answer<Done> {
     let data = decode(&data)?;
     if number >= PIECES_MAX || data.len() > PIECE_BYTES {
@@ -142,9 +142,9 @@ async fn upload(
 async fn restore(
     _: Admin,
     Extension(fleet): Extension<Fleet<()>>,
-    Extension(upload): Extension<Upload>,
+    Extension(upload): Extension<StateUpload>,
     headers: HeaderMap,
-    Sent(RestoreGroup { origin, group, last }): Sent<RestoreGroup>,
+    JsonBody(RestoreGroup { origin, group, last }): JsonBody<RestoreGroup>,
 ) -> Answer<Restored> {
     let mut state = match &*upload.lock() {
         _ if last.number == 0 => Vec::new(),
@@ -166,14 +166,14 @@ async fn restore(
 async fn restore_tokens(
     _: Admin,
     Extension(fleet): Extension<Fleet<()>>,
-    Sent(RestoreTokens { annex }): Sent<RestoreTokens>,
+    JsonBody(RestoreTokens { metadata }): JsonBody<RestoreTokens>,
 ) -> Answer<bool> {
-    let annex = decode(&annex)?;
-    tokens::decode(&annex).map_err(ApiError::invalid)?;
-    Ok(Json(fleet.restore_annex(annex.into()).await?))
+    let metadata = decode(&metadata)?;
+    tokens::decode(&metadata).map_err(ApiError::invalid)?;
+    Ok(Json(fleet.restore_metadata(metadata.into()).await?))
 }
 
-impl Upload {
+impl StateUpload {
     /// Drops an upload if it still has this number of pieces.
     fn discard(&self, id: u64, count: usize) {
         let mut held = self.lock();

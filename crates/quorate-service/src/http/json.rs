@@ -13,9 +13,9 @@ use super::error::ApiError;
 const MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A request body in JSON. A byte-order mark in front of it is ignored, as RFC 8259 (section 8.1) allows.
-pub struct Sent<T>(pub T);
+pub struct JsonBody<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Sent<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {

@@ -18,7 +18,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use quorate_host::{Duplex, Listener, Site};
+use quorate_host::{Duplex, Host, Listener};
 use quorate_node::tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,11 +26,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::body::{Arriving, Patience};
+use super::body::{BodyTimeouts, TimedBody};
 use super::error::ApiError;
 use super::head::HeadSize;
 use super::memory::Memory;
-use super::pace::Pace;
+use super::pace::ClientPace;
 use super::{Routes, closed};
 use crate::api::CONNECTION_IDLE_MAX;
 use crate::descriptors::Connections;
@@ -74,27 +74,27 @@ const WRONG_PROTOCOL: &[u8] =
 
 /// Limits on client connections.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct ConnectionLimits {
     connections: Connections,
     idle_max: Duration,
     head_max: Duration,
-    patience: Patience,
+    patience: BodyTimeouts,
     handshake_max: Duration,
 }
 
-impl Default for Limits {
+impl Default for ConnectionLimits {
     fn default() -> Self {
         Self {
             connections: Connections::allowed(),
             idle_max: CONNECTION_IDLE_MAX,
             head_max: HEAD_MAX,
-            patience: Patience { silence_max: UPLOAD_PAUSE_MAX, upload_max: UPLOAD_MAX },
+            patience: BodyTimeouts { silence_max: UPLOAD_PAUSE_MAX, upload_max: UPLOAD_MAX },
             handshake_max: HANDSHAKE_MAX,
         }
     }
 }
 
-impl Limits {
+impl ConnectionLimits {
     /// The places for connections that are served, and their number.
     pub(super) fn places(&self) -> (Arc<Semaphore>, usize) {
         (Arc::new(Semaphore::new(self.connections.served)), self.connections.served)
@@ -102,22 +102,22 @@ impl Limits {
 }
 
 /// Where clients connect.
-pub enum Port {
+pub enum ClientPort {
     Tcp(TcpListener),
     /// On a simulated machine. Its connections have no TLS.
-    Site(Listener),
+    Host(Listener),
 }
 
 enum Accepted {
     /// Not yet known to a runtime: that of its first task will watch it.
     Tcp(std::net::TcpStream),
-    Site(Box<dyn Duplex>),
+    Host(Box<dyn Duplex>),
 }
 
-impl Port {
+impl ClientPort {
     pub(crate) async fn bind(address: &str) -> io::Result<Self> {
-        match Site::default() {
-            site if site.is_simulated() => site.listen(address).await.map(Self::Site),
+        match Host::default() {
+            host if host.is_simulated() => host.listen(address).await.map(Self::Host),
             _ => TcpListener::bind(address).await.map(Self::Tcp),
         }
     }
@@ -125,7 +125,7 @@ impl Port {
     pub(crate) fn address(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
-            Self::Site(listener) => Ok(listener.address),
+            Self::Host(listener) => Ok(listener.address),
         }
     }
 
@@ -135,10 +135,10 @@ impl Port {
                 let (tcp, client) = listener.accept().await?;
                 Ok((Accepted::Tcp(tcp.into_std()?), client.ip()))
             }
-            Self::Site(listener) => {
+            Self::Host(listener) => {
                 let incoming = listener.incoming.next().await.ok_or(io::ErrorKind::NotConnected)??;
                 let client: SocketAddr = incoming.address.parse().map_err(io::Error::other)?;
-                Ok((Accepted::Site(incoming.connection.await?.stream), client.ip()))
+                Ok((Accepted::Host(incoming.connection.await?.stream), client.ip()))
             }
         }
     }
@@ -146,10 +146,10 @@ impl Port {
 
 /// Serves connections until `closing` is true, then waits for the requests in progress.
 pub(super) async fn serve(
-    mut port: Port,
+    mut port: ClientPort,
     tls: Option<ServerTls>,
     routes: Arc<Routes>,
-    limits: Limits,
+    limits: ConnectionLimits,
     memory: Arc<Memory>,
     closing: watch::Receiver<bool>,
 ) {
@@ -179,7 +179,7 @@ pub(super) async fn serve(
                 if !is_served {
                     memory.note_rejection();
                 }
-                let (permit, pace) = (place.or(refusal), Pace::new(memory.clone()));
+                let (permit, pace) = (place.or(refusal), ClientPace::new(memory.clone()));
                 let (tls, routes, closing) = (tls.clone(), routes.clone(), closing.clone());
                 let thread = routes.thread.get().cloned();
                 let connection = async move {
@@ -187,10 +187,10 @@ pub(super) async fn serve(
                         Accepted::Tcp(tcp) => {
                             secure(tcp, tls.as_ref(), routes, limits.handshake_max, closing.clone()).await
                         }
-                        Accepted::Site(stream) => Some((stream, routes)),
+                        Accepted::Host(stream) => Some((stream, routes)),
                     };
                     if let Some((stream, routes)) = secured {
-                        let connection = Connection::new(stream, client, &limits, pace, url_advice);
+                        let connection = ClientConnection::new(stream, client, &limits, pace, url_advice);
                         converse(connection, routes, &limits, is_served, closing).await;
                     }
                     drop(permit);
@@ -256,9 +256,9 @@ async fn secure(
 
 /// Serves the requests of a connection. One that is not served is beyond the limit and gets a single response.
 async fn converse(
-    mut stream: Connection,
+    mut stream: ClientConnection,
     routes: Arc<Routes>,
-    limits: &Limits,
+    limits: &ConnectionLimits,
     is_served: bool,
     closing: watch::Receiver<bool>,
 ) {
@@ -281,9 +281,9 @@ async fn converse(
 
 /// Serves requests until the connection ends. `has_rest` is true if the last response was sent before its request was read.
 async fn answer(
-    stream: &mut Connection,
+    stream: &mut ClientConnection,
     routes: Arc<Routes>,
-    limits: &Limits,
+    limits: &ConnectionLimits,
     is_served: bool,
     has_rest: &Arc<AtomicBool>,
     closing: watch::Receiver<bool>,
@@ -294,7 +294,7 @@ async fn answer(
         request.extensions_mut().insert(client);
         let (routes, has_rest, turn) = (routes.of(&request, is_served), has_rest.clone(), turn.clone());
         async move {
-            let request = request.map(|body| Arriving::body(Body::new(body), patience, &has_rest));
+            let request = request.map(|body| TimedBody::body(Body::new(body), patience, &has_rest));
             let mut response = TowerToHyperService::new(routes).call(request).await?;
             let has_rest = has_rest.load(Ordering::Relaxed);
             complete_head(&mut response, has_rest);
@@ -345,7 +345,7 @@ async fn drop_rest(stream: &mut dyn Duplex) -> io::Result<()> {
 }
 
 /// An accepted connection, which fails if its client reads too slowly, or does not complete the head of a request.
-struct Connection {
+struct ClientConnection {
     stream: Box<dyn Duplex>,
     client: IpAddr,
     first: bool,
@@ -357,15 +357,15 @@ struct Connection {
     head: Option<(u64, Pin<Box<Sleep>>)>,
     head_size: HeadSize,
     url_advice: &'static str,
-    pace: Pace,
+    pace: ClientPace,
 }
 
-impl Connection {
+impl ClientConnection {
     fn new(
         stream: Box<dyn Duplex>,
         client: IpAddr,
-        limits: &Limits,
-        pace: Pace,
+        limits: &ConnectionLimits,
+        pace: ClientPace,
         url_advice: &'static str,
     ) -> Self {
         let (turn, head_size) = Default::default();
@@ -399,7 +399,7 @@ impl Connection {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for ClientConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -434,7 +434,7 @@ impl AsyncRead for Connection {
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for ClientConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -480,35 +480,35 @@ mod tests {
     const NEVER: Duration = Duration::from_secs(3600);
     const BRIEF: Duration = Duration::from_millis(50);
 
-    const PATIENT: Limits = Limits {
+    const PATIENT: ConnectionLimits = ConnectionLimits {
         connections: Connections { served: 8, refused: 1 },
         idle_max: NEVER,
         head_max: NEVER,
-        patience: Patience { silence_max: NEVER, upload_max: NEVER },
+        patience: BodyTimeouts { silence_max: NEVER, upload_max: NEVER },
         handshake_max: NEVER,
     };
 
     /// Starts a server with these limits, whose node is still starting.
-    async fn start(limits: Limits) -> (std::net::SocketAddr, watch::Sender<bool>) {
+    async fn start(limits: ConnectionLimits) -> (std::net::SocketAddr, watch::Sender<bool>) {
         start_with(limits, None).await
     }
 
     async fn start_with(
-        limits: Limits,
+        limits: ConnectionLimits,
         tls: Option<ServerTls>,
     ) -> (std::net::SocketAddr, watch::Sender<bool>) {
         start_routes(limits, tls, Routes::new(&Profile::PLAIN)).await
     }
 
     async fn start_routes(
-        limits: Limits,
+        limits: ConnectionLimits,
         tls: Option<ServerTls>,
         routes: Routes,
     ) -> (std::net::SocketAddr, watch::Sender<bool>) {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
         let (closing, closed) = watch::channel(false);
-        tokio::spawn(serve(Port::Tcp(tcp), tls, Arc::new(routes), limits, Memory::allowed(), closed));
+        tokio::spawn(serve(ClientPort::Tcp(tcp), tls, Arc::new(routes), limits, Memory::allowed(), closed));
         (address, closing)
     }
 
@@ -522,7 +522,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_beyond_the_maximum_is_told_so_and_can_still_probe() {
         let connections = Connections { served: 2, refused: 3 };
-        let limits = Limits { connections, ..PATIENT };
+        let limits = ConnectionLimits { connections, ..PATIENT };
         let (address, _closing) = start(limits).await;
         let mut served = Vec::new();
         for _ in 0..2 {
@@ -576,7 +576,7 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_are_closed() {
-        let limits = Limits { idle_max: Duration::from_secs(1), ..PATIENT };
+        let limits = ConnectionLimits { idle_max: Duration::from_secs(1), ..PATIENT };
         let (address, _closing) = start(limits).await;
         let mut silent = TcpStream::connect(address).await.unwrap();
         assert_eq!(silent.read(&mut [0; 64]).await.unwrap(), 0, "without a request");
@@ -587,7 +587,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_does_not_complete_the_head_of_a_request_loses_its_connection() {
-        let (address, _closing) = start(Limits { head_max: BRIEF, ..PATIENT }).await;
+        let (address, _closing) = start(ConnectionLimits { head_max: BRIEF, ..PATIENT }).await;
         for requests in 0..2 {
             let mut tcp = TcpStream::connect(address).await.unwrap();
             for _ in 0..requests {
@@ -606,8 +606,8 @@ mod tests {
             Err(error) => ApiError::from(error).into_response(),
         };
         let routes = Routes { starting: Router::new().fallback(upload), ..Routes::new(&Profile::PLAIN) };
-        let patience = Patience { silence_max: Duration::from_secs(1), ..PATIENT.patience };
-        let (address, _closing) = start_routes(Limits { patience, ..PATIENT }, None, routes).await;
+        let patience = BodyTimeouts { silence_max: Duration::from_secs(1), ..PATIENT.patience };
+        let (address, _closing) = start_routes(ConnectionLimits { patience, ..PATIENT }, None, routes).await;
         let mut tcp = TcpStream::connect(address).await.unwrap();
         tcp.write_all(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1000\r\n\r\nbegin").await.unwrap();
         // The response is there, and the client is still sending.
@@ -623,8 +623,8 @@ mod tests {
     async fn a_client_that_takes_too_long_for_its_upload_is_told_so() {
         let upload = async |body: Result<Bytes, BytesRejection>| body.map_err(ApiError::from);
         let routes = Routes { starting: Router::new().fallback(upload), ..Routes::new(&Profile::PLAIN) };
-        let patience = Patience { upload_max: BRIEF, ..PATIENT.patience };
-        let (address, _closing) = start_routes(Limits { patience, ..PATIENT }, None, routes).await;
+        let patience = BodyTimeouts { upload_max: BRIEF, ..PATIENT.patience };
+        let (address, _closing) = start_routes(ConnectionLimits { patience, ..PATIENT }, None, routes).await;
         let mut tcp = TcpStream::connect(address).await.unwrap();
         tcp.write_all(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").await.unwrap();
         let (mut reader, mut writer) = tcp.split();
@@ -651,7 +651,7 @@ mod tests {
         std::fs::write(&cert, issued.certificate).unwrap();
         std::fs::write(&key, issued.key).unwrap();
         let connections = Connections { served: 1, refused: 1 };
-        let limits = Limits { connections, handshake_max: BRIEF, ..PATIENT };
+        let limits = ConnectionLimits { connections, handshake_max: BRIEF, ..PATIENT };
         let (address, _closing) = start_with(limits, Some(ServerTls::open(&cert, &key).unwrap())).await;
         // More than the limit: each gives its place back.
         for _ in 0..4 {
@@ -672,8 +672,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_reads_nothing_loses_its_connection() {
-        let ((stream, _client), pace) = (tokio::io::duplex(1024), Pace::new(Memory::allowed()));
-        let mut connection = Connection::new(Box::new(stream), [127, 0, 0, 1].into(), &PATIENT, pace, "");
+        let ((stream, _client), pace) = (tokio::io::duplex(1024), ClientPace::new(Memory::allowed()));
+        let mut connection =
+            ClientConnection::new(Box::new(stream), [127, 0, 0, 1].into(), &PATIENT, pace, "");
         assert_eq!(connection.write_all(&[0; 2048]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -204,7 +204,7 @@ mod tests {
     use http_body_util::BodyExt as _;
 
     use super::*;
-    use crate::http::body::Held;
+    use crate::http::body::ReservedBody;
 
     impl Memory {
         fn reserve(self: &Arc<Self>, client: ClientId, bytes: usize) -> Option<Arc<Reserved>> {
@@ -244,7 +244,7 @@ mod tests {
     #[tokio::test]
     async fn a_response_counts_until_it_is_written() {
         let (memory, client) = (Memory::new(100), client("10.0.0.1"));
-        let mut whole = Held::body(vec![0; 300].into(), memory.reserve(client, 10).unwrap());
+        let mut whole = ReservedBody::body(vec![0; 300].into(), memory.reserve(client, 10).unwrap());
         let unwritten = whole.frame().await;
         drop(whole);
         assert_eq!(memory.lock().bytes, 300);
@@ -252,7 +252,7 @@ mod tests {
 
         let pieces = [20, 30].map(|bytes| std::io::Result::Ok(Bytes::from(vec![0; bytes])));
         let pieces = Body::from_stream(futures_util::stream::iter(pieces));
-        let mut stream = Held::body(pieces, memory.reserve(client, 10).unwrap());
+        let mut stream = ReservedBody::body(pieces, memory.reserve(client, 10).unwrap());
         let (first, _second) = (stream.frame().await, stream.frame().await);
         assert_eq!(memory.lock().bytes, 60);
         drop(first);

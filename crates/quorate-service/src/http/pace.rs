@@ -27,7 +27,7 @@ const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// The pace of the client of one connection.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct ClientPace {
     memory: Arc<Memory>,
     /// Time that writes have waited, less the time that their bytes may take.
     lag: Duration,
@@ -35,7 +35,7 @@ pub(super) struct Pace {
     waiting: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl Pace {
+impl ClientPace {
     pub(super) fn new(memory: Arc<Memory>) -> Self {
         Self { memory, lag: Duration::ZERO, waiting: None }
     }
@@ -91,7 +91,7 @@ mod tests {
     async fn closed_after(bytes: usize, short_from: u64) -> Option<u64> {
         let (memory, begun) = (Memory::new(0), Instant::now());
         let (mut server, mut client) = tokio::io::duplex(64 * 1024);
-        let mut pace = Pace::new(memory.clone());
+        let mut pace = ClientPace::new(memory.clone());
         let mut write = |context: &mut Context<'_>| {
             let result = Pin::new(&mut server).poll_write(context, &[0; 16 * 1024]);
             pace.written(context, result)

@@ -71,7 +71,7 @@ struct Shown {
 }
 
 /// One event stream.
-struct Events {
+struct PageEvents {
     app: App,
     grant: Grant,
     leadership: LeadershipWatch,
@@ -105,7 +105,8 @@ pub(super) async fn live(State(app): State<App>, grant: Grant, headers: HeaderMa
     let members = app.node.members();
     let mut response = match app.live.places.clone().try_acquire_owned() {
         Ok(place) => {
-            let events = Events { leadership: app.leadership.clone(), app, grant, sent: 0, _place: place };
+            let events =
+                PageEvents { leadership: app.leadership.clone(), app, grant, sent: 0, _place: place };
             let headers = [(header::CONTENT_TYPE, "text/event-stream")];
             let body = stream::unfold(events, |mut events| async move {
                 let event = events.next().await?;
@@ -187,7 +188,7 @@ impl Live {
     }
 }
 
-impl Events {
+impl PageEvents {
     async fn next(&mut self) -> Option<Bytes> {
         self.sent = self.sent.saturating_add(1);
         if self.sent > 2 {

@@ -49,7 +49,7 @@ pub struct Terms {
 
 /// The state of the layers in front of some routes.
 #[derive(Clone)]
-pub(super) struct Gate {
+pub(super) struct MiddlewareState {
     pub(super) app: App,
     table: TermsTable,
 }
@@ -88,7 +88,7 @@ impl Terms {
     }
 }
 
-impl Gate {
+impl MiddlewareState {
     pub(super) fn terms(&self, request: &Request) -> Terms {
         (self.table)(
             request.method(),
@@ -110,9 +110,13 @@ pub(super) fn router(app: App) -> Router {
     let metrics = Router::new()
         .route("/metrics", get(metrics::render).layer(from_fn_with_state(app.clone(), count)))
         .method_not_allowed_fallback(no_method)
-        .layer(from_fn_with_state(Gate { app: app.clone(), table: Terms::of_operators }, authorize));
+        .layer(from_fn_with_state(
+            MiddlewareState { app: app.clone(), table: Terms::of_operators },
+            authorize,
+        ));
     // An unknown path needs any token.
-    let unknown = Gate { app: app.clone(), table: |method, _| Terms::new(method, Some(TokenRole::Read)) };
+    let unknown =
+        MiddlewareState { app: app.clone(), table: |method, _| Terms::new(method, Some(TokenRole::Read)) };
     guard(admitted, &app, Terms::of_operators)
         .merge(metrics)
         .merge(files(app.profile))
@@ -126,7 +130,7 @@ pub(super) fn router(app: App) -> Router {
 
 /// Puts the check of tokens and the admission in front of routes.
 pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, table: TermsTable) -> Router<S> {
-    let gate = Gate { app: app.clone(), table };
+    let gate = MiddlewareState { app: app.clone(), table };
     routes
         .layer(from_fn_with_state(gate.clone(), admit))
         .method_not_allowed_fallback(no_method)
@@ -136,7 +140,7 @@ pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, tab
 /// Puts the admission in front of routes that need no token.
 pub(crate) fn public(routes: Router, app: &App) -> Router {
     routes.layer(from_fn_with_state(
-        Gate { app: app.clone(), table: |method, _| Terms::new(method, None) },
+        MiddlewareState { app: app.clone(), table: |method, _| Terms::new(method, None) },
         admit,
     ))
 }

@@ -14,13 +14,13 @@ use super::error::ApiError;
 
 /// Tells requests of websites from others.
 #[derive(Debug)]
-pub(super) struct SiteGuard {
+pub(super) struct OriginGuard {
     /// The name that this node advertises, if only its own machine can connect. Nodes on a network often have names that
     /// they do not know.
     local_name: Option<String>,
 }
 
-impl SiteGuard {
+impl OriginGuard {
     pub(super) fn new(client_addr: &str, is_local: bool) -> Self {
         Self { local_name: is_local.then(|| without_port(client_addr).to_owned()) }
     }

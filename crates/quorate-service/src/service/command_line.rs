@@ -14,7 +14,7 @@ use crate::cli::{self, Command, Global, Reach};
 use crate::client::Client;
 
 #[derive(Parser)]
-struct Cli<C: Subcommand> {
+struct ServiceCli<C: Subcommand> {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
@@ -39,15 +39,15 @@ enum WithGroups<C: Subcommand> {
 }
 
 #[derive(Subcommand)]
-enum NoCommand {}
+enum NoSubcommand {}
 
-impl<C: Subcommand> Cli<C> {
-    fn widen(self) -> Cli<WithGroups<C>> {
+impl<C: Subcommand> ServiceCli<C> {
+    fn widen(self) -> ServiceCli<WithGroups<C>> {
         let command = match self.command {
             Either::Own(command) => Either::Own(WithGroups::Own(command)),
             Either::Shared(command) => Either::Shared(command),
         };
-        Cli { global: self.global, command }
+        ServiceCli { global: self.global, command }
     }
 }
 
@@ -65,7 +65,7 @@ impl<S: StateMachine> Service<S> {
     /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
     /// [`Command`]. It starts a runtime, so call it from a plain `main`.
     pub fn main(self) -> ExitCode {
-        self.main_with(async |command: NoCommand, _| match command {})
+        self.main_with(async |command: NoSubcommand, _| match command {})
     }
 
     /// As [`main`](Self::main), with subcommands of your own. `run` gets a client for `--server`, `--ca` and `--token-file`. The
@@ -75,9 +75,9 @@ impl<S: StateMachine> Service<S> {
         run: impl AsyncFnOnce(C, Client<S>) -> Result<(), Failure>,
     ) -> ExitCode {
         // Other applications may have a command `group` of their own.
-        let Cli { global, command } = match self.has_groups() {
+        let ServiceCli { global, command } = match self.has_groups() {
             true => cli::parse::main(self.parser::<WithGroups<C>>()),
-            false => cli::parse::main::<Cli<C>>(self.parser::<C>()).widen(),
+            false => cli::parse::main::<ServiceCli<C>>(self.parser::<C>()).widen(),
         };
         match command {
             Either::Own(WithGroups::Own(command)) => {
@@ -101,10 +101,11 @@ impl<S: StateMachine> Service<S> {
         let arguments: Vec<std::ffi::OsString> =
             [self.name.into()].into_iter().chain(arguments.into_iter().map(Into::into)).collect();
         let parsed = match self.has_groups() {
-            true => cli::parse::parse(self.parser::<WithGroups<NoCommand>>(), &arguments),
-            false => cli::parse::parse(self.parser::<NoCommand>(), &arguments).map(Cli::<NoCommand>::widen),
+            true => cli::parse::parse(self.parser::<WithGroups<NoSubcommand>>(), &arguments),
+            false => cli::parse::parse(self.parser::<NoSubcommand>(), &arguments)
+                .map(ServiceCli::<NoSubcommand>::widen),
         };
-        let parsed = parsed.map(|Cli { global, command }| {
+        let parsed = parsed.map(|ServiceCli { global, command }| {
             let json = global.json;
             let work = async move {
                 match command {
@@ -121,7 +122,7 @@ impl<S: StateMachine> Service<S> {
         let about = C::augment_subcommands(clap::Command::new(self.name)).get_about().cloned();
         let hide = |name| move |command: clap::Command| command.mut_arg(name, |argument| argument.hide(true));
         // The state has one place, and no keys.
-        Cli::<C>::command()
+        ServiceCli::<C>::command()
             .name(self.name)
             .about(about.unwrap_or_else(|| "A replicated service".into()))
             .mut_subcommand("serve", hide("state"))

@@ -12,7 +12,7 @@ use quorate_node::{Node, StateMachine};
 use tokio::task::JoinSet;
 
 use super::storage::Started;
-use super::tokens::AnnexTokens;
+use super::tokens::MetadataTokens;
 use super::{Service, state};
 use crate::access::{AccessError, TokenRole};
 use crate::application::{Hosted, TokenRequest, TokenSource};
@@ -21,11 +21,11 @@ use crate::http::app::App;
 use crate::http::error::ApiError;
 use crate::http::routes::{JSON_BYTES_MAX, Terms, guard, public};
 
-pub(super) struct Running<S: StateMachine> {
+pub(super) struct RunningService<S: StateMachine> {
     service: Service<S>,
     node: Node<S>,
     untyped: Node<()>,
-    tokens: Arc<AnnexTokens>,
+    tokens: Arc<MetadataTokens>,
     fleet: Option<(Fleet<()>, Router)>,
 }
 
@@ -34,25 +34,25 @@ impl Server {
     /// has an effect.
     ///
     /// Start the node with [`Builder::client_addr`](quorate_node::Builder::client_addr), so that clients find the leader. The
-    /// service keeps its access tokens in the [annex](Node::annex) of the node.
+    /// service keeps its access tokens in the [annex](Node::metadata) of the node.
     pub fn open<S: StateMachine>(&self, service: &Service<S>, node: Node<S>) {
-        self.host_and_work(Running::hosted(service.clone(), node.into()));
+        self.host_and_work(RunningService::hosted(service.clone(), node.into()));
     }
 }
 
-impl<S: StateMachine> Running<S> {
+impl<S: StateMachine> RunningService<S> {
     pub(super) fn hosted(service: Service<S>, Started { node, fleet }: Started<S>) -> Arc<dyn Hosted> {
         Arc::new(Self {
             service,
             untyped: node.untyped(),
-            tokens: AnnexTokens::new(node.untyped()),
+            tokens: MetadataTokens::new(node.untyped()),
             node,
             fleet,
         })
     }
 }
 
-impl<S: StateMachine> Hosted for Running<S> {
+impl<S: StateMachine> Hosted for RunningService<S> {
     fn node(&self) -> &Node<()> {
         &self.untyped
     }

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post};
-use quorate_host::Site;
+use quorate_host::Host;
 use quorate_node::{Failed, Feed, FeedError, Node, ProposeError, ReadError, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,7 +20,7 @@ use crate::http::app::{App, Requested, time_limit};
 use crate::http::authorize::Grant;
 use crate::http::closed;
 use crate::http::error::ApiError;
-use crate::http::json::Sent;
+use crate::http::json::JsonBody;
 use crate::http::query::Params;
 
 /// Maximum number of concurrent queries of a state on disk. Further ones wait, so that they leave threads for the log.
@@ -34,7 +34,7 @@ pub(super) fn command<S: StateMachine>(
     node: Node<S>,
     accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
 ) -> MethodRouter<App> {
-    post(move |uri: Uri, headers: HeaderMap, Requested(id), Sent(command)| async move {
+    post(move |uri: Uri, headers: HeaderMap, Requested(id), JsonBody(command)| async move {
         Params::of(&uri)?.finish()?;
         if !accept(&command) {
             let error = "the application does not accept this command from clients: use its own routes";
@@ -52,35 +52,37 @@ pub(super) fn query<S: StateMachine, Q: DeserializeOwned + Send + 'static, A: Se
     answer: Arc<impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static>,
 ) -> MethodRouter<App> {
     let places = Arc::new(Semaphore::new(DISK_QUERIES_MAX));
-    post(move |State(app): State<App>, grant: Grant, uri: Uri, headers: HeaderMap, Sent(query)| async move {
-        let mut params = Params::of(&uri)?;
-        let is_stale = params.flag("stale")?;
-        params.finish()?;
-        let node = limited(&node, &headers)?;
-        let (answered, index) = match detach {
-            None => read(&node, is_stale, |state| answer(state, query)).await?,
-            Some(detach) => {
-                let (state, index) = read(&node, is_stale, detach).await?;
-                // The place stays with the thread, also if the client gives up.
-                let place = places.acquire_owned().await;
-                let answered = Site::default().blocking(move || (answer(&state, query), place)).await;
-                (answered.map_err(ApiError::failed)?.0, index)
-            }
-        };
-        // The read may have brought newer tokens.
-        app.authorizer.check(&grant)?;
-        let answered = answered.map_err(|error| {
-            ApiError::unavailable(
-                "io",
-                format!("this member cannot read its state: {error}; use another member"),
-            )
-        })?;
-        let mut response = json(&answered).map_err(ApiError::failed)?;
-        response
-            .headers_mut()
-            .extend(index.map(|index| (header::HeaderName::from_static(INDEX_HEADER), index.into())));
-        Ok::<_, ApiError>(response)
-    })
+    post(
+        move |State(app): State<App>, grant: Grant, uri: Uri, headers: HeaderMap, JsonBody(query)| async move {
+            let mut params = Params::of(&uri)?;
+            let is_stale = params.flag("stale")?;
+            params.finish()?;
+            let node = limited(&node, &headers)?;
+            let (answered, index) = match detach {
+                None => read(&node, is_stale, |state| answer(state, query)).await?,
+                Some(detach) => {
+                    let (state, index) = read(&node, is_stale, detach).await?;
+                    // The place stays with the thread, also if the client gives up.
+                    let place = places.acquire_owned().await;
+                    let answered = Host::default().blocking(move || (answer(&state, query), place)).await;
+                    (answered.map_err(ApiError::failed)?.0, index)
+                }
+            };
+            // The read may have brought newer tokens.
+            app.authorizer.check(&grant)?;
+            let answered = answered.map_err(|error| {
+                ApiError::unavailable(
+                    "io",
+                    format!("this member cannot read its state: {error}; use another member"),
+                )
+            })?;
+            let mut response = json(&answered).map_err(ApiError::failed)?;
+            response
+                .headers_mut()
+                .extend(index.map(|index| (header::HeaderName::from_static(INDEX_HEADER), index.into())));
+            Ok::<_, ApiError>(response)
+        },
+    )
 }
 
 /// Returns the next events after the index in the parameter `after`, or none if there are none for a while. Without the

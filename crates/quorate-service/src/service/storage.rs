@@ -14,14 +14,14 @@ use quorate_node::{
 };
 
 use super::Service;
-use super::running::Running;
+use super::running::RunningService;
 use crate::application::{Application, Hosted, Profile};
 use crate::config::StatePlace;
 
 /// Returns a handle of a state that can be read on another thread, without a lock.
 pub(super) type Detach<S> = fn(&S) -> S;
 
-pub(super) trait Storage<S>: Send + Sync {
+pub(super) trait ServiceStorage<S>: Send + Sync {
     fn place(&self) -> &'static StatePlace;
 
     /// `None` if the state is read in place.
@@ -62,9 +62,9 @@ pub(super) struct InGroups<S> {
 pub(super) struct InMemory<F>(pub(super) F);
 
 /// Opens the state in a folder.
-pub(super) struct OnDisk<S>(pub(super) Arc<dyn Fn(&Path) -> Result<S, Failed> + Send + Sync>);
+pub(super) struct DiskStorage<S>(pub(super) Arc<dyn Fn(&Path) -> Result<S, Failed> + Send + Sync>);
 
-impl<S: StateMachine, F: Fn() -> S + Send + Sync> Storage<S> for InMemory<F> {
+impl<S: StateMachine, F: Fn() -> S + Send + Sync> ServiceStorage<S> for InMemory<F> {
     fn place(&self) -> &'static StatePlace {
         &StatePlace::Memory
     }
@@ -86,14 +86,14 @@ impl<S: StateMachine, F: Fn() -> S + Send + Sync> Storage<S> for InMemory<F> {
     }
 }
 
-impl<S: DiskStateMachine> OnDisk<S> {
+impl<S: DiskStateMachine> DiskStorage<S> {
     fn opener(&self) -> impl Fn(&Path) -> Result<S, Failed> + Send + Sync + use<S> {
         let open = self.0.clone();
         move |folder| open(folder)
     }
 }
 
-impl<S: DiskStateMachine> Storage<Disk<S>> for OnDisk<S> {
+impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
     fn place(&self) -> &'static StatePlace {
         &StatePlace::Disk
     }
@@ -115,7 +115,7 @@ impl<S: DiskStateMachine> Storage<Disk<S>> for OnDisk<S> {
     }
 }
 
-impl<S: StateMachine> Storage<()> for InGroups<S> {
+impl<S: StateMachine> ServiceStorage<()> for InGroups<S> {
     fn place(&self) -> &'static StatePlace {
         &StatePlace::Memory
     }
@@ -170,7 +170,7 @@ impl<S: StateMachine> Application for Service<S> {
         _: StatePlace,
     ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>> {
         let (service, started) = (self.clone(), self.storage.start((self.configure)(builder)));
-        Box::pin(async move { Ok(Running::hosted(service, started.await?)) })
+        Box::pin(async move { Ok(RunningService::hosted(service, started.await?)) })
     }
 
     fn restore(

@@ -19,13 +19,13 @@ pub(crate) const TOKENS_MAX: usize = 400;
 /// Number of times that a change is tried while others change the tokens too.
 const ATTEMPTS: u32 = 16;
 
-pub(super) struct AnnexTokens {
+pub(super) struct MetadataTokens {
     node: Node<()>,
     /// The revision of the annex that was last decoded, and its tokens.
     decoded: Mutex<(u64, Tokens)>,
 }
 
-impl AnnexTokens {
+impl MetadataTokens {
     pub(super) fn new(node: Node<()>) -> Arc<Self> {
         Arc::new(Self { node, decoded: Mutex::default() })
     }
@@ -43,8 +43,8 @@ impl AnnexTokens {
         let node = self.node.with_timeout(request.within);
         for _ in 0..ATTEMPTS {
             node.read(|()| ()).await?;
-            let annex = node.annex();
-            let mut tokens = decode(&annex.bytes).map_err(ApiError::failed)?;
+            let metadata = node.metadata();
+            let mut tokens = decode(&metadata.bytes).map_err(ApiError::failed)?;
             if let Err(error) = apply(&mut tokens, &request) {
                 return Ok(Err(error));
             }
@@ -54,7 +54,7 @@ impl AnnexTokens {
                 );
                 return Err(ApiError::conflict("too_many_tokens", error));
             }
-            if node.set_annex(annex.revision, encode(&tokens).map_err(ApiError::failed)?).await? {
+            if node.set_metadata(metadata.revision, encode(&tokens).map_err(ApiError::failed)?).await? {
                 return Ok(Ok(()));
             }
         }
@@ -62,14 +62,14 @@ impl AnnexTokens {
     }
 
     fn current(&self) -> Tokens {
-        let annex = self.node.annex();
+        let metadata = self.node.metadata();
         let mut decoded = self.decoded.lock().unwrap_or_else(PoisonError::into_inner);
-        if decoded.0 != annex.revision {
-            let tokens = decode(&annex.bytes).unwrap_or_else(|error| {
+        if decoded.0 != metadata.revision {
+            let tokens = decode(&metadata.bytes).unwrap_or_else(|error| {
                 tracing::error!(%error, "all clients are refused");
                 for_nobody()
             });
-            *decoded = (annex.revision, tokens);
+            *decoded = (metadata.revision, tokens);
         }
         decoded.1.clone()
     }
@@ -101,11 +101,11 @@ fn encode(tokens: &Tokens) -> io::Result<Vec<u8>> {
     tokens.write(&mut bytes).map(|()| bytes)
 }
 
-pub(crate) fn decode(annex: &[u8]) -> io::Result<Tokens> {
-    if annex.is_empty() {
+pub(crate) fn decode(metadata: &[u8]) -> io::Result<Tokens> {
+    if metadata.is_empty() {
         return Ok(Tokens::default());
     }
-    let tokens = annex.strip_prefix(MARK).and_then(|mut bytes| Tokens::read(&mut bytes).ok());
+    let tokens = metadata.strip_prefix(MARK).and_then(|mut bytes| Tokens::read(&mut bytes).ok());
     tokens.ok_or_else(|| {
         invalid("the annex holds no access tokens that this version reads: upgrade this node, and do not call set_annex")
     })

@@ -14,7 +14,7 @@ use quorate_core::work::Apply;
 
 use crate::base::{BoxAsyncOnceMut, OptionalSend};
 use crate::engine::clients::Taken;
-use crate::engine::host::Host;
+use crate::engine::state::Engine;
 use crate::engine::sync::yield_now;
 use crate::entry::RaftEntry;
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
@@ -35,14 +35,14 @@ pub(crate) const MACHINE_STOP_MAX: Duration = Duration::from_secs(5);
 const COMMANDS_TOGETHER_MAX: usize = 64;
 
 /// A closure to run on the state machine, between two batches.
-pub(crate) struct Command<SM> {
+pub(crate) struct StateMachineCall<SM> {
     /// Entries below this index are applied first.
     pub(crate) after: u64,
     pub(crate) run: BoxAsyncOnceMut<'static, SM>,
 }
 
 /// A snapshot that the replica has accepted, to be installed into the state machine.
-pub(crate) struct Offer<C, SM>
+pub(crate) struct AcceptedSnapshot<C, SM>
 where
     C: RaftTypeConfig,
     SM: RaftStateMachine<C>,
@@ -53,7 +53,7 @@ where
 }
 
 /// The offered snapshot, if any. The replica accepts one at a time.
-pub(crate) type Incoming<C, SM> = Arc<Mutex<Option<Offer<C, SM>>>>;
+pub(crate) type Incoming<C, SM> = Arc<Mutex<Option<AcceptedSnapshot<C, SM>>>>;
 
 /// The apply loop.
 pub(crate) struct Applier<C, SM, LR>
@@ -62,17 +62,17 @@ where
     SM: RaftStateMachine<C>,
     LR: RaftLogReader<C>,
 {
-    pub(crate) host: Arc<Host<C>>,
+    pub(crate) engine: Arc<Engine<C>>,
     pub(crate) machine: SM,
     pub(crate) reader: LR,
-    pub(crate) commands: MpscReceiverOf<C, Command<SM>>,
+    pub(crate) commands: MpscReceiverOf<C, StateMachineCall<SM>>,
     /// The next command, while it waits for entries.
-    pub(crate) held: Option<Command<SM>>,
+    pub(crate) held: Option<StateMachineCall<SM>>,
     pub(crate) incoming: Incoming<C, SM>,
 }
 
 /// The next work of the state machine.
-enum Work<C: RaftTypeConfig> {
+enum ApplyWork<C: RaftTypeConfig> {
     Install,
     Build,
     Apply(Apply<CommittedLeaderIdOf<C>>, Taken<C>),
@@ -81,13 +81,13 @@ enum Work<C: RaftTypeConfig> {
 }
 
 /// Stops the node when the task ends, even by a panic of the state machine.
-struct Alive<C: RaftTypeConfig> {
-    host: Arc<Host<C>>,
+struct ApplyTaskGuard<C: RaftTypeConfig> {
+    engine: Arc<Engine<C>>,
 }
 
-impl<C: RaftTypeConfig> Drop for Alive<C> {
+impl<C: RaftTypeConfig> Drop for ApplyTaskGuard<C> {
     fn drop(&mut self) {
-        self.host.task_ended();
+        self.engine.task_ended();
     }
 }
 
@@ -99,56 +99,56 @@ where
 {
     /// Runs until the node stops. If the state machine fails, the node stops.
     pub(crate) async fn run(mut self) {
-        let _alive = Alive { host: self.host.clone() };
+        let _alive = ApplyTaskGuard { engine: self.engine.clone() };
         loop {
             let has_more = self.run_commands().await;
             let work = self.next_work();
-            if !matches!(work, Work::Wait | Work::Stop) {
+            if !matches!(work, ApplyWork::Wait | ApplyWork::Stop) {
                 // The state machine may block this thread. tokio would then run neither a task that was just woken here, nor any
                 // timer if its other threads sleep. A yield runs that task, and wakes another thread.
                 yield_now().await;
             }
             let done = match work {
-                Work::Install => self.install().await,
-                Work::Build => {
+                ApplyWork::Install => self.install().await,
+                ApplyWork::Build => {
                     self.build().await;
                     Ok(())
                 }
-                Work::Apply(apply, clients) => self.apply(apply, clients).await,
-                Work::Wait if has_more => Ok(()),
-                Work::Wait => {
-                    self.host.apply_work.wait().await;
+                ApplyWork::Apply(apply, clients) => self.apply(apply, clients).await,
+                ApplyWork::Wait if has_more => Ok(()),
+                ApplyWork::Wait => {
+                    self.engine.apply_work.wait().await;
                     Ok(())
                 }
-                Work::Stop => return,
+                ApplyWork::Stop => return,
             };
             if let Err(error) = done {
-                self.host.stop(Fatal::StorageError(error));
+                self.engine.stop(Fatal::StorageError(error));
                 return;
             }
         }
     }
 
-    fn next_work(&self) -> Work<C> {
-        self.host.take(|state| {
+    fn next_work(&self) -> ApplyWork<C> {
+        self.engine.take(|state| {
             if state.stopped.is_some() {
-                Work::Stop
+                ApplyWork::Stop
             } else if state.replica.next_install().is_some() {
-                Work::Install
+                ApplyWork::Install
             } else if state.replica.next_build() {
-                Work::Build
+                ApplyWork::Build
             } else if let Some(apply) = state.replica.next_apply() {
                 let clients = state.clients.take_upto(apply.last.index);
-                Work::Apply(apply, clients)
+                ApplyWork::Apply(apply, clients)
             } else {
-                Work::Wait
+                ApplyWork::Wait
             }
         })
     }
 
     /// The index after the last applied entry; `None` if the node has stopped.
     fn applied(&self) -> Option<u64> {
-        self.host.look(|state| state.stopped.is_none().then(|| state.replica.applied().next_index()))
+        self.engine.look(|state| state.stopped.is_none().then(|| state.replica.applied().next_index()))
     }
 
     /// Runs closures of users, and of peers that need the current snapshot. Returns whether there may be more that can run
@@ -165,8 +165,8 @@ where
             }
             // A panic affects only the caller, which receives no result.
             let run = AssertUnwindSafe(async { (command.run)(&mut self.machine).await }).catch_unwind();
-            if let Some(Err(_)) = unless_stopped(&self.host, run).await {
-                tracing::error!(id = %self.host.id, "a closure on the state machine panicked");
+            if let Some(Err(_)) = unless_stopped(&self.engine, run).await {
+                tracing::error!(id = %self.engine.id, "a closure on the state machine panicked");
             }
         }
         true
@@ -177,15 +177,15 @@ where
         apply: Apply<CommittedLeaderIdOf<C>>,
         mut clients: Taken<C>,
     ) -> Result<(), StorageError<C>> {
-        self.host.counting.command(CommandName::StateMachine(SMCommandName::Apply));
+        self.engine.counting.command(CommandName::StateMachine(SMCommandName::Apply));
         let Apply { first, last } = apply;
         if clients.len() > 1 {
-            self.host.many_clients.raise();
+            self.engine.many_clients.raise();
         }
         let read = self.reader.entries_stream(first..last.index.saturating_add(1)).await;
         let mut expected = first;
         let entries = read.map(|entry| with_client(entry?, &last, &mut expected, &mut clients));
-        let applied = unless_stopped(&self.host, self.machine.apply(pin!(entries))).await;
+        let applied = unless_stopped(&self.engine, self.machine.apply(pin!(entries))).await;
         let Some(applied) = applied else { return Ok(()) };
         applied.map_err(|error| {
             StorageError::from_io_error(ErrorSubject::Apply(last.clone()), ErrorVerb::Write, error)
@@ -194,27 +194,27 @@ where
             let missing = format!("entry {expected} of {first}..={} was not read or not applied", last.index);
             return Err(StorageError::read_log_at_index(expected, C::err_from_string(missing)));
         }
-        self.host.step(|state, _| {
+        self.engine.step(|state, _| {
             state.replica.applied_to(last);
             state.keep_snapshot_meta_ahead();
         });
         let count = expected.saturating_sub(first);
-        self.host.recording.tell(|recorder| recorder.record_apply_batch(count));
-        self.host.counting.batch(BatchOf::Applied, count);
-        self.host.counting.notification(NotificationName::StateMachine);
+        self.engine.recording.tell(|recorder| recorder.record_apply_batch(count));
+        self.engine.counting.batch(BatchOf::Applied, count);
+        self.engine.counting.notification(NotificationName::StateMachine);
         Ok(())
     }
 
     async fn install(&mut self) -> Result<(), StorageError<C>> {
         let offer = self.incoming.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(Offer { snapshot, done }) = offer else {
-            self.host.step(|state, _| state.replica.install_failed());
+        let Some(AcceptedSnapshot { snapshot, done }) = offer else {
+            self.engine.step(|state, _| state.replica.install_failed());
             return Ok(());
         };
-        self.host.counting.command(CommandName::StateMachine(SMCommandName::InstallFullSnapshot));
+        self.engine.counting.command(CommandName::StateMachine(SMCommandName::InstallFullSnapshot));
         let meta = snapshot.meta;
         let install = self.machine.install_snapshot(&meta, snapshot.snapshot);
-        let Some(installed) = unless_stopped(&self.host, install).await else { return Ok(()) };
+        let Some(installed) = unless_stopped(&self.engine, install).await else { return Ok(()) };
         installed.map_err(|error| {
             StorageError::from_io_error(
                 ErrorSubject::Snapshot(Some(meta.signature())),
@@ -222,7 +222,7 @@ where
                 error,
             )
         })?;
-        let reply = self.host.step(|state, _| {
+        let reply = self.engine.step(|state, _| {
             let reply = state.replica.installed();
             if reply.is_some() {
                 state.reset_membership(meta.last_membership.clone());
@@ -237,31 +237,31 @@ where
 
     /// Builds a snapshot in a separate task, so that entries can be applied at the same time.
     async fn build(&mut self) {
-        let host = self.host.clone();
-        host.counting.command(CommandName::StateMachine(SMCommandName::BuildSnapshot));
+        let engine = self.engine.clone();
+        engine.counting.command(CommandName::StateMachine(SMCommandName::BuildSnapshot));
         let Some(mut builder) = self.machine.try_create_snapshot_builder(false).await else {
-            host.step(|state, _| state.replica.built(None));
+            engine.step(|state, _| state.replica.built(None));
             return;
         };
         drop(C::spawn(async move {
             let build = AssertUnwindSafe(builder.build_snapshot()).catch_unwind();
-            match C::AsyncRuntime::select2(build, host.until_stopped()).await {
+            match C::AsyncRuntime::select2(build, engine.until_stopped()).await {
                 Select2::First(Ok(Ok(snapshot))) => {
-                    host.counting.notification(NotificationName::StateMachine);
-                    host.step(|state, _| {
+                    engine.counting.notification(NotificationName::StateMachine);
+                    engine.step(|state, _| {
                         state.replica.built(snapshot.meta.last_log_id.clone());
                         state.keep_snapshot_meta(snapshot.meta);
                     });
                 }
                 Select2::First(Ok(Err(error))) => {
                     let about = ErrorSubject::Snapshot(None);
-                    host.stop(Fatal::StorageError(StorageError::from_io_error(
+                    engine.stop(Fatal::StorageError(StorageError::from_io_error(
                         about,
                         ErrorVerb::Write,
                         error,
                     )));
                 }
-                Select2::First(Err(_)) => host.stop(Fatal::Panicked),
+                Select2::First(Err(_)) => engine.stop(Fatal::Panicked),
                 Select2::Second(()) => {}
             }
         }));
@@ -269,13 +269,13 @@ where
 }
 
 /// The result of `work`, or `None` if the node stopped and `work` did not end within [`MACHINE_STOP_MAX`].
-async fn unless_stopped<C, T>(host: &Host<C>, work: impl Future<Output = T> + OptionalSend) -> Option<T>
+async fn unless_stopped<C, T>(engine: &Engine<C>, work: impl Future<Output = T> + OptionalSend) -> Option<T>
 where
     C: RaftTypeConfig,
     T: OptionalSend,
 {
     let stopped = async {
-        host.until_stopped().await;
+        engine.until_stopped().await;
         C::sleep(MACHINE_STOP_MAX).await;
     };
     match C::AsyncRuntime::select2(work, stopped).await {

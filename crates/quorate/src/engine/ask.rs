@@ -7,8 +7,8 @@ use quorate_core::message::{Transfer, VoteReply};
 use quorate_core::work::Ask;
 
 use crate::engine::clock::random;
-use crate::engine::host::Host;
-use crate::engine::peer::Peer;
+use crate::engine::peer::PeerHandle;
+use crate::engine::state::Engine;
 use crate::errors::RPCError;
 use crate::network::{NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
 use crate::runtime::Mutex;
@@ -20,14 +20,14 @@ use crate::vote::RaftVote;
 
 /// Runs until the peer is removed or the node stops. Each request has its own client and times out after
 /// `election_timeout_min`.
-pub(crate) async fn run<C, NF>(host: Arc<Host<C>>, peer: Arc<Peer<C>>, factory: Arc<MutexOf<C, NF>>)
+pub(crate) async fn run<C, NF>(engine: Arc<Engine<C>>, peer: Arc<PeerHandle<C>>, factory: Arc<MutexOf<C, NF>>)
 where
     C: RaftTypeConfig,
     NF: RaftNetworkFactory<C>,
 {
-    let ttl = Duration::from_millis(host.config.election_timeout_min);
+    let ttl = Duration::from_millis(engine.config.election_timeout_min);
     while !peer.is_closed() {
-        let Some(ask) = host.step(|state, _| state.replica.next_ask(&peer.id)) else {
+        let Some(ask) = engine.step(|state, _| state.replica.next_ask(&peer.id)) else {
             peer.ask.wait().await;
             continue;
         };
@@ -35,45 +35,50 @@ where
         Box::pin(async {
             let client = factory.lock().await.new_client(peer.id.clone(), &peer.node).await;
             // A late response counts as none.
-            let _ = C::timeout(ttl, put(&host, &peer, client, ask, ttl)).await;
+            let _ = C::timeout(ttl, put(&engine, &peer, client, ask, ttl)).await;
         })
         .await;
     }
 }
 
-async fn put<C, N>(host: &Host<C>, peer: &Peer<C>, mut client: N, ask: Ask<C::LeaderId>, ttl: Duration)
-where
+async fn put<C, N>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+    mut client: N,
+    ask: Ask<C::LeaderId>,
+    ttl: Duration,
+) where
     C: RaftTypeConfig,
     N: NetVote<C> + NetTransferLeader<C>,
 {
     let option = RPCOption::new(ttl);
     let (asked, pre, answer) = match ask {
         Ask::PreVote(request) => {
-            host.counting.command(CommandName::SendPreVote);
+            engine.counting.command(CommandName::SendPreVote);
             let asked = request.vote.clone();
             (asked, true, client.pre_vote(request_of(request), option).await)
         }
         Ask::Vote(request) => {
-            host.counting.command(CommandName::SendVote);
+            engine.counting.command(CommandName::SendVote);
             let asked = request.vote.clone();
             (asked, false, client.vote(request_of(request), option).await)
         }
         Ask::Transfer(transfer) => {
-            host.counting.command(CommandName::BroadcastTransferLeader);
+            engine.counting.command(CommandName::BroadcastTransferLeader);
             if let Err(error) = client.transfer_leader(transfer_of(transfer), option).await {
-                tracing::debug!(id = %host.id, peer = %peer.id, %error, "failed to send a leadership transfer");
+                tracing::debug!(id = %engine.id, peer = %peer.id, %error, "failed to send a leadership transfer");
             }
             return;
         }
     };
     match answer {
         Ok(response) => {
-            host.counting.notification(match pre {
+            engine.counting.notification(match pre {
                 true => NotificationName::PreVoteResponse,
                 false => NotificationName::VoteResponse,
             });
             let (random, reply) = (random::<C>(), reply_of(response));
-            host.step(|state, now| {
+            engine.step(|state, now| {
                 if pre {
                     state.replica.pre_vote_answer(now, random, &peer.id, &asked, &reply);
                 } else {
@@ -81,12 +86,12 @@ where
                 }
             });
         }
-        Err(error) => unanswered(host, peer, &error),
+        Err(error) => unanswered(engine, peer, &error),
     }
 }
 
-fn unanswered<C: RaftTypeConfig>(host: &Host<C>, peer: &Peer<C>, error: &RPCError<C>) {
-    tracing::debug!(id = %host.id, peer = %peer.id, %error, "vote request failed");
+fn unanswered<C: RaftTypeConfig>(engine: &Engine<C>, peer: &PeerHandle<C>, error: &RPCError<C>) {
+    tracing::debug!(id = %engine.id, peer = %peer.id, %error, "vote request failed");
 }
 
 fn request_of<C: RaftTypeConfig>(request: quorate_core::message::VoteRequest<C::LeaderId>) -> VoteRequest<C> {

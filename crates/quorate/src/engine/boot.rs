@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::{Options, Stored};
 
 use crate::config::{Config, SnapshotPolicy, StepDownPolicy};
-use crate::engine::host::placed_of;
+use crate::engine::state::placed_of;
 use crate::type_config::RaftTypeConfig;
 use crate::types::raft_state::RaftState;
 use crate::vote::RaftVote;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::host::{Host, State};
+use crate::engine::state::{Engine, EngineState};
 use crate::engine::sync::take_front;
 use crate::errors::ClientWriteError;
 use crate::log_id::LogIdOptionExt;
@@ -114,26 +114,26 @@ impl<C: RaftTypeConfig> Taken<C> {
 const PATIENCE_TIMEOUTS: u32 = 10;
 
 /// Runs until the node stops.
-pub(crate) async fn run<C: RaftTypeConfig>(host: Arc<Host<C>>) {
-    C::AsyncRuntime::select2(answer_forsaken(&host), host.until_stopped()).await;
+pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
+    C::AsyncRuntime::select2(answer_forsaken(&engine), engine.until_stopped()).await;
 }
 
 /// Answers the clients of a former leader that would otherwise wait forever.
 ///
 /// Usually the next leader decides about the entries of the last one, and tells it. That never happens if the node was
 /// removed without its knowledge, if it is cut off, or if its disk hangs.
-async fn answer_forsaken<C: RaftTypeConfig>(host: &Host<C>) {
-    let patience = Duration::from_millis(host.config.election_timeout_max) * PATIENCE_TIMEOUTS;
+async fn answer_forsaken<C: RaftTypeConfig>(engine: &Engine<C>) {
+    let patience = Duration::from_millis(engine.config.election_timeout_max) * PATIENCE_TIMEOUTS;
     // While clients wait for another leader: the end of the applied entries.
-    let waits = |state: &State<C>| {
+    let waits = |state: &EngineState<C>| {
         let waits = state.replica.leading().is_none() && state.clients.len() > 0;
         waits.then(|| state.replica.applied().next_index())
     };
     loop {
-        host.deposed.wait().await;
-        while let Some(applied) = host.look(waits) {
+        engine.deposed.wait().await;
+        while let Some(applied) = engine.look(waits) {
             C::sleep(patience).await;
-            let (forsaken, forward) = host.take(|state| {
+            let (forsaken, forward) = engine.take(|state| {
                 let is_stuck = waits(state) == Some(applied);
                 let forsaken = if is_stuck { state.clients.take_from(0) } else { Vec::new() };
                 (forsaken, state.forward_to_leader())

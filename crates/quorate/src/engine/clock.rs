@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_core::Time;
 
-use crate::engine::host::Host;
+use crate::engine::state::Engine;
 use crate::runtime::AsyncRuntime;
 use crate::stats::counting::NotificationName;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
@@ -16,34 +16,34 @@ use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 const TIMEOUT_SPACING_MIN: Duration = Duration::from_millis(1);
 
 /// Runs until the node stops.
-pub(crate) async fn run<C: RaftTypeConfig>(host: Arc<Host<C>>) {
+pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
     let mut earliest = Time::ZERO;
     let mut rounds_told: u64 = 0;
-    while let Some(deadline) = host.arm_clock() {
+    while let Some(deadline) = engine.arm_clock() {
         let Some(deadline) = deadline else {
-            host.clock_work.wait().await;
+            engine.clock_work.wait().await;
             continue;
         };
         let deadline = deadline.max(earliest);
-        if host.now() < deadline {
-            let mut sleep = pin!(C::sleep_until(host.instant_of(deadline)));
+        if engine.now() < deadline {
+            let mut sleep = pin!(C::sleep_until(engine.instant_of(deadline)));
             // There is an earlier deadline now, or the node stops.
-            std::future::poll_fn(|cx| match host.clock_work.poll(cx) {
+            std::future::poll_fn(|cx| match engine.clock_work.poll(cx) {
                 Poll::Ready(()) => Poll::Ready(()),
                 Poll::Pending => sleep.as_mut().poll(cx),
             })
             .await;
         }
-        if host.look(|state| state.tick_enabled) && host.now() >= earliest {
-            host.counting.notification(NotificationName::Tick);
+        if engine.look(|state| state.tick_enabled) && engine.now() >= earliest {
+            engine.counting.notification(NotificationName::Tick);
             let random = random::<C>();
-            let (now, rounds) = host.step(|state, now| {
+            let (now, rounds) = engine.step(|state, now| {
                 state.replica.timeout(now, random);
                 (now, state.replica.heartbeat_rounds())
             });
             earliest = now + TIMEOUT_SPACING_MIN;
             for _ in rounds_told..rounds {
-                host.recording.tell(|recorder| recorder.increment_heartbeat());
+                engine.recording.tell(|recorder| recorder.increment_heartbeat());
             }
             rounds_told = rounds;
         }

@@ -16,8 +16,8 @@ use futures_util::{Stream, StreamExt, TryFutureExt, stream};
 use quorate_core::message::{AppendReply, Ticket};
 use quorate_core::work::SendHeartbeat;
 
-use crate::engine::host::Host;
-use crate::engine::peer::{Outlet, Peer};
+use crate::engine::peer::{Outlet, PeerHandle};
+use crate::engine::state::Engine;
 use crate::network::{NetStreamAppend, RPCOption, RaftNetworkFactory};
 use crate::runtime::{Instant as _, Mutex as _};
 use crate::stats::counting::{CommandName, NotificationName};
@@ -30,7 +30,7 @@ use crate::vote::RaftVote;
 const IN_FLIGHT_MAX: usize = 64;
 
 /// The heartbeats of one stream.
-struct Beats<C: RaftTypeConfig> {
+struct HeartbeatStream<C: RaftTypeConfig> {
     outlet: Arc<Outlet>,
     /// Those without a response, oldest first, and when the network took them. Responses arrive in the same order.
     sent: Mutex<VecDeque<(Ticket, InstantOf<C>)>>,
@@ -38,7 +38,7 @@ struct Beats<C: RaftTypeConfig> {
     taken: AtomicU64,
 }
 
-impl<C: RaftTypeConfig> Beats<C> {
+impl<C: RaftTypeConfig> HeartbeatStream<C> {
     /// The first heartbeat is in flight from the start, although the network may never take it.
     fn new(outlet: Arc<Outlet>, first: Ticket) -> Self {
         Self { outlet, sent: Mutex::new([(first, C::now())].into()), taken: AtomicU64::new(0) }
@@ -55,33 +55,37 @@ impl<C: RaftTypeConfig> Beats<C> {
 }
 
 /// Runs until the peer is removed or the node stops.
-pub(crate) async fn run<C, NF>(host: Arc<Host<C>>, peer: Arc<Peer<C>>, factory: Arc<MutexOf<C, NF>>)
+pub(crate) async fn run<C, NF>(engine: Arc<Engine<C>>, peer: Arc<PeerHandle<C>>, factory: Arc<MutexOf<C, NF>>)
 where
     C: RaftTypeConfig,
     NF: RaftNetworkFactory<C>,
 {
     let mut client = factory.lock().await.new_heartbeat_client(peer.id.clone(), &peer.node).await;
-    let mut patience = host.config.append_timeout();
-    while let Some(heartbeat) = next(&host, &peer).await {
-        let beats = Arc::new(Beats::new(peer.heartbeat.open(), heartbeat.ticket));
+    let mut patience = engine.config.append_timeout();
+    while let Some(heartbeat) = next(&engine, &peer).await {
+        let beats = Arc::new(HeartbeatStream::new(peer.heartbeat.open(), heartbeat.ticket));
         // Boxed, so that the idle loop is small.
-        let has_worked = Box::pin(stream(&host, &peer, &mut client, &beats, heartbeat, &mut patience)).await;
+        let has_worked =
+            Box::pin(stream(&engine, &peer, &mut client, &beats, heartbeat, &mut patience)).await;
         if !has_worked {
             // The network may be slower than before, or the next attempt may work. Try both.
-            let (least, most) = (host.config.append_timeout(), patience_max(&host));
+            let (least, most) = (engine.config.append_timeout(), patience_max(&engine));
             patience = if patience < most { most } else { least };
         }
         peer.heartbeat.close();
         // The connection may have broken since the heartbeat before. Then another one follows at once.
         let again = has_worked && !beats.lock().is_empty();
-        host.step(|state, _| state.replica.heartbeats_lost(&peer.id, again));
+        engine.step(|state, _| state.replica.heartbeats_lost(&peer.id, again));
     }
 }
 
 /// Waits until a heartbeat is due. `None` if the peer was removed or the node stops.
-async fn next<C: RaftTypeConfig>(host: &Host<C>, peer: &Peer<C>) -> Option<SendHeartbeat<C::LeaderId>> {
+async fn next<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+) -> Option<SendHeartbeat<C::LeaderId>> {
     while !peer.is_closed() {
-        if let Some(heartbeat) = host.step(|state, now| state.replica.next_heartbeat(now, &peer.id)) {
+        if let Some(heartbeat) = engine.step(|state, now| state.replica.next_heartbeat(now, &peer.id)) {
             return Some(heartbeat);
         }
         peer.heartbeat.wait().await;
@@ -90,8 +94,8 @@ async fn next<C: RaftTypeConfig>(host: &Host<C>, peer: &Peer<C>) -> Option<SendH
 }
 
 /// A response that took longer than the lease is of no use.
-fn patience_max<C: RaftTypeConfig>(host: &Host<C>) -> Duration {
-    host.config.append_timeout().max(Duration::from_millis(host.config.election_timeout_max))
+fn patience_max<C: RaftTypeConfig>(engine: &Engine<C>) -> Duration {
+    engine.config.append_timeout().max(Duration::from_millis(engine.config.election_timeout_max))
 }
 
 /// Sends a heartbeat and the following ones over one stream, until it fails or a response is overdue. Returns whether any
@@ -99,10 +103,10 @@ fn patience_max<C: RaftTypeConfig>(host: &Host<C>) -> Duration {
 ///
 /// `patience` is how long to wait for a response: longer, if the previous one took long.
 async fn stream<C, N>(
-    host: &Arc<Host<C>>,
-    peer: &Arc<Peer<C>>,
+    engine: &Arc<Engine<C>>,
+    peer: &Arc<PeerHandle<C>>,
     client: &mut N,
-    beats: &Arc<Beats<C>>,
+    beats: &Arc<HeartbeatStream<C>>,
     first: SendHeartbeat<C::LeaderId>,
     patience: &mut Duration,
 ) -> bool
@@ -110,7 +114,7 @@ where
     C: RaftTypeConfig,
     N: NetStreamAppend<C>,
 {
-    let input = Box::pin(requests(host.clone(), peer.clone(), beats.clone(), first));
+    let input = Box::pin(requests(engine.clone(), peer.clone(), beats.clone(), first));
     let opening = client.stream_append(input, RPCOption::new(*patience));
     let mut answers = pin!(opening.try_flatten_stream());
     let (mut has_worked, mut taken) = (false, 0);
@@ -131,7 +135,7 @@ where
             Some(_) => return has_worked,
             None => {
                 let before = replace(&mut taken, beats.taken.load(Ordering::Relaxed));
-                let is_due = || host.look(|state| state.replica.peer_ready(&peer.id).heartbeat);
+                let is_due = || engine.look(|state| state.replica.peer_ready(&peer.id).heartbeat);
                 alarm = match beats.oldest().map(|sent| sent + *patience) {
                     Some(deadline) if deadline > C::now() => Some(Box::pin(C::sleep_until(deadline))),
                     // No response in time, or the network takes no more requests.
@@ -145,13 +149,13 @@ where
         // Without a request for this response, the network is out of step.
         let Some((ticket, sent)) = beats.lock().pop_front() else { return false };
         let time = C::now().saturating_duration_since(sent);
-        *patience = (host.config.append_timeout() + time).min(patience_max(host));
+        *patience = (engine.config.append_timeout() + time).min(patience_max(engine));
         let reply = reply_of::<C>(answer);
-        host.counting.notification(match &reply {
+        engine.counting.notification(match &reply {
             AppendReply::HigherVote(_) => NotificationName::HigherVote,
             _ => NotificationName::HeartbeatProgress,
         });
-        host.step(|state, now| state.replica.heartbeat_answer(now, &peer.id, &ticket, Some(&reply)));
+        engine.step(|state, now| state.replica.heartbeat_answer(now, &peer.id, &ticket, Some(&reply)));
         // The responses end after any other one.
         let AppendReply::Success(_) = reply else { return false };
         has_worked = true;
@@ -160,21 +164,21 @@ where
 
 /// The requests of one stream. Each is created when the network polls for it and a heartbeat is due.
 fn requests<C: RaftTypeConfig>(
-    host: Arc<Host<C>>,
-    peer: Arc<Peer<C>>,
-    beats: Arc<Beats<C>>,
+    engine: Arc<Engine<C>>,
+    peer: Arc<PeerHandle<C>>,
+    beats: Arc<HeartbeatStream<C>>,
     first: SendHeartbeat<C::LeaderId>,
 ) -> impl Stream<Item = AppendEntriesRequest<C>> {
-    stream::unfold((host, peer, beats, Some(first)), |(host, peer, beats, first)| async move {
+    stream::unfold((engine, peer, beats, Some(first)), |(engine, peer, beats, first)| async move {
         if let Some(first) = first {
-            return Some((request_of(&host, first), (host, peer, beats, None)));
+            return Some((request_of(&engine, first), (engine, peer, beats, None)));
         }
         let heartbeat = loop {
             if beats.outlet.has_ended() {
                 return None;
             }
             let has_room = beats.lock().len() < IN_FLIGHT_MAX;
-            let due = || host.take(|state| state.replica.next_heartbeat(host.now(), &peer.id));
+            let due = || engine.take(|state| state.replica.next_heartbeat(engine.now(), &peer.id));
             match has_room.then(due).flatten() {
                 Some(heartbeat) => break heartbeat,
                 None => beats.outlet.more.wait().await,
@@ -184,18 +188,18 @@ fn requests<C: RaftTypeConfig>(
         beats.lock().push_back((heartbeat.ticket, C::now()));
         if beats.outlet.has_ended() {
             // The network still polls a stream that is over.
-            host.step(|state, _| state.replica.heartbeats_lost(&peer.id, true));
+            engine.step(|state, _| state.replica.heartbeats_lost(&peer.id, true));
             return None;
         }
-        Some((request_of(&host, heartbeat), (host, peer, beats, None)))
+        Some((request_of(&engine, heartbeat), (engine, peer, beats, None)))
     })
 }
 
 fn request_of<C: RaftTypeConfig>(
-    host: &Host<C>,
+    engine: &Engine<C>,
     heartbeat: SendHeartbeat<C::LeaderId>,
 ) -> AppendEntriesRequest<C> {
-    host.counting.command(CommandName::BroadcastHeartbeat);
+    engine.counting.command(CommandName::BroadcastHeartbeat);
     AppendEntriesRequest {
         vote: VoteOf::<C>::from_leader_id(heartbeat.vote.leader_id, heartbeat.vote.committed),
         prev_log_id: heartbeat.prev,

@@ -11,7 +11,7 @@ use quorate_core::message::WriteSeq;
 use quorate_core::work::Write;
 
 use crate::base::OptionalSend;
-use crate::engine::host::{Host, Pending, State};
+use crate::engine::state::{Engine, EngineState, Pending};
 use crate::engine::sync::{Signal, yield_now};
 use crate::entry::{RaftEntry, RaftPayload};
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
@@ -37,12 +37,12 @@ impl<C: RaftTypeConfig, LR: OptionalSend> Default for Readers<C, LR> {
 
 impl<C: RaftTypeConfig, LR: OptionalSend> Readers<C, LR> {
     /// Returns a new reader, or `None` if the node has stopped.
-    pub(crate) async fn get(&self, host: &Host<C>) -> Option<LR> {
+    pub(crate) async fn get(&self, engine: &Engine<C>) -> Option<LR> {
         let (tx, rx) = C::oneshot();
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(tx);
         self.wanted.raise();
-        host.log_work.raise();
-        match C::AsyncRuntime::select2(rx, host.until_stopped()).await {
+        engine.log_work.raise();
+        match C::AsyncRuntime::select2(rx, engine.until_stopped()).await {
             Select2::First(reader) => reader.ok(),
             Select2::Second(()) => None,
         }
@@ -57,29 +57,29 @@ impl<C: RaftTypeConfig, LR: OptionalSend> Readers<C, LR> {
 }
 
 /// Runs until the node stops. If the store fails, the node stops.
-pub(crate) async fn run<C, LS>(host: Arc<Host<C>>, mut store: LS, readers: Arc<Readers<C, LS::LogReader>>)
+pub(crate) async fn run<C, LS>(engine: Arc<Engine<C>>, mut store: LS, readers: Arc<Readers<C, LS::LogReader>>)
 where
     C: RaftTypeConfig,
     LS: RaftLogStorage<C>,
 {
     let mut appended: WriteSeq = 0;
-    let lingers = host.config.api_batch_linger_ms > 0;
+    let lingers = engine.config.api_batch_linger_ms > 0;
     let mut linger_until = None;
     let mut last_write = None;
     loop {
         if lingers {
             if let Some(last) = last_write.take() {
-                host.step(|state, now| report(state, now, last));
+                engine.step(|state, now| report(state, now, last));
             }
-            linger(&host, &mut linger_until).await;
+            linger(&engine, &mut linger_until).await;
         }
         // One step reports a write and takes the next one.
         let next = match last_write.take() {
-            Some(last) => host.step(|state, now| {
+            Some(last) => engine.step(|state, now| {
                 report(state, now, last);
-                next(&host, state)
+                next(&engine, state)
             }),
-            None => host.take(|state| next(&host, state)),
+            None => engine.take(|state| next(&engine, state)),
         };
         // Also between writes: a store that is never idle must not keep a new peer waiting.
         for waiting in readers.take() {
@@ -89,12 +89,12 @@ where
         let (write, entries) = match next {
             Next::Write(write, entries) => (write, entries),
             Next::Admit => {
-                host.step(|_, _| ());
+                engine.step(|_, _| ());
                 continue;
             }
             Next::Wait => {
-                host.log_work.wait().await;
-                if host.many_clients.lower() {
+                engine.log_work.wait().await;
+                if engine.many_clients.lower() {
                     // tokio runs a woken task next. The first client would get a batch of its own, while the others are ready to run.
                     yield_now().await;
                 }
@@ -105,15 +105,15 @@ where
         if matches!(write, Write::Append { .. }) {
             linger_until = None;
         }
-        match perform(&host, &mut store, &mut appended, &write, entries).await {
+        match perform(&engine, &mut store, &mut appended, &write, entries).await {
             Ok(done) => {
-                if done == Done::Flushed {
-                    count_flush(&host);
+                if done == WriteProgress::Flushed {
+                    count_flush(&engine);
                 }
                 last_write = Some((write, done));
             }
             Err(fatal) => {
-                host.stop(fatal);
+                engine.stop(fatal);
                 return;
             }
         }
@@ -122,46 +122,48 @@ where
 
 /// Runs a write. `appended` is the number of the last append.
 async fn perform<C, LS>(
-    host: &Arc<Host<C>>,
+    engine: &Arc<Engine<C>>,
     store: &mut LS,
     appended: &mut WriteSeq,
     write: &Write<C::LeaderId>,
     entries: VecDeque<Pending<C>>,
-) -> Result<Done, Fatal<C>>
+) -> Result<WriteProgress, Fatal<C>>
 where
     C: RaftTypeConfig,
     LS: RaftLogStorage<C>,
 {
-    host.counting.command(name_of::<C>(write));
+    engine.counting.command(name_of::<C>(write));
     match write {
         Write::Append { seq, last, .. } => {
             *appended = *seq;
-            append(host, store, *seq, entries, last.index.saturating_add(1)).await
+            append(engine, store, *seq, entries, last.index.saturating_add(1)).await
         }
         Write::Vote { vote, .. } => {
             let vote = VoteOf::<C>::from_leader_id(vote.leader_id.clone(), vote.committed);
-            in_order(host, *appended, store.save_vote(&vote), ErrorSubject::Vote).await
+            in_order(engine, *appended, store.save_vote(&vote), ErrorSubject::Vote).await
         }
         Write::Truncate { after, .. } => {
             let truncated = store.truncate_after(after.clone());
-            in_order(host, *appended, truncated, ErrorSubject::Logs).await
+            in_order(engine, *appended, truncated, ErrorSubject::Logs).await
         }
         Write::Purge { upto } => {
             let purged = store.purge(upto.clone()).await;
             purged
-                .map(|()| Done::Written)
+                .map(|()| WriteProgress::Written)
                 .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Delete, error))
         }
         Write::Committed { commit } => {
             let saved = store.save_committed(Some(commit.clone())).await;
-            saved.map(|()| Done::Written).map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Write, error))
+            saved
+                .map(|()| WriteProgress::Written)
+                .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Write, error))
         }
     }
 }
 
 /// How far a write got.
 #[derive(PartialEq)]
-enum Done {
+enum WriteProgress {
     /// Readers of the log store can see it.
     Written,
     /// It is durable, and so are all earlier ones.
@@ -169,11 +171,15 @@ enum Done {
 }
 
 /// Reports a write to the replica.
-fn report<C: RaftTypeConfig>(state: &mut State<C>, now: Time, (write, done): (Write<C::LeaderId>, Done)) {
+fn report<C: RaftTypeConfig>(
+    state: &mut EngineState<C>,
+    now: Time,
+    (write, done): (Write<C::LeaderId>, WriteProgress),
+) {
     match write {
         Write::Append { seq, .. } | Write::Vote { seq, .. } | Write::Truncate { seq, .. } => match done {
-            Done::Written => state.replica.written(seq),
-            Done::Flushed => state.replica.flushed(now, seq),
+            WriteProgress::Written => state.replica.written(seq),
+            WriteProgress::Flushed => state.replica.flushed(now, seq),
         },
         Write::Purge { upto } => {
             state.replica.purge_finished(&upto);
@@ -195,19 +201,19 @@ fn name_of<C: RaftTypeConfig>(write: &Write<C::LeaderId>) -> CommandName {
 
 /// Delays an append on a leader, until client writes fill a batch or the oldest one has waited for the configured time.
 /// Other writes are not delayed.
-async fn linger<C: RaftTypeConfig>(host: &Host<C>, until: &mut Option<InstantOf<C>>) {
-    let full = host.config.api_batch_capacity.max(1) as usize;
+async fn linger<C: RaftTypeConfig>(engine: &Engine<C>, until: &mut Option<InstantOf<C>>) {
+    let full = engine.config.api_batch_capacity.max(1) as usize;
     let gathers = || {
-        host.take(|state| {
-            state.enter_inbox(host);
+        engine.take(|state| {
+            state.enter_inbox(engine);
             let leads = state.replica.leading().is_some() && state.stopped.is_none();
             leads && state.replica.append_is_next() && state.pending_len() < full
         })
     };
     while gathers() {
-        let linger = Duration::from_millis(host.config.api_batch_linger_ms);
+        let linger = Duration::from_millis(engine.config.api_batch_linger_ms);
         let until = *until.get_or_insert_with(|| C::now() + linger);
-        if C::timeout_at(until, host.log_work.wait()).await.is_err() {
+        if C::timeout_at(until, engine.log_work.wait()).await.is_err() {
             return;
         }
     }
@@ -223,16 +229,16 @@ enum Next<C: RaftTypeConfig> {
     Stop,
 }
 
-fn next<C: RaftTypeConfig>(host: &Host<C>, state: &mut State<C>) -> Next<C> {
+fn next<C: RaftTypeConfig>(engine: &Engine<C>, state: &mut EngineState<C>) -> Next<C> {
     if state.stopped.is_some() {
         return Next::Stop;
     }
     // The commit wakes this loop again, and the writes until then form one batch.
     if !state.replica.expects_quick_commit() {
-        state.enter_inbox(host);
+        state.enter_inbox(engine);
     }
     let Some(write) = state.replica.next_write() else {
-        return if state.admits_writes(host) { Next::Admit } else { Next::Wait };
+        return if state.admits_writes(engine) { Next::Admit } else { Next::Wait };
     };
     let entries = match &write {
         Write::Append { first, last, .. } => {
@@ -245,35 +251,35 @@ fn next<C: RaftTypeConfig>(host: &Host<C>, state: &mut State<C>) -> Next<C> {
 
 /// Appends the entries below `end`. The store reports that they are durable before it returns, or later from any thread.
 async fn append<C, LS>(
-    host: &Arc<Host<C>>,
+    engine: &Arc<Engine<C>>,
     store: &mut LS,
     seq: WriteSeq,
     entries: VecDeque<Pending<C>>,
     end: u64,
-) -> Result<Done, Fatal<C>>
+) -> Result<WriteProgress, Fatal<C>>
 where
     C: RaftTypeConfig,
     LS: RaftLogStorage<C>,
 {
     let fate = Arc::new(AtomicU8::new(APPENDING));
-    let flush = Flush { host: host.clone(), seq, fate: fate.clone() };
+    let flush = Flush { engine: engine.clone(), seq, fate: fate.clone() };
     let callback = IOFlushed::notify(move |result| flush.tell(result));
     let writes = entries.iter().filter(|pending| matches!(pending, Pending::Payload(..))).count() as u64;
-    host.recording.tell(|recorder| {
+    engine.recording.tell(|recorder| {
         recorder.record_append_batch(entries.len() as u64);
         if writes > 0 {
             recorder.record_write_batch(writes);
         }
     });
-    host.counting.batch(BatchOf::Appended, entries.len() as u64);
-    host.counting.batch(BatchOf::Written, writes);
-    host.counting.submitted(end);
+    engine.counting.batch(BatchOf::Appended, entries.len() as u64);
+    engine.counting.batch(BatchOf::Written, writes);
+    engine.counting.submitted(end);
     let appended = store.append(entries.into_iter().map(entry_of), callback).await;
     appended.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Write, error))?;
     // If `append` itself fails, its error says more than the dropped callback.
     match fate.compare_exchange(APPENDING, APPENDED, Ordering::AcqRel, Ordering::Acquire) {
-        Ok(_) => Ok(Done::Written),
-        Err(FLUSHED) => Ok(Done::Flushed),
+        Ok(_) => Ok(WriteProgress::Written),
+        Err(FLUSHED) => Ok(WriteProgress::Flushed),
         Err(_) => Err(dropped()),
     }
 }
@@ -288,7 +294,7 @@ const DROPPED: u8 = 3;
 /// The callback of an append. If the store drops it, the entries are never reported as durable. The node then stops
 /// with an error instead of waiting forever.
 struct Flush<C: RaftTypeConfig> {
-    host: Arc<Host<C>>,
+    engine: Arc<Engine<C>>,
     seq: WriteSeq,
     fate: Arc<AtomicU8>,
 }
@@ -299,12 +305,12 @@ impl<C: RaftTypeConfig> Flush<C> {
             Ok(()) => {
                 // Otherwise the log loop reports it, as soon as `append` returns.
                 if self.fate.swap(FLUSHED, Ordering::AcqRel) == APPENDED {
-                    count_flush(&self.host);
-                    self.host.step(|state, now| state.replica.flushed(now, self.seq));
+                    count_flush(&self.engine);
+                    self.engine.step(|state, now| state.replica.flushed(now, self.seq));
                 }
             }
             Err(error) => {
-                self.host.stop(failed(ErrorSubject::Logs, ErrorVerb::Write, error));
+                self.engine.stop(failed(ErrorSubject::Logs, ErrorVerb::Write, error));
                 self.fate.store(DROPPED, Ordering::Release);
             }
         }
@@ -316,7 +322,7 @@ impl<C: RaftTypeConfig> Drop for Flush<C> {
         if self.fate.compare_exchange(APPENDING, DROPPED, Ordering::AcqRel, Ordering::Acquire)
             == Err(APPENDED)
         {
-            self.host.stop(dropped());
+            self.engine.stop(dropped());
         }
     }
 }
@@ -342,18 +348,18 @@ fn entry_of<C: RaftTypeConfig>(pending: Pending<C>) -> C::Entry {
 /// Runs a vote or a truncation. These are durable when they return, and a flush confirms all earlier writes too, so the
 /// appends before them must be durable first.
 async fn in_order<C: RaftTypeConfig>(
-    host: &Host<C>,
+    engine: &Engine<C>,
     appended: WriteSeq,
     write: impl Future<Output = Result<(), io::Error>>,
     subject: ErrorSubject<C>,
-) -> Result<Done, Fatal<C>> {
-    host.flushed(appended).await?;
-    write.await.map(|()| Done::Flushed).map_err(|error| failed(subject, ErrorVerb::Write, error))
+) -> Result<WriteProgress, Fatal<C>> {
+    engine.flushed(appended).await?;
+    write.await.map(|()| WriteProgress::Flushed).map_err(|error| failed(subject, ErrorVerb::Write, error))
 }
 
-fn count_flush<C: RaftTypeConfig>(host: &Host<C>) {
-    host.counting.notification(NotificationName::LocalIO);
-    host.counting.command(CommandName::UpdateIOProgress);
+fn count_flush<C: RaftTypeConfig>(engine: &Engine<C>) {
+    engine.counting.notification(NotificationName::LocalIO);
+    engine.counting.command(CommandName::UpdateIOProgress);
 }
 
 fn failed<C: RaftTypeConfig>(subject: ErrorSubject<C>, verb: ErrorVerb, error: io::Error) -> Fatal<C> {

@@ -22,7 +22,7 @@ const WOKEN: u8 = 2;
 /// A loop that wakes itself yields: it continues after the other tasks of the runtime had their turn.
 pub(crate) struct Loops {
     loops: Vec<Loop>,
-    task: Arc<Task>,
+    task: Arc<LoopsTask>,
 }
 
 struct Loop {
@@ -33,7 +33,7 @@ struct Loop {
 }
 
 /// The task that polls the loops.
-struct Task {
+struct LoopsTask {
     state: AtomicU8,
     waker: Waker,
 }
@@ -41,12 +41,12 @@ struct Task {
 /// Whether one loop was woken.
 struct Flag {
     is_set: AtomicBool,
-    task: Arc<Task>,
+    task: Arc<LoopsTask>,
 }
 
 impl Loops {
     pub(crate) fn new() -> Self {
-        Self { loops: Vec::new(), task: Task::new(Waker::noop()) }
+        Self { loops: Vec::new(), task: LoopsTask::new(Waker::noop()) }
     }
 
     /// Adds a loop. The next [`poll`](Self::poll) starts it.
@@ -58,7 +58,7 @@ impl Loops {
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.task.waker.will_wake(cx.waker()) {
             // Usually only in the first poll. All loops are polled, and so register their new wakers.
-            self.task = Task::new(cx.waker());
+            self.task = LoopsTask::new(cx.waker());
             self.loops = self.loops.drain(..).map(|old| Loop::new(old.future, &self.task)).collect();
         }
         for _ in 0..PASSES_MAX {
@@ -96,13 +96,13 @@ impl Loops {
 }
 
 impl Loop {
-    fn new(future: BoxFuture<'static, ()>, task: &Arc<Task>) -> Self {
+    fn new(future: BoxFuture<'static, ()>, task: &Arc<LoopsTask>) -> Self {
         let flag = Arc::new(Flag { is_set: AtomicBool::new(true), task: task.clone() });
         Self { future, waker: flag.clone().into(), flag }
     }
 }
 
-impl Task {
+impl LoopsTask {
     fn new(waker: &Waker) -> Arc<Self> {
         Arc::new(Self { state: AtomicU8::new(POLLING), waker: waker.clone() })
     }

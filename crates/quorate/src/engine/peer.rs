@@ -37,12 +37,12 @@ impl Outlet {
 ///
 /// Each stream has its own signal, since the network may still poll the old stream when the next one is open.
 #[derive(Debug, Default)]
-pub(crate) struct Lane {
+pub(crate) struct StreamSignal {
     idle: Signal,
     outlet: Mutex<Option<Arc<Outlet>>>,
 }
 
-impl Lane {
+impl StreamSignal {
     /// There is something to send.
     fn raise(&self) {
         match &*self.lock() {
@@ -76,13 +76,13 @@ impl Lane {
 }
 
 /// Id and data of a peer, and the signals of its loops.
-pub(crate) struct Peer<C: RaftTypeConfig> {
+pub(crate) struct PeerHandle<C: RaftTypeConfig> {
     pub(crate) id: C::NodeId,
     pub(crate) node: C::Node,
-    pub(crate) append: Lane,
+    pub(crate) append: StreamSignal,
     /// Requests in flight to the peer are obsolete.
     pub(crate) append_ended: Signal,
-    pub(crate) heartbeat: Lane,
+    pub(crate) heartbeat: StreamSignal,
     /// A heartbeat is due. Only the loop that opens streams for heartbeats waits for this.
     pub(crate) heartbeat_due: Signal,
     pub(crate) ask: Signal,
@@ -98,14 +98,14 @@ pub(crate) struct Peer<C: RaftTypeConfig> {
     draining: AtomicBool,
 }
 
-impl<C: RaftTypeConfig> Peer<C> {
+impl<C: RaftTypeConfig> PeerHandle<C> {
     pub(crate) fn new(id: C::NodeId, node: C::Node) -> Self {
         Self {
             id,
             node,
-            append: Lane::default(),
+            append: StreamSignal::default(),
             append_ended: Signal::default(),
-            heartbeat: Lane::default(),
+            heartbeat: StreamSignal::default(),
             heartbeat_due: Signal::default(),
             ask: Signal::default(),
             snapshot: Signal::default(),
@@ -187,7 +187,7 @@ impl<C: RaftTypeConfig> Peer<C> {
 type Sent<C> = (Ticket, Option<LogIdOf<C>>, u64);
 
 /// The requests of a stream that have no response yet, oldest first. Responses arrive in the same order.
-pub(crate) struct Flight<C: RaftTypeConfig> {
+pub(crate) struct InFlightRequests<C: RaftTypeConfig> {
     session: u64,
     pub(crate) outlet: Arc<Outlet>,
     sent: Mutex<VecDeque<Sent<C>>>,
@@ -204,7 +204,7 @@ pub(crate) struct Flight<C: RaftTypeConfig> {
     carried: AtomicBool,
 }
 
-impl<C: RaftTypeConfig> Flight<C> {
+impl<C: RaftTypeConfig> InFlightRequests<C> {
     pub(crate) fn new(session: u64, outlet: Arc<Outlet>, entries_max: u64, progress: Progress) -> Self {
         Self {
             session,
@@ -321,7 +321,7 @@ mod tests {
     /// same signal, the next stream was never woken again, and its peer received no entries until the leader changed.
     #[test]
     fn a_stream_that_is_over_takes_no_wake_from_the_next() {
-        let peer = Peer::<Types>::new(2, crate::BasicNode::default());
+        let peer = PeerHandle::<Types>::new(2, crate::BasicNode::default());
         let (stale, counted) = (Arc::new(Count::default()), Arc::new(Count::default()));
         let (stale_waker, waker) = (Waker::from(stale.clone()), Waker::from(counted.clone()));
         let (mut stale_cx, mut cx) = (Context::from_waker(&stale_waker), Context::from_waker(&waker));

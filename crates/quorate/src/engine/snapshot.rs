@@ -6,9 +6,9 @@ use std::time::Duration;
 use quorate_core::work::SendSnapshot;
 
 use crate::base::OptionalSend;
-use crate::engine::apply::Command;
-use crate::engine::host::Host;
-use crate::engine::peer::Peer;
+use crate::engine::apply::StateMachineCall;
+use crate::engine::peer::PeerHandle;
+use crate::engine::state::Engine;
 use crate::engine::sync::Signal;
 use crate::errors::{ReplicationClosed, StreamingError};
 use crate::network::{Backoff, NetBackoff, NetSnapshot, RPCOption, RaftNetworkFactory};
@@ -27,10 +27,10 @@ const BACKOFF_LAST: Duration = Duration::from_millis(500);
 
 /// Runs until the peer is removed or the node stops.
 pub(crate) async fn run<C, NF, SM>(
-    host: Arc<Host<C>>,
-    peer: Arc<Peer<C>>,
+    engine: Arc<Engine<C>>,
+    peer: Arc<PeerHandle<C>>,
     factory: Arc<MutexOf<C, NF>>,
-    commands: MpscSenderOf<C, Command<SM>>,
+    commands: MpscSenderOf<C, StateMachineCall<SM>>,
 ) where
     C: RaftTypeConfig,
     NF: RaftNetworkFactory<C>,
@@ -39,12 +39,12 @@ pub(crate) async fn run<C, NF, SM>(
 {
     let mut retries = Retries::default();
     while !peer.is_closed() {
-        let Some(work) = host.step(|state, now| state.replica.next_snapshot(now, &peer.id)) else {
+        let Some(work) = engine.step(|state, now| state.replica.next_snapshot(now, &peer.id)) else {
             peer.snapshot.wait().await;
             continue;
         };
         // Boxed, so that the idle loop is small.
-        Box::pin(attempt::<C, NF, SM>(&host, &peer, &factory, &commands, work, &mut retries)).await;
+        Box::pin(attempt::<C, NF, SM>(&engine, &peer, &factory, &commands, work, &mut retries)).await;
     }
 }
 
@@ -57,10 +57,10 @@ struct Retries {
 
 /// Sends one snapshot. After a failure, waits until the next attempt is due.
 async fn attempt<C, NF, SM>(
-    host: &Arc<Host<C>>,
-    peer: &Arc<Peer<C>>,
+    engine: &Arc<Engine<C>>,
+    peer: &Arc<PeerHandle<C>>,
     factory: &MutexOf<C, NF>,
-    commands: &MpscSenderOf<C, Command<SM>>,
+    commands: &MpscSenderOf<C, StateMachineCall<SM>>,
     work: SendSnapshot<C::LeaderId>,
     retries: &mut Retries,
 ) where
@@ -69,11 +69,11 @@ async fn attempt<C, NF, SM>(
     NF::Network: NetSnapshot<C, SnapshotData = SM::SnapshotData>,
     SM: RaftStateMachine<C>,
 {
-    host.counting.command(CommandName::ReplicateSnapshot);
+    engine.counting.command(CommandName::ReplicateSnapshot);
     let ticket = work.ticket;
     let mut client = factory.lock().await.new_snapshot_client(peer.id.clone(), &peer.node).await;
-    let delay = match transfer(host, peer, &mut client, commands, work).await {
-        Ok(()) if host.look(|state| state.replica.peer_ready(&peer.id).snapshot) => {
+    let delay = match transfer(engine, peer, &mut client, commands, work).await {
+        Ok(()) if engine.look(|state| state.replica.peer_ready(&peer.id).snapshot) => {
             // The peer responded but still needs a snapshot. An immediate retry would not help.
             true
         }
@@ -82,24 +82,24 @@ async fn attempt<C, NF, SM>(
             return;
         }
         Err(error) => {
-            tracing::debug!(id = %host.id, peer = %peer.id, %error, "failed to send a snapshot");
+            tracing::debug!(id = %engine.id, peer = %peer.id, %error, "failed to send a snapshot");
             retries.failures = retries.failures.saturating_add(1);
             matches!(error, StreamingError::Unreachable(_)) || retries.failures > RETRIES_AT_ONCE_MAX
         }
     };
     if delay {
-        let delays = || client.backoff().unwrap_or_else(|| host.config.build_backoff());
+        let delays = || client.backoff().unwrap_or_else(|| engine.config.build_backoff());
         let wait = retries.backoff.get_or_insert_with(delays).next().unwrap_or(BACKOFF_LAST);
         let _ = C::AsyncRuntime::select2(C::sleep(wait), peer.snapshot_retry.wait()).await;
     }
-    host.step(|state, _| state.replica.peer_lost(&peer.id, &ticket));
+    engine.step(|state, _| state.replica.peer_lost(&peer.id, &ticket));
 }
 
 async fn transfer<C, N, SM>(
-    host: &Arc<Host<C>>,
-    peer: &Arc<Peer<C>>,
+    engine: &Arc<Engine<C>>,
+    peer: &Arc<PeerHandle<C>>,
     client: &mut N,
-    commands: &MpscSenderOf<C, Command<SM>>,
+    commands: &MpscSenderOf<C, StateMachineCall<SM>>,
     work: SendSnapshot<C::LeaderId>,
 ) -> Result<(), StreamingError<C>>
 where
@@ -108,18 +108,18 @@ where
     SM: RaftStateMachine<C>,
 {
     let closed = || StreamingError::Closed(ReplicationClosed::new("no snapshot can be read now"));
-    let snapshot = match current_snapshot(host, commands).await {
+    let snapshot = match current_snapshot(engine, commands).await {
         Some(snapshot) => snapshot,
         None => {
             // Entries are purged, so there was a snapshot. The application may have deleted it: build another one.
-            host.step(|state, _| state.replica.snapshot_now());
+            engine.step(|state, _| state.replica.snapshot_now());
             return Err(closed());
         }
     };
     let last: Option<LogIdOf<C>> = snapshot.meta.last_log_id.clone();
     let vote = VoteOf::<C>::from_leader_id(work.vote.leader_id.clone(), work.vote.committed);
-    let option = RPCOption::new(host.config.install_snapshot_timeout());
-    let option = option.with_snapshot_chunk_size(host.config.snapshot_max_chunk_size as usize);
+    let option = RPCOption::new(engine.config.install_snapshot_timeout());
+    let option = option.with_snapshot_chunk_size(engine.config.snapshot_max_chunk_size as usize);
     let session = peer.session();
     let cancel = Cancel::default();
     let sending = client.full_snapshot(vote, snapshot, cancel.cancelled(), option);
@@ -128,8 +128,9 @@ where
         Select2::Second(()) => return Err(closed()),
     };
     let vote = answer.vote.to_owned_vote();
-    host.counting.notification(NotificationName::ReplicationProgress);
-    host.step(|state, now| state.replica.snapshot_answer(now, &peer.id, &work.ticket, last.as_ref(), &vote));
+    engine.counting.notification(NotificationName::ReplicationProgress);
+    engine
+        .step(|state, now| state.replica.snapshot_answer(now, &peer.id, &work.ticket, last.as_ref(), &vote));
     Ok(())
 }
 
@@ -156,7 +157,7 @@ impl Drop for Cancel {
 }
 
 /// Completes when the transfer is obsolete.
-async fn ended<C: RaftTypeConfig>(peer: &Peer<C>, session: u64) {
+async fn ended<C: RaftTypeConfig>(peer: &PeerHandle<C>, session: u64) {
     while peer.session() == session && !peer.is_closed() {
         peer.snapshot_ended.wait().await;
     }
@@ -164,15 +165,15 @@ async fn ended<C: RaftTypeConfig>(peer: &Peer<C>, session: u64) {
 
 /// Reads the state machine's newest snapshot, between two batches of entries. `None` if there is none, or on an error.
 pub(crate) async fn current_snapshot<C, SM>(
-    host: &Host<C>,
-    commands: &MpscSenderOf<C, Command<SM>>,
+    engine: &Engine<C>,
+    commands: &MpscSenderOf<C, StateMachineCall<SM>>,
 ) -> Option<SmSnapshotOf<C, SM>>
 where
     C: RaftTypeConfig,
     SM: RaftStateMachine<C>,
 {
     let (tx, rx) = C::oneshot();
-    let command = Command {
+    let command = StateMachineCall {
         after: 0,
         run: Box::new(move |machine: &mut SM| {
             Box::pin(async move {
@@ -181,13 +182,13 @@ where
             })
         }),
     };
-    host.counting.command(CommandName::StateMachine(SMCommandName::GetSnapshot));
+    engine.counting.command(CommandName::StateMachine(SMCommandName::GetSnapshot));
     commands.send(command).await.ok()?;
-    host.apply_work.raise();
+    engine.apply_work.raise();
     match rx.await.ok()? {
         Ok(snapshot) => snapshot,
         Err(error) => {
-            tracing::error!(id = %host.id, %error, "failed to read the current snapshot");
+            tracing::error!(id = %engine.id, %error, "failed to read the current snapshot");
             None
         }
     }

@@ -82,24 +82,24 @@ thread_local! {
 ///
 /// The application's entries, wakers and closures may call their node whenever they are used or dropped. Under this
 /// lock, such a call would deadlock. In debug builds it panics instead.
-pub(crate) struct Lock<T>(Mutex<T>);
+pub(crate) struct PoisonFreeMutex<T>(Mutex<T>);
 
-impl<T> Lock<T> {
+impl<T> PoisonFreeMutex<T> {
     pub(crate) fn new(value: T) -> Self {
         Self(Mutex::new(value))
     }
 
-    pub(crate) fn lock(&self) -> Locked<'_, T> {
+    pub(crate) fn lock(&self) -> LockGuard<'_, T> {
         #[cfg(debug_assertions)]
         assert!(!LOCKED.replace(true), "code of the application runs under the lock of its node");
-        Locked(self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        LockGuard(self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// Guard of the locked value.
-pub(crate) struct Locked<'a, T>(MutexGuard<'a, T>);
+pub(crate) struct LockGuard<'a, T>(MutexGuard<'a, T>);
 
-impl<T> Deref for Locked<'_, T> {
+impl<T> Deref for LockGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -107,14 +107,14 @@ impl<T> Deref for Locked<'_, T> {
     }
 }
 
-impl<T> DerefMut for Locked<'_, T> {
+impl<T> DerefMut for LockGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.0
     }
 }
 
 #[cfg(debug_assertions)]
-impl<T> Drop for Locked<'_, T> {
+impl<T> Drop for LockGuard<'_, T> {
     fn drop(&mut self) {
         LOCKED.set(false);
     }
@@ -122,7 +122,7 @@ impl<T> Drop for Locked<'_, T> {
 
 /// Futures that each wait for a mark, such as the number of a write. Those with the same mark wake in order of arrival.
 #[derive(Default)]
-pub(crate) struct Waiters {
+pub(crate) struct MarkWaiters {
     next: u64,
     waiting: BTreeMap<Key, Waker>,
 }
@@ -130,7 +130,7 @@ pub(crate) struct Waiters {
 /// A place among waiters: the mark and a unique number.
 type Key = (u64, u64);
 
-impl Waiters {
+impl MarkWaiters {
     /// Wakes `waker` when the mark is reached. A future that waits again keeps its place.
     ///
     /// Returns the replaced waker. Dropping a waker may drop a task, so the caller must do that outside its lock.
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn a_future_that_waits_again_or_leaves_takes_no_second_place() {
-        let (mut waiters, waker) = (Waiters::default(), Waker::noop());
+        let (mut waiters, waker) = (MarkWaiters::default(), Waker::noop());
         let (mut first, mut second) = (None, None);
         for round in 0..10 {
             let replaced = [(&mut second, 7), (&mut first, 5)]

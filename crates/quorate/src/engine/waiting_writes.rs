@@ -15,7 +15,7 @@ use quorate_core::Time;
 use smallvec::SmallVec;
 
 use crate::base::BoxFuture;
-use crate::engine::host::{Host, Pending, State, refused_write};
+use crate::engine::state::{Engine, EngineState, Pending, refused_write};
 use crate::errors::{ClientWriteError, Fatal, PreconditionFailed, RaftError};
 use crate::log_id::LogId;
 use crate::runtime::OneshotSender;
@@ -34,12 +34,12 @@ pub(crate) type Writes<C> = SmallVec<[Write<C>; 1]>;
 type Entered<C> = Result<(), RaftError<C, ClientWriteError<C>>>;
 
 /// The writes of one call. They are added to the log together.
-pub(crate) struct Offer<C: RaftTypeConfig> {
+pub(crate) struct Submission<C: RaftTypeConfig> {
     pub(crate) writes: Writes<C>,
     pub(crate) option: WriteOption<C>,
 }
 
-impl<C: RaftTypeConfig> Offer<C> {
+impl<C: RaftTypeConfig> Submission<C> {
     /// Notifies the clients if this node did not accept the writes.
     fn conclude(self, entered: Entered<C>) -> Result<(), Fatal<C>> {
         match entered {
@@ -56,23 +56,23 @@ impl<C: RaftTypeConfig> Offer<C> {
 }
 
 /// Writes that the log loop adds to the log next.
-pub(crate) struct Inbox<C: RaftTypeConfig>(Mutex<Slot<C>>);
+pub(crate) struct WriteInbox<C: RaftTypeConfig>(Mutex<InboxState<C>>);
 
-struct Slot<C: RaftTypeConfig> {
+struct InboxState<C: RaftTypeConfig> {
     writes: Vec<Write<C>>,
     /// How many more writes the log has room for. 0 if this node accepts none, or if others wait for room.
     room: usize,
 }
 
-impl<C: RaftTypeConfig> Default for Inbox<C> {
+impl<C: RaftTypeConfig> Default for WriteInbox<C> {
     fn default() -> Self {
-        Self(Mutex::new(Slot { writes: Vec::new(), room: 0 }))
+        Self(Mutex::new(InboxState { writes: Vec::new(), room: 0 }))
     }
 }
 
-impl<C: RaftTypeConfig> Inbox<C> {
+impl<C: RaftTypeConfig> WriteInbox<C> {
     /// Adds the writes. Returns the offer if there is no room, or if it has conditions.
-    fn push(&self, mut offer: Offer<C>) -> Result<(), Offer<C>> {
+    fn push(&self, mut offer: Submission<C>) -> Result<(), Submission<C>> {
         let mut slot = self.lock();
         let room = slot.room.checked_sub(offer.writes.len()).filter(|_| offer.option.is_free());
         let Some(room) = room else { return Err(offer) };
@@ -91,14 +91,14 @@ impl<C: RaftTypeConfig> Inbox<C> {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Slot<C>> {
+    fn lock(&self) -> MutexGuard<'_, InboxState<C>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// An offer that waits for room, and its caller. The caller of an offer from the inbox does not wait.
-pub(crate) struct Waiting<C: RaftTypeConfig> {
-    offer: Offer<C>,
+pub(crate) struct WaitingSubmission<C: RaftTypeConfig> {
+    offer: Submission<C>,
     caller: Option<OneshotSenderOf<C, Result<(), Fatal<C>>>>,
 }
 
@@ -107,7 +107,7 @@ pub(crate) struct WaitingWrites<C: RaftTypeConfig> {
     /// The number of the first offer. The others have the following ones.
     first: u64,
     /// `None` for withdrawn offers, but the first one still waits.
-    offers: VecDeque<Option<Waiting<C>>>,
+    offers: VecDeque<Option<WaitingSubmission<C>>>,
 }
 
 impl<C: RaftTypeConfig> Default for WaitingWrites<C> {
@@ -122,14 +122,14 @@ impl<C: RaftTypeConfig> WaitingWrites<C> {
     }
 
     /// Adds an offer after all others, and returns its number.
-    fn push(&mut self, waiting: Waiting<C>) -> u64 {
+    fn push(&mut self, waiting: WaitingSubmission<C>) -> u64 {
         let number = self.first.saturating_add(self.offers.len() as u64);
         self.offers.push_back(Some(waiting));
         number
     }
 
     /// Removes and returns the first offer.
-    fn pop(&mut self) -> Option<Waiting<C>> {
+    fn pop(&mut self) -> Option<WaitingSubmission<C>> {
         let waiting = self.offers.pop_front().flatten();
         self.first = self.first.saturating_add(1);
         self.skip_withdrawn();
@@ -137,7 +137,7 @@ impl<C: RaftTypeConfig> WaitingWrites<C> {
     }
 
     /// Withdraws an offer, unless it no longer waits.
-    fn withdraw(&mut self, number: u64) -> Option<Waiting<C>> {
+    fn withdraw(&mut self, number: u64) -> Option<WaitingSubmission<C>> {
         let at = usize::try_from(number.checked_sub(self.first)?).ok()?;
         let waiting = self.offers.get_mut(at)?.take();
         self.skip_withdrawn();
@@ -153,14 +153,14 @@ impl<C: RaftTypeConfig> WaitingWrites<C> {
 }
 
 /// An offer that waited, and its result. The caller and the clients are notified outside the lock.
-pub(crate) struct Admitted<C: RaftTypeConfig> {
-    waiting: Waiting<C>,
+pub(crate) struct AdmittedWrites<C: RaftTypeConfig> {
+    waiting: WaitingSubmission<C>,
     entered: Entered<C>,
 }
 
-impl<C: RaftTypeConfig> Admitted<C> {
+impl<C: RaftTypeConfig> AdmittedWrites<C> {
     pub(crate) fn tell(self) {
-        let Self { waiting: Waiting { offer, caller }, entered } = self;
+        let Self { waiting: WaitingSubmission { offer, caller }, entered } = self;
         let outcome = offer.conclude(entered);
         // The caller may have given up.
         let _ = caller.map(|caller| caller.send(outcome));
@@ -172,22 +172,22 @@ impl<C: RaftTypeConfig> Admitted<C> {
 /// That call is rare and large. In a box, it leaves the caller's future small.
 #[inline]
 pub(crate) fn propose_one<C: RaftTypeConfig>(
-    host: &Host<C>,
+    engine: &Engine<C>,
     write: Write<C>,
 ) -> Option<BoxFuture<'_, Result<(), Fatal<C>>>> {
-    let mut slot = host.inbox.lock();
+    let mut slot = engine.inbox.lock();
     let Some(room) = slot.room.checked_sub(1) else {
         drop(slot);
-        let offer = Offer { writes: Writes::<C>::from_buf([write]), option: WriteOption::default() };
-        return Some(Box::pin(propose(host, offer)));
+        let offer = Submission { writes: Writes::<C>::from_buf([write]), option: WriteOption::default() };
+        return Some(Box::pin(propose(engine, offer)));
     };
     let is_first = slot.writes.is_empty();
     slot.room = room;
     slot.writes.push(write);
     drop(slot);
-    host.counting.message(RaftMsgName::ClientWrite);
+    engine.counting.message(RaftMsgName::ClientWrite);
     if is_first {
-        host.log_work.raise();
+        engine.log_work.raise();
     }
     None
 }
@@ -195,72 +195,75 @@ pub(crate) fn propose_one<C: RaftTypeConfig>(
 /// Proposes the writes, or tells their clients why this node does not accept them. Waits for room in the log.
 ///
 /// If the call is dropped while it waits, nothing is proposed, unless the writes were just added to the log.
-pub(crate) async fn propose<C: RaftTypeConfig>(host: &Host<C>, offer: Offer<C>) -> Result<(), Fatal<C>> {
-    host.counting.message(RaftMsgName::ClientWrite);
-    let Err(mut offer) = host.inbox.push(offer) else {
-        host.log_work.raise();
+pub(crate) async fn propose<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    offer: Submission<C>,
+) -> Result<(), Fatal<C>> {
+    engine.counting.message(RaftMsgName::ClientWrite);
+    let Err(mut offer) = engine.inbox.push(offer) else {
+        engine.log_work.raise();
         return Ok(());
     };
-    let entered = host.take(|state| {
+    let entered = engine.take(|state| {
         // These came first.
-        state.enter_inbox(host);
+        state.enter_inbox(engine);
         let began = C::now();
-        let now = host.time_of(began);
+        let now = engine.time_of(began);
         if let Some(fatal) = &state.stopped {
             Ok(Err(RaftError::Fatal(fatal.clone())))
         } else if state.waiting_writes.is_empty() && state.can_answer_writes(now) {
             let entered = state.enter(now, &mut offer);
-            host.counting.stepped(began, &state.replica, &[]);
+            engine.counting.stepped(began, &state.replica, &[]);
             Ok(entered)
         } else {
             let (caller, outcome) = C::oneshot();
-            let offer = Offer { writes: take(&mut offer.writes), option: take(&mut offer.option) };
-            Err((state.waiting_writes.push(Waiting { offer, caller: Some(caller) }), outcome))
+            let offer = Submission { writes: take(&mut offer.writes), option: take(&mut offer.option) };
+            Err((state.waiting_writes.push(WaitingSubmission { offer, caller: Some(caller) }), outcome))
         }
     });
-    host.log_work.raise();
+    engine.log_work.raise();
     let (number, outcome) = match entered {
         Ok(entered) => return offer.conclude(entered),
         Err(waits) => waits,
     };
-    let mut place = Place { host, number: Some(number) };
+    let mut place = SubmissionGuard { engine, number: Some(number) };
     let outcome = outcome.await;
     place.number = None;
     match outcome {
         Ok(outcome) => outcome,
-        Err(_) => Err(host.lost_answer().await),
+        Err(_) => Err(engine.lost_answer().await),
     }
 }
 
 /// Withdraws an offer when its call is dropped.
-struct Place<'a, C: RaftTypeConfig> {
-    host: &'a Host<C>,
+struct SubmissionGuard<'a, C: RaftTypeConfig> {
+    engine: &'a Engine<C>,
     number: Option<u64>,
 }
 
-impl<C: RaftTypeConfig> Drop for Place<'_, C> {
+impl<C: RaftTypeConfig> Drop for SubmissionGuard<'_, C> {
     fn drop(&mut self) {
         if let Some(number) = self.number {
             // Returned, so that the payloads are dropped outside the lock.
-            self.host.take(|state| state.waiting_writes.withdraw(number));
+            self.engine.take(|state| state.waiting_writes.withdraw(number));
         }
     }
 }
 
-impl<C: RaftTypeConfig> State<C> {
+impl<C: RaftTypeConfig> EngineState<C> {
     /// Whether writes need not wait: there is room for them, or this node refuses them anyway. A sole voter refuses
     /// none during its election.
     fn can_answer_writes(&self, now: Time) -> bool {
         !self.is_about_to_lead() && (self.room() > 0 || self.replica.refusal(now).is_some())
     }
 
-    /// Whether the next [`Host::step`] handles waiting writes.
-    pub(crate) fn admits_writes(&self, host: &Host<C>) -> bool {
-        !self.waiting_writes.is_empty() && self.can_answer_writes(host.now())
+    /// Whether the next [`Engine::step`] handles waiting writes.
+    pub(crate) fn admits_writes(&self, engine: &Engine<C>) -> bool {
+        !self.waiting_writes.is_empty() && self.can_answer_writes(engine.now())
     }
 
     /// Adds writes to the log. If that fails, the offer is unchanged.
-    fn enter(&mut self, now: Time, offer: &mut Offer<C>) -> Entered<C> {
+    fn enter(&mut self, now: Time, offer: &mut Submission<C>) -> Entered<C> {
         let WriteOption { leader, last_log_id } = &offer.option;
         let leading = self.replica.leading().map(|leader| &leader.first().leader_id);
         if leader.is_some() && leading.is_some() && leader.as_ref() != leading {
@@ -291,9 +294,9 @@ impl<C: RaftTypeConfig> State<C> {
         }
     }
 
-    /// Adds the writes of the inbox to the log, for example before a later call has an effect. If this node does not accept them, the next [`Host::step`] notifies their
+    /// Adds the writes of the inbox to the log, for example before a later call has an effect. If this node does not accept them, the next [`Engine::step`] notifies their
     /// clients.
-    pub(crate) fn enter_inbox(&mut self, host: &Host<C>) {
+    pub(crate) fn enter_inbox(&mut self, engine: &Engine<C>) {
         let accepts =
             self.stopped.is_none() && self.waiting_writes.is_empty() && self.replica.role_refusal().is_none();
         if !replace(&mut self.inbox_is_open, accepts) && !accepts {
@@ -301,18 +304,19 @@ impl<C: RaftTypeConfig> State<C> {
             return;
         }
         let mut writes = take(&mut self.entering);
-        host.inbox.take(if accepts { self.room() } else { 0 }, &mut writes);
+        engine.inbox.take(if accepts { self.room() } else { 0 }, &mut writes);
         let count = writes.len();
         if count > 0 {
             let began = C::now();
-            match self.propose(host.time_of(began), count) {
+            match self.propose(engine.time_of(began), count) {
                 Ok(last) => self.queue(last, writes.drain(..)),
                 Err(_) => {
-                    let offer = Offer { writes: take(&mut writes).into(), option: WriteOption::default() };
-                    self.waiting_writes.push(Waiting { offer, caller: None });
+                    let offer =
+                        Submission { writes: take(&mut writes).into(), option: WriteOption::default() };
+                    self.waiting_writes.push(WaitingSubmission { offer, caller: None });
                 }
             }
-            host.counting.stepped(began, &self.replica, &[]);
+            engine.counting.stepped(began, &self.replica, &[]);
             // Keep no memory that only a burst needed.
             writes.shrink_to(count.saturating_mul(4).max(256));
         }
@@ -320,14 +324,14 @@ impl<C: RaftTypeConfig> State<C> {
     }
 
     /// Handles waiting writes in order, as long as there is room.
-    pub(crate) fn admit_writes(&mut self, now: Time) -> Vec<Admitted<C>> {
+    pub(crate) fn admit_writes(&mut self, now: Time) -> Vec<AdmittedWrites<C>> {
         let mut admitted = Vec::new();
         while !self.waiting_writes.is_empty()
             && self.can_answer_writes(now)
             && let Some(mut waiting) = self.waiting_writes.pop()
         {
             let entered = self.enter(now, &mut waiting.offer);
-            admitted.push(Admitted { waiting, entered });
+            admitted.push(AdmittedWrites { waiting, entered });
         }
         admitted
     }

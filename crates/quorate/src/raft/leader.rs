@@ -68,11 +68,11 @@ where
     /// Send time of the newest request that a quorum has acknowledged. `None` before the first one, and after the
     /// leadership ended.
     pub fn last_quorum_acked(&self) -> Option<InstantOf<C>> {
-        let host = &self.raft.inner.host;
-        let now = host.now();
-        host.look(|state| {
+        let engine = &self.raft.inner.engine;
+        let now = engine.now();
+        engine.look(|state| {
             let acked = state.replica.quorum_acked(now).filter(|_| state.leads_as() == Some(&self.leader_id));
-            acked.map(|acked| host.instant_of(acked))
+            acked.map(|acked| engine.instant_of(acked))
         })
     }
 }
@@ -99,8 +99,8 @@ where
     ///
     /// Does not ask a quorum: another node may already lead.
     pub fn as_leader(&self) -> Result<Leader<C, SM>, ForwardToLeader<C>> {
-        let host = &self.inner.host;
-        let leader_id = host.look(|state| match state.leads_as() {
+        let engine = &self.inner.engine;
+        let leader_id = engine.look(|state| match state.leads_as() {
             Some(leader_id) => Ok(leader_id.clone()),
             None if state.stopped.is_some() => Err(ForwardToLeader::empty()),
             None => Err(state.forward_to_leader()),
@@ -130,7 +130,7 @@ impl<C: RaftTypeConfig> WatchChangeHandle<C> {
 }
 
 /// Values of a watch, starting with the current one.
-struct Changes<C, T>
+struct WatchValues<C, T>
 where
     C: RaftTypeConfig,
     T: OptionalSend + OptionalSync,
@@ -141,7 +141,7 @@ where
     closed: OneshotReceiverOf<C, ()>,
 }
 
-impl<C, T> Changes<C, T>
+impl<C, T> WatchValues<C, T>
 where
     C: RaftTypeConfig,
     T: OptionalSend + OptionalSync + Clone,
@@ -227,7 +227,7 @@ where
     fn follow<T, Fut>(
         &self,
         mut watch: WatchReceiverOf<C, T>,
-        follower: impl FnOnce(Changes<C, T>) -> Fut,
+        follower: impl FnOnce(WatchValues<C, T>) -> Fut,
     ) -> WatchChangeHandle<C>
     where
         T: OptionalSend + OptionalSync + Clone,
@@ -235,7 +235,7 @@ where
     {
         let first = Some(watch.borrow_and_update().clone());
         let (close, closed) = C::oneshot();
-        let task = C::spawn(follower(Changes { watch, first, closed }));
+        let task = C::spawn(follower(WatchValues { watch, first, closed }));
         WatchChangeHandle { running: Some((close, task)) }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate_core::{Options, Standing};
+use quorate_core::{Options, VoterAttributes};
 
 use crate::engine::clock::random;
-use crate::engine::host::{Host, State, forward_of};
+use crate::engine::state::{Engine, EngineState, forward_of};
 use crate::errors::{AllowNextRevertError, Fatal, NodeNotFound, Operation};
 use crate::stats::counting::{ExternalCommandName, RaftMsgName};
 use crate::type_config::RaftTypeConfig;
@@ -14,12 +14,12 @@ use crate::vote::RaftVote;
 
 /// Triggers actions that a timer or a policy otherwise starts. Calls return without waiting for the action to finish.
 pub struct Trigger<'r, C: RaftTypeConfig> {
-    host: &'r Arc<Host<C>>,
+    engine: &'r Arc<Engine<C>>,
 }
 
 impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
-    pub(crate) fn new(host: &'r Arc<Host<C>>) -> Self {
-        Self { host }
+    pub(crate) fn new(engine: &'r Arc<Engine<C>>) -> Self {
+        Self { engine }
     }
 
     /// Starts an election at once, after a round of pre-votes if `pre_vote`. Does nothing on a leader, or on a learner
@@ -33,11 +33,11 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
 
     /// Does what the node's timers would do now, even if they are off: for one clock that drives many nodes.
     pub async fn tick(&self) -> Result<(), Fatal<C>> {
-        if let Some(fatal) = self.host.stopped() {
+        if let Some(fatal) = self.engine.stopped() {
             return Err(fatal);
         }
         let random = random::<C>();
-        self.host.step(|state, now| state.replica.timeout(now, random));
+        self.engine.step(|state, now| state.replica.timeout(now, random));
         Ok(())
     }
 
@@ -48,7 +48,7 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
             state.replica.leading().is_some()
         })?;
         if leads {
-            self.host.recording.tell(|recorder| recorder.increment_heartbeat());
+            self.engine.recording.tell(|recorder| recorder.increment_heartbeat());
         }
         Ok(())
     }
@@ -74,7 +74,7 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
 
     /// Transfers leadership to the voter `to`. Does nothing unless this node leads. Warns if `to` is not another voter.
     pub async fn transfer_leader(&self, to: C::NodeId) -> Result<(), Fatal<C>> {
-        let reset = self.host.config.reset_backoff_on_transfer_leader.unwrap_or(true);
+        let reset = self.engine.config.reset_backoff_on_transfer_leader.unwrap_or(true);
         self.step(ExternalCommandName::TriggerTransferLeader, |state, now| {
             if let Some(peer) = state.peers.iter().find(|peer| reset && peer.id == to) {
                 peer.retry();
@@ -140,13 +140,13 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
     fn step<T>(
         &self,
         name: ExternalCommandName,
-        f: impl FnOnce(&mut State<C>, quorate_core::Time) -> T,
+        f: impl FnOnce(&mut EngineState<C>, quorate_core::Time) -> T,
     ) -> Result<T, Fatal<C>> {
-        self.host.counting.message(RaftMsgName::ExternalCommand(name));
-        match self.host.stopped() {
+        self.engine.counting.message(RaftMsgName::ExternalCommand(name));
+        match self.engine.stopped() {
             Some(fatal) => Err(fatal),
-            None => Ok(self.host.step(|state, now| {
-                state.enter_inbox(self.host);
+            None => Ok(self.engine.step(|state, now| {
+                state.enter_inbox(self.engine);
                 f(state, now)
             })),
         }
@@ -158,19 +158,19 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
 /// Each takes effect at once and lasts until it is switched again or the node stops.
 /// [`Raft::config`](crate::Raft::config) still returns the initial settings. On a stopped node the switches do nothing.
 pub struct RuntimeConfigHandle<'r, C: RaftTypeConfig> {
-    host: &'r Host<C>,
+    engine: &'r Engine<C>,
 }
 
 impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
-    pub(crate) fn new(host: &'r Host<C>) -> Self {
-        Self { host }
+    pub(crate) fn new(engine: &'r Engine<C>) -> Self {
+        Self { engine }
     }
 
     /// Turns the node's timers on or off. Without them there are no elections, heartbeats or other timeouts. See
     /// [`Config::enable_tick`](crate::Config::enable_tick).
     pub fn tick(&self, enabled: bool) {
-        self.host.step(|state, _| state.tick_enabled = enabled);
-        self.host.clock_work.raise();
+        self.engine.step(|state, _| state.tick_enabled = enabled);
+        self.engine.clock_work.raise();
     }
 
     /// Turns a leader's automatic heartbeats on or off. See
@@ -187,7 +187,7 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     /// Lets a leader accept writes although no quorum has confirmed it within its lease. They then wait for a quorum. By default
     /// they fail at once, with [`LeaseExpired`](crate::errors::ForwardReason::LeaseExpired).
     pub fn write_without_lease(&self, enabled: bool) {
-        self.host.step(|state, _| state.replica.set_propose_without_lease(enabled));
+        self.engine.step(|state, _| state.replica.set_propose_without_lease(enabled));
     }
 
     /// Turns pre-votes before an election on or off. See [`Config::enable_pre_vote`](crate::Config::enable_pre_vote).
@@ -199,33 +199,39 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     ///
     /// A log-only node must be told that it is one before it runs: create it with [`Raft::build`](crate::Raft::build), call this,
     /// and then [`Raft::run`](crate::Raft::run). The others must know it before that node votes. Have at most one log-only voter.
-    pub fn standings(&self, standings: impl IntoIterator<Item = (C::NodeId, Standing)>) {
+    pub fn voter_attributes(&self, standings: impl IntoIterator<Item = (C::NodeId, VoterAttributes)>) {
         let standings: Vec<_> = standings.into_iter().collect();
-        self.host.step(|state, _| state.replica.set_standings(standings));
+        self.engine.step(|state, _| state.replica.set_voter_attributes(standings));
+    }
+
+    /// Former name of [`voter_attributes`](Self::voter_attributes).
+    #[deprecated(note = "renamed to `voter_attributes`")]
+    pub fn standings(&self, standings: impl IntoIterator<Item = (C::NodeId, VoterAttributes)>) {
+        self.voter_attributes(standings)
     }
 
     /// Whether the node's timers are on.
     pub fn is_tick_enabled(&self) -> bool {
-        self.host.look(|state| state.tick_enabled)
+        self.engine.look(|state| state.tick_enabled)
     }
 
     /// Whether a leader sends heartbeats automatically.
     pub fn is_heartbeat_enabled(&self) -> bool {
-        self.host.look(|state| state.replica.options().heartbeat)
+        self.engine.look(|state| state.replica.options().heartbeat)
     }
 
     /// Whether the node starts elections after an election timeout.
     pub fn is_elect_enabled(&self) -> bool {
-        self.host.look(|state| state.replica.options().elect)
+        self.engine.look(|state| state.replica.options().elect)
     }
 
     /// Whether the node requests pre-votes before an election.
     pub fn is_pre_vote_enabled(&self) -> bool {
-        self.host.look(|state| state.replica.options().pre_vote)
+        self.engine.look(|state| state.replica.options().pre_vote)
     }
 
     /// Changes a setting. The step also wakes the clock loop if the next deadline is now earlier.
     fn set(&self, change: impl FnOnce(&mut Options)) {
-        self.host.step(|state, _| change(state.replica.options_mut()));
+        self.engine.step(|state, _| change(state.replica.options_mut()));
     }
 }

@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use futures_util::{Stream, StreamExt, stream};
 use quorate_core::message::{
-    Append, AppendReply, EntryIds, Held, Reply, Transfer, TransferRefusal, VoteReply,
+    Append, AppendReply, EntryIds, PurgeWatermark, Reply, Transfer, TransferRefusal, VoteReply,
 };
 use quorate_core::{Install, Placed, Time};
 
@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::OptionalSend;
-use crate::engine::apply::{Incoming, Offer};
+use crate::engine::apply::{AcceptedSnapshot, Incoming};
 use crate::engine::clock::random;
-use crate::engine::host::{Host, Pending, State, ids_of, placed_of};
 use crate::engine::publish::fatal_of;
+use crate::engine::state::{Engine, EngineState, Pending, ids_of, placed_of};
 use crate::entry::RaftEntry;
 use crate::errors::{Fatal, RaftError, StorageError};
 use crate::log_id::LogIdOptionExt;
@@ -52,9 +52,9 @@ where
         &self,
         rpc: AppendEntriesRequest<C>,
     ) -> Result<AppendEntriesResponse<C>, RaftError<C>> {
-        let host = &self.inner.host;
-        let Reply { message, after } = accept(host, rpc).map_err(RaftError::Fatal)?;
-        host.flushed(after).await.map_err(RaftError::Fatal)?;
+        let engine = &self.inner.engine;
+        let Reply { message, after } = accept(engine, rpc).map_err(RaftError::Fatal)?;
+        engine.flushed(after).await.map_err(RaftError::Fatal)?;
         Ok(match message {
             AppendReply::Success(_) => AppendEntriesResponse::Success,
             AppendReply::Conflict => AppendEntriesResponse::Conflict,
@@ -63,17 +63,29 @@ where
     }
 
     /// On a leader: the entries that all voters with a state hold. Log-only voters ask for this now and then, and pass the
-    /// response to [`note_held`](Self::note_held). `None` on any other node.
+    /// response to [`set_purge_watermark`](Self::set_purge_watermark). `None` on any other node.
     ///
-    /// [`standings`](crate::raft::RuntimeConfigHandle::standings) says which voters are log-only. Such a voter keeps its log until
+    /// [`voter_attributes`](crate::raft::RuntimeConfigHandle::voter_attributes) says which voters are log-only. Such a voter keeps its log until
     /// it knows this.
-    pub fn held(&self) -> Option<Held<C::LeaderId>> {
-        self.inner.host.step(|state, _| state.replica.held())
+    pub fn purge_watermark(&self) -> Option<PurgeWatermark<C::LeaderId>> {
+        self.inner.engine.step(|state, _| state.replica.purge_watermark())
+    }
+
+    /// Former name of [`purge_watermark`](Self::purge_watermark).
+    #[deprecated(note = "renamed to `purge_watermark`")]
+    pub fn held(&self) -> Option<PurgeWatermark<C::LeaderId>> {
+        self.purge_watermark()
     }
 
     /// Lets a log-only voter purge entries that all voters with a state hold, as the leader said. No other node needs this.
-    pub fn note_held(&self, held: &Held<C::LeaderId>) {
-        self.inner.host.step(|state, _| state.replica.note_held(held));
+    pub fn set_purge_watermark(&self, held: &PurgeWatermark<C::LeaderId>) {
+        self.inner.engine.step(|state, _| state.replica.set_purge_watermark(held));
+    }
+
+    /// Former name of [`set_purge_watermark`](Self::set_purge_watermark).
+    #[deprecated(note = "renamed to `set_purge_watermark`")]
+    pub fn note_held(&self, held: &PurgeWatermark<C::LeaderId>) {
+        self.set_purge_watermark(held)
     }
 
     /// Handles a leader's stream of append requests. Each request is accepted as it arrives. The responses are in
@@ -85,12 +97,12 @@ where
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + 'static,
     {
-        let open = (self.inner.host.clone(), Box::pin(stream.fuse()), VecDeque::new());
+        let open = (self.inner.engine.clone(), Box::pin(stream.fuse()), VecDeque::new());
         let answers = stream::unfold(Some(open), |open| async {
-            let (host, mut requests, mut later) = open?;
-            let answer = next_answer(&host, &mut requests, &mut later).await?;
+            let (engine, mut requests, mut later) = open?;
+            let answer = next_answer(&engine, &mut requests, &mut later).await?;
             let goes_on = matches!(answer, Ok(Ok(_)));
-            Some((answer, goes_on.then_some((host, requests, later))))
+            Some((answer, goes_on.then_some((engine, requests, later))))
         });
         Box::pin(answers.fuse())
     }
@@ -100,20 +112,20 @@ where
     /// A node that hears from a leader refuses, unless that leader asked for the election (thesis §4.2.3, §3.10).
     /// Cancel safe: a granted vote stays granted.
     pub async fn vote(&self, rpc: VoteRequest<C>) -> Result<VoteResponse<C>, RaftError<C>> {
-        let host = &self.inner.host;
-        host.recording.tell(|recorder| recorder.increment_vote());
-        host.counting.message(RaftMsgName::RequestVote);
+        let engine = &self.inner.engine;
+        engine.recording.tell(|recorder| recorder.increment_vote());
+        engine.counting.message(RaftMsgName::RequestVote);
         let request = vote_request_of(rpc);
-        let Reply { message, after } = step(host, |state, now| state.replica.vote_request(now, &request))?;
-        host.flushed(after).await.map_err(RaftError::Fatal)?;
+        let Reply { message, after } = step(engine, |state, now| state.replica.vote_request(now, &request))?;
+        engine.flushed(after).await.map_err(RaftError::Fatal)?;
         Ok(vote_response_of(message))
     }
 
     /// Handles a pre-vote request: returns whether this node would grant its vote (thesis §9.6). Changes nothing.
     pub async fn pre_vote(&self, rpc: VoteRequest<C>) -> Result<VoteResponse<C>, RaftError<C>> {
-        self.inner.host.counting.message(RaftMsgName::RequestPreVote);
+        self.inner.engine.counting.message(RaftMsgName::RequestPreVote);
         let request = vote_request_of(rpc);
-        let reply = step(&self.inner.host, |state, now| state.replica.pre_vote(now, &request))?;
+        let reply = step(&self.inner.engine, |state, now| state.replica.pre_vote(now, &request))?;
         Ok(vote_response_of(reply))
     }
 
@@ -129,14 +141,14 @@ where
         snapshot: SmSnapshotOf<C, SM>,
     ) -> Result<SnapshotResponse<C>, Fatal<C>> {
         let inner = &self.inner;
-        inner.host.counting.message(RaftMsgName::InstallSnapshot);
-        let parts = (inner.host.clone(), inner.installing.clone(), inner.incoming.clone());
+        inner.engine.counting.message(RaftMsgName::InstallSnapshot);
+        let parts = (inner.engine.clone(), inner.installing.clone(), inner.incoming.clone());
         // In its own task, so that the lock is held until the snapshot is installed, even if the caller is dropped. The
         // task has no handle of the node, so a node without handles stops even while it installs.
         let installed = C::spawn(install(parts, vote.to_owned_vote(), snapshot));
         match installed.await {
             Ok(result) => result,
-            Err(_) => Err(fatal_of(&self.inner.host)),
+            Err(_) => Err(fatal_of(&self.inner.engine)),
         }
     }
 
@@ -147,21 +159,21 @@ where
         &self,
         req: TransferLeaderRequest<C>,
     ) -> Result<TransferLeaderResponse<C>, Fatal<C>> {
-        let host = &self.inner.host;
-        host.counting.message(RaftMsgName::HandleTransferLeader);
+        let engine = &self.inner.engine;
+        engine.counting.message(RaftMsgName::HandleTransferLeader);
         let request = Transfer {
             from: req.from_leader().to_owned_vote(),
             to: req.to_node_id().clone(),
             last: req.last_log_id().cloned(),
         };
-        step(host, |state, _| state.replica.transfer_request(&request)).map_err(RaftError::unwrap_fatal)?;
-        if request.to != host.id {
+        step(engine, |state, _| state.replica.transfer_request(&request)).map_err(RaftError::unwrap_fatal)?;
+        if request.to != engine.id {
             return Ok(Ok(()));
         }
-        let deadline = C::now() + Duration::from_millis(host.config.election_timeout_min);
+        let deadline = C::now() + Duration::from_millis(engine.config.election_timeout_min);
         loop {
             let random = random::<C>();
-            let (outcome, flushed) = step(host, |state, now| {
+            let (outcome, flushed) = step(engine, |state, now| {
                 let outcome = state.replica.transfer_outcome(&request);
                 if outcome == Some(Ok(())) {
                     state.replica.take_over(now, random);
@@ -173,21 +185,21 @@ where
                 Some(outcome) => return Ok(outcome.map_err(|refusal| transfer_error(&request, refusal))),
                 None => {
                     // The missing vote or entries arrive with a write.
-                    let next = host.flushed(flushed.saturating_add(1));
+                    let next = engine.flushed(flushed.saturating_add(1));
                     let Ok(Ok(())) = C::timeout_at(deadline, next).await else { break };
                 }
             }
         }
-        let flushed = host.look(|state| state.replica.flush_point().last.clone());
+        let flushed = engine.look(|state| state.replica.flush_point().last.clone());
         Ok(Err(transfer_error(&request, TransferRefusal::LogNotFlushed(flushed))))
     }
 }
 
 fn step<C: RaftTypeConfig, T>(
-    host: &Host<C>,
-    f: impl FnOnce(&mut State<C>, Time) -> T,
+    engine: &Engine<C>,
+    f: impl FnOnce(&mut EngineState<C>, Time) -> T,
 ) -> Result<T, RaftError<C>> {
-    host.step(|state, now| match &state.stopped {
+    engine.step(|state, now| match &state.stopped {
         Some(fatal) => Err(RaftError::Fatal(fatal.clone())),
         None => Ok(f(state, now)),
     })
@@ -195,7 +207,7 @@ fn step<C: RaftTypeConfig, T>(
 
 /// Waits for its turn, offers a snapshot to the replica, and waits until it is installed.
 async fn install<C, SM>(
-    (host, installing, incoming): (Arc<Host<C>>, Arc<MutexOf<C, ()>>, Incoming<C, SM>),
+    (engine, installing, incoming): (Arc<Engine<C>>, Arc<MutexOf<C, ()>>, Incoming<C, SM>),
     vote: Vote<C::LeaderId>,
     snapshot: SmSnapshotOf<C, SM>,
 ) -> Result<SnapshotResponse<C>, Fatal<C>>
@@ -206,11 +218,11 @@ where
     let _turn = installing.lock().await;
     let placed = placed_of::<C>(&snapshot.meta.last_membership);
     let Some(last) = snapshot.meta.last_log_id.clone() else {
-        return Ok(SnapshotResponse::new(host.look(|state| vote_of::<C>(state.replica.vote().clone()))));
+        return Ok(SnapshotResponse::new(engine.look(|state| vote_of::<C>(state.replica.vote().clone()))));
     };
     let (tx, rx) = C::oneshot();
-    let mut offer = Some(Offer { snapshot, done: tx });
-    let outcome = step(&host, |state, now| {
+    let mut offer = Some(AcceptedSnapshot { snapshot, done: tx });
+    let outcome = step(&engine, |state, now| {
         let outcome = state.replica.install(now, &vote, &last, placed);
         if outcome == Install::Accepted {
             // A refused offer is dropped outside the lock.
@@ -220,10 +232,10 @@ where
     })
     .map_err(RaftError::unwrap_fatal)?;
     let reply = match outcome {
-        Install::Accepted => match C::AsyncRuntime::select2(rx, host.until_stopped()).await {
+        Install::Accepted => match C::AsyncRuntime::select2(rx, engine.until_stopped()).await {
             Select2::First(Ok(Some(reply))) => reply,
-            Select2::First(_) => return Err(host.lost_answer().await),
-            Select2::Second(()) => return Err(fatal_of(&host)),
+            Select2::First(_) => return Err(engine.lost_answer().await),
+            Select2::Second(()) => return Err(fatal_of(&engine)),
         },
         Install::HigherVote(reply) if reply.message == vote => {
             // The node sent the snapshot to itself. Its own vote would look like success.
@@ -235,17 +247,17 @@ where
         }
         Install::Impossible(why) => return Err(refused(&last, why)),
     };
-    host.flushed(reply.after).await?;
+    engine.flushed(reply.after).await?;
     Ok(SnapshotResponse::new(vote_of::<C>(reply.message)))
 }
 
 /// Adds a leader's entries to the log. The reply must wait until the write is durable.
 fn accept<C: RaftTypeConfig>(
-    host: &Host<C>,
+    engine: &Engine<C>,
     rpc: AppendEntriesRequest<C>,
 ) -> Result<Reply<AppendReply<C::LeaderId>>, Fatal<C>> {
-    host.recording.tell(|recorder| recorder.increment_append());
-    host.counting.message(RaftMsgName::AppendEntries);
+    engine.recording.tell(|recorder| recorder.increment_append());
+    engine.counting.message(RaftMsgName::AppendEntries);
     let AppendEntriesRequest { vote, prev_log_id, mut entries, leader_commit } = rpc;
     let vote = vote.to_owned_vote();
     let first = prev_log_id.next_index();
@@ -258,7 +270,7 @@ fn accept<C: RaftTypeConfig>(
         }
         if ids.push(log_id).is_err() {
             // No correct leader sends this. Nothing is accepted, and the sender receives a conflict.
-            tracing::error!(id = %host.id, prev = ?prev_log_id, "rejected entries that are not consecutive");
+            tracing::error!(id = %engine.id, prev = ?prev_log_id, "rejected entries that are not consecutive");
             return Ok(Reply { message: AppendReply::Conflict, after: 0 });
         }
     }
@@ -266,7 +278,7 @@ fn accept<C: RaftTypeConfig>(
         memberships.iter().map(|(log_id, m)| Placed::new(Some(log_id.clone()), ids_of::<C>(m))).collect();
     let append = Append { vote, prev: prev_log_id, entries: ids, memberships: placed, commit: leader_commit };
     // Entries that this node already has stay in `entries` and are dropped outside the lock.
-    host.step(|state, now| {
+    engine.step(|state, now| {
         if let Some(fatal) = &state.stopped {
             return Err(fatal.clone());
         }
@@ -292,16 +304,16 @@ type Accepted<C> = (Option<LogIdOf<C>>, Result<Reply<AppendReply<LeaderIdOf<C>>>
 ///
 /// `StreamExt::buffered` would do the same, but makes its task yield for each request.
 async fn next_answer<C: RaftTypeConfig>(
-    host: &Host<C>,
+    engine: &Engine<C>,
     requests: &mut (impl Stream<Item = AppendEntriesRequest<C>> + Unpin),
     later: &mut VecDeque<Accepted<C>>,
 ) -> Option<Result<StreamAppendResult<C>, Fatal<C>>> {
-    let take = |rpc: AppendEntriesRequest<C>| (rpc.prev_log_id.clone(), accept(host, rpc));
+    let take = |rpc: AppendEntriesRequest<C>| (rpc.prev_log_id.clone(), accept(engine, rpc));
     let oldest = match later.pop_front() {
         Some(oldest) => oldest,
         None => take(requests.next().await?),
     };
-    let mut answer = pin!(answer_when_durable(host, oldest));
+    let mut answer = pin!(answer_when_durable(engine, oldest));
     poll_fn(|cx| {
         while later.len() + 1 < STREAM_INFLIGHT_MAX
             && let Poll::Ready(Some(rpc)) = requests.poll_next_unpin(cx)
@@ -314,11 +326,11 @@ async fn next_answer<C: RaftTypeConfig>(
 }
 
 async fn answer_when_durable<C: RaftTypeConfig>(
-    host: &Host<C>,
+    engine: &Engine<C>,
     (prev, accepted): Accepted<C>,
 ) -> Result<StreamAppendResult<C>, Fatal<C>> {
     let Reply { message, after } = accepted?;
-    host.flushed(after).await?;
+    engine.flushed(after).await?;
     Ok(match message {
         AppendReply::Success(matched) => Ok(matched),
         AppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_of::<C>(vote))),

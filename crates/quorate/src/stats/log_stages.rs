@@ -55,13 +55,13 @@ struct Mark<I> {
 
 /// The newest marks of one stage.
 #[derive(Debug, Clone)]
-struct Marks<I> {
+struct StageMarks<I> {
     /// Start of the oldest mark.
     begin: u64,
     marks: VecDeque<Mark<I>>,
 }
 
-impl<I: Copy> Marks<I> {
+impl<I: Copy> StageMarks<I> {
     fn end(&self) -> u64 {
         self.marks.back().map_or(self.begin, |mark| mark.end)
     }
@@ -109,14 +109,14 @@ impl<I: Copy> Marks<I> {
 /// ranges (see [`Config`](crate::Config)).
 #[derive(Debug, Clone)]
 pub struct LogStages<I: Instant> {
-    stages: [Marks<I>; Stage::COUNT],
+    stages: [StageMarks<I>; Stage::COUNT],
     capacity: usize,
 }
 
 impl<I: Instant> LogStages<I> {
     /// Without any times. `next` is the first index that will be recorded.
     pub(crate) fn new(next: u64, capacity: usize) -> Self {
-        let stages = Stage::ALL.map(|_| Marks { begin: next, marks: VecDeque::new() });
+        let stages = Stage::ALL.map(|_| StageMarks { begin: next, marks: VecDeque::new() });
         Self { stages, capacity: capacity.max(1) }
     }
 

@@ -74,7 +74,7 @@ use crate::entry::RaftEntry;
 use crate::errors::StorageError;
 use crate::membership::Membership;
 use crate::storage::RaftLogStorage;
-use crate::testing::crash::script::{Clock, Found, History, SCRIPTS, Step};
+use crate::testing::crash::script::{CallHistory, Clock, SCRIPTS, StoreCall, StoreContent};
 use crate::type_config::alias::LogIdOf;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 
@@ -178,7 +178,7 @@ where
 
     async fn cut_everywhere(
         opener: &O,
-        steps: &[Step],
+        steps: &[StoreCall],
         draws: u64,
         explored: &mut Explored,
     ) -> Result<(), String> {
@@ -201,7 +201,7 @@ where
 
     async fn kill_then_cut_everywhere(
         opener: &O,
-        steps: &[Step],
+        steps: &[StoreCall],
         explored: &mut Explored,
     ) -> Result<(), String> {
         let (disk, history) = Self::run_whole(opener, steps).await?;
@@ -219,18 +219,18 @@ where
         opener: &O,
         disk: &Disk,
         moment: usize,
-        history: &History<C>,
+        history: &CallHistory<C>,
         explored: &mut Explored,
     ) -> Result<(), String> {
         explored.disks += 2;
         let killed = disk.after_kill(moment);
         let mut store = open(opener, &killed.path()).await?;
-        let read = Found::read(&mut store).await?;
+        let read = StoreContent::read(&mut store).await?;
         history.check(moment, &read)?;
         let left = killed.after_power_cut(killed.changes(), Loss::All);
         drop(store);
         let mut store = open(opener, &left.path()).await?;
-        let found = Found::read(&mut store).await?;
+        let found = StoreContent::read(&mut store).await?;
         found.keeps(&read).map_err(|text| {
             format!("the store is opened and read, and then the power fails: {text}; sync what is returned at the start")
         })
@@ -242,12 +242,12 @@ where
         left: &Disk,
         moment: usize,
         loss: Loss,
-        history: &History<C>,
+        history: &CallHistory<C>,
         explored: &mut Explored,
     ) -> Result<(), String> {
         explored.disks += 1;
         let mut store = open(opener, &left.path()).await?;
-        let found = Found::read(&mut store).await?;
+        let found = StoreContent::read(&mut store).await?;
         history.check(moment, &found)?;
         let opened = left.changes();
 
@@ -257,7 +257,7 @@ where
         let again = left.after_power_cut(end, Loss::All);
         explored.disks += 1;
         let mut store = open(opener, &again.path()).await?;
-        let found = Found::read(&mut store).await?;
+        let found = StoreContent::read(&mut store).await?;
         more.check(end, &found).map_err(|text| format!("and fails again, after more was written: {text}"))?;
         drop(store);
 
@@ -269,14 +269,14 @@ where
                 let in_recovery =
                     |text| format!("and fails while the store is opened, at change {moment_again}: {text}");
                 let mut store = open(opener, &again.path()).await.map_err(in_recovery)?;
-                let found = Found::read(&mut store).await.map_err(in_recovery)?;
+                let found = StoreContent::read(&mut store).await.map_err(in_recovery)?;
                 history.check(moment, &found).map_err(in_recovery)?;
             }
         }
         Ok(())
     }
 
-    async fn fail_every_sync(opener: &O, steps: &[Step], explored: &mut Explored) -> Result<(), String> {
+    async fn fail_every_sync(opener: &O, steps: &[StoreCall], explored: &mut Explored) -> Result<(), String> {
         for sync in 0.. {
             let disk = Disk::new();
             disk.fail_sync(sync);
@@ -294,7 +294,7 @@ where
     }
 
     /// Runs all steps on a new disk. None may fail.
-    async fn run_whole(opener: &O, steps: &[Step]) -> Result<(Disk, History<C>), String> {
+    async fn run_whole(opener: &O, steps: &[StoreCall]) -> Result<(Disk, CallHistory<C>), String> {
         let disk = Disk::new();
         let (history, outcome) = Self::run(opener, steps, &disk).await;
         outcome.map_err(|text| {
@@ -304,8 +304,8 @@ where
     }
 
     /// Runs all steps, or those up to the first that fails.
-    async fn run(opener: &O, steps: &[Step], disk: &Disk) -> (History<C>, Result<(), String>) {
-        let (mut history, clock) = (History::new(), clock_of(disk));
+    async fn run(opener: &O, steps: &[StoreCall], disk: &Disk) -> (CallHistory<C>, Result<(), String>) {
+        let (mut history, clock) = (CallHistory::new(), clock_of(disk));
         let mut store = match open(opener, &disk.path()).await {
             Ok(store) => store,
             Err(text) => return (history, Err(text)),
@@ -319,14 +319,14 @@ where
         (history, settled.map_err(|error| format!("the last append fails: {error}")))
     }
 
-    async fn kill_everywhere(opener: &O, steps: &[Step], explored: &mut Explored) -> Result<(), String> {
+    async fn kill_everywhere(opener: &O, steps: &[StoreCall], explored: &mut Explored) -> Result<(), String> {
         let dir = TemporaryDir::new().map_err(|error| format!("no temporary directory: {error}"))?;
         let mut store = open(opener, dir.path()).await?;
         // Before copy n is made, the clock shows 2n. From then on, it shows 2n + 2.
         let now = Arc::new(AtomicUsize::new(0));
         let read = now.clone();
         let clock: Clock = Arc::new(move || read.load(Ordering::SeqCst));
-        let mut history = History::new();
+        let mut history = CallHistory::new();
         for step in steps {
             let done = history.take(*step, &mut store, opener, &clock).await;
             done.map_err(|error| format!("{step:?} fails without any crash: {error}"))?;
@@ -342,26 +342,31 @@ where
         Ok(())
     }
 
-    async fn kill_now(opener: &O, dir: &Path, moment: usize, history: &History<C>) -> Result<(), String> {
+    async fn kill_now(opener: &O, dir: &Path, moment: usize, history: &CallHistory<C>) -> Result<(), String> {
         let copy =
             TemporaryDir::copy_of(dir).map_err(|error| format!("no copy of the directory: {error}"))?;
         let mut store = open(opener, copy.path()).await?;
-        let found = Found::read(&mut store).await?;
+        let found = StoreContent::read(&mut store).await?;
         history.check(moment, &found)?;
         let clock: Clock = Arc::new(|| 0);
         let more = Self::go_on(opener, &mut store, found, &clock).await?;
         let again = TemporaryDir::copy_of(copy.path()).map_err(|error| format!("no copy: {error}"))?;
         drop(store);
         let mut store = open(opener, again.path()).await?;
-        let found = Found::read(&mut store).await?;
+        let found = StoreContent::read(&mut store).await?;
         more.check(1, &found).map_err(|text| format!("and again, after more was written: {text}"))
     }
 
     /// Writes an entry and a vote.
-    async fn go_on(opener: &O, store: &mut LS, found: Found<C>, clock: &Clock) -> Result<History<C>, String> {
+    async fn go_on(
+        opener: &O,
+        store: &mut LS,
+        found: StoreContent<C>,
+        clock: &Clock,
+    ) -> Result<CallHistory<C>, String> {
         let end = found.held.end();
-        let mut history = History::since(found);
-        for step in [Step::Append(9, end, 1, 600), Step::Settle, Step::Vote(9, 1, true)] {
+        let mut history = CallHistory::since(found);
+        for step in [StoreCall::Append(9, end, 1, 600), StoreCall::Settle, StoreCall::Vote(9, 1, true)] {
             let done = history.take(step, store, opener, clock).await;
             done.map_err(|error| format!("opened anew, the store fails at {step:?}: {error}"))?;
         }

@@ -35,7 +35,7 @@ pub enum Fault {
     Refuse,
 }
 
-struct State {
+struct ProxyState {
     fault: Fault,
     /// Both streams of each open connection, by connection number.
     open: BTreeMap<u64, [TcpStream; 2]>,
@@ -46,7 +46,7 @@ struct State {
 /// A proxy in front of one server. Dropping it stops the proxy.
 pub struct Proxy {
     address: SocketAddr,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ProxyState>>,
 }
 
 impl Proxy {
@@ -55,7 +55,7 @@ impl Proxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(ProxyState {
             fault: Fault::None,
             open: BTreeMap::new(),
             accepted: 0,
@@ -94,7 +94,7 @@ impl Drop for Proxy {
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+fn lock(state: &Mutex<ProxyState>) -> MutexGuard<'_, ProxyState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -103,7 +103,7 @@ fn close(stream: &TcpStream) {
     let _ = stream.shutdown(Shutdown::Both);
 }
 
-fn accept(listener: &TcpListener, target: SocketAddr, state: &Arc<Mutex<State>>) {
+fn accept(listener: &TcpListener, target: SocketAddr, state: &Arc<Mutex<ProxyState>>) {
     while !lock(state).stopped {
         match listener.accept() {
             Ok((client, _)) => {
@@ -117,7 +117,7 @@ fn accept(listener: &TcpListener, target: SocketAddr, state: &Arc<Mutex<State>>)
 }
 
 /// Connects `client` to the server, with one thread per direction.
-fn forward(client: TcpStream, target: SocketAddr, state: &Arc<Mutex<State>>) -> Result<(), io::Error> {
+fn forward(client: TcpStream, target: SocketAddr, state: &Arc<Mutex<ProxyState>>) -> Result<(), io::Error> {
     if lock(state).fault == Fault::Refuse {
         return Ok(());
     }
@@ -152,7 +152,7 @@ fn forward(client: TcpStream, target: SocketAddr, state: &Arc<Mutex<State>>) -> 
 }
 
 /// Forwards bytes in one direction until one end closes or a fault cuts the connection.
-fn pump(mut from: &TcpStream, mut to: &TcpStream, state: &Mutex<State>) -> Result<(), io::Error> {
+fn pump(mut from: &TcpStream, mut to: &TcpStream, state: &Mutex<ProxyState>) -> Result<(), io::Error> {
     let mut chunk = vec![0; CHUNK_BYTES];
     let (mut passed, mut lost) = (0_u64, false);
     loop {

@@ -13,13 +13,13 @@ const DELAY_MAX_DEFAULT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct BackoffSeries {
     listed: Vec<Duration>,
-    growth: Growth,
+    growth: DelayGrowth,
     max: Duration,
 }
 
 /// How a series continues after the listed delays.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Growth {
+enum DelayGrowth {
     Flat,
     By(Duration),
     Times(f64),
@@ -71,7 +71,7 @@ impl BackoffSeries {
             return Err(error(if max.is_none() { Reason::Duration } else { Reason::Empty }));
         };
         let max = max.unwrap_or_else(|| DELAY_MAX_DEFAULT.max(*last));
-        let growth = Growth::of(&listed);
+        let growth = DelayGrowth::of(&listed);
         Ok(Self { listed, growth, max })
     }
 
@@ -85,7 +85,7 @@ impl BackoffSeries {
     }
 }
 
-impl Growth {
+impl DelayGrowth {
     /// Continues with the last step or the last factor, whichever fits `listed` better.
     fn of(listed: &[Duration]) -> Self {
         let factor = |a: Duration, b: Duration| {

@@ -19,12 +19,12 @@ impl<T: Display> Display for Opt<'_, T> {
 const LIST_ITEMS: usize = 5;
 
 /// Prints `[a,b,c]`, or `[a,b,c,d,..,z]` if the list is longer than the limit.
-pub(crate) struct List<I> {
+pub(crate) struct DisplayList<I> {
     items: I,
     limit: usize,
 }
 
-impl<I> List<I> {
+impl<I> DisplayList<I> {
     /// Uses the default limit.
     pub(crate) fn short(items: I) -> Self {
         Self { items, limit: LIST_ITEMS }
@@ -36,7 +36,7 @@ impl<I> List<I> {
     }
 }
 
-impl<I> Display for List<I>
+impl<I> Display for DisplayList<I>
 where
     I: ExactSizeIterator + Clone,
     I::Item: Display,

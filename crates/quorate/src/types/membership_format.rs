@@ -40,11 +40,11 @@ impl<NID: NodeId, N: Node> Serialize for Membership<NID, N> {
 
 impl<'de, NID: NodeId, N: Node> Deserialize<'de> for Membership<NID, N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_struct(NAME, FIELDS, Fields(PhantomData))
+        deserializer.deserialize_struct(NAME, FIELDS, MembershipVisitor(PhantomData))
     }
 }
 
-struct Fields<NID, N>(PhantomData<(NID, N)>);
+struct MembershipVisitor<NID, N>(PhantomData<(NID, N)>);
 
 /// The fields in a format with names.
 #[derive(Deserialize)]
@@ -56,7 +56,7 @@ struct Named<NID: NodeId, N: Node> {
     rules: Vec<Thresholds<NID>>,
 }
 
-impl<'de, NID: NodeId, N: Node> Visitor<'de> for Fields<NID, N> {
+impl<'de, NID: NodeId, N: Node> Visitor<'de> for MembershipVisitor<NID, N> {
     type Value = Membership<NID, N>;
 
     fn expecting(&self, f: &mut Formatter<'_>) -> fmt::Result {

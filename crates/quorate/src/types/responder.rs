@@ -109,10 +109,10 @@ impl<C: RaftTypeConfig> CoreResponder<C> {
 /// A responder of the application. The step that commits the entry and the loop that applies it share it; the first of
 /// them reports the commit.
 pub(crate) struct UserResponder<C: RaftTypeConfig> {
-    shared: Arc<Mutex<Shared<C>>>,
+    shared: Arc<Mutex<ResponderState<C>>>,
 }
 
-struct Shared<C: RaftTypeConfig> {
+struct ResponderState<C: RaftTypeConfig> {
     /// `None` once the result was reported.
     responder: Option<WriteResponderOf<C>>,
     committed: bool,
@@ -126,7 +126,7 @@ impl<C: RaftTypeConfig> Clone for UserResponder<C> {
 
 impl<C: RaftTypeConfig> UserResponder<C> {
     pub(crate) fn new(responder: WriteResponderOf<C>) -> Self {
-        Self { shared: Arc::new(Mutex::new(Shared { responder: Some(responder), committed: false })) }
+        Self { shared: Arc::new(Mutex::new(ResponderState { responder: Some(responder), committed: false })) }
     }
 
     pub(crate) fn on_commit(&self, log_id: LogIdOf<C>) {
@@ -145,7 +145,7 @@ impl<C: RaftTypeConfig> UserResponder<C> {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared<C>> {
+    fn lock(&self) -> MutexGuard<'_, ResponderState<C>> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

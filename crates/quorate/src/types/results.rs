@@ -14,25 +14,25 @@ use crate::errors::Fatal;
 use crate::type_config::RaftTypeConfig;
 use crate::types::requests::{ClientWriteResult, WriteResponse, WriteResult};
 
-struct Place<C: RaftTypeConfig> {
+struct ResultSlots<C: RaftTypeConfig> {
     /// One for each write, in order.
-    results: Vec<Arrival<C>>,
+    results: Vec<ResultSlot<C>>,
     /// Number of results that the stream has taken.
     taken: usize,
     /// The task that waits for the next result.
     waker: Option<Waker>,
 }
 
-enum Arrival<C: RaftTypeConfig> {
+enum ResultSlot<C: RaftTypeConfig> {
     Awaited,
     Here(ClientWriteResult<C>),
     /// The node has stopped, and will never send it.
     Lost,
 }
 
-type Shared<C> = Arc<Mutex<Place<C>>>;
+type Shared<C> = Arc<Mutex<ResultSlots<C>>>;
 
-fn lock<C: RaftTypeConfig>(place: &Shared<C>) -> MutexGuard<'_, Place<C>> {
+fn lock<C: RaftTypeConfig>(place: &Shared<C>) -> MutexGuard<'_, ResultSlots<C>> {
     place.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -45,10 +45,10 @@ pub(crate) struct ResultSender<C: RaftTypeConfig> {
 
 impl<C: RaftTypeConfig> ResultSender<C> {
     pub(crate) fn send(mut self, result: ClientWriteResult<C>) {
-        self.put(Arrival::Here(result));
+        self.put(ResultSlot::Here(result));
     }
 
-    fn put(&mut self, arrival: Arrival<C>) {
+    fn put(&mut self, arrival: ResultSlot<C>) {
         let Some(shared) = self.place.take() else { return };
         let mut place = lock(&shared);
         let is_next = place.taken == self.at;
@@ -65,7 +65,7 @@ impl<C: RaftTypeConfig> ResultSender<C> {
 
 impl<C: RaftTypeConfig> Drop for ResultSender<C> {
     fn drop(&mut self) {
-        self.put(Arrival::Lost);
+        self.put(ResultSlot::Lost);
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct Results<C: RaftTypeConfig> {
     /// `None` after the last result.
     place: Option<Shared<C>>,
     /// Results that were taken from the place together.
-    ready: IntoIter<Arrival<C>>,
+    ready: IntoIter<ResultSlot<C>>,
 }
 
 // Nothing in it is pinned.
@@ -85,19 +85,19 @@ impl<C: RaftTypeConfig> Unpin for Results<C> {}
 pub(crate) fn results<C: RaftTypeConfig>(
     count: usize,
 ) -> (impl ExactSizeIterator<Item = ResultSender<C>>, Results<C>) {
-    let results = (0..count).map(|_| Arrival::Awaited).collect();
-    let place = Arc::new(Mutex::new(Place { results, taken: 0, waker: None }));
+    let results = (0..count).map(|_| ResultSlot::Awaited).collect();
+    let place = Arc::new(Mutex::new(ResultSlots { results, taken: 0, waker: None }));
     let stream = Results { place: Some(place.clone()), ready: Vec::new().into_iter() };
     ((0..count).map(move |at| ResultSender { place: Some(place.clone()), at }), stream)
 }
 
-impl<C: RaftTypeConfig> Place<C> {
+impl<C: RaftTypeConfig> ResultSlots<C> {
     /// Takes all results that are available, up to the first one that is not.
-    fn take(&mut self) -> Vec<Arrival<C>> {
+    fn take(&mut self) -> Vec<ResultSlot<C>> {
         let rest = self.results.get_mut(self.taken..).unwrap_or_default();
-        let ready = rest.iter().take_while(|result| !matches!(result, Arrival::Awaited)).count();
+        let ready = rest.iter().take_while(|result| !matches!(result, ResultSlot::Awaited)).count();
         self.taken = self.taken.saturating_add(ready);
-        rest.iter_mut().take(ready).map(|result| replace(result, Arrival::Awaited)).collect()
+        rest.iter_mut().take(ready).map(|result| replace(result, ResultSlot::Awaited)).collect()
     }
 }
 
@@ -117,8 +117,8 @@ impl<C: RaftTypeConfig> Stream for Results<C> {
             self.ready = ready.into_iter();
         }
         Poll::Ready(match self.ready.next() {
-            Some(Arrival::Here(result)) => Some(Ok(result.map(WriteResponse::from))),
-            Some(Arrival::Lost | Arrival::Awaited) => {
+            Some(ResultSlot::Here(result)) => Some(Ok(result.map(WriteResponse::from))),
+            Some(ResultSlot::Lost | ResultSlot::Awaited) => {
                 (self.place, self.ready) = (None, Vec::new().into_iter());
                 Some(Err(Fatal::Stopped))
             }

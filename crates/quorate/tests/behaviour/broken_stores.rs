@@ -8,13 +8,13 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::Fatal;
 use quorate::{BasicNode, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
 use crate::network::{Kind, Node};
 use crate::stores::{Add, Lie, Machine};
 
 /// Waits until the node has stopped with a storage error that contains `what`.
 async fn stops(node: &Node, what: &str) {
-    let stopped = node.wait(PATIENCE).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
+    let stopped = node.wait(WAIT_MAX).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
     let fatal = stopped.running_state.unwrap_err();
     assert!(matches!(fatal, Fatal::StorageError(_)) && fatal.to_string().contains(what), "{fatal}");
 }
@@ -141,7 +141,7 @@ async fn a_state_machine_that_leaves_entries_unapplied_stops_its_node() {
             spawn(async move { writer.client_write(Add(1)).await })
         })
         .collect();
-    leader.wait(PATIENCE).committed_index_at_least(Some(11), "committed").await.unwrap();
+    leader.wait(WAIT_MAX).committed_index_at_least(Some(11), "committed").await.unwrap();
     machine.fail(|faults| faults.leaves = true);
     machine.apply_gate.open();
     stops(&leader, "not read or not applied").await;
@@ -210,7 +210,7 @@ async fn a_node_whose_vote_is_older_than_its_log_does_not_lead_in_a_term_that_ha
             let leader = cluster.leader().await;
             let to = cluster.others(&leader)[0];
             leader.trigger().transfer_leader(to).await.unwrap();
-            cluster.nodes[&to].wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+            cluster.nodes[&to].wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
             let last = soon(cluster.leader().await.client_write(Add(1))).await.unwrap().log_id.index;
             cluster.applied(last).await;
         }

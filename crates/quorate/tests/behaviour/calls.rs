@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate::{BasicNode, ChangeMembers, Config, ReadPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, by_hand, compact, config, elapse, soon, spawn, term, write};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, soon, spawn, term, write};
 use crate::network::{Failure, Kind, Purpose};
 use crate::stores::Add;
 
@@ -18,9 +18,9 @@ async fn each_call_is_told_how_long_it_may_take() {
     cluster.router.restore(away);
     cluster.applied(2).await;
     leader.trigger().transfer_leader(to).await.unwrap();
-    cluster.nodes[&to].wait(PATIENCE).metrics(|m| m.state.is_leader(), "leads").await.unwrap();
+    cluster.nodes[&to].wait(WAIT_MAX).metrics(|m| m.state.is_leader(), "leads").await.unwrap();
     cluster.router.isolate(to);
-    cluster.nodes[&away].wait(PATIENCE).metrics(|m| m.current_term > 2, "elected anew").await.unwrap();
+    cluster.nodes[&away].wait(WAIT_MAX).metrics(|m| m.current_term > 2, "elected anew").await.unwrap();
     let ttl = |kind| cluster.router.option(kind).hard_ttl().as_millis();
     let config = Config::default();
     for kind in [Kind::Append, Kind::Heartbeat, Kind::Vote, Kind::PreVote, Kind::Transfer] {
@@ -68,7 +68,7 @@ async fn each_vote_is_asked_for_over_a_client_of_its_own() {
     let made = || [1, 2, 3].map(|to| cluster.router.clients(to, Purpose::Any)).iter().sum::<u64>();
     let before = (asked(), made());
     cluster.nodes[&one]
-        .wait(PATIENCE)
+        .wait(WAIT_MAX)
         .metrics(|m| m.current_term > 1 && m.current_leader.is_some(), "elected")
         .await
         .unwrap();
@@ -122,7 +122,7 @@ async fn a_node_that_cannot_be_reached_is_left_in_peace_while_others_write() {
     // A transfer of leadership to the node ends the pause.
     leader.trigger().transfer_leader(down).await.unwrap();
     let now = tokio::time::Instant::now();
-    cluster.nodes[&down].wait(PATIENCE).metrics(|m| m.state.is_leader(), "leads").await.unwrap();
+    cluster.nodes[&down].wait(WAIT_MAX).metrics(|m| m.state.is_leader(), "leads").await.unwrap();
     assert!(now.elapsed() < Duration::from_millis(200), "{:?}", now.elapsed());
 }
 
@@ -229,7 +229,7 @@ async fn requests_that_are_too_large_for_a_slow_link_become_smaller() {
     let end = write(&leader, 300).await;
     cluster.router.delay_entries(Duration::from_millis(12));
     cluster.router.restore(slow);
-    cluster.nodes[&slow].wait(PATIENCE).applied_index_at_least(Some(end), "fed").await.unwrap();
+    cluster.nodes[&slow].wait(WAIT_MAX).applied_index_at_least(Some(end), "fed").await.unwrap();
     assert_eq!(cluster.sum(slow), 300);
 }
 
@@ -280,7 +280,7 @@ async fn streams_that_end_at_once_are_opened_again_at_a_measured_pace() {
     cluster.router.close_streams(streams);
     let members = [1, 2, 3].map(|id| (id, BasicNode::new(format!("node {id}"))));
     cluster.nodes[&1].initialize(BTreeMap::from(members)).await.unwrap();
-    cluster.nodes[&1].wait(PATIENCE).metrics(|m| m.state.is_leader(), "elected").await.unwrap();
+    cluster.nodes[&1].wait(WAIT_MAX).metrics(|m| m.state.is_leader(), "elected").await.unwrap();
     elapse(Duration::from_secs(1)).await;
     let opened = streams - cluster.router.closing();
     assert!((10..=100).contains(&opened), "{opened} streams in a second");

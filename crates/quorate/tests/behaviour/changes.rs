@@ -7,7 +7,7 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, RaftError};
 use quorate::{BasicNode, ChangeMembers, Config, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, last_log, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
 use crate::network::{Kind, Node};
 use crate::stores::Add;
 
@@ -63,7 +63,7 @@ async fn replication_shows_every_member_as_soon_as_it_is_in_the_log() {
     let changer = leader.clone();
     drop(spawn(async move { changer.add_learner(6, BasicNode::new("node 6"), false).await }));
     let end = last_log(&leader).unwrap();
-    leader.wait(PATIENCE).log_index(Some(end + 1), "in the log").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(end + 1), "in the log").await.unwrap();
     let metrics = leader.metrics().borrow_watched().clone();
     assert_eq!(metrics.replication.unwrap().keys().copied().collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
     assert_eq!(metrics.heartbeat.unwrap().keys().copied().collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
@@ -94,10 +94,10 @@ async fn a_leader_outvoted_in_the_middle_of_a_change_says_so_and_the_next_ends_i
     let change = spawn(async move { changer.change_membership(target, false).await });
     let end = last_log(&leader).unwrap();
     for id in [others[0], others[1], 4, 5] {
-        cluster.nodes[&id].wait(PATIENCE).log_index(Some(end + 1), "joint").await.unwrap();
+        cluster.nodes[&id].wait(WAIT_MAX).log_index(Some(end + 1), "joint").await.unwrap();
     }
     let (old, next) = cluster.depose(*leader.node_id()).await;
-    next.wait(PATIENCE).voter_ids(target, "ended").await.unwrap();
+    next.wait(WAIT_MAX).voter_ids(target, "ended").await.unwrap();
     cluster.router.restore(*old.node_id());
     let failed = soon(change).await.unwrap().unwrap_err();
     let told = matches!(
@@ -145,12 +145,12 @@ async fn a_leader_that_removes_itself_leads_until_that_is_committed_and_then_han
     }
     soon(change).await.unwrap().unwrap();
     assert!(leader.is_leader(), "for a while");
-    let metrics = leader.wait(PATIENCE).state(ServerState::Learner, "leaves").await.unwrap();
+    let metrics = leader.wait(WAIT_MAX).state(ServerState::Learner, "leaves").await.unwrap();
     assert_eq!(metrics.current_term, before, "it is not outvoted, it goes");
     assert!(cluster.router.sent(id, Kind::Transfer) > 0);
     let heir = others[0];
     let led = |m: &quorate::RaftMetrics<_>| m.current_leader.is_some_and(|leads| others.contains(&leads));
-    let metrics = cluster.nodes[&heir].wait(PATIENCE).metrics(led, "one of the others leads").await.unwrap();
+    let metrics = cluster.nodes[&heir].wait(WAIT_MAX).metrics(led, "one of the others leads").await.unwrap();
     let next = cluster.nodes[&metrics.current_leader.unwrap()].clone();
     acknowledged(&next).await;
     soon(next.client_write(Add(1))).await.unwrap();
@@ -162,11 +162,11 @@ async fn a_leaving_leader_hands_over_to_the_most_up_to_date_voter() {
     soon(leader.change_membership([behind, ahead, 4], false)).await.unwrap();
     cluster.disks[&behind].log.append_gate.close();
     soon(leader.client_write(Add(1))).await.unwrap();
-    leader.wait(PATIENCE).state(ServerState::Learner, "leaves").await.unwrap();
+    leader.wait(WAIT_MAX).state(ServerState::Learner, "leaves").await.unwrap();
     cluster.disks[&behind].log.append_gate.open();
     let led =
         |m: &quorate::RaftMetrics<_>| m.current_leader.is_some_and(|leads| leads == ahead || leads == 4);
-    cluster.nodes[&ahead].wait(PATIENCE).metrics(led, "who has it all leads").await.unwrap();
+    cluster.nodes[&ahead].wait(WAIT_MAX).metrics(led, "who has it all leads").await.unwrap();
     let asks = cluster.router.votes();
     assert!(asks.iter().any(|asked| asked.leadership_transfer), "by a transfer, not by a timeout");
 }
@@ -198,7 +198,7 @@ async fn entries_of_the_leader_itself_keep_their_place_among_those_of_clients() 
     let sent = |m: &quorate::RaftMetrics<_>| {
         m.replication.as_ref().is_some_and(|matched| matched[&one].is_some_and(|last| last.index == joint))
     };
-    leader.wait(PATIENCE).metrics(sent, "only the disk of the leader is missing").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(sent, "only the disk of the leader is missing").await.unwrap();
     log.fail(|faults| faults.withhold = false);
     log.append_gate.close();
     let write = |add| {

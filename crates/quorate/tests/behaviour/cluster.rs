@@ -19,7 +19,7 @@ use crate::stores::{Add, Id, Machine, MemLog, Types};
 pub type Written = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
 
 /// A timeout that only a hang can exceed.
-pub const PATIENCE: Option<Duration> = Some(Duration::from_secs(20));
+pub const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(20));
 
 /// Many election timeouts.
 pub const LONG: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub async fn elapse(time: Duration) {
 /// Waits for a future, and panics if it hangs.
 pub async fn soon<T>(future: impl Future<Output = T> + Send) -> T {
     let future: Pin<&mut (dyn Future<Output = T> + Send)> = pin!(future);
-    tokio::time::timeout(PATIENCE.unwrap(), future).await.expect("it hangs")
+    tokio::time::timeout(WAIT_MAX.unwrap(), future).await.expect("it hangs")
 }
 
 /// As `tokio::spawn`, which would compile slowly for so many types of futures.
@@ -137,7 +137,7 @@ impl Cluster {
         let writer = leader.clone();
         let waits = spawn(async move { writer.client_write(add).await });
         for other in &others {
-            self.nodes[other].wait(PATIENCE).log_index_at_least(Some(at), "taken").await.unwrap();
+            self.nodes[other].wait(WAIT_MAX).log_index_at_least(Some(at), "taken").await.unwrap();
         }
         (at, waits)
     }
@@ -146,7 +146,7 @@ impl Cluster {
     pub async fn leader(&self) -> Node {
         let waits = self.nodes.values().map(|node| {
             Box::pin(async move {
-                let wait = node.wait(PATIENCE);
+                let wait = node.wait(WAIT_MAX);
                 let leads = wait.metrics(
                     |m| {
                         m.state.is_leader()
@@ -176,7 +176,7 @@ impl Cluster {
     /// Waits until all nodes have applied up to `index`.
     pub async fn applied(&self, index: u64) {
         for node in self.nodes.values() {
-            node.wait(PATIENCE).applied_index_at_least(Some(index), "applied").await.unwrap();
+            node.wait(WAIT_MAX).applied_index_at_least(Some(index), "applied").await.unwrap();
         }
     }
 
@@ -197,14 +197,14 @@ pub async fn write(leader: &Node, count: u64) -> u64 {
 pub async fn build(node: &Node) -> Id {
     let applied = node.metrics().borrow_watched().last_applied.unwrap();
     node.trigger().snapshot().await.unwrap();
-    node.wait(PATIENCE).snapshot(applied, "built").await.unwrap();
+    node.wait(WAIT_MAX).snapshot(applied, "built").await.unwrap();
     applied
 }
 
 /// Builds a snapshot, and waits until the log entries that it covers are purged.
 pub async fn compact(node: &Node) -> u64 {
     let applied = build(node).await;
-    node.wait(PATIENCE).purged(Some(applied), "purged").await.unwrap();
+    node.wait(WAIT_MAX).purged(Some(applied), "purged").await.unwrap();
     applied.index
 }
 
@@ -213,7 +213,7 @@ pub async fn acknowledged(leader: &Node) {
     let lately = |m: &quorate::RaftMetrics<Types>| {
         m.last_quorum_acked.is_some_and(|acked| acked.elapsed() < Duration::from_millis(100))
     };
-    leader.wait(PATIENCE).metrics(lately, "a quorum answers").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(lately, "a quorum answers").await.unwrap();
 }
 
 /// The current term of a node.

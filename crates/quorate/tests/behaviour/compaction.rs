@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, SnapshotPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, build, by_hand, config, elapse, soon, write};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, build, by_hand, config, elapse, soon, write};
 use crate::network::{Kind, Node};
 use crate::stores::Add;
 
@@ -24,14 +24,14 @@ async fn the_policy_builds_after_so_many_entries_on_every_node() {
     assert_eq!(shown(&leader).0, None, "the 19th entry");
     write(&leader, 1).await;
     for node in cluster.nodes.values() {
-        node.wait(PATIENCE).metrics(|m| m.snapshot.is_some_and(|s| s.index == 19), "the 20th").await.unwrap();
+        node.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some_and(|s| s.index == 19), "the 20th").await.unwrap();
     }
     write(&leader, 19).await;
     elapse(LONG).await;
     assert_eq!(shown(&leader).0, Some(19));
     write(&leader, 1).await;
     for node in cluster.nodes.values() {
-        node.wait(PATIENCE).metrics(|m| m.snapshot.is_some_and(|s| s.index == 39), "20 later").await.unwrap();
+        node.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some_and(|s| s.index == 39), "20 later").await.unwrap();
     }
 }
 
@@ -86,7 +86,7 @@ async fn the_snapshot_that_is_shown_covers_the_purged_entries_while_another_purg
         let last = build(&leader).await.index;
         elapse(LONG).await;
         cluster.router.restore(away);
-        node.wait(PATIENCE).applied_index_at_least(Some(last), "installed").await.unwrap();
+        node.wait(WAIT_MAX).applied_index_at_least(Some(last), "installed").await.unwrap();
     }
     gate.open_once();
     elapse(LONG).await;
@@ -135,7 +135,7 @@ async fn entries_that_are_being_read_for_a_peer_are_purged_later() {
     log.read_gate.open();
     cluster.applied(at).await;
     leader
-        .wait(PATIENCE)
+        .wait(WAIT_MAX)
         .metrics(|m| m.purged.is_some_and(|purged| purged.index == at), "later")
         .await
         .unwrap();
@@ -155,7 +155,7 @@ async fn each_attempt_sends_the_newest_snapshot() {
     write(&leader, 10).await;
     let at = build(&leader).await.index;
     cluster.router.restore(away);
-    let behind = cluster.nodes[&away].wait(PATIENCE);
+    let behind = cluster.nodes[&away].wait(WAIT_MAX);
     behind.metrics(|m| m.snapshot.is_some_and(|last| last.index == at), "the newest").await.unwrap();
     assert_eq!((cluster.sum(away), cluster.disks[&away].machine.seen()), (20, vec![]));
 }
@@ -191,9 +191,9 @@ async fn a_snapshot_covers_the_entry_that_made_it_due() {
     let log = cluster.disks[&1].log.clone();
     log.commit_gate.close();
     leader.client_write_ff(Add(1), None).await.unwrap();
-    leader.wait(PATIENCE).committed_index(Some(9), "the tenth, which is not applied yet").await.unwrap();
+    leader.wait(WAIT_MAX).committed_index(Some(9), "the tenth, which is not applied yet").await.unwrap();
     elapse(Duration::from_millis(100)).await;
     log.commit_gate.open();
-    let built = leader.wait(PATIENCE).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
+    let built = leader.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
     assert_eq!(built.snapshot.unwrap().index, 9);
 }

@@ -7,7 +7,7 @@ use quorate::raft::WriteOption;
 use quorate::raft::responder::ProgressResponder;
 use quorate::{BasicNode, Config, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, write};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, write};
 use crate::stores::{Add, Types};
 
 #[tokio::test(start_paused = true)]
@@ -48,7 +48,7 @@ async fn a_caller_waits_until_a_node_has_caught_up() {
     let (mut cluster, leader, others) = Cluster::of_three(config()).await;
     write(&leader, 5).await;
     let last = last_log(&leader);
-    let on = |node: &crate::network::Node| node.wait(PATIENCE);
+    let on = |node: &crate::network::Node| node.wait(WAIT_MAX);
     on(&leader).replication(others[0], last, 0).await.unwrap();
     on(&leader).replication(*leader.node_id(), last, 0).await.unwrap();
     assert_eq!(on(&leader).replication(9, last, 0).await.unwrap_err(), ReplicationWaitError::NodeNotFound);
@@ -76,7 +76,7 @@ async fn a_tick_does_what_is_due_although_the_timers_are_off() {
     elapse(LONG).await;
     assert_ne!(node.metrics().borrow_watched().state, ServerState::Leader);
     node.trigger().tick().await.unwrap();
-    node.wait(PATIENCE).state(ServerState::Leader, "its timeout was over").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Leader, "its timeout was over").await.unwrap();
     node.try_shutdown().await.unwrap();
     assert!(node.trigger().tick().await.is_err());
 }

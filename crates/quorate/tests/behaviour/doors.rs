@@ -191,7 +191,7 @@ async fn the_target_of_a_transfer_waits_for_its_own_disk() {
     log.fail(|faults| faults.withhold = true);
     let last = soon(leader.client_write(Add(1))).await.unwrap().log_id;
     let node = cluster.nodes[&target].clone();
-    node.wait(crate::cluster::PATIENCE).applied_index(Some(last.index), "taken").await.unwrap();
+    node.wait(crate::cluster::WAIT_MAX).applied_index(Some(last.index), "taken").await.unwrap();
     let request = TransferLeaderRequest::new(from, target, Some(last));
     let transfer = spawn(async move { node.handle_transfer_leader(request).await });
     elapse(std::time::Duration::from_millis(20)).await;
@@ -241,7 +241,7 @@ async fn a_snapshot_that_comes_back_to_its_sender_is_no_success() {
     let leader = cluster.found([1]).await;
     let own = leader.metrics().borrow_watched().vote;
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(crate::cluster::PATIENCE).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
+    leader.wait(crate::cluster::WAIT_MAX).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
     let snapshot = leader.get_snapshot().await.unwrap().unwrap();
     assert!(soon(leader.install_full_snapshot(own, snapshot)).await.is_err());
     soon(leader.client_write(Add(1))).await.unwrap();

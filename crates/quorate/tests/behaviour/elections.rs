@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate::ServerState;
 use quorate::async_runtime::WatchReceiver;
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, last_log, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
 use crate::network::Kind;
 use crate::stores::Add;
 
@@ -100,7 +100,7 @@ async fn a_leader_whose_disk_hangs_steps_down_and_loses_nothing_that_the_others_
     let leads = others.iter().map(|id| {
         let node = cluster.nodes[id].clone();
         Box::pin(async move {
-            let wait = node.wait(PATIENCE);
+            let wait = node.wait(WAIT_MAX);
             let leads = wait.metrics(|m| m.state.is_leader() && m.last_quorum_acked.is_some(), "leads").await;
             leads.map(|_| node.clone())
         })
@@ -108,7 +108,7 @@ async fn a_leader_whose_disk_hangs_steps_down_and_loses_nothing_that_the_others_
     let next = futures_util::future::select_ok(leads).await.unwrap().0;
     assert_eq!(soon(next.client_write(Add(10))).await.unwrap().data, 11);
     cluster.disks[&old].log.release();
-    leader.wait(PATIENCE).applied_index_at_least(last_log(&next), "follows").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index_at_least(last_log(&next), "follows").await.unwrap();
     assert_eq!(cluster.sum(old), 11);
 }
 
@@ -123,7 +123,7 @@ async fn a_leader_that_stepped_down_refuses_writes_while_its_log_store_is_busy()
     let stuck = spawn(async move { stuck.client_write(Add(1)).await });
     elapse(Duration::from_millis(1)).await;
     let waiting = spawn(async move { writer.client_write(Add(10)).await });
-    leader.wait(PATIENCE).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
     for refused in [soon(waiting).await.unwrap(), soon(leader.client_write(Add(100))).await] {
         assert!(refused.unwrap_err().forward_to_leader().is_some());
     }

@@ -3,7 +3,7 @@
 use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, ReadPolicy};
 
-use crate::cluster::{Cluster, PATIENCE, config};
+use crate::cluster::{Cluster, WAIT_MAX, config};
 use crate::stores::Add;
 
 #[tokio::test(start_paused = true)]
@@ -44,7 +44,7 @@ async fn another_node_leads_when_the_leader_is_cut_off() {
     assert_ne!(*leader.node_id(), old);
     let last = leader.client_write(Add(1)).await.unwrap().log_id.index;
     cluster.router.restore(old);
-    old_node.wait(PATIENCE).applied_index_at_least(Some(last), "the old leader catches up").await.unwrap();
+    old_node.wait(WAIT_MAX).applied_index_at_least(Some(last), "the old leader catches up").await.unwrap();
     assert_eq!(cluster.disks[&old].machine.sum(), 2);
 }
 
@@ -80,7 +80,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
     for _ in 0..300 {
         last = leader.client_write(Add(1)).await.unwrap().log_id.index;
     }
-    leader.wait(PATIENCE).metrics(|m| m.purged.is_some_and(|p| p.index > 100), "purged").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.purged.is_some_and(|p| p.index > 100), "purged").await.unwrap();
     cluster.router.restore(away);
     cluster.applied(last).await;
     assert_eq!(cluster.disks[&away].machine.sum(), 300);
@@ -94,7 +94,7 @@ async fn leadership_is_handed_over() {
     leader.client_write(Add(1)).await.unwrap();
     let to = [1, 2, 3].into_iter().find(|id| id != leader.node_id()).unwrap();
     leader.trigger().transfer_leader(to).await.unwrap();
-    cluster.nodes[&to].wait(PATIENCE).state(quorate::ServerState::Leader, "leads").await.unwrap();
+    cluster.nodes[&to].wait(WAIT_MAX).state(quorate::ServerState::Leader, "leads").await.unwrap();
     assert_eq!(cluster.leader().await.client_write(Add(1)).await.unwrap().data, 2);
 }
 
@@ -124,7 +124,7 @@ async fn a_restarted_cluster_keeps_what_was_acknowledged() {
         cluster.start(id).await;
     }
     let leader = cluster.leader().await;
-    leader.wait(PATIENCE).metrics(|m| m.last_quorum_acked.is_some(), "a quorum answers").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.last_quorum_acked.is_some(), "a quorum answers").await.unwrap();
     assert_eq!(leader.client_write(Add(1)).await.unwrap().data, 8);
 }
 

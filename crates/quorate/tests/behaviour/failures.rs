@@ -8,13 +8,13 @@ use quorate::errors::Fatal;
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::{Config, LogId, ReadPolicy, ServerState, Snapshot, SnapshotMeta, SnapshotPolicy, Vote};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
 use crate::network::Node;
 use crate::stores::{Add, LogFaults, Types};
 
 /// Waits until the node has stopped with a storage error that contains `what`. Every call must then return this error.
 async fn stopped_by_storage(node: &Node, what: &str) {
-    let stopped = node.wait(PATIENCE).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
+    let stopped = node.wait(WAIT_MAX).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
     assert_eq!(stopped.state, ServerState::Shutdown);
     let fatal = stopped.running_state.unwrap_err();
     assert!(matches!(fatal, Fatal::StorageError(_)) && fatal.to_string().contains(what), "{fatal}");
@@ -105,7 +105,7 @@ async fn a_state_machine_that_panics_stops_its_node_with_its_clients_told() {
             }
         }
     }
-    let stopped = leader.wait(PATIENCE).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
+    let stopped = leader.wait(WAIT_MAX).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
     assert_eq!(stopped.running_state, Err(Fatal::Panicked));
     soon(leader.shutdown()).await.unwrap();
 }
@@ -172,7 +172,7 @@ async fn a_snapshot_for_a_stopping_node_gets_an_error() {
     soon(leader.client_write(Add(1))).await.unwrap();
     cluster.applied(2).await;
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(PATIENCE).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
     let mut snapshot = leader.get_snapshot().await.unwrap().unwrap();
     snapshot.meta.last_log_id.as_mut().unwrap().index += 100;
     let vote = leader.metrics().borrow_watched().vote;
@@ -238,7 +238,7 @@ async fn a_node_that_was_built_runs_when_told_and_only_once() {
     node.run();
     node.run();
     node.initialize(std::collections::BTreeMap::from([(1, quorate::BasicNode::new("x"))])).await.unwrap();
-    node.wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
     soon(node.shutdown()).await.unwrap();
     node.run();
     assert_eq!(node.client_write(Add(1)).await.unwrap_err().fatal(), Some(&Fatal::<Types>::Stopped));

@@ -13,7 +13,7 @@ use quorate::{
     StoredMembership, Vote,
 };
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
 use crate::network::{Kind, Node};
 use crate::stores::{Add, Id, Types};
 
@@ -87,9 +87,9 @@ async fn a_purged_entry_before_those_sent_fits() {
     take(&node, request(3, Some(id(3, 9)), [], Some(id(3, 9)))).await;
     cluster.applied(9).await;
     node.trigger().snapshot().await.unwrap();
-    node.wait(PATIENCE).snapshot(id(3, 9), "built").await.unwrap();
+    node.wait(WAIT_MAX).snapshot(id(3, 9), "built").await.unwrap();
     node.trigger().purge_log(7).await.unwrap();
-    node.wait(PATIENCE).purged(Some(id(3, 7)), "purged").await.unwrap();
+    node.wait(WAIT_MAX).purged(Some(id(3, 7)), "purged").await.unwrap();
     take(&node, request(3, Some(id(3, 3)), 4..10, None)).await;
     take(&node, request(3, Some(id(3, 7)), 8..12, None)).await;
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 11)));
@@ -113,7 +113,7 @@ async fn a_greater_leader_with_the_same_log_is_followed_and_its_vote_kept() {
     let (cluster, node) = follower().await;
     take(&node, request(8, Some(id(3, 9)), [], None)).await;
     assert_eq!(cluster.disks[&1].log.vote(), Some(Vote::new_committed(8, 9)));
-    let metrics = node.wait(PATIENCE).vote(Vote::new_committed(8, 9), "kept").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).vote(Vote::new_committed(8, 9), "kept").await.unwrap();
     assert_eq!((metrics.current_term, metrics.current_leader), (8, Some(9)));
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 9)));
 }
@@ -126,20 +126,20 @@ async fn a_membership_is_in_force_from_its_append_and_gone_with_its_entry() {
     promoting.entries = vec![membership_entry(id(3, 10), [1, 9]), membership_entry(id(3, 11), [9])];
     let demoting = promoting.entries.pop().unwrap();
     take(&node, promoting).await;
-    let metrics = node.wait(PATIENCE).state(ServerState::Follower, "promoted").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).state(ServerState::Follower, "promoted").await.unwrap();
     assert_eq!(metrics.membership_config.log_id(), &Some(id(3, 10)));
     assert_eq!(metrics.committed_membership_config.log_id(), &None, "not committed");
     take(&node, request(3, Some(id(3, 10)), [], Some(id(3, 10)))).await;
-    let metrics = node.wait(PATIENCE).applied_index(Some(10), "committed").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).applied_index(Some(10), "committed").await.unwrap();
     assert_eq!(metrics.committed_membership_config, metrics.membership_config);
 
     let mut leaving = request(3, Some(id(3, 10)), [], None);
     leaving.entries = vec![demoting];
     take(&node, leaving).await;
-    node.wait(PATIENCE).state(ServerState::Learner, "demoted").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Learner, "demoted").await.unwrap();
     // Another leader replaces the entry that demoted the node.
     take(&node, request(4, Some(id(3, 10)), [11], None)).await;
-    let metrics = node.wait(PATIENCE).state(ServerState::Follower, "as before").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).state(ServerState::Follower, "as before").await.unwrap();
     assert_eq!(metrics.membership_config.log_id(), &Some(id(3, 10)));
     assert_eq!(cluster.disks[&1].log.last(), Some(id(4, 11)));
 }
@@ -158,7 +158,7 @@ async fn a_snapshot_leaves_the_entries_behind_it_and_purges_those_below() {
     let installed =
         soon(node.install_full_snapshot(Vote::new_committed(3, 9), snapshot(id(3, 6)))).await.unwrap();
     assert_eq!(installed.vote, Vote::new_committed(3, 9));
-    let metrics = node.wait(PATIENCE).purged(Some(id(3, 6)), "whatever is to be kept").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).purged(Some(id(3, 6)), "whatever is to be kept").await.unwrap();
     assert_eq!((metrics.snapshot, metrics.last_applied), (Some(id(3, 6)), Some(id(3, 6))));
     assert_eq!((metrics.local_committed, metrics.cluster_committed), (Some(id(3, 6)), Some(id(3, 6))));
     assert_eq!(metrics.membership_config.voter_ids().collect::<Vec<_>>(), [1, 9]);
@@ -186,7 +186,7 @@ async fn a_snapshot_over_a_log_that_parted_removes_what_stands_from_its_end_on_b
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 5)));
     machine.install_gate.open();
     soon(install).await.unwrap().unwrap();
-    node.wait(PATIENCE).purged(Some(id(4, 6)), "purged").await.unwrap();
+    node.wait(WAIT_MAX).purged(Some(id(4, 6)), "purged").await.unwrap();
     assert_eq!(cluster.disks[&1].log.entries(), []);
     take(&node, request(4, Some(id(4, 6)), [7], Some(id(4, 7)))).await;
     cluster.applied(7).await;
@@ -215,7 +215,7 @@ async fn a_voter_of_the_committed_membership_alone_may_campaign_and_does_not_cou
     let mut changing = request(3, Some(id(3, 9)), [], Some(id(3, 10)));
     changing.entries = vec![membership_entry(id(3, 10), [1, 2]), membership_entry(id(3, 11), [2])];
     take(&node, changing).await;
-    let metrics = node.wait(PATIENCE).applied_index(Some(10), "committed").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).applied_index(Some(10), "committed").await.unwrap();
     assert_eq!(metrics.committed_membership_config.voter_ids().collect::<Vec<_>>(), [1, 2]);
     assert_eq!(metrics.membership_config.voter_ids().collect::<Vec<_>>(), [2]);
     node.trigger().elect(false).await.unwrap();
@@ -225,7 +225,7 @@ async fn a_voter_of_the_committed_membership_alone_may_campaign_and_does_not_cou
     assert_eq!(cluster.router.count(2, Kind::Vote), 1);
     // Once the membership without this node is committed, it no longer campaigns.
     take(&node, request(5, Some(id(3, 11)), [12], Some(id(5, 12)))).await;
-    node.wait(PATIENCE).applied_index(Some(12), "committed").await.unwrap();
+    node.wait(WAIT_MAX).applied_index(Some(12), "committed").await.unwrap();
     node.trigger().elect(false).await.unwrap();
     elapse(LONG).await;
     assert_eq!((node.metrics().borrow_watched().current_term, cluster.router.count(2, Kind::Vote)), (5, 1));

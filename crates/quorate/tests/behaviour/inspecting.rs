@@ -7,7 +7,7 @@ use quorate::errors::{Fatal, PreconditionFailed};
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::{Config, Precondition, ServerState, SnapshotPolicy, Vote};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn, steady};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, steady};
 use crate::stores::Add;
 
 #[tokio::test(start_paused = true)]
@@ -16,7 +16,7 @@ async fn the_state_shows_what_the_calls_before_did() {
     let leader = cluster.found([1]).await;
     let log_id = leader.client_write(Add(1)).await.unwrap().log_id;
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(PATIENCE).snapshot(log_id, "built").await.unwrap();
+    leader.wait(WAIT_MAX).snapshot(log_id, "built").await.unwrap();
     let state = leader.with_raft_state(Clone::clone).await.unwrap();
     assert_eq!(state.server_state, ServerState::Leader);
     assert_eq!(*state.vote_ref(), Vote::new_committed(1, 1));
@@ -199,7 +199,7 @@ async fn a_closure_on_the_state_machine_sees_what_the_metrics_showed_as_committe
     let gate = cluster.disks[&1].log.commit_gate.clone();
     gate.close();
     leader.client_write_ff(Add(5), None).await.unwrap();
-    leader.wait(PATIENCE).committed_index(Some(2), "and not applied yet").await.unwrap();
+    leader.wait(WAIT_MAX).committed_index(Some(2), "and not applied yet").await.unwrap();
     let mut look = Box::pin(leader.with_state_machine(|machine| Box::pin(async { machine.sum() })));
     assert!(tokio::time::timeout(Duration::from_millis(100), &mut look).await.is_err());
     gate.open();

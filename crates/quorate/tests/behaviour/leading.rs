@@ -8,7 +8,7 @@ use quorate::errors::ForwardReason;
 use quorate::raft::TransferLeaderRequest;
 use quorate::{Config, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, last_log, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
 use crate::network::{Kind, Node};
 use crate::stores::Add;
 
@@ -16,7 +16,7 @@ use crate::stores::Add;
 async fn begin_write(leader: &Node) -> tokio::task::JoinHandle<bool> {
     let (writer, at) = (leader.clone(), last_log(leader).map(|last| last + 1));
     let write = spawn(async move { writer.client_write(Add(1)).await.is_ok() });
-    leader.wait(PATIENCE).log_index_at_least(at, "in the log").await.unwrap();
+    leader.wait(WAIT_MAX).log_index_at_least(at, "in the log").await.unwrap();
     write
 }
 
@@ -294,7 +294,7 @@ async fn an_old_leader_shows_no_peers_and_a_new_one_shows_all() {
     assert_eq!(shown.replication.unwrap().keys().copied().collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(shown.heartbeat.unwrap()[&id], None, "it has not answered");
     cluster.router.restore(id);
-    let metrics = old.wait(PATIENCE).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
+    let metrics = old.wait(WAIT_MAX).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
     assert_eq!((metrics.replication, metrics.heartbeat), (None, None));
 }
 
@@ -309,7 +309,7 @@ async fn heartbeats_detect_a_follower_that_lost_its_data() {
     cluster.disks.remove(&wiped);
     let node = cluster.start(wiped).await;
     // There are no writes, so only heartbeats can show the loss.
-    node.wait(PATIENCE).applied_index(Some(21), "fed anew").await.unwrap();
+    node.wait(WAIT_MAX).applied_index(Some(21), "fed anew").await.unwrap();
     assert_eq!(cluster.sum(wiped), 20);
     assert!(leader.is_leader() && leader.metrics().borrow_watched().running_state.is_ok());
 }
@@ -330,5 +330,5 @@ async fn a_wiped_follower_counts_for_no_quorum_until_it_is_fed() {
     assert!(!write.is_finished(), "what it had acknowledged in its former life is not there");
     log.append_gate.open();
     assert!(soon(write).await.unwrap());
-    node.wait(PATIENCE).applied_index(Some(3), "fed").await.unwrap();
+    node.wait(WAIT_MAX).applied_index(Some(3), "fed").await.unwrap();
 }

@@ -9,7 +9,7 @@ use quorate::async_runtime::{Instant as _, WatchReceiver};
 use quorate::errors::{ForwardReason, ForwardToLeader};
 use quorate::metrics::WaitError;
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, soon, spawn, steady, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, spawn, steady, term};
 use crate::stores::Add;
 
 #[tokio::test(start_paused = true)]
@@ -45,7 +45,7 @@ async fn a_leader_knows_its_leadership_and_the_others_point_to_it() {
     let (old, next) = cluster.depose(*leader.node_id()).await;
     assert!(old.as_leader().is_ok(), "nobody told it yet");
     cluster.router.restore(*old.node_id());
-    old.wait(PATIENCE).current_leader(*next.node_id(), "follows").await.unwrap();
+    old.wait(WAIT_MAX).current_leader(*next.node_id(), "follows").await.unwrap();
     assert_eq!(leads.last_quorum_acked(), None, "this leadership is over");
     next.as_leader().unwrap();
     elapse(LONG).await;
@@ -73,7 +73,7 @@ async fn recovery_waits_until_all_that_is_committed_is_applied() {
     cluster.router.restore(restarted);
     let waiter = node.clone();
     let recovery = spawn(async move { waiter.wait_for_recovery(None).await });
-    node.wait(PATIENCE).committed_index_at_least(Some(last.index), "knows the commit").await.unwrap();
+    node.wait(WAIT_MAX).committed_index_at_least(Some(last.index), "knows the commit").await.unwrap();
     let late = node.wait_for_recovery(Some(timeout)).await.unwrap_err();
     assert!(matches!(late, WaitError::Timeout(..)), "it is not applied");
     assert!(!recovery.is_finished());
@@ -97,7 +97,7 @@ async fn works_while_metrics_are_held() {
             last = soon(leader.client_write(Add(1))).await.unwrap().log_id.index;
         }
         soon(leader.ensure_linearizable(quorate::ReadPolicy::ReadIndex)).await.unwrap();
-        soon(node.wait(PATIENCE).applied_index_at_least(Some(last), "others see")).await.unwrap();
+        soon(node.wait(WAIT_MAX).applied_index_at_least(Some(last), "others see")).await.unwrap();
         assert!(node.metrics().borrow_watched().last_applied.index() >= Some(last));
         assert!(held.0.last_applied.index() < Some(last), "what is held stays as it was");
         assert!(held.1.last_applied.index() < Some(last));
@@ -169,7 +169,7 @@ async fn metrics_list_the_ids_of_all_entries() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1]).await;
     let last = leader.client_write(Add(1)).await.unwrap().log_id;
-    let metrics = leader.wait(PATIENCE).applied_index(Some(last.index), "applied").await.unwrap();
+    let metrics = leader.wait(WAIT_MAX).applied_index(Some(last.index), "applied").await.unwrap();
     assert_eq!(metrics.log_id_list.last(), Some(&last));
     assert_eq!(metrics.log_id_list.get(0).unwrap().committed_leader_id().term, 0);
     assert_eq!(metrics.log_id_list.purged(), None);

@@ -10,7 +10,7 @@ use quorate::raft::{ChangeMembershipRequest, Precondition};
 use quorate::type_config::alias::CommittedLeaderIdOf;
 use quorate::{BasicNode, ChangeMembers, Config, ServerState, StepDownPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
 use crate::network::{Kind, Node};
 use crate::stores::{Add, Types};
 
@@ -62,13 +62,13 @@ async fn waiting_for_a_learner_ends_when_it_is_removed_or_leadership_is_lost() {
     let leader = cluster.found([1, 2, 3]).await;
     let waiter = leader.clone();
     let blocking = spawn(async move { waiter.add_learner(8, node(8), true).await });
-    leader.wait(PATIENCE).applied_index_at_least(Some(2), "added").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index_at_least(Some(2), "added").await.unwrap();
     leader.change_membership(ChangeMembers::RemoveNodes(ids(&[8])), false).await.unwrap();
     soon(blocking).await.unwrap().unwrap();
 
     let waiter = leader.clone();
     let blocking = spawn(async move { waiter.add_learner(9, node(9), true).await });
-    leader.wait(PATIENCE).applied_index_at_least(Some(4), "added").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index_at_least(Some(4), "added").await.unwrap();
     let (old, _) = cluster.depose(*leader.node_id()).await;
     cluster.router.restore(*old.node_id());
     soon(blocking).await.unwrap().unwrap();
@@ -143,7 +143,7 @@ async fn of_two_changes_at_once_one_is_refused() {
     let first = leader.clone();
     let first = spawn(async move { first.add_learner(4, node(4), false).await });
     let added = last_log(&leader).map(|last| last + 1);
-    leader.wait(PATIENCE).log_index(added, "the first is on its way").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(added, "the first is on its way").await.unwrap();
     let second = leader.add_learner(5, node(5), false).await.unwrap_err();
     let ChangeMembershipError::InProgress(in_progress) = change_error(second) else { panic!() };
     assert_eq!(in_progress.membership_log_id.map(|id| id.index), added);
@@ -167,13 +167,13 @@ async fn a_change_ends_although_its_caller_gave_up() {
     let voters = ids(&[*leader.node_id(), others[0]]);
     let (wanted, end) = (voters.clone(), last_log(&leader).unwrap());
     let change = spawn(async move { changer.change_membership(wanted, false).await });
-    leader.wait(PATIENCE).log_index(Some(end + 1), "joint").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(end + 1), "joint").await.unwrap();
     change.abort();
     assert_eq!(configs(&leader).len(), 2);
     for other in &others {
         cluster.router.restore(*other);
     }
-    leader.wait(PATIENCE).applied_index_at_least(Some(end + 2), "uniform").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index_at_least(Some(end + 2), "uniform").await.unwrap();
     assert_eq!(configs(&leader), [voters]);
 }
 
@@ -197,13 +197,13 @@ async fn a_joint_membership_left_behind_by_a_crashed_leader_is_ended_by_the_next
     let target = [others[0], 4, 5];
     let change = spawn(async move { changer.change_membership(target, false).await });
     for id in [others[0], 4, 5] {
-        cluster.nodes[&id].wait(PATIENCE).log_index(Some(end + 1), "joint").await.unwrap();
+        cluster.nodes[&id].wait(WAIT_MAX).log_index(Some(end + 1), "joint").await.unwrap();
     }
     cluster.crash(old).await;
     assert!(soon(change).await.unwrap().is_err());
     let next = cluster.leader().await;
-    next.wait(PATIENCE).voter_ids(target, "uniform").await.unwrap();
-    next.wait(PATIENCE).metrics(|m| m.membership_config == m.committed_membership_config, "").await.unwrap();
+    next.wait(WAIT_MAX).voter_ids(target, "uniform").await.unwrap();
+    next.wait(WAIT_MAX).metrics(|m| m.membership_config == m.committed_membership_config, "").await.unwrap();
     assert_eq!(configs(&next), [ids(&target)]);
 }
 
@@ -213,7 +213,7 @@ async fn a_leader_that_is_removed_steps_down_and_the_others_elect() {
     let leader = cluster.found([1, 2, 3]).await;
     let others = cluster.others(&leader);
     leader.change_membership([others[0], others[1]], false).await.unwrap();
-    leader.wait(PATIENCE).state(ServerState::Learner, "removed").await.unwrap();
+    leader.wait(WAIT_MAX).state(ServerState::Learner, "removed").await.unwrap();
     let refused = leader.client_write(Add(1)).await.unwrap_err();
     assert!(refused.forward_to_leader().is_some(), "{refused}");
     cluster.nodes.remove(leader.node_id());
@@ -278,7 +278,7 @@ async fn a_cluster_is_founded_once_and_by_a_member() {
     assert!(!first.is_initialized().await.unwrap());
     first.initialize(BTreeMap::from([(1, node(1))])).await.unwrap();
     assert!(first.is_initialized().await.unwrap());
-    first.wait(PATIENCE).applied_index(Some(1), "membership and blank").await.unwrap();
+    first.wait(WAIT_MAX).applied_index(Some(1), "membership and blank").await.unwrap();
     let again = first.initialize(BTreeMap::from([(1, node(1))])).await.unwrap_err();
     let RaftError::APIError(InitializeError::NotAllowed(again)) = again else { panic!("{again}") };
     assert_eq!(again.last_log_id.map(|id| id.index), Some(1));
@@ -374,7 +374,7 @@ async fn what_is_under_way_comes_before_whether_a_change_makes_sense() {
     let changer = leader.clone();
     let first = spawn(async move { changer.add_learner(4, node(4), false).await });
     let end = last_log(&leader).unwrap();
-    leader.wait(PATIENCE).log_index(Some(end + 1), "under way").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(end + 1), "under way").await.unwrap();
     elapse(std::time::Duration::from_millis(700)).await;
     let nobody = leader.change_membership(ids(&[]), false).await.unwrap_err();
     assert!(matches!(change_error(nobody), ChangeMembershipError::InProgress(_)), "also without a quorum");
@@ -411,13 +411,13 @@ async fn a_change_of_one_leader_is_not_finished_on_the_terms_of_another() {
     let change = spawn(async move { changer.change_membership(target, true).await });
     let end = last_log(&leader).unwrap();
     for id in &others {
-        cluster.nodes[id].wait(PATIENCE).log_index(Some(end + 1), "joint").await.unwrap();
+        cluster.nodes[id].wait(WAIT_MAX).log_index(Some(end + 1), "joint").await.unwrap();
     }
     let (old, new) = cluster.depose(*leader.node_id()).await;
     cluster.router.restore(*old.node_id());
     let refused = soon(change).await.unwrap().unwrap_err();
     assert!(refused.forward_to_leader().is_some(), "{refused}");
     let uniform = |m: &quorate::RaftMetrics<_>| m.membership_config.get_joint_config().len() == 1;
-    new.wait(PATIENCE).metrics(uniform, "the new leader ends it").await.unwrap();
+    new.wait(WAIT_MAX).metrics(uniform, "the new leader ends it").await.unwrap();
     assert_eq!(configs(&new), [ids(&target)]);
 }

@@ -12,7 +12,7 @@ use quorate::{
     BasicNode, Entry, EntryPayload, LogId, Membership, ServerState, Snapshot, SnapshotMeta, StoredMembership,
 };
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
 use crate::network::Node;
 use crate::stores::{Add, Id, Types};
 
@@ -217,7 +217,7 @@ async fn invalid_memberships_in_messages_stop_no_node() {
         sane.entries[0].payload = EntryPayload::Membership(Membership::from(everyone.clone()));
         sane.vote = vote(1000, 9, true);
         assert_eq!(soon(node.append_entries(sane)).await.unwrap(), AppendEntriesResponse::Success, "{what}");
-        node.wait(PATIENCE).voter_ids([1, 9], "mended").await.unwrap();
+        node.wait(WAIT_MAX).voter_ids([1, 9], "mended").await.unwrap();
         assert_eq!(cluster.sum(1), 10 - if answer.is_success() { 0 } else { 4 }, "{what}");
     }
 }

@@ -9,7 +9,7 @@ use quorate::raft::{AppendEntriesRequest, FlushPoint};
 use quorate::{Config, RaftMetrics, ServerState, Vote};
 
 use crate::cluster::{
-    Cluster, LONG, PATIENCE, acknowledged, by_hand, config, elapse, soon, spawn, steady, term,
+    Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, soon, spawn, steady, term,
 };
 use crate::network::Node;
 use crate::stores::{Add, Id, Types};
@@ -33,7 +33,7 @@ async fn the_last_log_index_counts_what_is_not_durable_yet_and_replication_does_
     cluster.disks[&id].log.fail(|faults| faults.withhold = true);
     let writer = leader.clone();
     let write = spawn(async move { writer.client_write(Add(1)).await });
-    leader.wait(PATIENCE).log_index(Some(2), "in the log").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(2), "in the log").await.unwrap();
     let own = |node: &Node| shown(node).replication.unwrap()[&id].map(|last| last.index);
     assert_eq!(own(&leader), Some(1), "its own share is what its disk has");
     cluster.disks[&id].log.release();
@@ -48,11 +48,11 @@ async fn what_shows_as_applied_the_state_machine_has() {
     machine.apply_gate.close();
     let writer = leader.clone();
     let write = spawn(async move { writer.client_write(Add(1)).await });
-    leader.wait(PATIENCE).committed_index(Some(2), "committed").await.unwrap();
+    leader.wait(WAIT_MAX).committed_index(Some(2), "committed").await.unwrap();
     elapse(Duration::from_millis(100)).await;
     assert_eq!((shown(&leader).last_applied.map(|last| last.index), machine.sum()), (Some(1), 0));
     machine.apply_gate.open();
-    leader.wait(PATIENCE).applied_index(Some(2), "applied").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index(Some(2), "applied").await.unwrap();
     assert_eq!(machine.sum(), 1);
     soon(write).await.unwrap().unwrap();
 }
@@ -68,7 +68,7 @@ async fn server_metrics_do_not_move_with_data_and_data_metrics_do() {
     soon(data.changed()).await.unwrap();
     assert!(tokio::time::timeout(LONG, server.changed()).await.is_err());
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(PATIENCE).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
     assert!(tokio::time::timeout(LONG, server.changed()).await.is_err());
     soon(leader.add_learner(9, quorate::BasicNode::new("nine"), false)).await.unwrap();
     soon(server.changed()).await.unwrap();
@@ -119,12 +119,12 @@ async fn term_and_leader_show_before_the_vote_is_durable() {
     let node = cluster.nodes[&one].clone();
     let receiver = node.clone();
     let answer = spawn(async move { receiver.append_entries(beat).await });
-    let metrics = node.wait(PATIENCE).metrics(|m| m.current_term == 50, "in memory").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).metrics(|m| m.current_term == 50, "in memory").await.unwrap();
     assert_eq!((metrics.current_leader, metrics.vote), (Some(77), before));
     assert!(!answer.is_finished());
     cluster.disks[&one].log.vote_gate.open();
     assert!(soon(answer).await.unwrap().unwrap().is_success());
-    node.wait(PATIENCE).vote(greater, "durable").await.unwrap();
+    node.wait(WAIT_MAX).vote(greater, "durable").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

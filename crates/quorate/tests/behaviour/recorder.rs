@@ -110,7 +110,7 @@ async fn a_leaders_recorder_is_told_of_batches_and_positions() {
     assert_eq!((book.sum("written"), book.sum("appended"), book.sum("applied")), (100, 101, 101));
     leader.trigger().snapshot().await.unwrap();
     let purged = |m: &quorate::RaftMetrics<_>| m.purged.is_some();
-    leader.wait(crate::cluster::PATIENCE).metrics(purged, "purged").await.unwrap();
+    leader.wait(crate::cluster::WAIT_MAX).metrics(purged, "purged").await.unwrap();
     elapse(LONG).await;
     let last = leader.metrics().borrow_watched().last_log_index;
     for name in ["last log", "committed", "applied index", "snapshot", "purged"] {

@@ -9,7 +9,7 @@ use quorate::errors::{ClientWriteError, RaftError};
 use quorate::raft::responder::ProgressResponder;
 use quorate::{BasicNode, Config, ReadPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn, term, write};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term, write};
 use crate::network::{Kind, Node};
 use crate::stores::Add;
 
@@ -28,7 +28,7 @@ async fn a_write_that_another_leader_replaces_is_discarded() {
     let error = soon(write).await.unwrap().unwrap_err();
     let RaftError::APIError(ClientWriteError::LogEntryDiscarded(forward)) = error else { panic!("{error}") };
     assert_eq!(forward.leader_id, Some(*next.node_id()));
-    leader.wait(PATIENCE).applied_index_at_least(Some(last), "follows").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index_at_least(Some(last), "follows").await.unwrap();
     for id in [1, 2, 3] {
         cluster.disks[&id].machine.sum();
     }
@@ -128,7 +128,7 @@ async fn a_pipelined_network_carries_several_requests_at_a_time() {
     let writes = (0..40).map(|_| leader.client_write(Add(1)));
     soon(futures_util::future::join_all(writes)).await;
     let all = last_log(&leader);
-    cluster.nodes[&stuck].wait(PATIENCE).log_index(all, "sent though nothing is answered").await.unwrap();
+    cluster.nodes[&stuck].wait(WAIT_MAX).log_index(all, "sent though nothing is answered").await.unwrap();
     cluster.disks[&stuck].log.release();
     cluster.applied(all.unwrap()).await;
     assert_eq!(cluster.sum(stuck), 40);
@@ -147,7 +147,7 @@ async fn a_leader_outvoted_by_an_answer_steps_down() {
     let higher = term(&cluster.nodes[&away]);
     assert!(higher > term(&leader));
     cluster.router.restore(away);
-    leader.wait(PATIENCE).metrics(|m| m.current_term >= higher, "hears of the term").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.current_term >= higher, "hears of the term").await.unwrap();
     let next = cluster.leader().await;
     soon(next.client_write(Add(1))).await.unwrap();
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use quorate::membership::Standing;
+use quorate::membership::VoterAttributes;
 use quorate::raft::ChangeMembershipRequest;
 use quorate::rule::Rule;
 use quorate::{BasicNode, ChangeMembers, EntryPayload, Membership};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn, write};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, write};
 use crate::network::Node;
 use crate::stores::{Add, Types};
 
@@ -52,7 +52,7 @@ async fn two_copies_commit_a_write_and_four_of_five_voters_elect_a_leader() {
     let next = cluster.leader().await;
     assert_eq!(*next.node_id(), heir);
     let restarted = cluster.start(gone).await;
-    restarted.wait(PATIENCE).applied_index_at_least(Some(last + 1), "follows").await.unwrap();
+    restarted.wait(WAIT_MAX).applied_index_at_least(Some(last + 1), "follows").await.unwrap();
     assert_eq!(rules(&restarted), [two], "the rule was in its log");
 }
 
@@ -82,7 +82,7 @@ async fn a_log_only_node_replaces_a_voter_only_when_the_others_hold_all_writes()
     let (mut cluster, leader, [away, third]) = Cluster::of_three(config()).await;
     cluster.start(9).await;
     for node in cluster.nodes.values() {
-        node.runtime_config().standings([(9, Standing { log_only: true, priority: 0 })]);
+        node.runtime_config().voter_attributes([(9, VoterAttributes { log_only: true, priority: 0 })]);
     }
     soon(leader.add_learner(9, BasicNode::default(), true)).await.unwrap();
     let voters = BTreeSet::from([*leader.node_id(), away, 9]);

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, ServerState, SnapshotPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
 use crate::network::{Kind, Node, Router};
 use crate::stores::Add;
 
@@ -53,7 +53,7 @@ async fn few_entries_are_not_worth_a_purge() {
     assert_eq!(metrics.purged, None);
     write(&leader, 20).await;
     let purged = |m: &quorate::RaftMetrics<_>| m.purged.is_some_and(|purged| purged.index >= 49);
-    leader.wait(PATIENCE).metrics(purged, "enough for one").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(purged, "enough for one").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -220,7 +220,7 @@ async fn without_ticks_nothing_happens_by_time_until_they_are_switched_on() {
     let silent = others.iter().all(|id| term(&cluster.nodes[id]) == 1);
     assert!(silent, "no elections");
     cluster.nodes[&others[0]].runtime_config().tick(true);
-    cluster.nodes[&others[0]].wait(PATIENCE).state(ServerState::Leader, "its time has come").await.unwrap();
+    cluster.nodes[&others[0]].wait(WAIT_MAX).state(ServerState::Leader, "its time has come").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -265,7 +265,7 @@ async fn elections_by_time_may_be_switched_off_and_on() {
     elapse(LONG).await;
     assert!(others.iter().all(|id| term(&cluster.nodes[id]) == 1));
     cluster.nodes[&others[1]].runtime_config().elect(true);
-    cluster.nodes[&others[1]].wait(PATIENCE).state(ServerState::Leader, "it may now").await.unwrap();
+    cluster.nodes[&others[1]].wait(WAIT_MAX).state(ServerState::Leader, "it may now").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use quorate::raft::{ClientWriteResponse, Precondition};
 use quorate::type_config::alias::CommittedLeaderIdOf;
 use quorate::{BasicNode, Config, EntryPayload, Membership, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
 use crate::network::{Kind, Node};
 use crate::stores::{Add, Types};
 
@@ -91,8 +91,8 @@ async fn the_next_leader_ends_a_joint_membership_that_it_finds() {
     let (mut cluster, leader) = founded().await;
     append(&leader, members(&[&[1, 2, 3], &[1, 2, 3, 4]], 4)).await.unwrap();
     let (_, new) = cluster.depose(*leader.node_id()).await;
-    new.wait(PATIENCE).voter_ids([1, 2, 3, 4], "all four").await.unwrap();
-    new.wait(PATIENCE)
+    new.wait(WAIT_MAX).voter_ids([1, 2, 3, 4], "all four").await.unwrap();
+    new.wait(WAIT_MAX)
         .metrics(|m| m.membership_config.get_joint_config().len() == 1, "uniform")
         .await
         .unwrap();
@@ -155,7 +155,7 @@ async fn a_new_leader_first_commits_an_entry_of_its_own() {
     }
     elapse(LONG).await;
     heir.trigger().elect(false).await.unwrap();
-    heir.wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
+    heir.wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
     // The node rejects the change before it checks that the membership is empty.
     let refused = append(&heir, Membership::default()).await.unwrap_err();
     let ChangeMembershipError::UncommittedLeaderLog(refused) = change_error(refused) else { panic!() };
@@ -172,7 +172,7 @@ async fn one_membership_follows_another_when_it_is_committed() {
     let first = leader.clone();
     let first = spawn(async move { append(&first, members(&[&[1, 2, 3, 4]], 4)).await });
     let end = last_log(&leader).unwrap();
-    leader.wait(PATIENCE).log_index(Some(end + 1), "under way").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(end + 1), "under way").await.unwrap();
     let refused = append(&leader, Membership::default()).await.unwrap_err();
     let ChangeMembershipError::InProgress(refused) = change_error(refused) else { panic!() };
     assert_eq!(refused.membership_log_id.map(|log_id| log_id.index), Some(end + 1));

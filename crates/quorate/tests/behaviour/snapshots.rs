@@ -5,7 +5,7 @@ use quorate::errors::Fatal;
 use quorate::{BasicNode, Config, SnapshotPolicy};
 
 use crate::cluster::{
-    Cluster, LONG, PATIENCE, by_hand, compact, config, elapse, last_log, soon, spawn, write,
+    Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, last_log, soon, spawn, write,
 };
 use crate::network::Kind;
 use crate::stores::Add;
@@ -22,7 +22,7 @@ async fn writes_go_on_while_a_snapshot_is_built() {
     write(&leader, 50).await;
     assert_eq!(leader.metrics().borrow_watched().snapshot, None);
     machine.build_gate.open();
-    leader.wait(PATIENCE).snapshot(at, "as of when it was begun").await.unwrap();
+    leader.wait(WAIT_MAX).snapshot(at, "as of when it was begun").await.unwrap();
     assert_eq!(leader.get_snapshot().await.unwrap().unwrap().snapshot, 10);
 }
 
@@ -44,8 +44,8 @@ async fn a_builder_that_writes_the_newest_state_may_be_ahead_of_what_is_known_to
     let metrics = leader.metrics().borrow_watched().clone();
     assert!(metrics.last_applied < Some(last) && metrics.snapshot.is_none() && metrics.purged.is_none());
     machine.applied_gate.open();
-    leader.wait(PATIENCE).snapshot(last, "built ahead").await.unwrap();
-    leader.wait(PATIENCE).purged(Some(last), "what it covers").await.unwrap();
+    leader.wait(WAIT_MAX).snapshot(last, "built ahead").await.unwrap();
+    leader.wait(WAIT_MAX).purged(Some(last), "what it covers").await.unwrap();
     let kept = leader.with_raft_state(|state| state.snapshot_meta.last_log_id).await.unwrap();
     assert_eq!(kept, Some(last));
 }
@@ -59,7 +59,7 @@ async fn the_policy_that_fires_during_a_build_is_not_forgotten() {
     machine.build_gate.close();
     write(&leader, 100).await;
     machine.build_gate.open();
-    leader.wait(PATIENCE).metrics(|m| m.snapshot.is_some_and(|s| s.index > 80), "again").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some_and(|s| s.index > 80), "again").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,13 +78,13 @@ async fn a_snapshot_replaces_a_diverged_log() {
     let last = write(&next, 20).await;
     compact(&next).await;
     cluster.router.restore(old);
-    leader.wait(PATIENCE).applied_index_at_least(Some(last), "installed").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index_at_least(Some(last), "installed").await.unwrap();
     for writer in writers {
         assert!(soon(writer).await.unwrap().is_err());
     }
     assert_eq!(cluster.sum(old), 20);
     let last = write(&next, 5).await;
-    leader.wait(PATIENCE).applied_index_at_least(Some(last), "follows").await.unwrap();
+    leader.wait(WAIT_MAX).applied_index_at_least(Some(last), "follows").await.unwrap();
     assert_eq!(cluster.sum(old), 25);
     assert_eq!(leader.metrics().borrow_watched().snapshot, next.metrics().borrow_watched().snapshot);
 }
@@ -130,13 +130,13 @@ async fn purging_by_hand_stops_at_the_snapshot() {
     assert_eq!(leader.metrics().borrow_watched().purged, None, "without a snapshot, nothing");
     let applied = leader.metrics().borrow_watched().last_applied.unwrap();
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(PATIENCE).snapshot(applied, "built").await.unwrap();
+    leader.wait(WAIT_MAX).snapshot(applied, "built").await.unwrap();
     leader.trigger().purge_log(10).await.unwrap();
-    leader.wait(PATIENCE).metrics(|m| m.purged.is_some_and(|p| p.index == 10), "up to 10").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.purged.is_some_and(|p| p.index == 10), "up to 10").await.unwrap();
     leader.trigger().purge_log(5).await.unwrap();
     write(&leader, 5).await;
     leader.trigger().purge_log(1000).await.unwrap();
-    leader.wait(PATIENCE).purged(Some(applied), "up to the snapshot").await.unwrap();
+    leader.wait(WAIT_MAX).purged(Some(applied), "up to the snapshot").await.unwrap();
     elapse(LONG).await;
     assert_eq!(leader.metrics().borrow_watched().purged, Some(applied));
 }
@@ -191,7 +191,7 @@ async fn a_builder_that_fails_or_panics_stops_the_node() {
             faults.panic_in_build = panics;
         });
         node.trigger().snapshot().await.unwrap();
-        let stopped = node.wait(PATIENCE).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
+        let stopped = node.wait(WAIT_MAX).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
         match stopped.running_state.unwrap_err() {
             Fatal::Panicked => assert!(panics),
             Fatal::StorageError(error) => assert!(!panics && error.to_string().contains("build"), "{error}"),
@@ -211,7 +211,7 @@ async fn a_state_machine_that_cannot_install_stops_its_node_alone() {
     cluster.disks[&away].machine.fail(|faults| faults.install = true);
     cluster.router.restore(away);
     let failed = &cluster.nodes[&away];
-    let stopped = failed.wait(PATIENCE).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
+    let stopped = failed.wait(WAIT_MAX).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
     assert!(matches!(stopped.running_state, Err(Fatal::StorageError(_))));
     write(&leader, 10).await;
 }
@@ -228,7 +228,7 @@ async fn entries_follow_a_snapshot_where_the_network_still_holds_the_stream_befo
         compact(&leader).await;
         cluster.router.restore(away);
         let last = write(&leader, 3).await;
-        let behind = cluster.nodes[&away].wait(PATIENCE);
+        let behind = cluster.nodes[&away].wait(WAIT_MAX);
         behind.applied_index_at_least(Some(last), "fed after the snapshot").await.unwrap();
     }
 }
@@ -245,9 +245,9 @@ async fn an_installed_snapshot_shows_when_the_log_below_it_is_purged() {
     log.purge_gate.close();
     cluster.router.restore(away);
     let node = cluster.nodes[&away].clone();
-    node.wait(PATIENCE).applied_index_at_least(Some(last), "installed").await.unwrap();
+    node.wait(WAIT_MAX).applied_index_at_least(Some(last), "installed").await.unwrap();
     assert_eq!(node.metrics().borrow_watched().snapshot, None);
     log.purge_gate.open();
-    let shown = node.wait(PATIENCE).metrics(|m| m.snapshot.is_some(), "purged").await.unwrap();
+    let shown = node.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some(), "purged").await.unwrap();
     assert_eq!((shown.snapshot, log.len()), (log.purged(), 0));
 }

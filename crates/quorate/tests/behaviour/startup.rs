@@ -12,7 +12,7 @@ use quorate::storage::{RaftLogStorage, RaftStateMachine};
 use quorate::{BasicNode, Config, EntryPayload, ServerState, SnapshotMeta, StoredMembership, Vote};
 
 use crate::cluster::{
-    Cluster, LONG, PATIENCE, acknowledged, by_hand, config, elapse, last_log, soon, spawn, term,
+    Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, last_log, soon, spawn, term,
 };
 use crate::network::Kind;
 use crate::stores::{Add, Machine};
@@ -43,7 +43,7 @@ async fn founding_writes_the_membership_first_and_the_leaders_blank_entry_second
             cluster.start(id).await;
         }
         cluster.nodes[&1].initialize(members(1..=count)).await.unwrap();
-        cluster.nodes[&1].wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+        cluster.nodes[&1].wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
         cluster.applied(1).await;
         for (id, disk) in &cluster.disks {
             let entries = disk.log.entries();
@@ -128,7 +128,7 @@ async fn a_lone_voter_that_is_not_restored_campaigns_at_once() {
     cluster.stop(1).await;
     let now = tokio::time::Instant::now();
     let node = cluster.start(1).await;
-    node.wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
     assert!(now.elapsed() < Duration::from_millis(150), "less than an election timeout: {:?}", now.elapsed());
     assert_eq!(term(&node), before + 1);
 }
@@ -162,7 +162,7 @@ async fn a_log_that_ends_before_the_state_machine_is_purged_up_to_there() {
     cluster.stop(behind).await;
     // As after a crash between the installation of the snapshot and the purge of the log.
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(PATIENCE).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
     let snapshot = leader.get_snapshot().await.unwrap().unwrap();
     let machine = Machine::default();
     machine.keep(snapshot.clone());
@@ -172,7 +172,7 @@ async fn a_log_that_ends_before_the_state_machine_is_purged_up_to_there() {
     assert_eq!(cluster.disks[&behind].log.purged(), snapshot.meta.last_log_id);
     assert_eq!(cluster.disks[&behind].log.last(), snapshot.meta.last_log_id);
     let last = soon(leader.client_write(Add(1))).await.unwrap().log_id.index;
-    node.wait(PATIENCE).applied_index_at_least(Some(last), "goes on").await.unwrap();
+    node.wait(WAIT_MAX).applied_index_at_least(Some(last), "goes on").await.unwrap();
     assert_eq!(cluster.sum(behind), 11);
 }
 
@@ -225,7 +225,7 @@ async fn a_joint_membership_found_at_a_restart_is_ended_by_the_leader() {
     let target = [*leader.node_id(), others[0]];
     let change = spawn(async move { changer.change_membership(target, false).await });
     let end = last_log(&leader).unwrap() + 1;
-    leader.wait(PATIENCE).log_index(Some(end), "joint").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(end), "joint").await.unwrap();
     for id in [1, 2, 3] {
         cluster.stop(id).await;
     }
@@ -237,7 +237,7 @@ async fn a_joint_membership_found_at_a_restart_is_ended_by_the_leader() {
         cluster.start(id).await;
     }
     let leader = cluster.leader().await;
-    leader.wait(PATIENCE).voter_ids(target, "uniform").await.unwrap();
+    leader.wait(WAIT_MAX).voter_ids(target, "uniform").await.unwrap();
     acknowledged(&leader).await;
     soon(leader.client_write(Add(1))).await.unwrap();
 }

@@ -8,7 +8,7 @@ use quorate::raft::linearizable_read::LinearizerOption;
 use quorate::raft::{AppendEntriesRequest, WatchChangeHandle};
 use quorate::{BasicNode, ReadPolicy, ServerState, Vote};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
 use crate::network::{Kind, Node};
 use crate::stores::{Add, Types};
 
@@ -42,7 +42,7 @@ async fn a_removed_leader_stops_the_jobs_of_the_leader() {
     let (_cluster, leader, others) = Cluster::of_three(config()).await;
     let (told, _handle) = tell_leadership(&leader);
     soon(leader.change_membership(others, false)).await.unwrap();
-    leader.wait(PATIENCE).state(ServerState::Learner, "removed").await.unwrap();
+    leader.wait(WAIT_MAX).state(ServerState::Learner, "removed").await.unwrap();
     elapse(LONG).await;
     leads_no_more(&leader, &told);
 }
@@ -53,7 +53,7 @@ async fn a_leader_whose_disk_hangs_stops_the_jobs_of_the_leader() {
     let (told, _handle) = tell_leadership(&leader);
     cluster.disks[leader.node_id()].log.append_gate.close();
     leader.client_write_ff(Add(1), None).await.unwrap();
-    leader.wait(PATIENCE).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
     elapse(LONG).await;
     leads_no_more(&leader, &told);
 }
@@ -77,7 +77,7 @@ async fn a_write_through_a_leader_that_is_removed_is_answered() {
     let (cluster, leader, others) = Cluster::of_three(config()).await;
     soon(leader.change_membership(others, false)).await.unwrap();
     let (_, write) = cluster.write_unanswered(&leader, Add(1)).await;
-    leader.wait(PATIENCE).state(ServerState::Learner, "removed").await.unwrap();
+    leader.wait(WAIT_MAX).state(ServerState::Learner, "removed").await.unwrap();
     discarded(soon(write).await.unwrap());
 }
 
@@ -101,7 +101,7 @@ async fn a_write_through_a_former_leader_whose_disk_hangs_is_answered() {
     cluster.disks[leader.node_id()].log.commit_gate.close();
     let (old, _) = cluster.depose(*leader.node_id()).await;
     cluster.router.restore(*old.node_id());
-    old.wait(PATIENCE).committed_index_at_least(Some(at), "committed").await.unwrap();
+    old.wait(WAIT_MAX).committed_index_at_least(Some(at), "committed").await.unwrap();
     discarded(soon(write).await.unwrap());
 }
 
@@ -110,7 +110,7 @@ async fn a_read_through_a_leader_that_steps_down_is_answered() {
     let (mut cluster, leader, _) = Cluster::of_three(config()).await;
     cluster.disks[leader.node_id()].machine.apply_gate.close();
     leader.client_write_ff(Add(1), None).await.unwrap();
-    leader.wait(PATIENCE).committed_index_at_least(Some(2), "committed").await.unwrap();
+    leader.wait(WAIT_MAX).committed_index_at_least(Some(2), "committed").await.unwrap();
     let reader = leader.clone();
     let read = spawn(async move { reader.ensure_linearizable(ReadPolicy::ReadIndex).await });
     elapse(LONG).await;
@@ -131,7 +131,7 @@ async fn a_read_that_waits_for_a_first_response_hears_at_once_that_leadership_en
     }
     old.trigger().transfer_leader(next).await.unwrap();
     let leader = cluster.nodes[&next].clone();
-    leader.wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
+    leader.wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
     let patient = LinearizerOption::new(None, false).with_wait_timeout(LONG);
     let reader = leader.clone();
     let read = spawn(async move { reader.ensure_linearizable(patient).await });

@@ -6,7 +6,7 @@ use futures_util::future::join;
 use quorate::ServerState;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, PATIENCE, config, elapse, last_log, soon, term};
+use crate::cluster::{Cluster, WAIT_MAX, config, elapse, last_log, soon, term};
 use crate::stores::Add;
 
 const DELAY: Duration = Duration::from_millis(20);
@@ -45,7 +45,7 @@ async fn a_transfer_in_flight_reaches_the_successor() {
     leader.trigger().transfer_leader(heir).await.unwrap();
     elapse(DELAY / 2).await;
     stop(&mut cluster, *leader.node_id()).await;
-    cluster.nodes[&heir].wait(PATIENCE).state(ServerState::Leader, "takes over").await.unwrap();
+    cluster.nodes[&heir].wait(WAIT_MAX).state(ServerState::Leader, "takes over").await.unwrap();
     assert_eq!(term(&cluster.nodes[&heir]), term(&leader) + 1);
 }
 

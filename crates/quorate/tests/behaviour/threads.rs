@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::errors::Fatal;
 
-use crate::cluster::{Cluster, PATIENCE, last_log, soon, spawn, steady};
+use crate::cluster::{Cluster, WAIT_MAX, last_log, soon, spawn, steady};
 use crate::network::Node;
 use crate::stores::{Add, Types};
 
@@ -51,7 +51,7 @@ async fn a_panic_of_the_state_machine_is_told_to_every_client() {
         cluster.disks[&1].machine.fail(|faults| faults.panic_at = Some(20));
         let told = load(&leader, 16, 50).await;
         assert_eq!(told, vec![Some(Fatal::Panicked); 16]);
-        leader.wait(PATIENCE).metrics(|m| m.running_state == Err(Fatal::Panicked), "stopped").await.unwrap();
+        leader.wait(WAIT_MAX).metrics(|m| m.running_state == Err(Fatal::Panicked), "stopped").await.unwrap();
     }
 }
 
@@ -62,7 +62,7 @@ async fn shutdown_under_load_leaves_no_client_waiting() {
         let leader = cluster.found([1, 2, 3]).await;
         let (victim, writer) = (leader.clone(), leader.clone());
         let clients = spawn(async move { load(&writer, 16, u64::MAX).await });
-        leader.wait(PATIENCE).applied_index_at_least(Some(200), "under load").await.unwrap();
+        leader.wait(WAIT_MAX).applied_index_at_least(Some(200), "under load").await.unwrap();
         soon(victim.shutdown()).await.unwrap();
         let told = tokio::time::timeout(Duration::from_secs(20), clients).await.expect("it hangs").unwrap();
         assert_eq!(told, vec![Some(Fatal::Stopped); 16]);
@@ -83,7 +83,7 @@ fn a_state_machine_that_blocks_its_thread_delays_no_heartbeat() {
     let index = last_log(&leader).map(|last| last + 1);
     let blocks = cluster.disks[leader.node_id()].machine.thread_gate.lock().unwrap();
     let write = runtime.spawn(async move { leader.client_write(Add(1)).await });
-    let requests = std::iter::repeat_with(|| told.recv_timeout(PATIENCE.unwrap()).expect("a heartbeat"));
+    let requests = std::iter::repeat_with(|| told.recv_timeout(WAIT_MAX.unwrap()).expect("a heartbeat"));
     assert_eq!(requests.filter(|commit| *commit == index).take(4).count(), 4);
     assert!(!write.is_finished());
     drop(blocks);

@@ -6,7 +6,7 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::AllowNextRevertError;
 use quorate::{Config, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, soon, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, term};
 use crate::network::{Kind, Node};
 use crate::stores::Add;
 
@@ -52,7 +52,7 @@ async fn a_follower_made_to_campaign_wins_once_the_leader_is_gone() {
     elapse(LONG).await;
     assert_eq!(cluster.nodes[&heir].metrics().borrow_watched().current_term, before);
     cluster.nodes[&heir].trigger().elect(true).await.unwrap();
-    cluster.nodes[&heir].wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
+    cluster.nodes[&heir].wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
     assert_eq!(term(&cluster.nodes[&heir]), before + 1);
 }
 
@@ -98,13 +98,13 @@ async fn a_removed_leader_steps_down_when_triggered() {
     elapse(LONG).await;
     assert!(leader.is_leader(), "told about another state than its own");
     leader.trigger().refresh_server_state(Some(vote), membership).await.unwrap();
-    leader.wait(PATIENCE).state(ServerState::Learner, "it goes").await.unwrap();
+    leader.wait(WAIT_MAX).state(ServerState::Learner, "it goes").await.unwrap();
     assert_eq!(term(&leader), metrics.current_term);
     cluster.router.isolate(*leader.node_id());
     let others = cluster.others(&leader);
     for id in &others {
         let led = |m: &quorate::RaftMetrics<_>| m.current_leader.is_some_and(|id| others.contains(&id));
-        cluster.nodes[id].wait(PATIENCE).metrics(led, "one of the rest leads").await.unwrap();
+        cluster.nodes[id].wait(WAIT_MAX).metrics(led, "one of the rest leads").await.unwrap();
     }
 }
 
@@ -112,7 +112,7 @@ async fn a_removed_leader_steps_down_when_triggered() {
 async fn a_removed_leader_may_be_told_without_conditions() {
     let (_cluster, leader) = removed().await;
     leader.trigger().refresh_server_state(None, None).await.unwrap();
-    leader.wait(PATIENCE).state(ServerState::Learner, "it goes").await.unwrap();
+    leader.wait(WAIT_MAX).state(ServerState::Learner, "it goes").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +166,7 @@ async fn pre_votes_by_hand_leave_a_running_election_alone() {
     elapse(Duration::from_millis(20)).await;
     heir.trigger().elect(true).await.unwrap();
     assert_eq!(heir.metrics().borrow_watched().state, ServerState::Candidate);
-    heir.wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
+    heir.wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
     assert_eq!(term(&heir), before + 1);
 }
 
@@ -181,7 +181,7 @@ async fn pre_votes_by_hand_follow_a_lost_election_with_another() {
     }
     cluster.router.restore(*heir.node_id());
     heir.trigger().elect(true).await.unwrap();
-    heir.wait(PATIENCE).state(ServerState::Leader, "elected").await.unwrap();
+    heir.wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
     assert_eq!(term(&heir), before + 2);
 }
 
@@ -192,7 +192,7 @@ async fn pre_votes_by_hand_cost_a_sole_candidate_no_term() {
     cluster.stop(1).await;
     cluster.disks[&1].log.vote_gate.close();
     let node = cluster.start(1).await;
-    node.wait(PATIENCE).state(ServerState::Candidate, "campaigns").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Candidate, "campaigns").await.unwrap();
     node.trigger().elect(true).await.unwrap();
     cluster.disks[&1].log.vote_gate.open();
     assert_eq!(term(&cluster.leader().await), before + 1);

@@ -6,7 +6,7 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use quorate::{Config, ServerState, Vote};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
 use crate::network::{Failure, Kind};
 use crate::stores::{Add, Types};
 
@@ -64,7 +64,7 @@ async fn a_leader_without_a_quorum_may_give_its_vote_and_steps_down() {
     let candidate = Vote::new(term(&leader) + 1, others[0]);
     let asked = VoteRequest::new(candidate, cluster.disks[leader.node_id()].log.last());
     assert!(leader.vote(asked).await.unwrap().vote_granted);
-    let metrics = leader.wait(PATIENCE).state(ServerState::Follower, "steps down").await.unwrap();
+    let metrics = leader.wait(WAIT_MAX).state(ServerState::Follower, "steps down").await.unwrap();
     assert_eq!((metrics.vote, metrics.current_leader), (candidate, None));
     assert_eq!((metrics.replication, metrics.heartbeat), (None, None));
 }
@@ -118,12 +118,12 @@ async fn a_refusal_with_a_higher_vote_teaches_its_term() {
         assert!(cluster.nodes[&other].vote(VoteRequest::new(higher, last)).await.unwrap().vote_granted);
         let node = cluster.nodes[&one].clone();
         node.trigger().elect(pre_vote).await.unwrap();
-        let metrics = node.wait(PATIENCE).metrics(|m| m.current_term == 77, "hears of it").await.unwrap();
+        let metrics = node.wait(WAIT_MAX).metrics(|m| m.current_term == 77, "hears of it").await.unwrap();
         assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, None));
-        node.wait(PATIENCE).vote(higher, "not committed").await.unwrap();
+        node.wait(WAIT_MAX).vote(higher, "not committed").await.unwrap();
         // The next campaign uses a higher term.
         node.trigger().elect(pre_vote).await.unwrap();
-        node.wait(PATIENCE).state(ServerState::Leader, "wins").await.unwrap();
+        node.wait(WAIT_MAX).state(ServerState::Leader, "wins").await.unwrap();
         assert_eq!(term(&node), 78);
     }
 }
@@ -184,7 +184,7 @@ async fn a_follower_told_to_campaign_beats_a_leader_whose_lease_has_passed() {
         }
     };
     assert!(term(&node) > before);
-    leader.wait(PATIENCE).current_leader(heir, "follows").await.unwrap();
+    leader.wait(WAIT_MAX).current_leader(heir, "follows").await.unwrap();
     assert!(!leader.is_leader());
 }
 
@@ -233,7 +233,7 @@ async fn pre_votes_that_are_not_granted_change_nothing_and_are_tried_again() {
     let asks = cluster.router.votes().pop().unwrap();
     assert_eq!(asks.vote.leader_id.term, before + 1, "asked at the next term");
     let elected = |m: &quorate::RaftMetrics<Types>| m.current_term > before && m.current_leader.is_some();
-    cluster.nodes[&one].wait(PATIENCE).metrics(elected, "one of them leads").await.unwrap();
+    cluster.nodes[&one].wait(WAIT_MAX).metrics(elected, "one of them leads").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,7 +273,7 @@ async fn a_message_of_a_greater_leader_ends_a_candidacy_and_a_leadership() {
     let beat =
         AppendEntriesRequest { vote: greater, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     assert!(leader.append_entries(beat.clone()).await.unwrap().is_success());
-    let metrics = leader.wait(PATIENCE).vote(greater, "follows").await.unwrap();
+    let metrics = leader.wait(WAIT_MAX).vote(greater, "follows").await.unwrap();
     assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, Some(77)));
     assert_eq!(cluster.disks[leader.node_id()].log.vote(), Some(greater));
 
@@ -281,9 +281,9 @@ async fn a_message_of_a_greater_leader_ends_a_candidacy_and_a_leadership() {
     for id in [1, 2, 3] {
         cluster.router.isolate(id);
     }
-    node.wait(PATIENCE).state(ServerState::Candidate, "campaigns").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Candidate, "campaigns").await.unwrap();
     let greater = Vote::new_committed(500, 77);
     assert!(node.append_entries(AppendEntriesRequest { vote: greater, ..beat }).await.unwrap().is_success());
-    let metrics = node.wait(PATIENCE).vote(greater, "follows").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).vote(greater, "follows").await.unwrap();
     assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, Some(77)));
 }

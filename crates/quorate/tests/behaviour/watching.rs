@@ -9,7 +9,7 @@ use quorate::raft::{FlushPoint, WatchChangeHandle};
 use quorate::vote::RaftLeaderId;
 use quorate::{Config, SnapshotPolicy, Vote};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, spawn, term};
 use crate::network::{Network, Node};
 use crate::stores::{Add, Gate, Types};
 
@@ -187,7 +187,7 @@ async fn every_new_leader_is_told_once_and_the_first_one_too() {
     assert_eq!(told.all().len(), 1, "a leader that is cut off knows of no other");
     cluster.router.restore(*old.node_id());
     let leads = Leading::new(term(&next), *next.node_id());
-    old.wait(PATIENCE).vote(Vote::new_committed(leads.term, leads.node_id), "follows").await.unwrap();
+    old.wait(WAIT_MAX).vote(Vote::new_committed(leads.term, leads.node_id), "follows").await.unwrap();
     elapse(LONG).await;
     let all = told.all();
     assert_eq!(all[1].0, Some((first, true)));
@@ -269,7 +269,7 @@ async fn leadership_is_told_to_start_and_stop_in_turns() {
         acknowledged(&leader).await;
         let to = cluster.others(&leader)[0];
         leader.trigger().transfer_leader(to).await.unwrap();
-        cluster.nodes[&to].wait(PATIENCE).state(quorate::ServerState::Leader, "leads").await.unwrap();
+        cluster.nodes[&to].wait(WAIT_MAX).state(quorate::ServerState::Leader, "leads").await.unwrap();
         elapse(LONG).await;
     }
     let last = cluster.leader().await;
@@ -314,7 +314,7 @@ async fn a_leader_that_lost_and_won_while_it_was_told_stops_before_it_starts_aga
         let now = cluster.leader().await;
         acknowledged(&now).await;
         now.trigger().transfer_leader(to).await.unwrap();
-        cluster.nodes[&to].wait(PATIENCE).state(quorate::ServerState::Leader, "leads").await.unwrap();
+        cluster.nodes[&to].wait(WAIT_MAX).state(quorate::ServerState::Leader, "leads").await.unwrap();
     }
     assert_eq!(told.all(), [("start", first)]);
     gate.open();

@@ -12,7 +12,7 @@ use quorate::raft::WriteResult;
 use quorate::{BasicNode, Config};
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Cluster, LONG, PATIENCE, Written, config, elapse, last_log, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, Written, config, elapse, last_log, soon, spawn};
 use crate::network::Node;
 use crate::stores::{Add, Types};
 
@@ -134,7 +134,7 @@ async fn many_writes_wait_for_room_and_then_go_as_one() {
     let waiting = spawn(async move { writer.client_write_many(adds(25)).await });
     elapse(LONG).await;
     assert!(!waiting.is_finished(), "there is no room for any before the first are done");
-    leader.wait(PATIENCE).log_index(Some(before + 25), "only one call's").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(before + 25), "only one call's").await.unwrap();
     log.append_gate.open();
     assert!(collected(first).await.iter().all(Result::is_ok));
     let second = collected(soon(waiting).await.unwrap().unwrap()).await;
@@ -150,7 +150,7 @@ async fn full() -> (Cluster, Node, JoinHandle<Written>) {
     cluster.disks[&1].log.append_gate.close();
     let (writer, before) = (leader.clone(), last_log(&leader).unwrap());
     let busy = spawn(async move { writer.client_write(Add(1)).await });
-    leader.wait(PATIENCE).log_index(Some(before + 1), "taken").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(before + 1), "taken").await.unwrap();
     (cluster, leader, busy)
 }
 
@@ -246,7 +246,7 @@ async fn a_write_for_a_former_leader_names_the_present_one() {
     let first = soon(leader.client_write(Add(1))).await.unwrap().log_id.leader_id;
     let (old, new) = cluster.depose(*leader.node_id()).await;
     cluster.router.restore(*old.node_id());
-    old.wait(PATIENCE).current_leader(*new.node_id(), "it hears of the new one").await.unwrap();
+    old.wait(WAIT_MAX).current_leader(*new.node_id(), "it hears of the new one").await.unwrap();
     // On each node and for each expected leader, the error names the current leader.
     let second = soon(new.client_write(Add(1))).await.unwrap().log_id.leader_id;
     for (node, wanted) in [(&new, first), (&old, first), (&old, second)] {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate::async_runtime::WatchReceiver;
 use quorate::vote::RaftLeaderId;
 use quorate::{Config, LogIdOptionExt, ReadPolicy, SnapshotPolicy};
-use quorate_kit::{Cluster, Kind, Node, PATIENCE, soon};
+use quorate_kit::{Cluster, Kind, Node, WAIT_MAX, soon};
 
 /// Takes snapshots only on request, and keeps no log entries that a snapshot covers.
 pub fn config() -> Config {
@@ -88,7 +88,7 @@ async fn changes_members<C: Kind>(cluster: &mut Cluster<C>, leader: &Node<C>) {
 async fn compacts<C: Kind>(cluster: &mut Cluster<C>, leader: &Node<C>) {
     leader.trigger().snapshot().await.unwrap();
     let applied = leader.metrics().borrow_watched().last_applied.clone();
-    leader.wait(PATIENCE).purged(applied, "purged").await.unwrap();
+    leader.wait(WAIT_MAX).purged(applied, "purged").await.unwrap();
     let (sum, _) = write(leader, [5, 5]).await;
     cluster.start(5).await;
     let added = soon(leader.add_learner(C::id(5), C::node(5), true)).await;
@@ -111,7 +111,7 @@ async fn elects<C: Kind>(cluster: &mut Cluster<C>, leader: Node<C>) {
     assert_eq!((sum, cluster.sums()), (250, vec![250; 4]));
     // Transfer leadership back.
     next.trigger().transfer_leader(C::id(number)).await.unwrap();
-    cluster.nodes[&number].wait(PATIENCE).state(quorate::ServerState::Leader, "leads").await.unwrap();
+    cluster.nodes[&number].wait(WAIT_MAX).state(quorate::ServerState::Leader, "leads").await.unwrap();
     write(&cluster.leader().await, [10]).await;
 }
 

@@ -15,7 +15,7 @@ use quorate::raft::{AppendEntriesRequest, ChangeMembershipRequest, ClientWriteRe
 use quorate::type_config::alias::LogIdOf;
 use quorate::vote::{RaftLeaderId, RaftTerm, RaftVote};
 use quorate::{LogId, Membership, OptionalSend, RaftTypeConfig};
-use quorate_kit::{Cluster, Kind, Node, PATIENCE, soon};
+use quorate_kit::{Cluster, Kind, Node, WAIT_MAX, soon};
 
 use crate::life::{config, live};
 use crate::names::{Answer, Place, Unique};
@@ -350,7 +350,7 @@ async fn an_error_source_of_ones_own_tells_the_cause() {
     cluster.disks[&1].0.fail();
     let Err(failed) = soon(leader.client_write(Unique(7))).await else { panic!("nothing failed") };
     assert_eq!(failed.to_string(), "when Write Logs: because the disk is full");
-    let stopped = leader.wait(PATIENCE).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
+    let stopped = leader.wait(WAIT_MAX).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
     assert!(matches!(stopped.running_state, Err(Fatal::StorageError(_))));
 }
 

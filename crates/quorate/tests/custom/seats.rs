@@ -196,7 +196,7 @@ async fn leaders_by_epoch_and_rank_take_turns() {
         let before = leader.metrics().borrow_watched().current_term;
         if cluster.number_of(&leader) != number {
             leader.trigger().transfer_leader(Seat::of(number)).await.unwrap();
-            let heir = cluster.nodes[&number].wait(quorate_kit::PATIENCE);
+            let heir = cluster.nodes[&number].wait(quorate_kit::WAIT_MAX);
             heir.state(quorate::ServerState::Leader, "leads").await.unwrap();
         }
         leader = cluster.leader().await;

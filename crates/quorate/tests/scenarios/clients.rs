@@ -4,7 +4,7 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, Fatal, RaftError};
 use quorate::{BasicNode, Config, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
 use crate::network::Kind;
 use crate::stores::Add;
 
@@ -23,13 +23,13 @@ async fn scenario_39_a_write_that_is_truncated_and_revived_is_not_called_safe_to
     let at = last_log(&a).unwrap() + 1;
     let writer = a.clone();
     let write = spawn(async move { writer.client_write(Add(7)).await });
-    b.wait(PATIENCE).log_index_at_least(Some(at), "taken").await.unwrap();
+    b.wait(WAIT_MAX).log_index_at_least(Some(at), "taken").await.unwrap();
     // Node 3 leads, with the votes of 4 and 5. Its first entry replaces the entry of 1, but only on node 1.
     cluster.router.isolate(1);
     cluster.router.isolate(2);
     elapse(LONG).await;
     c.trigger().elect(false).await.unwrap();
-    c.wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+    c.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
     assert!(!write.is_finished(), "nothing is decided");
     cluster.router.restore(1);
     let told = soon(write).await.unwrap().unwrap_err();
@@ -44,7 +44,7 @@ async fn scenario_39_a_write_that_is_truncated_and_revived_is_not_called_safe_to
     b.trigger().elect(false).await.unwrap();
     elapse(LONG).await;
     b.trigger().elect(false).await.unwrap();
-    b.wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+    b.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
     for id in [1, 3] {
         cluster.router.restore(id);
     }
@@ -67,7 +67,7 @@ async fn scenario_41_callers_learn_that_the_state_machine_failed() {
     let node = leader.clone();
     let write = spawn(async move { node.client_write(Add(13)).await.map(|_| ()) });
     let at = last_log(&leader);
-    leader.wait(PATIENCE).committed_index_at_least(at.map(|at| at + 1), "committed").await.unwrap();
+    leader.wait(WAIT_MAX).committed_index_at_least(at.map(|at| at + 1), "committed").await.unwrap();
     let node = leader.clone();
     let behind = spawn(async move { node.client_write(Add(1)).await.map(|_| ()) });
     let node = leader.clone();
@@ -123,7 +123,7 @@ async fn scenario_41_half_open_peers_and_lost_clients_block_no_one() {
     assert_eq!(written.data, 41, "also those whose clients went away");
     for other in [others[2], others[3]] {
         let node = &cluster.nodes[&other];
-        node.wait(PATIENCE).applied_index_at_least(Some(written.log_id.index), "applied").await.unwrap();
+        node.wait(WAIT_MAX).applied_index_at_least(Some(written.log_id.index), "applied").await.unwrap();
     }
     assert!(leader.is_leader());
 }

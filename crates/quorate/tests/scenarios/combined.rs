@@ -7,7 +7,7 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, RaftError};
 use quorate::{BasicNode, Config, ServerState, SnapshotPolicy};
 
-use crate::cluster::{Cluster, PATIENCE, config, elapse, soon};
+use crate::cluster::{Cluster, WAIT_MAX, config, elapse, soon};
 use crate::network::Node;
 use crate::scenarios::load::Load;
 use crate::stores::{Machine, Types};
@@ -178,7 +178,7 @@ async fn scenario_40_changes_partitions_kills_and_pauses_together_lose_and_fork_
         let (writes, reads) = trouble.load.finish(&trouble.cluster).await;
         done = (done.0, done.1 + writes, done.2 + reads);
         for node in trouble.cluster.nodes.values() {
-            node.wait(PATIENCE)
+            node.wait(WAIT_MAX)
                 .metrics(|m| m.state != ServerState::Learner && m.running_state.is_ok(), "a voter, and well")
                 .await
                 .unwrap();

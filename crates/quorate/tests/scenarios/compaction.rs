@@ -4,7 +4,7 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, RaftError};
 use quorate::{Config, SnapshotPolicy};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, by_hand, compact, config, elapse, soon, spawn};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, soon, spawn};
 use crate::network::{Kind, Node};
 use crate::stores::Add;
 
@@ -26,7 +26,7 @@ async fn scenario_34_snapshots_wait_for_the_entry_under_way_take_turns_and_never
     let (node, machine) = (cluster.nodes[&away].clone(), cluster.disks[&away].machine.clone());
     machine.apply_gate.close();
     let last = write(&leader, 1..=3).await;
-    node.wait(PATIENCE).committed_index_at_least(Some(last), "committed").await.unwrap();
+    node.wait(WAIT_MAX).committed_index_at_least(Some(last), "committed").await.unwrap();
     cluster.router.isolate(away);
     let mut snapshots = Vec::new();
     for numbers in [4..=6, 7..=9] {
@@ -78,7 +78,7 @@ async fn scenario_36_a_client_whose_entry_is_purged_before_it_is_answered_is_tol
     let error = soon(waits).await.unwrap().unwrap_err();
     assert!(matches!(error, RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))), "{error}");
     let last = write(&next, 6..=6).await;
-    old_leader.wait(PATIENCE).applied_index_at_least(Some(last), "follows").await.unwrap();
+    old_leader.wait(WAIT_MAX).applied_index_at_least(Some(last), "follows").await.unwrap();
     assert_eq!(cluster.sum(old), 28);
     assert!(old_leader.metrics().borrow_watched().running_state.is_ok());
 }

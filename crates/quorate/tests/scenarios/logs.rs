@@ -9,7 +9,7 @@ use quorate::impls::leader_id_adv::LeaderId;
 use quorate::raft::VoteRequest;
 use quorate::type_config::alias::VoteOf;
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
 use crate::stores::{Add, Types};
 
 /// A voter receives an entry, but its disk is slow. If a candidate then requests a vote, the voter must compare its log
@@ -27,7 +27,7 @@ async fn scenario_05_a_vote_is_judged_by_what_the_voter_has_taken_though_its_dis
     let writer = leader.clone();
     let write = spawn(async move { writer.client_write(Add(7)).await });
     let taken = last_log(&leader).unwrap() + 1;
-    cluster.nodes[&voter].wait(PATIENCE).log_index_at_least(Some(taken), "taken").await.unwrap();
+    cluster.nodes[&voter].wait(WAIT_MAX).log_index_at_least(Some(taken), "taken").await.unwrap();
     assert_eq!(cluster.disks[&voter].log.last(), before, "its disk has not begun to write it");
     // The voter hears nothing from the leader, so the lease ends. But it has already received the leader's request.
     cluster.router.cut(old, voter);
@@ -72,7 +72,7 @@ async fn scenario_20_a_leader_that_cannot_read_its_log_any_more_sends_nothing_ma
         }
     });
     cluster.router.mend(old, behind);
-    leader.wait(PATIENCE).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| m.running_state.is_err(), "stops").await.unwrap();
     let taken = last_log(&cluster.nodes[&behind]);
     assert!(taken < last_log(&leader), "{taken:?}: it stopped half way");
     cluster.nodes.remove(&old);
@@ -103,6 +103,6 @@ async fn scenario_27_a_leader_whose_disk_hangs_is_replaced_within_ten_election_t
     assert!(began.elapsed() < bound, "{:?}", began.elapsed());
     cluster.disks[hung.node_id()].log.append_gate.open();
     assert!(soon(write).await.unwrap().is_err(), "another leader's entry stands in its place");
-    hung.wait(PATIENCE).applied_index_at_least(last_log(&next), "follows").await.unwrap();
+    hung.wait(WAIT_MAX).applied_index_at_least(last_log(&next), "follows").await.unwrap();
     assert!(hung.metrics().borrow_watched().running_state.is_ok());
 }

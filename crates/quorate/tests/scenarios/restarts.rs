@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::{Config, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, acknowledged, config, elapse, last_log, soon, spawn, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
 use crate::stores::{Add, Machine};
 
 /// A single node is its own quorum, so only its disk counts. Entries that are written but not synced are not
@@ -23,7 +23,7 @@ async fn scenario_24_a_node_alone_acknowledges_what_its_disk_has_synced_and_noth
             spawn(async move { writer.client_write(Add(n)).await })
         })
         .collect();
-    leader.wait(PATIENCE).log_index_at_least(Some(11), "written").await.unwrap();
+    leader.wait(WAIT_MAX).log_index_at_least(Some(11), "written").await.unwrap();
     elapse(LONG).await;
     assert!(writers.iter().all(|write| !write.is_finished()));
     assert_eq!(cluster.disks[&1].log.last().unwrap().index, 11, "the file has them");
@@ -33,7 +33,7 @@ async fn scenario_24_a_node_alone_acknowledges_what_its_disk_has_synced_and_noth
     }
     cluster.disks.get_mut(&1).unwrap().machine = Machine::default();
     let node = cluster.start(1).await;
-    node.wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
     soon(node.client_write(Add(6))).await.unwrap();
     assert_eq!(cluster.disks[&1].machine.seen(), [1, 2, 3, 4, 5, 6]);
 }
@@ -93,7 +93,7 @@ async fn scenario_25_each_entry_is_applied_once_after_any_restart() {
             cluster.crash(1).await;
             cluster.disks.get_mut(&1).unwrap().machine = state;
             let node = cluster.start(1).await;
-            node.wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+            node.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
             soon(node.ensure_linearizable(ReadPolicy::ReadIndex)).await.unwrap();
             let seen = cluster.disks[&1].machine.seen();
             assert_eq!(seen, [1, 2, 3, 4, 5, 6], "state {at}, commit kept: {keeps_committed}");
@@ -134,9 +134,9 @@ async fn scenario_26_a_restarted_leader_serves_no_state_that_is_half_restored() 
     for other in (1..=3).filter(|other| *other != id) {
         cluster.router.mend(id, other);
     }
-    node.wait(PATIENCE).state(ServerState::Leader, "leads again").await.unwrap();
+    node.wait(WAIT_MAX).state(ServerState::Leader, "leads again").await.unwrap();
     acknowledged(&node).await;
-    node.wait(PATIENCE).committed_index_at_least(last, "committed again").await.unwrap();
+    node.wait(WAIT_MAX).committed_index_at_least(last, "committed again").await.unwrap();
     elapse(Duration::from_millis(100)).await;
     let reader = node.clone();
     let late = spawn(async move { reader.ensure_linearizable(ReadPolicy::ReadIndex).await });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::{BasicNode, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, PATIENCE, config, elapse, last_log, soon, term};
+use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, term};
 use crate::scenarios::load::Load;
 use crate::stores::Add;
 
@@ -24,7 +24,7 @@ async fn scenario_32_transfers_race_with_writes_and_with_reads_of_both_kinds() {
     soon(leader.change_membership([1, 2, 3, 4], false)).await.unwrap();
     cluster.router.mend(*leader.node_id(), 4);
     leader.trigger().transfer_leader(4).await.unwrap();
-    late.wait(PATIENCE).state(ServerState::Leader, "leads").await.unwrap();
+    late.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
     for round in 0..40 {
         let leader = cluster.leader().await;
         let others = cluster.others(&leader);

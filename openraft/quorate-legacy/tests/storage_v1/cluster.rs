@@ -20,7 +20,7 @@ use crate::storage_v1::store::{Fault, Store, TypeConfig};
 type Node = Raft<TypeConfig, Part>;
 
 /// A timeout that only a hang can exceed.
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
+const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Reaches all nodes in the map.
 #[derive(Clone, Default)]
@@ -102,7 +102,7 @@ async fn leader_of(nodes: &BTreeMap<u64, Node>) -> Node {
     let node = nodes.values().next().unwrap();
     let led =
         |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|leader| nodes.contains_key(&leader));
-    let metrics = node.wait(PATIENCE).metrics(led, "a leader").await.unwrap();
+    let metrics = node.wait(WAIT_MAX).metrics(led, "a leader").await.unwrap();
     let leader = nodes[&metrics.current_leader.unwrap()].clone();
     // A restarted leader rejects writes until a quorum has confirmed it.
     leader.ensure_linearizable(ReadPolicy::ReadIndex).await.unwrap();
@@ -112,7 +112,7 @@ async fn leader_of(nodes: &BTreeMap<u64, Node>) -> Node {
 async fn expect_status(nodes: &BTreeMap<u64, Node>, stores: &BTreeMap<u64, Arc<Store>>, serial: u64) {
     let applied = leader_of(nodes).await.metrics().borrow_watched().last_applied.map(|last| last.index);
     for (id, node) in nodes {
-        node.wait(PATIENCE).applied_index_at_least(applied, "caught up").await.unwrap();
+        node.wait(WAIT_MAX).applied_index_at_least(applied, "caught up").await.unwrap();
         assert_eq!(stores[id].lock().status["a"], format!("request-{serial}"), "node {id}");
     }
 }
@@ -138,7 +138,7 @@ async fn a_cluster_catches_up_by_a_snapshot_and_restarts() {
         write(&leader, serial).await;
     }
     let purged = |m: &RaftMetrics<TypeConfig>| m.purged.is_some_and(|purged| purged.index > 20);
-    leader.wait(PATIENCE).metrics(purged, "the log is purged").await.unwrap();
+    leader.wait(WAIT_MAX).metrics(purged, "the log is purged").await.unwrap();
     nodes.insert(away, start(&router, away, &stores[&away]).await);
     expect_status(&nodes, &stores, 59).await;
 
@@ -160,7 +160,7 @@ async fn write_with(fault: Fault) -> String {
     let store = Store::new();
     let node = start(&Router::default(), 1, &store).await;
     node.initialize(BTreeMap::from([(1, ())])).await.unwrap();
-    node.wait(PATIENCE).current_leader(1, "is the leader").await.unwrap();
+    node.wait(WAIT_MAX).current_leader(1, "is the leader").await.unwrap();
     write(&node, 1).await;
     store.lock().fault = fault;
     let error = node.client_write(ClientRequest::make_request("a", 2)).await.unwrap_err();

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use quorate_host::{StoredFile as _, fs};
-use quorate_node::fleet::{GroupId, Illness, Placement};
+use quorate_node::fleet::{GroupId, HealthProblem, Placement};
 use quorate_node::testing::Random;
 use tokio::time::sleep;
 
@@ -194,7 +194,7 @@ impl Play<'_> {
         until(Promise::Frees, is_collected).await?;
         for group in safe {
             let runs = async || match self.group_status(machine, *group).await?.illness {
-                None | Some(Illness::MemberAway { .. }) => Ok(()),
+                None | Some(HealthProblem::MemberAway { .. }) => Ok(()),
                 Some(illness) => Err(format!("node {machine} does not repair it: {illness}")),
             };
             self.explained(*group, until(Promise::Copies, runs).await).await?;

@@ -4,7 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_host::{Duplex, Site};
+use quorate_host::{Duplex, Host};
 use quorate_node::testing::World;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::Runtime;
@@ -98,7 +98,7 @@ impl Network {
 }
 
 async fn connect(request: &Request) -> io::Result<Box<dyn Duplex>> {
-    let connecting = Site::default().connector().connect(request.address.to_string());
+    let connecting = Host::default().connector().connect(request.address.to_string());
     Ok(timeout(request.within, connecting).await??.stream)
 }
 

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::io;
 use std::time::UNIX_EPOCH;
 
-use quorate_host::Site;
+use quorate_host::Host;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 
@@ -87,7 +87,7 @@ pub(super) fn first_panic() -> Option<String> {
 
 /// The seconds since the start. Wall clocks begin at a multiple of half an hour, and their errors are such multiples too.
 fn time() -> String {
-    let ms = Site::default().now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() % 1_800_000;
+    let ms = Host::default().now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() % 1_800_000;
     format!("{:4}.{:03}", ms / 1000, ms % 1000)
 }
 

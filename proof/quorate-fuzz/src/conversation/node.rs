@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_core::ids::{LogId, Vote};
 use quorate_core::log::next_index;
 use quorate_core::message::{Append, EntryIds};
-use quorate_core::work::{Ask, Born, SendAppend, Write};
+use quorate_core::work::{Ask, InternalEntry, SendAppend, Write};
 use quorate_core::{Install, Membership, Options, Placed, Replica, Stored, Time};
 
 use super::{Body, Context, Entry, Id, L, Message};
@@ -137,8 +137,8 @@ impl Node {
     }
 
     fn note_born(&mut self) {
-        for born in self.replica.take_born() {
-            if let Born::Membership(id, members) = born {
+        for born in self.replica.take_internal_entries() {
+            if let InternalEntry::Membership(id, members) = born {
                 self.memberships.insert(id.index, (id, (*members).clone()));
             }
         }

@@ -270,7 +270,7 @@ impl<L: Ids> Cluster<L> {
         let body = Body::Heartbeat { vote: send.vote, prev: send.prev, commit: send.commit };
         self.request(id, peer, Context::Heartbeat(send.ticket), body);
         if self.node(peer).standing.log_only
-            && let Some(held) = self.replica(id).held()
+            && let Some(held) = self.replica(id).purge_watermark()
         {
             self.check_held(id, &held);
             self.post(Envelope { from: id, to: peer, req: 0, body: Body::Held(held) });

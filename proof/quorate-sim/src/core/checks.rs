@@ -112,7 +112,7 @@ impl<L: Ids> Cluster<L> {
         }
     }
 
-    /// I13: with a log-only voter, each acknowledged entry survives. `set_standings` advises against several of them.
+    /// I13: with a log-only voter, each acknowledged entry survives. `set_voter_attributes` advises against several of them.
     pub(crate) fn check_all_acks(&self) {
         if self.oracle.log_only.len() == 1 {
             for index in self.oracle.acks.from(0) {
@@ -136,7 +136,7 @@ impl<L: Ids> Cluster<L> {
         if !self.node(id).standing.log_only {
             return;
         }
-        // `set_standings` advises against several log-only voters, as snapshots for them may leave an entry on too few disks.
+        // `set_voter_attributes` advises against several log-only voters, as snapshots for them may leave an entry on too few disks.
         let is_replaced = self.node(id).durable.get(upto.index).is_none_or(|entry| entry.id != *upto);
         if is_replaced && self.oracle.log_only.len() > 1 {
             return;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::log::next_index;
-use quorate_core::work::{Born, Event};
-use quorate_core::{Options, Replica, Standing};
+use quorate_core::work::{Event, InternalEntry};
+use quorate_core::{Options, Replica, VoterAttributes};
 
 use crate::core::node::{Clock, Node};
 use crate::core::wire::{Body, Entry, Envelope, Ids, Members, Payload};
@@ -101,7 +101,7 @@ impl<L: Ids> Cluster<L> {
     }
 
     /// Sets what is expected of a node that was never a member.
-    pub fn set_standing(&mut self, id: u64, standing: Standing) {
+    pub fn set_standing(&mut self, id: u64, standing: VoterAttributes) {
         self.node_mut(id).standing = standing;
         if standing.log_only {
             self.oracle.log_only.insert(id);
@@ -113,7 +113,7 @@ impl<L: Ids> Cluster<L> {
     pub(crate) fn tell_standings(&mut self) {
         let standings: Vec<_> = self.nodes.values().map(|node| (node.id, node.standing)).collect();
         for node in self.nodes.values_mut() {
-            node.replica.set_standings(standings.clone());
+            node.replica.set_voter_attributes(standings.clone());
         }
     }
 
@@ -150,7 +150,7 @@ impl<L: Ids> Cluster<L> {
         }
         self.tally.events += 1;
         self.mix(id);
-        self.take_born(id);
+        self.take_internal_entries(id);
         for event in self.replica(id).take_events() {
             self.note_event(id, event);
         }
@@ -182,11 +182,11 @@ impl<L: Ids> Cluster<L> {
             .fold(self.hash, |hash, word| (hash.rotate_left(5) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15));
     }
 
-    fn take_born(&mut self, id: u64) {
-        for born in self.replica(id).take_born() {
+    fn take_internal_entries(&mut self, id: u64) {
+        for born in self.replica(id).take_internal_entries() {
             let entry = match born {
-                Born::Blank(log_id) => Entry { id: log_id, payload: Payload::Blank },
-                Born::Membership(log_id, membership) => {
+                InternalEntry::Blank(log_id) => Entry { id: log_id, payload: Payload::Blank },
+                InternalEntry::Membership(log_id, membership) => {
                     self.tell(id, || format!("{id} proposes {}", Members(&membership)));
                     self.check_proposed_membership(id, &log_id);
                     Entry { id: log_id, payload: Payload::Config((*membership).clone()) }

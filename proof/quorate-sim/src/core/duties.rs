@@ -3,7 +3,7 @@
 
 use quorate_core::ids::Vote;
 use quorate_core::log::next_index;
-use quorate_core::message::Held;
+use quorate_core::message::PurgeWatermark;
 use quorate_core::{Membership, Time};
 
 use crate::core::cluster::Cluster;
@@ -73,7 +73,7 @@ impl<L: Ids> Cluster<L> {
     }
 
     /// I13: the entries that log-only voters may purge are on the disk of each voter with a state.
-    pub(crate) fn check_held(&self, id: u64, held: &Held<L>) {
+    pub(crate) fn check_held(&self, id: u64, held: &PurgeWatermark<L>) {
         let replica = &self.node(id).replica;
         let Some(last) = replica.log().before(held.end) else { return };
         for voter in replica.effective_membership().membership.voters() {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_core::log::next_index;
 use quorate_core::message::Transfer;
 use quorate_core::work::{Apply, SendAppend};
-use quorate_core::{Options, Placed, Read, Replica, ServerState, Standing, Stored, Time};
+use quorate_core::{Options, Placed, Read, Replica, ServerState, Stored, Time, VoterAttributes};
 
 use crate::core::wire::{Config, Context, Disk, DiskOp, Entry, Envelope, Id, Ids, Image, Payload};
 use crate::trace::Look;
@@ -52,7 +52,7 @@ pub struct Node<L: Ids> {
     pub starved_until: u64,
     pub replica: Replica<L>,
     /// What memberships say about this node.
-    pub standing: Standing,
+    pub standing: VoterAttributes,
     pub clock: Clock,
     /// The log store as readers see it, and as a crash would leave it.
     pub view: Disk<L>,
@@ -113,7 +113,7 @@ impl<L: Ids> Node<L> {
             paused_until: 0,
             starved_until: 0,
             replica: replica(id, options, Stored::default(), clock.at(now_us), rng),
-            standing: Standing::default(),
+            standing: VoterAttributes::default(),
             clock,
             view: Disk::empty(),
             durable: Disk::empty(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_core::{Membership, Rule, Standing};
+use quorate_core::{Membership, Rule, VoterAttributes};
 
 use crate::core::acts::ROUNDS_MAX;
 use crate::core::swarm::Chaos;
@@ -45,7 +45,7 @@ impl<L: Ids> Chaos<L> {
         let new = self.cluster.add_node(clock);
         self.cluster
             .tell(new, || format!("{new} is log-only, and should replace {out} while {away} is away"));
-        self.cluster.set_standing(new, Standing { log_only: true, priority: 0 });
+        self.cluster.set_standing(new, VoterAttributes { log_only: true, priority: 0 });
         self.faults.standings = true;
         let is_early = self.rng.chance(1, 3);
         if is_early {
@@ -150,7 +150,7 @@ impl<L: Ids> Chaos<L> {
     fn prefer(&mut self, id: u64) {
         let priority = self.cluster.nodes.values().map(|node| node.standing.priority + 1).max().unwrap_or(1);
         self.cluster.tell(id, || format!("{id} is preferred"));
-        self.cluster.set_standing(id, Standing { priority, ..self.cluster.node(id).standing });
+        self.cluster.set_standing(id, VoterAttributes { priority, ..self.cluster.node(id).standing });
         self.faults.standings = true;
     }
 

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_core::log::next_index;
-use quorate_core::{Membership, Options, Standing};
+use quorate_core::{Membership, Options, VoterAttributes};
 
 use crate::core::cluster::Cluster;
 use crate::core::wire::{Body, Config, Disk, Envelope, Image, Members, Opt};
@@ -196,7 +196,7 @@ impl<L: Ids> Cluster<L> {
         match name {
             "standing" => {
                 let priority = named(rest, "priority").map_or(0, |priority| priority.parse().unwrap());
-                self.set_standing(id, Standing { log_only: rest.contains(&"log-only"), priority });
+                self.set_standing(id, VoterAttributes { log_only: rest.contains(&"log-only"), priority });
             }
             "init" => assert!(self.initialize_with(id, rules::parse(rest[1]).remove(0)), "it is pristine"),
             "propose" => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::{Options, Standing};
+use quorate_core::{Options, VoterAttributes};
 
 use crate::core::node::Clock;
 use quorate_check::rng::SeededRng;
@@ -199,8 +199,8 @@ pub(crate) fn options(rng: &mut SeededRng) -> Options {
 }
 
 /// What memberships say about a node. Node 1 always holds a state, because it may be the only voter.
-pub(crate) fn standing(rng: &mut SeededRng, id: u64) -> Standing {
-    Standing { log_only: rng.chance(1, 3) && id > 1, priority: rng.below(3) as u32 }
+pub(crate) fn standing(rng: &mut SeededRng, id: u64) -> VoterAttributes {
+    VoterAttributes { log_only: rng.chance(1, 3) && id > 1, priority: rng.below(3) as u32 }
 }
 
 /// A clock that keeps the configured drift bound, or none.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{ChangeRefusal, Membership, Rule, Standing};
+use quorate_core::{ChangeRefusal, Membership, Rule, VoterAttributes};
 
 use crate::core::faults::Held;
 use crate::core::settings::Faults;
@@ -66,8 +66,8 @@ impl<L: Ids> Chaos<L> {
             let log_only = |voter| drawn.iter().any(|(id, standing)| *id == voter && standing.log_only);
             // A leader refuses a change after which log-only voters alone could commit.
             let may_be = !commits(&Membership::with_rules([rule.clone()], []), log_only);
-            for (id, Standing { log_only, priority }) in drawn {
-                cluster.set_standing(id, Standing { log_only: log_only && may_be, priority });
+            for (id, VoterAttributes { log_only, priority }) in drawn {
+                cluster.set_standing(id, VoterAttributes { log_only: log_only && may_be, priority });
             }
         }
         cluster.initialize_with(1, rule.clone());

@@ -5,7 +5,7 @@ use std::fmt;
 
 use quorate_core::ids::{RaftLeaderId, Vote};
 use quorate_core::log::{Log, next_index};
-use quorate_core::message::{AppendReply, Held, Ticket, Transfer, VoteReply, VoteRequest};
+use quorate_core::message::{AppendReply, PurgeWatermark, Ticket, Transfer, VoteReply, VoteRequest};
 use quorate_core::{Membership, Placed};
 
 pub type Config<L> = Placed<<L as RaftLeaderId>::Committed, u64>;
@@ -184,7 +184,7 @@ pub enum Body<L: Ids> {
         image: Image<L>,
     },
     /// What log-only voters may purge. There is no response.
-    Held(Held<L>),
+    Held(PurgeWatermark<L>),
     VoteReply(VoteReply<L>),
     AppendReply(AppendReply<L>),
     SnapshotReply(Vote<L>),

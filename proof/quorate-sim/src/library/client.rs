@@ -9,7 +9,7 @@ use quorate::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
 use quorate::sessions::RequestId;
 use quorate::{RaftState, ReadPolicy};
-use quorate_node::testing::{Command, Reply, Request as Once, decode, encode};
+use quorate_node::testing::{ApplyReply, CallerRequest as Once, LogCommand, decode, encode};
 use quorate_rt::AsyncRuntime;
 use quorate_server::machine;
 use quorate_server::machine::{Expect, Response};
@@ -118,8 +118,8 @@ fn value<C: Types>(server: &Server<C>, key: &str, floor: u64) -> Option<Bytes> {
 async fn write<C: Types>(server: &Server<C>, command: &machine::Command, id: Option<RequestId>) -> Answer<C> {
     let Ok(payload) = encode(command) else { return Answer::Elsewhere(None) };
     let command = match id {
-        None => Command::new(payload),
-        Some(id) if id.after > 0 => Command::new(payload).with_request(Once { id, leader: None }),
+        None => LogCommand::new(payload),
+        Some(id) if id.after > 0 => LogCommand::new(payload).with_request(Once { id, leader: None }),
         Some(_) => {
             return server
                 .shared
@@ -138,8 +138,8 @@ async fn write<C: Types>(server: &Server<C>, command: &machine::Command, id: Opt
                 check_quorum(server, &written.log_id, holders).await;
             }
             match written.data {
-                Reply::Response(response) => decode(&response).map_or(Answer::Unknown, Answer::Written),
-                Reply::Expired(index) => Answer::Expired(index),
+                ApplyReply::Response(response) => decode(&response).map_or(Answer::Unknown, Answer::Written),
+                ApplyReply::Expired(index) => Answer::Expired(index),
                 _ => Answer::Unknown,
             }
         }

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{Directory, StoredFile};
-use quorate_node::testing::{Folders, decode, encode};
+use quorate_node::testing::{StoreFolders, decode, encode};
 use quorate_node::{Batch, DiskStateMachine, Failed, Format, Snapshot, StateMachine};
 use quorate_server::machine::KeyValue;
 
@@ -179,7 +179,7 @@ impl SimFolders {
     }
 }
 
-impl Folders for SimFolders {
+impl StoreFolders for SimFolders {
     fn newest(&self) -> io::Result<Option<PathBuf>> {
         let numbers = self.numbers()?;
         let newest = numbers.iter().filter(|(_, is_whole)| *is_whole).map(|(number, _)| *number).max();

@@ -9,14 +9,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::Config;
 use quorate::log_id::LogIdOptionExt;
-use quorate::raft::Held;
+use quorate::raft::PurgeWatermark;
 use quorate::sessions::Sessions;
 use quorate::storage::{RaftLogReader, RaftLogStorage};
 use quorate_grpc::testing as codec;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{LogStore, Options, Postcard, Writer};
 use quorate_node::StateMachine as _;
-use quorate_node::testing::{Answer, LogOnly};
+use quorate_node::testing::{LogOnly, SessionReply};
 use quorate_rt::{AsyncRuntime, WatchReceiver};
 use quorate_server::machine::KeyValue;
 use tokio::sync::Notify;
@@ -190,7 +190,7 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
     let store = WatchedLog { node: id, log, saves_commit, watch: watch.clone(), pending: Arc::default() };
     let factory = Factory { id, net: net.clone(), snapshots: snapshots.clone(), watch: watch.clone() };
     let raft = quorate::Raft::build(id, config, factory, store, machine).await.map_err(|e| e.to_string())?;
-    raft.runtime_config().standings(keeps.standings());
+    raft.runtime_config().voter_attributes(keeps.standings());
     raft.run();
     if is_log_only {
         world::spawn(ask_what_is_held(id, raft.clone(), net.clone()));
@@ -210,7 +210,7 @@ async fn ask_what_is_held<C: Types>(id: u64, raft: Raft<C>, net: Net<C>) {
         let Ok(answer) = net.call(id, leader, question, HELD_INTERVAL).await else { continue };
         let Some((Kind::Answer, message)) = frames::open(&answer) else { continue };
         if let Ok(Some((vote, end))) = codec::read_value(&message) {
-            raft.note_held(&Held { vote, end });
+            raft.set_purge_watermark(&PurgeWatermark { vote, end });
         }
     }
 }
@@ -218,7 +218,9 @@ async fn ask_what_is_held<C: Types>(id: u64, raft: Raft<C>, net: Net<C>) {
 type Reader = Arc<dyn Fn(&str) -> Option<Bytes> + Send + Sync>;
 
 /// A state in memory, with a function that reads the value of a key.
-fn in_memory<C: Types>(sessions: Sessions<Answer>) -> (Arc<Shared<C>>, Reader, Option<WatchedState<C>>) {
+fn in_memory<C: Types>(
+    sessions: Sessions<SessionReply>,
+) -> (Arc<Shared<C>>, Reader, Option<WatchedState<C>>) {
     let state = State::new(KeyValue::default());
     let read: Reader = Arc::new({
         let state = state.clone();
@@ -232,7 +234,7 @@ fn in_memory<C: Types>(sessions: Sessions<Answer>) -> (Arc<Shared<C>>, Reader, O
 /// Opens a state on disk. Returns it with a function that reads the value of a key.
 fn open_engine<C: Types>(
     disk: &SimDisk,
-    sessions: Sessions<Answer>,
+    sessions: Sessions<SessionReply>,
 ) -> std::io::Result<(Arc<Shared<C>>, Reader, Option<WatchedState<C>>)> {
     let (of_engine, folders) = (disk.clone(), Arc::new(SimFolders(disk.clone())));
     let open = move |folder: &Path| Engine::open(&of_engine, folder);

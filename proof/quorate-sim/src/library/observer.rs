@@ -11,7 +11,7 @@ use quorate::raft::AppendEntriesRequest;
 use quorate::type_config::alias::StoredMembershipOf;
 use quorate::vote::RaftLeaderId;
 use quorate_core::Membership;
-use quorate_node::testing::{Command, encode};
+use quorate_node::testing::{LogCommand, encode};
 
 use crate::invariants::quorum;
 
@@ -167,7 +167,7 @@ pub fn hash_of<C: Types>(entry: &C::Entry) -> u64 {
 }
 
 /// A hash of a command.
-pub fn hash_of_command(command: &Command) -> u64 {
+pub fn hash_of_command(command: &LogCommand) -> u64 {
     hash(&encode(command).unwrap_or_default())
 }
 

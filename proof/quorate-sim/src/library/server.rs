@@ -130,7 +130,7 @@ impl<C: Types> Server<C> {
                 written(&raft.handle_transfer_leader(request).await.map_err(|_| Broken::Reset)?)
             }
             Kind::Client => client::answer(self, message).await,
-            Kind::Held => written(&raft.held().map(|held| (held.vote, held.end))),
+            Kind::Held => written(&raft.purge_watermark().map(|held| (held.vote, held.end))),
             Kind::Snapshot | Kind::Answer => Err(Broken::Reset),
         }
     }

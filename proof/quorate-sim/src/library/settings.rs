@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate::membership::Standing;
+use quorate::membership::VoterAttributes;
 use quorate::{Config, SnapshotPolicy, StepDownPolicy};
 use quorate_log::Options;
 
@@ -88,10 +88,11 @@ impl Keeps {
     }
 
     /// What is expected of each node.
-    pub fn standings(&self) -> impl Iterator<Item = (u64, Standing)> {
+    pub fn standings(&self) -> impl Iterator<Item = (u64, VoterAttributes)> {
         let priority = |node: u64| (self.preferred >> (node % 64) & 1) as u32;
-        (1..64)
-            .map(move |node| (node, Standing { log_only: self.is_log_only(node), priority: priority(node) }))
+        (1..64).map(move |node| {
+            (node, VoterAttributes { log_only: self.is_log_only(node), priority: priority(node) })
+        })
     }
 
     /// All nodes without a state.

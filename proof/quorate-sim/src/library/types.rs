@@ -2,7 +2,7 @@
 
 use quorate::type_config::alias;
 use quorate_log::sim_disk::SimDisk;
-use quorate_node::testing::{Command, NodeTypes, Reply};
+use quorate_node::testing::{ApplyReply, LogCommand, NodeTypes};
 use quorate_node::{Member, testing};
 use quorate_server::machine::KeyValue;
 
@@ -12,22 +12,22 @@ use crate::library::watched::WatchedMachine;
 quorate::declare_raft_types!(
     /// Leaders ordered by term and node: a term may have several, one after another.
     pub Adv:
-        D = Command,
-        R = Reply,
+        D = LogCommand,
+        R = ApplyReply,
         NodeId = u64,
         Node = Member,
-        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
+        Entry = testing::NodeEntry<alias::CommittedLeaderIdOf<Self>>,
         AsyncRuntime = SimRuntime,
 );
 
 quorate::declare_raft_types!(
     /// One leader per term, as in the thesis.
     pub Std:
-        D = Command,
-        R = Reply,
+        D = LogCommand,
+        R = ApplyReply,
         NodeId = u64,
         Node = Member,
-        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
+        Entry = testing::NodeEntry<alias::CommittedLeaderIdOf<Self>>,
         LeaderId = quorate::vote::leader_id_std::LeaderId<u64, u64>,
         AsyncRuntime = SimRuntime,
 );
@@ -43,9 +43,9 @@ impl Types for Std {}
 
 pub type LogId<C> = alias::LogIdOf<C>;
 pub type Vote<C> = alias::VoteOf<C>;
-pub type Machine<C> = testing::Machine<C, SimDisk>;
-pub type Shared<C> = testing::Shared<C>;
-pub type State = testing::State<KeyValue>;
-pub type Snapshots<C> = testing::Snapshots<C, SimDisk>;
+pub type Machine<C> = testing::NodeApplier<C, SimDisk>;
+pub type Shared<C> = testing::ReplicatedState<C>;
+pub type State = testing::ApplicationState<KeyValue>;
+pub type Snapshots<C> = testing::NodeSnapshots<C, SimDisk>;
 pub type SnapshotFile<C> = testing::SnapshotFile<C, SimDisk>;
 pub type Raft<C> = quorate::Raft<C, WatchedMachine<C>>;

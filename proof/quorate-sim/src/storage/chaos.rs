@@ -9,7 +9,7 @@ use quorate::storage::{IOFlushed, RaftLogStorage, RaftStateMachine};
 use quorate::{Membership, RaftLogReader, RaftSnapshotBuilder, SnapshotMeta};
 use quorate_log::sim_disk::{Fault, Left, PowerCut, SimDisk};
 use quorate_log::{Codec, LogError, Options, Postcard};
-use quorate_node::testing::{Command, encode};
+use quorate_node::testing::{LogCommand, encode};
 use quorate_node::{Member, Uid};
 use quorate_rt::Oneshot;
 use quorate_rt_tokio::TokioOneshot;
@@ -277,7 +277,7 @@ impl Chaos {
                 bytes
                     .chunks_mut(8)
                     .for_each(|chunk| chunk.copy_from_slice(&noise.next_u64().to_le_bytes()[..chunk.len()]));
-                Payload::Normal(Command::new(encode(&bytes).expect("bytes")))
+                Payload::Normal(LogCommand::new(encode(&bytes).expect("bytes")))
             }
         };
         quorate::entry::RaftEntry::new(log_id(self.term, index), payload)

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use quorate::type_config::alias;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{LogStore, Postcard};
-use quorate_node::testing::{Command, Reply};
+use quorate_node::testing::{ApplyReply, LogCommand};
 use quorate_node::{Member, Snapshot, StateMachine, testing};
 
 use crate::library::runtime::SimRuntime;
@@ -15,11 +15,11 @@ use quorate_check::rng::SeededRng;
 quorate::declare_raft_types!(
     /// The types of the server on the simulated runtime.
     pub Types:
-        D = Command,
-        R = Reply,
+        D = LogCommand,
+        R = ApplyReply,
         NodeId = u64,
         Node = Member,
-        Entry = testing::Entry<alias::CommittedLeaderIdOf<Self>>,
+        Entry = testing::NodeEntry<alias::CommittedLeaderIdOf<Self>>,
         AsyncRuntime = SimRuntime,
 );
 
@@ -28,10 +28,10 @@ pub type Entry = alias::EntryOf<Types>;
 pub type Payload = alias::EntryPayloadOf<Types>;
 pub type Vote = alias::VoteOf<Types>;
 pub type Log = LogStore<Types, Postcard, SimDisk>;
-pub type Machine = testing::Machine<Types, SimDisk>;
-pub type Shared = testing::Shared<Types>;
-pub type State = testing::State<Chain>;
-pub type Snapshots = testing::Snapshots<Types, SimDisk>;
+pub type Machine = testing::NodeApplier<Types, SimDisk>;
+pub type Shared = testing::ReplicatedState<Types>;
+pub type State = testing::ApplicationState<Chain>;
+pub type Snapshots = testing::NodeSnapshots<Types, SimDisk>;
 pub type SnapshotFile = testing::SnapshotFile<Types, SimDisk>;
 
 pub fn log_id(term: u64, index: u64) -> LogId {

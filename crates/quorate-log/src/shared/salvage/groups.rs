@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::format::Record;
-use crate::shared::record::{Change, Marks, PREFIX, Place};
+use crate::format::RecordHeader;
+use crate::shared::record::{GroupMarks, LogChange, PREFIX, RecordPosition};
 
 /// Maximum placeholders in the holes of all marked groups: as many records as 16 MiB hold. A lost purge can leave a hole of any size.
 const PLACEHOLDERS_MAX: u64 = 1 << 18;
@@ -39,19 +39,19 @@ pub(super) struct SalvagedLog {
 /// A group of the new log.
 pub(super) struct SalvagedGroup {
     pub(super) key: u64,
-    pub(super) marks: Marks,
+    pub(super) marks: GroupMarks,
     /// Index of the first entry.
     pub(super) first: u64,
     /// The places of its entries in the damaged log; `None` for a lost entry.
-    pub(super) entries: Vec<Option<Place>>,
+    pub(super) entries: Vec<Option<RecordPosition>>,
     pub(super) is_damaged: bool,
 }
 
 #[derive(Default)]
 struct SparseGroup {
-    marks: Marks,
+    marks: GroupMarks,
     /// `None` for a lost entry that is explained.
-    entries: BTreeMap<u64, Option<Place>>,
+    entries: BTreeMap<u64, Option<RecordPosition>>,
     /// Index of the next entry, once a record has shown it.
     end: Option<u64>,
     /// Number of its records whose payload is lost, and that are not explained.
@@ -65,43 +65,44 @@ struct SparseGroup {
 }
 
 impl SalvagedGroups {
-    pub(super) fn apply(&mut self, key: u64, change: Change<'_>, place: Place) {
+    pub(super) fn apply(&mut self, key: u64, change: LogChange<'_>, place: RecordPosition) {
         match change {
-            Change::Group(end, marks) => {
+            LogChange::Group(end, marks) => {
                 let group = self.expect_end(key, end);
                 (group.marks, group.is_described) = (marks, true);
             }
-            Change::Remove => _ = self.groups.remove(&key),
-            Change::Entry(index, _) => {
+            LogChange::Remove => _ = self.groups.remove(&key),
+            LogChange::Entry(index, _) => {
                 let group = self.expect_end(key, index);
                 group.entries.insert(index, Some(place));
                 group.end = index.checked_add(1);
             }
-            Change::Copy(index, _) => _ = self.group(key).entries.insert(index, Some(place)),
-            Change::Truncate(from) => self.group(key).truncate(from),
-            Change::Purge(upto, id) => {
+            LogChange::Copy(index, _) => _ = self.group(key).entries.insert(index, Some(place)),
+            LogChange::Truncate(from) => self.group(key).truncate(from),
+            LogChange::Purge(upto, id) => {
                 let (group, first) = (self.group(key), upto.saturating_add(1));
                 group.entries = group.entries.split_off(&first);
                 group.end = group.end.map(|end| end.max(first));
                 group.marks.purged = Some((upto, id.to_vec()));
             }
-            Change::Vote(vote) => self.group(key).marks.vote = Some(vote.to_vec()),
-            Change::Commits(commits) => {
+            LogChange::Vote(vote) => self.group(key).marks.vote = Some(vote.to_vec()),
+            LogChange::Commits(commits) => {
                 for (key, index) in commits {
                     self.group(key).marks.committed = Some(index);
                 }
             }
-            Change::Note(note) => self.note = Some(note.to_vec()),
+            LogChange::Note(note) => self.note = Some(note.to_vec()),
         }
     }
 
     /// Accounts for a record whose header is intact, and whose payload is not.
-    pub(super) fn lose_payload(&mut self, record: &Record) {
+    pub(super) fn lose_payload(&mut self, record: &RecordHeader) {
         let key = record.term;
         // A removal and a truncation have no value, so the checksum in the header identifies them.
         let has_no_value = record.payload_len as usize == PREFIX;
-        let is = |change: Change<'_>| has_no_value && crc32c::crc32c(&change.encode()) == record.payload_crc;
-        if is(Change::Remove) {
+        let is =
+            |change: LogChange<'_>| has_no_value && crc32c::crc32c(&change.encode()) == record.payload_crc;
+        if is(LogChange::Remove) {
             self.groups.remove(&key);
             return;
         }
@@ -112,7 +113,7 @@ impl SalvagedGroups {
         group.forget_doubted();
         if has_no_value {
             group.is_damaged = true;
-            match group.entries.keys().rev().copied().find(|from| is(Change::Truncate(*from))) {
+            match group.entries.keys().rev().copied().find(|from| is(LogChange::Truncate(*from))) {
                 Some(from) => group.truncate(from),
                 None => group.forget_uncommitted(),
             }

@@ -10,12 +10,13 @@ use crate::end::{self, EndFile};
 use crate::error::{LogError, READING};
 use crate::files::{Directory, StoredFile};
 use crate::format::{
-    ALIGN, FILE_HEADER, FORMAT_VERSION, Kind, RECORD_HEADER, Record, SegmentHeader, record_size, seed_of,
+    ALIGN, FILE_HEADER, FORMAT_VERSION, RECORD_HEADER, RecordHeader, RecordKind, SegmentHeader, record_size,
+    seed_of,
 };
 use crate::recover::{SEGMENT_MAX, Visitor as _};
 use crate::segment::{SegmentReader, parse_segment_name};
-use crate::shared::record::{Change, PREFIX, Place};
-use crate::shared::replay::Replay;
+use crate::shared::record::{LogChange, PREFIX, RecordPosition};
+use crate::shared::replay::RecordReplay;
 use crate::shared::{Owner, read};
 use crate::tear::examine;
 use crate::vote::{self, StoredVote};
@@ -32,7 +33,7 @@ pub(super) struct DamagedLog<D: Directory> {
     /// Whether a vote file has confirmed the owner, and that this is no older copy.
     has_head: bool,
     seed: u32,
-    /// By log offset. A [`Place`] names a segment by its position in this list.
+    /// By log offset. A [`RecordPosition`] names a segment by its position in this list.
     segments: Vec<Segment>,
     /// Whether the segment with the highest number is among them.
     has_newest: bool,
@@ -49,11 +50,11 @@ struct Segment {
 }
 
 /// Gets each record with an intact header, its payload if that is intact too, and the number of its segment and its position there.
-type Visit<'a> = dyn FnMut(&Record, Option<&[u8]>, (usize, u64)) -> Result<(), LogError> + 'a;
+type Visit<'a> = dyn FnMut(&RecordHeader, Option<&[u8]>, (usize, u64)) -> Result<(), LogError> + 'a;
 
 /// Progress of a pass over all records, in log offsets.
 #[derive(Default)]
-struct Progress {
+struct ScanProgress {
     /// End of the last change, and of the other records that follow it without a gap.
     read: u64,
     /// The log is known to have been durable up to here.
@@ -81,7 +82,7 @@ impl<D: Directory> DamagedLog<D> {
             }
         }
         let stored = stored.into_iter().max_by_key(|copy| (ids.contains(&copy.log_id), copy.sequence));
-        let mut replay = Replay::new(directory.location(), owner);
+        let mut replay = RecordReplay::new(directory.location(), owner);
         if let Some(stored) = &stored {
             replay.vote(stored.vote.as_deref())?;
         }
@@ -116,14 +117,14 @@ impl<D: Directory> DamagedLog<D> {
         // Collected segments may still exist, but nothing in them is needed. So damage in them marks no group.
         let mut next = 0;
         self.walk(&mut |record, _, _| {
-            if record.kind == Kind::Purge {
+            if record.kind == RecordKind::Purge {
                 next = record.index.saturating_add(1).max(next);
             }
             Ok(())
         })?;
         let mut end = None;
         let has_end = self.walk(&mut |record, payload, (segment, position)| {
-            if record.kind != Kind::Entry || record.index < next {
+            if record.kind != RecordKind::Entry || record.index < next {
                 return Ok(());
             }
             if record.index > next {
@@ -132,9 +133,9 @@ impl<D: Directory> DamagedLog<D> {
                 groups.lose_records(count, may_truncate(count, bytes));
             }
             (next, end) = (record.index.saturating_add(1), record.offset.checked_add(record.size()));
-            match payload.map(|payload| (Change::decode(payload), payload)) {
+            match payload.map(|payload| (LogChange::decode(payload), payload)) {
                 Some((Some(change), payload)) => {
-                    groups.apply(record.term, change, Place::new(segment as u64, position, payload))
+                    groups.apply(record.term, change, RecordPosition::new(segment as u64, position, payload))
                 }
                 Some((None, _)) if !self.has_head => {
                     let (directory, what) = (self.directory.location(), "holds another kind of log".into());
@@ -152,7 +153,7 @@ impl<D: Directory> DamagedLog<D> {
     }
 
     /// Reads an entry that [`replay`](Self::replay) has found.
-    pub(super) fn entry(&mut self, place: Place) -> Result<Vec<u8>, LogError> {
+    pub(super) fn entry(&mut self, place: RecordPosition) -> Result<Vec<u8>, LogError> {
         let (number, position) =
             (place.segment(self.segments.len() as u64) as usize, u64::from(place.position));
         let Some(Segment { name, start, .. }) = self.segments.get(number) else {
@@ -176,9 +177,9 @@ impl<D: Directory> DamagedLog<D> {
         let mut reader = SegmentReader::new(&file, name, self.seed, 0);
         for position in (FILE_HEADER as u64..SEGMENT_MAX).step_by(ALIGN) {
             let bytes = reader.bytes(position, RECORD_HEADER)?;
-            let Some(offset) = Record::stated_offset(bytes) else { break };
+            let Some(offset) = RecordHeader::stated_offset(bytes) else { break };
             if let Some(start) = offset.checked_sub(position - FILE_HEADER as u64)
-                && Record::decode(bytes, self.seed, offset).is_some()
+                && RecordHeader::decode(bytes, self.seed, offset).is_some()
             {
                 return Ok(Some(start));
             }
@@ -188,7 +189,7 @@ impl<D: Directory> DamagedLog<D> {
 
     /// Visits all records, except a torn tail. Returns whether no acknowledged change can be missing after the last visited one.
     fn walk(&self, visit: &mut Visit<'_>) -> Result<bool, LogError> {
-        let mut progress = Progress { read: 0, durable: EndFile::open(&self.directory, self.seed).1 };
+        let mut progress = ScanProgress { read: 0, durable: EndFile::open(&self.directory, self.seed).1 };
         let mut has_end = false;
         for (number, segment) in self.segments.iter().enumerate() {
             progress.durable = progress.durable.max(segment.start);
@@ -202,7 +203,7 @@ impl<D: Directory> DamagedLog<D> {
         &self,
         number: usize,
         Segment { name, start, file_len }: &Segment,
-        progress: &mut Progress,
+        progress: &mut ScanProgress,
         visit: &mut Visit<'_>,
     ) -> Result<bool, LogError> {
         let file = open_file(&self.directory, name)?;
@@ -211,10 +212,10 @@ impl<D: Directory> DamagedLog<D> {
         loop {
             let (record, offset) = (reader.record(position)?, reader.offset_of(position));
             progress.durable = progress.durable.max(record.map_or(0, |record| record.durable));
-            let is_marked = record.is_some_and(|record| record.kind == Kind::Mark);
+            let is_marked = record.is_some_and(|record| record.kind == RecordKind::Mark);
             let record = record.filter(|_| !is_marked);
             let is_intact = match &record {
-                Some(record) if record.kind == Kind::Seal => return Ok(false),
+                Some(record) if record.kind == RecordKind::Seal => return Ok(false),
                 Some(record) => reader.payload(position, record)?.is_some(),
                 None => false,
             };
@@ -231,7 +232,7 @@ impl<D: Directory> DamagedLog<D> {
                 position = next;
                 continue;
             };
-            if record.kind == Kind::Entry || offset == progress.read {
+            if record.kind == RecordKind::Entry || offset == progress.read {
                 progress.read = offset.saturating_add(record.size());
             }
             visit(&record, reader.payload(position, &record)?, (number, position))?;
@@ -247,7 +248,7 @@ fn find_record<F: StoredFile>(
     file_len: u64,
 ) -> Result<Option<u64>, LogError> {
     for position in (position..file_len).step_by(ALIGN).skip(1) {
-        let Some(offset) = Record::stated_offset(reader.bytes(position, RECORD_HEADER)?) else { break };
+        let Some(offset) = RecordHeader::stated_offset(reader.bytes(position, RECORD_HEADER)?) else { break };
         if offset == reader.offset_of(position) && reader.record(position)?.is_some() {
             return Ok(Some(position));
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// A reason why a member should not lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Flaw {
+pub(crate) enum HealthCondition {
     Stopping,
     /// Neither votes nor entries become durable.
     LogHangs,
@@ -29,7 +29,7 @@ pub(crate) enum Flaw {
 
 /// All flaws of a member. A fit one has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Flaws(BTreeSet<Flaw>);
+pub(crate) struct HealthConditions(BTreeSet<HealthCondition>);
 
 /// How well a member would lead. The greatest is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,63 +41,67 @@ pub(crate) enum Grade {
     Fit,
 }
 
-impl Flaws {
-    pub(crate) fn has(&self, flaw: Flaw) -> bool {
-        self.0.contains(&flaw)
+impl HealthConditions {
+    pub(crate) fn has(&self, condition: HealthCondition) -> bool {
+        self.0.contains(&condition)
     }
 
-    pub(super) fn set(&mut self, flaw: Flaw, is_present: bool) {
+    pub(super) fn set(&mut self, condition: HealthCondition, is_present: bool) {
         match is_present {
-            true => self.0.insert(flaw),
-            false => self.0.remove(&flaw),
+            true => self.0.insert(condition),
+            false => self.0.remove(&condition),
         };
     }
 
     pub(crate) fn grade(&self) -> Grade {
-        let grade = |flaw: &Flaw| match flaw {
-            Flaw::Stopping
-            | Flaw::LogHangs
-            | Flaw::StateHangs
-            | Flaw::StateHalted
-            | Flaw::Repairing
-            | Flaw::LogOnly => Grade::Unable,
-            Flaw::CertificateExpired | Flaw::StateDamaged | Flaw::DiskFull | Flaw::Other => Grade::Impaired,
+        let grade = |condition: &HealthCondition| match condition {
+            HealthCondition::Stopping
+            | HealthCondition::LogHangs
+            | HealthCondition::StateHangs
+            | HealthCondition::StateHalted
+            | HealthCondition::Repairing
+            | HealthCondition::LogOnly => Grade::Unable,
+            HealthCondition::CertificateExpired
+            | HealthCondition::StateDamaged
+            | HealthCondition::DiskFull
+            | HealthCondition::Other => Grade::Impaired,
         };
         self.0.iter().map(grade).min().unwrap_or(Grade::Fit)
     }
 
     /// Whether the member acknowledges entries.
     pub(crate) fn stores(&self) -> bool {
-        !self.has(Flaw::LogHangs)
+        !self.has(HealthCondition::LogHangs)
     }
 
     /// Whether the next leader can count on the vote of the member. That leader may need new connections.
     pub(crate) fn votes(&self) -> bool {
         let is_absent =
-            [Flaw::Stopping, Flaw::Repairing, Flaw::CertificateExpired].map(|flaw| self.has(flaw));
+            [HealthCondition::Stopping, HealthCondition::Repairing, HealthCondition::CertificateExpired]
+                .map(|condition| self.has(condition));
         self.stores() && !is_absent.contains(&true)
     }
 }
 
-impl FromIterator<Flaw> for Flaws {
-    fn from_iter<I: IntoIterator<Item = Flaw>>(flaws: I) -> Self {
-        Self(flaws.into_iter().collect())
+impl FromIterator<HealthCondition> for HealthConditions {
+    fn from_iter<I: IntoIterator<Item = HealthCondition>>(conditions: I) -> Self {
+        Self(conditions.into_iter().collect())
     }
 }
 
-impl fmt::Display for Flaws {
+impl fmt::Display for HealthConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |flaw: &Flaw| match flaw {
-            Flaw::Stopping => "it is stopping",
-            Flaw::LogHangs => "the disk of its log hangs",
-            Flaw::StateHangs => "the disk of its state or snapshots hangs",
-            Flaw::Repairing => "it is fetching its data again",
-            Flaw::LogOnly => "it only stores the log",
-            Flaw::CertificateExpired => "its certificate has expired",
-            Flaw::StateDamaged => "its state is damaged",
-            Flaw::StateHalted => "it applies no commands",
-            Flaw::DiskFull => "its disk is full",
-            Flaw::Other => "see its alarms",
+        let text = |condition: &HealthCondition| match condition {
+            HealthCondition::Stopping => "it is stopping",
+            HealthCondition::LogHangs => "the disk of its log hangs",
+            HealthCondition::StateHangs => "the disk of its state or snapshots hangs",
+            HealthCondition::Repairing => "it is fetching its data again",
+            HealthCondition::LogOnly => "it only stores the log",
+            HealthCondition::CertificateExpired => "its certificate has expired",
+            HealthCondition::StateDamaged => "its state is damaged",
+            HealthCondition::StateHalted => "it applies no commands",
+            HealthCondition::DiskFull => "its disk is full",
+            HealthCondition::Other => "see its alarms",
         };
         f.write_str(&self.0.iter().map(text).collect::<Vec<_>>().join(", "))
     }
@@ -109,7 +113,7 @@ mod tests {
 
     #[test]
     fn flaws_have_fixed_names_and_later_ones_impair() {
-        let read = |json: &str| serde_json::from_str::<Flaws>(json).unwrap();
+        let read = |json: &str| serde_json::from_str::<HealthConditions>(json).unwrap();
         let all = r#"["stopping","log_hangs","state_hangs","repairing","log_only","certificate_expired","state_damaged","state_halted","disk_full"]"#;
         assert_eq!(serde_json::to_string(&read(all)).unwrap(), all);
         let grades = ["[]", r#"["of_a_later_version"]"#, all].map(|json| read(json).grade());

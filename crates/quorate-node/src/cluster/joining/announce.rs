@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use crate::api::attributes::AttributesChange;
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::cluster::joining::{ATTEMPT_MAX, Joining, PAUSE_MAX, PAUSE_MIN, is_passing};
-use crate::cluster::leadership::{Asked, Attempts};
+use crate::cluster::leadership::{RequestAttempts, RequestEffect};
 use crate::cluster::peers::{Elsewhere, Miss};
 
 /// Pause before a member that did not answer is greeted again. It doubles with each attempt.
@@ -37,16 +37,15 @@ impl Joining {
     /// node knows is no proof: the leader that wrote it may have died before the others had it. So a node that does not vote
     /// asks the present leader from time to time. Other voters would hear from a voter when it campaigns.
     pub(crate) async fn announce(&self) {
-        let mut server = self.replica.raft().server_metrics();
+        let mut server = self.local.raft().server_metrics();
         let (mut pause, mut told) = (PAUSE_MIN, None);
         let mut confirmed: Option<Instant> = None;
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
-            let is_voter = membership.voter_ids().any(|id| id == self.replica.id());
+            let is_voter = membership.voter_ids().any(|id| id == self.local.id());
             let is_confirmed = is_voter || confirmed.is_some_and(|at| at.elapsed() < CONFIRMED_FOR);
-            let is_right =
-                is_confirmed && membership.get_node(&self.replica.id()) == Some(self.replica.member());
-            let is_wrong = self.replica.cluster_id().is_some() && !is_right;
+            let is_right = is_confirmed && membership.get_node(&self.local.id()) == Some(self.local.member());
+            let is_wrong = self.local.cluster_id().is_some() && !is_right;
             let corrected = async {
                 let answer = self.announce_to(membership.nodes().map(|(_, member)| member)).await;
                 tokio::time::sleep(pause).await;
@@ -82,9 +81,8 @@ impl Joining {
         members: impl Iterator<Item = &Member>,
     ) -> Result<(), Option<MembershipError>> {
         // A data directory with a new id may know its old one as the leader.
-        let is_gone = |(id, leader): &(NodeId, Member)| {
-            *id != self.replica.id() && leader.uid == self.replica.member().uid
-        };
+        let is_gone =
+            |(id, leader): &(NodeId, Member)| *id != self.local.id() && leader.uid == self.local.member().uid;
         let leader = self.leadership.known().filter(|leader| !is_gone(leader));
         if leader.is_some() && self.is_accepted_by_leader().await {
             return Ok(());
@@ -93,7 +91,7 @@ impl Joining {
         // in which both ends learn the other's address. So members find each other again even if all of them moved.
         // They can then elect a leader, which writes the new addresses to the membership.
         let known = members
-            .filter(|member| member.uid != self.replica.member().uid)
+            .filter(|member| member.uid != self.local.member().uid)
             .map(|member| member.peer_addr.clone());
         let mut refusal = None;
         for addr in self.given.iter().cloned().chain(known) {
@@ -112,11 +110,13 @@ impl Joining {
 
     /// Asks the leader to confirm this node as it is. In a fleet, the node then has the replicas of the earlier nodes of its machine.
     pub(crate) async fn is_accepted_by_leader(&self) -> bool {
-        let own = (self.replica.id(), self.replica.member());
+        let own = (self.local.id(), self.local.member());
         let here = |within| self.members.join_here(own.0, own.1.clone(), within);
         let there = |id, member, within| async move { self.peers.join((id, &member), own, within).await };
         matches!(
-            self.leadership.ask(&mut Attempts::new(Asked::Change, ATTEMPT_MAX), here, there).await,
+            self.leadership
+                .ask(&mut RequestAttempts::new(RequestEffect::Change, ATTEMPT_MAX), here, there)
+                .await,
             Ok(Ok(_))
         )
     }
@@ -125,13 +125,11 @@ impl Joining {
     /// later.
     pub(crate) async fn announce_attributes(&self, attributes: AttributesChange) {
         let (mut pause, mut told) = (PAUSE_MIN, None);
-        let mut server = self.replica.raft().server_metrics();
+        let mut server = self.local.raft().server_metrics();
         // An error means that the node is stopping.
-        drop(
-            server.wait_until(|server| server.membership_config.get_node(&self.replica.id()).is_some()).await,
-        );
+        drop(server.wait_until(|server| server.membership_config.get_node(&self.local.id()).is_some()).await);
         while !attributes.is_empty() {
-            let change = Change::SetAttributes(self.replica.id(), attributes.clone());
+            let change = MembershipChange::SetAttributes(self.local.id(), attributes.clone());
             let Err(refusal) = self.members.change(change, ATTEMPT_MAX).await else { return };
             if !is_passing(&refusal) && told.as_ref() != Some(&refusal) {
                 tracing::warn!(error = %refusal, ?attributes, "cannot set the attributes of this node yet; trying again");
@@ -144,8 +142,8 @@ impl Joining {
 
     /// Presents this start to each other member, until all of them know it.
     pub(crate) async fn greet_members(&self) {
-        let mut server = self.replica.raft().server_metrics();
-        let (mut greeted, mut pause) = (BTreeSet::from([self.replica.member().uid]), GREETING_PAUSE_MIN);
+        let mut server = self.local.raft().server_metrics();
+        let (mut greeted, mut pause) = (BTreeSet::from([self.local.member().uid]), GREETING_PAUSE_MIN);
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
             let new = membership.nodes().filter(|(_, member)| !greeted.contains(&member.uid));
@@ -179,16 +177,16 @@ impl Joining {
 #[cfg(test)]
 mod tests {
     use crate::storage::incarnations::Starts;
-    use crate::test_group::{Rig, brings, builder, dir, run};
+    use crate::test_group::{TestGroup, brings, builder, dir, run};
 
     #[test]
     fn a_member_tells_the_leader_its_new_address() {
         run(async |_| {
-            let [leader, second, _third] = Rig::voters().await;
+            let [leader, second, _third] = TestGroup::voters().await;
             second.close().await;
-            let second = Rig::open(builder(2).client_addr("127.0.0.1:80")).await;
+            let second = TestGroup::open(builder(2).client_addr("127.0.0.1:80")).await;
             let is_known =
-                || leader.replica.metrics().membership_config.get_node(&2) == Some(second.replica.member());
+                || leader.local.metrics().membership_config.get_node(&2) == Some(second.local.member());
             brings(second.joining.announce(), is_known).await;
         });
     }
@@ -196,8 +194,8 @@ mod tests {
     #[test]
     fn followers_learn_of_the_starts_of_each_other() {
         run(async |_| {
-            let [_leader, second, third] = Rig::voters().await;
-            let is_known = || Starts::open(&dir(3)).latest(second.replica.member().uid).is_some();
+            let [_leader, second, third] = TestGroup::voters().await;
+            let is_known = || Starts::open(&dir(3)).latest(second.local.member().uid).is_some();
             brings(second.joining.greet_members(), is_known).await;
             drop(third);
         });

@@ -49,7 +49,7 @@ impl Bootstrapping {
 impl Joining {
     /// Completes the bootstrap of a node that has crashed after it stored the cluster id, and before it wrote the first entry.
     pub(crate) async fn complete_bootstrap(&self) -> Result<(), BootstrapError> {
-        match self.replica.raft().is_initialized().await {
+        match self.local.raft().is_initialized().await {
             Ok(false) => self.bootstrap(Duration::MAX).await,
             _ => Ok(()),
         }
@@ -57,12 +57,9 @@ impl Joining {
 
     /// Answers another node that wants to bootstrap a cluster.
     pub(crate) fn agree_to_bootstrap(&self, asker: NodeId) -> Result<(), Objection> {
-        let answer = self
-            .bootstrapping
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .answer(self.replica.id(), asker);
-        if let Some(cluster) = self.replica.cluster_id() {
+        let answer =
+            self.bootstrapping.lock().unwrap_or_else(PoisonError::into_inner).answer(self.local.id(), asker);
+        if let Some(cluster) = self.local.cluster_id() {
             return Err(Objection::Member(cluster));
         }
         if answer.is_ok() {
@@ -73,18 +70,18 @@ impl Joining {
 
     /// Bootstraps the cluster of this node, unless that was done before. Returns when this node leads.
     pub(crate) async fn bootstrap(&self, within: Duration) -> Result<(), BootstrapError> {
-        if self.replica.is_log_only() {
+        if self.local.is_log_only() {
             let cause =
                 "this node only stores the log; bootstrap the cluster on another one, and let this one join";
             return Err(BootstrapError::Io { cause: cause.to_owned() });
         }
         let _turn = self.members.take_turn().await;
-        let ours = self.replica.identity().founding_cluster_id();
-        if self.replica.cluster_id().is_none() {
-            let agreed = self.agree_with_others(within.min(self.replica.timeouts().join)).await;
+        let ours = self.local.identity().founding_cluster_id();
+        if self.local.cluster_id().is_none() {
+            let agreed = self.agree_with_others(within.min(self.local.timeouts().join)).await;
             let adopted = match agreed {
                 // Stored before the first log entry. After a crash in between, the next start writes that entry.
-                Ok(()) => adopt(self.replica.identity(), ours, true)
+                Ok(()) => adopt(self.local.identity(), ours, true)
                     .await
                     .map(|_| ())
                     .map_err(|error| BootstrapError::Io { cause: error.to_string() }),
@@ -93,20 +90,20 @@ impl Joining {
             self.set_bootstrapping(Bootstrapping::Idle);
             adopted?;
         }
-        if let Some(reason) = self.replica.life().stop_reason() {
+        if let Some(reason) = self.local.lifecycle().stop_reason() {
             return Err(BootstrapError::Stopped(reason));
         }
-        match self.replica.cluster_id() {
+        match self.local.cluster_id() {
             Some(cluster) if cluster != ours => Err(BootstrapError::AlreadyInitialized { cluster }),
-            _ => self.initialize(within.min(self.replica.timeouts().request)).await,
+            _ => self.initialize(within.min(self.local.timeouts().request)).await,
         }
     }
 
     async fn initialize(&self, waited: Duration) -> Result<(), BootstrapError> {
-        let members: BTreeMap<NodeId, Member> = [(self.replica.id(), self.replica.member().clone())].into();
-        match self.replica.raft().initialize(members).await {
+        let members: BTreeMap<NodeId, Member> = [(self.local.id(), self.local.member().clone())].into();
+        match self.local.raft().initialize(members).await {
             Ok(()) => {
-                tracing::info!(cluster = %self.replica.identity().founding_cluster_id(), "bootstrapped a cluster")
+                tracing::info!(cluster = %self.local.identity().founding_cluster_id(), "bootstrapped a cluster")
             }
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => return Ok(()),
             Err(error) => {
@@ -116,7 +113,7 @@ impl Joining {
         tokio::select! {
             biased;
             () = self.leadership.until(|_| true) => Ok(()),
-            reason = self.replica.life().stopping() => Err(BootstrapError::Stopped(reason)),
+            reason = self.local.lifecycle().stopping() => Err(BootstrapError::Stopped(reason)),
             () = tokio::time::sleep(waited) => Err(BootstrapError::NotLeading { waited }),
         }
     }
@@ -130,7 +127,7 @@ impl Joining {
         let deadline = Instant::now() + waited;
         let mut pause = PAUSE_MIN;
         loop {
-            if let Some(reason) = self.replica.life().stop_reason() {
+            if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(BootstrapError::Stopped(reason));
             }
             self.set_bootstrapping(Bootstrapping::Asking);
@@ -151,8 +148,8 @@ impl Joining {
 
     /// Fails if the member of a cluster has looked for this node with another data directory: this one replaces a lost disk.
     fn refuse_claimed(&self) -> Result<(), BootstrapError> {
-        self.strangers.claim().map_or(Ok(()), |reason| {
-            self.replica.life().stop(reason.clone());
+        self.foreign_nodes.claim().map_or(Ok(()), |reason| {
+            self.local.lifecycle().stop(reason.clone());
             Err(BootstrapError::Stopped(reason))
         })
     }
@@ -163,7 +160,7 @@ impl Joining {
     /// One that belongs to a cluster decides, even if others do not answer: then there is nothing to bootstrap.
     async fn ask_all(&self, others: &mut Vec<String>) -> Result<BTreeMap<String, String>, BootstrapError> {
         let ask = |addr: String| async move {
-            let answer = self.peers.may_bootstrap(&addr, self.replica.id(), ATTEMPT_MAX).await;
+            let answer = self.peers.may_bootstrap(&addr, self.local.id(), ATTEMPT_MAX).await;
             (addr, answer)
         };
         let mut answers: FuturesUnordered<_> = others.iter().cloned().map(ask).collect();
@@ -193,8 +190,8 @@ impl Joining {
     async fn listen_for_members(&self) -> Result<(), BootstrapError> {
         tokio::select! {
             biased;
-            reason = self.replica.life().stopping() => Err(BootstrapError::Stopped(reason)),
-            () = tokio::time::sleep_until(self.strangers.all_connected_at()) => Ok(()),
+            reason = self.local.lifecycle().stopping() => Err(BootstrapError::Stopped(reason)),
+            () = tokio::time::sleep_until(self.foreign_nodes.all_connected_at()) => Ok(()),
         }
     }
 

@@ -13,13 +13,13 @@ use crate::state::raft_types::NodeConfig;
 impl Leadership {
     /// The membership as known to this node. Only the leader knows the progress.
     pub(crate) fn members(&self) -> Members {
-        let metrics = self.replica.metrics();
+        let metrics = self.local.metrics();
         let membership = &metrics.membership_config;
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
-        let progress = Progress::of(&metrics);
+        let progress = MemberProgress::of(&metrics);
         let leader = self.confirmed(&metrics);
         // Without a quorum, another leader may have changed the logs since.
-        let is_leading = leader == Some(self.replica.id());
+        let is_leading = leader == Some(self.local.id());
         let lag = |id: &NodeId| {
             let has_responded = progress.contact.contains_key(id);
             let known = progress.lag.get(id).copied();
@@ -38,20 +38,20 @@ impl Leadership {
                 .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         });
         Members {
-            from: self.replica.id(),
+            from: self.local.id(),
             index: membership.log_id().as_ref().map(|log_id| log_id.index),
             joint: membership.get_joint_config().len() > 1,
             members: members.collect(),
-            tombstones: self.replica.state().members().tombstones.values().cloned().collect(),
+            tombstones: self.local.state().members().tombstones.values().cloned().collect(),
         }
     }
 
     /// The members that have not responded to this leader for a while.
     pub(crate) fn silent(&self, metrics: &RaftMetrics<NodeConfig>) -> BTreeSet<NodeId> {
-        let patience = self.replica.timeouts().election_max.saturating_mul(2);
+        let patience = self.local.timeouts().election_max.saturating_mul(2);
         let is_silent = |id: NodeId, acked: Option<std::time::Duration>| {
             // A new leader or a new member may not have heard from the other yet.
-            id != self.replica.id() && acked.unwrap_or_else(|| self.awaited(id)) > patience
+            id != self.local.id() && acked.unwrap_or_else(|| self.awaited(id)) > patience
         };
         let heartbeats = metrics.heartbeat.iter().flatten();
         let heard = heartbeats.map(|(id, acked)| (*id, acked.as_ref().map(|acked| acked.elapsed())));
@@ -72,20 +72,20 @@ impl Leadership {
     ) -> Option<u64> {
         let led = self.led();
         // A new leader has not compared the logs yet.
-        let is_compared = has_responded && led > self.replica.timeouts().election_max;
+        let is_compared = has_responded && led > self.local.timeouts().election_max;
         let is_new = self.contact.age_of(id) < led;
         (is_new || is_compared).then(|| metrics.last_log_index.map_or(0, |last| last.saturating_add(1)))
     }
 }
 
 /// Progress of each member, as known to the leader.
-pub(crate) struct Progress {
+pub(crate) struct MemberProgress {
     pub(crate) matched: BTreeMap<NodeId, u64>,
     pub(crate) lag: BTreeMap<NodeId, u64>,
     pub(crate) contact: BTreeMap<NodeId, Duration>,
 }
 
-impl Progress {
+impl MemberProgress {
     pub(crate) fn of(metrics: &RaftMetrics<NodeConfig>) -> Self {
         let mut matched = BTreeMap::new();
         let mut lag = BTreeMap::new();

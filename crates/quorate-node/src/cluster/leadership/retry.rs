@@ -11,7 +11,7 @@ use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::cluster::leadership::Leadership;
 use crate::cluster::peers::{Elsewhere, Miss};
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Pause before the first retry. It doubles with each retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -20,7 +20,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum RequestEffect {
     /// Nothing.
     Question,
     /// It changes members or the leader. So its outcome is unknown if the response is lost.
@@ -34,7 +34,7 @@ impl Leadership {
     /// changes.
     pub(crate) async fn ask<T, H, E>(
         &self,
-        attempts: &mut Attempts,
+        attempts: &mut RequestAttempts,
         here: impl Fn(Duration) -> H,
         there: impl Fn(NodeId, Member, Duration) -> E,
     ) -> Result<T, Unanswered>
@@ -45,10 +45,10 @@ impl Leadership {
         let mut hint = None;
         loop {
             let leaders = self.watch();
-            if let Some(reason) = self.replica.life().stop_reason() {
+            if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(Unanswered::Stopped(reason));
             }
-            if self.replica.cluster_id().is_none() {
+            if self.local.cluster_id().is_none() {
                 return Err(Unanswered::Uninitialized);
             }
             let Some((leader, member)) = hint.take().or_else(|| self.known()) else {
@@ -57,12 +57,12 @@ impl Leadership {
                 continue;
             };
             attempts.leader = Some(leader);
-            let answer = match leader == self.replica.id() {
+            let answer = match leader == self.local.id() {
                 true => here(attempts.remaining()).await.map_err(Miss::from),
                 false => tokio::select! {
                     biased;
                     answer = there(leader, member, attempts.remaining()) => answer,
-                    () = replaced(leader, leaders), if attempts.asked == Asked::Proposal => {
+                    () = replaced(leader, leaders), if attempts.asked == RequestEffect::Proposal => {
                         Err(Miss::Unanswered("another node leads now".to_owned()))
                     }
                 },
@@ -71,7 +71,7 @@ impl Leadership {
                 Ok(answer) => return Ok(answer),
                 Err(miss) => miss,
             };
-            attempts.is_in_doubt |= miss.is_in_doubt() && attempts.asked != Asked::Question;
+            attempts.is_in_doubt |= miss.is_in_doubt() && attempts.asked != RequestEffect::Question;
             attempts.cause = miss.to_string();
             match miss {
                 // The hint may be stale as well. Follow it at once only if it names another node.
@@ -86,7 +86,7 @@ impl Leadership {
     }
 
     /// Waits before the next attempt. Fails if there is no time for one.
-    pub(crate) async fn pause(&self, attempts: &mut Attempts) -> Result<(), Unanswered> {
+    pub(crate) async fn pause(&self, attempts: &mut RequestAttempts) -> Result<(), Unanswered> {
         attempts.pause().await?;
         self.retries.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -96,7 +96,7 @@ impl Leadership {
         tokio::select! {
             biased;
             () = self.until(|leader| leader.member.is_some()) => {}
-            _ = self.replica.life().stopping() => {}
+            _ = self.local.lifecycle().stopping() => {}
             () = tokio::time::sleep(within) => {}
         }
     }
@@ -113,8 +113,8 @@ async fn replaced(leader: NodeId, mut leaders: watch::Receiver<Option<Leader>>) 
 }
 
 /// The attempts of one request: deadline, pauses, and last error.
-pub(crate) struct Attempts {
-    asked: Asked,
+pub(crate) struct RequestAttempts {
+    asked: RequestEffect,
     within: Duration,
     started: Instant,
     deadline: Instant,
@@ -125,8 +125,8 @@ pub(crate) struct Attempts {
     is_in_doubt: bool,
 }
 
-impl Attempts {
-    pub(crate) fn new(asked: Asked, within: Duration) -> Self {
+impl RequestAttempts {
+    pub(crate) fn new(asked: RequestEffect, within: Duration) -> Self {
         let started = Instant::now();
         let deadline = started + within.min(Duration::from_secs(86_400));
         let (leader, cause) = (None, String::new());
@@ -164,7 +164,7 @@ impl Attempts {
 
     async fn pause(&mut self) -> Result<(), Unanswered> {
         // Random jitter, so that callers that failed together do not retry together.
-        let pause = self.pause.mul_f64(0.5 + (Site::default().random() % 500) as f64 / 1000.0);
+        let pause = self.pause.mul_f64(0.5 + (Host::default().random() % 500) as f64 / 1000.0);
         self.pause = self.pause.saturating_mul(2).min(BACKOFF_MAX);
         tokio::time::sleep(pause.min(self.remaining())).await;
         self.check()
@@ -177,8 +177,8 @@ mod tests {
     use crate::api::error::{MembershipError, ProposeError};
 
     /// The error after the deadline.
-    fn end(change: impl FnOnce(&mut Attempts)) -> Unanswered {
-        let mut attempts = Attempts::new(Asked::Change, Duration::ZERO);
+    fn end(change: impl FnOnce(&mut RequestAttempts)) -> Unanswered {
+        let mut attempts = RequestAttempts::new(RequestEffect::Change, Duration::ZERO);
         attempts.cause = "refused".to_owned();
         change(&mut attempts);
         attempts.check().expect_err("there is no time left")
@@ -192,6 +192,6 @@ mod tests {
         assert_eq!(MembershipError::from(end(|attempts| attempts.leader = Some(3))), unreachable.into());
         let doubt = end(|attempts| (attempts.leader, attempts.is_in_doubt) = (Some(3), true));
         assert_eq!(ProposeError::from(doubt), OutcomeUnknown::Timeout { waited }.into());
-        assert!(Attempts::new(Asked::Change, Duration::MAX).check().is_ok());
+        assert!(RequestAttempts::new(RequestEffect::Change, Duration::MAX).check().is_ok());
     }
 }

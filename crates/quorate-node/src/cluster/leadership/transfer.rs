@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::{MembershipError, StopReason};
 use crate::api::member::{Member, NodeId};
-use crate::cluster::eligibility::{ASK_INTERVAL_MAX, Fitness, Flaw, Flaws, Grade};
-use crate::cluster::leadership::{Leadership, Progress};
-use crate::cluster::local_member::Replica;
+use crate::cluster::eligibility::{ASK_INTERVAL_MAX, Eligibility, Grade, HealthCondition, HealthConditions};
+use crate::cluster::leadership::{Leadership, MemberProgress};
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Changed, Elsewhere, Peers, Topic};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Interval at which a node looks at its own flaws. Writes can fail until it has handed over.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -31,32 +31,32 @@ const PAUSE_MAX: Duration = Duration::from_secs(80);
 
 /// Gives the leadership of this node away.
 pub(crate) struct HandOver {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
-    fitness: Arc<Fitness>,
+    eligibility: Arc<Eligibility>,
     /// Held during a handover, so that two reasons do not name two successors.
     turn: Mutex<()>,
 }
 
 impl HandOver {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
-        fitness: Arc<Fitness>,
+        eligibility: Arc<Eligibility>,
     ) -> Self {
-        Self { replica, leadership, peers, fitness, turn: Mutex::default() }
+        Self { local, leadership, peers, eligibility, turn: Mutex::default() }
     }
 
     /// Hands leadership over whenever this node has a flaw.
     pub(crate) async fn keep_leader_fit(&self) {
-        let (mut next, mut pause, mut logged) = (Instant::now(), PAUSE_MIN, self.fitness.own());
-        let interval = Site::default().paced(CHECK_INTERVAL);
+        let (mut next, mut pause, mut logged) = (Instant::now(), PAUSE_MIN, self.eligibility.own());
+        let interval = Host::default().paced(CHECK_INTERVAL);
         loop {
             sleep(interval).await;
-            let own = self.fitness.own();
-            if own != logged && !own.has(Flaw::Stopping) {
+            let own = self.eligibility.own();
+            if own != logged && !own.has(HealthCondition::Stopping) {
                 log(&own);
                 logged = own.clone();
             }
@@ -64,7 +64,10 @@ impl HandOver {
                 self.succeed_removed_leader().await;
             }
             // The library decides for a log-only leader, and a node that stops hands over itself.
-            if own.grade() == Grade::Fit || own.has(Flaw::LogOnly) || own.has(Flaw::Stopping) {
+            if own.grade() == Grade::Fit
+                || own.has(HealthCondition::LogOnly)
+                || own.has(HealthCondition::Stopping)
+            {
                 (next, pause) = (Instant::now(), PAUSE_MIN);
             } else if Instant::now() >= next {
                 next = match self.hand_over().await {
@@ -81,26 +84,24 @@ impl HandOver {
     /// Campaigns at once if this node has replaced the leader as the only voter. That leader could hand over only after its
     /// removal, and this node refuses its requests from then on.
     async fn succeed_removed_leader(&self) {
-        let (members, leader) = (
-            self.replica.state().members(),
-            self.leadership.watch().borrow().as_ref().map(|leader| leader.id),
-        );
+        let (members, leader) =
+            (self.local.state().members(), self.leadership.watch().borrow().as_ref().map(|leader| leader.id));
         let is_removed = leader.is_some_and(|id| members.tombstones.contains_key(&id));
-        if is_removed && members.membership.voter_ids().eq([self.replica.id()]) {
+        if is_removed && members.membership.voter_ids().eq([self.local.id()]) {
             // A pre-vote would wait for the lease of that leader. An error means that the node is stopping.
-            let _ = self.replica.raft().trigger().elect(false).await;
+            let _ = self.local.raft().trigger().elect(false).await;
         }
     }
 
     /// Transfers leadership to a voter, and returns when that voter leads.
     pub(crate) async fn transfer_here(&self, to: NodeId, within: Duration) -> Result<Changed, Elsewhere> {
-        let metrics = self.replica.metrics();
+        let metrics = self.local.metrics();
         // A request that is repeated after the transfer succeeds.
         let is_done = metrics.current_leader == Some(to);
         if !metrics.state.is_leader() && !is_done {
             return Err(self.leadership.elsewhere("this node does not lead"));
         }
-        if is_done || to == self.replica.id() {
+        if is_done || to == self.local.id() {
             return Ok(Ok(()));
         }
         let Some(member) = metrics.membership_config.get_node(&to) else {
@@ -110,14 +111,14 @@ impl HandOver {
             return Ok(Err(MembershipError::NotVoter { id: to }));
         }
         // Writes would wait in vain.
-        if let Ok(flaws) = self.fitness.ask((to, member), self.replica.timeouts().heartbeat).await
-            && flaws.grade() == Grade::Unable
+        if let Ok(conditions) = self.eligibility.ask((to, member), self.local.timeouts().heartbeat).await
+            && conditions.grade() == Grade::Unable
         {
-            let cause = format!("node {to} cannot lead: {flaws}; name another voter");
+            let cause = format!("node {to} cannot lead: {conditions}; name another voter");
             return Ok(Err(MembershipError::Invalid { cause }));
         }
-        let within = within.min(self.replica.timeouts().election_max.saturating_mul(4));
-        if let Err(error) = self.replica.raft().trigger().transfer_leader(to).await {
+        let within = within.min(self.local.timeouts().election_max.saturating_mul(4));
+        if let Err(error) = self.local.raft().trigger().transfer_leader(to).await {
             return Ok(Err(MembershipError::Stopped(StopReason::Fatal { cause: error.to_string() })));
         }
         let taken = timeout(within, self.leadership.until(|leader| leader.id == to)).await;
@@ -126,20 +127,23 @@ impl HandOver {
 
     /// Takes no leadership any more, and hands it over if this node has it.
     pub(crate) async fn prepare_stop(&self) {
-        self.fitness.mark(Flaw::Stopping, true);
+        self.eligibility.mark(HealthCondition::Stopping, true);
         // The leader may have handed over to this node a moment ago.
-        let mut server = self.replica.raft().server_metrics();
+        let mut server = self.local.raft().server_metrics();
         let decided = server.wait_until(|server| !server.state.is_candidate());
-        let _ = timeout(self.replica.timeouts().election_min.saturating_sub(self.leadership.led()), decided)
-            .await;
+        let _ =
+            timeout(self.local.timeouts().election_min.saturating_sub(self.leadership.led()), decided).await;
         self.hand_over().await;
     }
 
     /// Hands leadership to a voter that is fitter than this node. Returns whether one took it; `None` if none was tried.
     async fn hand_over(&self) -> Option<bool> {
-        let own = self.fitness.own();
+        let own = self.eligibility.own();
         let handed = self.hand_over_among(&own.to_string(), |_, grade| grade > own.grade()).await;
-        if handed.is_some() || !own.has(Flaw::CertificateExpired) || own.has(Flaw::Stopping) {
+        if handed.is_some()
+            || !own.has(HealthCondition::CertificateExpired)
+            || own.has(HealthCondition::Stopping)
+        {
             return handed;
         }
         let relay = self.relay().await?;
@@ -149,13 +153,13 @@ impl HandOver {
     /// A log-only voter that reaches a voter which this leader does not. A voter that was restarted refuses an expired certificate, and
     /// would stay outside as long as this node commits with the log-only one. That one passes leadership on.
     async fn relay(&self) -> Option<NodeId> {
-        let metrics = Some(self.replica.metrics()).filter(|metrics| metrics.state.is_leader())?;
+        let metrics = Some(self.local.metrics()).filter(|metrics| metrics.state.is_leader())?;
         let (members, responding) = (&metrics.membership_config, self.responding(&metrics, &BTreeSet::new()));
-        let is_log_only = |id: &NodeId| self.fitness.flaws_of(*id).has(Flaw::LogOnly);
+        let is_log_only = |id: &NodeId| self.eligibility.conditions_of(*id).has(HealthCondition::LogOnly);
         let absent: BTreeSet<NodeId> =
             members.voter_ids().filter(|id| !responding.contains(id) && !is_log_only(id)).collect();
         for id in responding.iter().copied().filter(|id| !absent.is_empty() && is_log_only(id)) {
-            let within = self.replica.timeouts().election_max;
+            let within = self.local.timeouts().election_max;
             let reached = self
                 .peers
                 .ask_about::<BTreeSet<NodeId>>((id, members.get_node(&id)?), Topic::Reach, within)
@@ -171,7 +175,7 @@ impl HandOver {
     pub(crate) async fn step_down(&self) -> bool {
         let handed =
             self.hand_over_among("it was asked to step down", |_, grade| grade > Grade::Unable).await;
-        handed.unwrap_or_else(|| !self.replica.raft().is_leader())
+        handed.unwrap_or_else(|| !self.local.raft().is_leader())
     }
 
     /// Hands leadership to one of these voters, before a change removes this node. Returns whether one took it.
@@ -183,16 +187,16 @@ impl HandOver {
     /// Tries the suited voters, the best first.
     async fn hand_over_among(&self, reason: &str, is_suited: impl Fn(NodeId, Grade) -> bool) -> Option<bool> {
         let _turn = self.turn.lock().await;
-        if self.replica.life().stop_reason().is_some() || !self.replica.raft().is_leader() {
+        if self.local.lifecycle().stop_reason().is_some() || !self.local.raft().is_leader() {
             return None;
         }
         // A member that answers later counts as it was before.
-        let gone = self.fitness.ask_members(self.replica.timeouts().heartbeat).await;
-        let mut successors = self.successors(&self.replica.metrics(), &gone);
-        successors.retain(|id| is_suited(*id, self.fitness.flaws_of(*id).grade()));
+        let gone = self.eligibility.ask_members(self.local.timeouts().heartbeat).await;
+        let mut successors = self.successors(&self.local.metrics(), &gone);
+        successors.retain(|id| is_suited(*id, self.eligibility.conditions_of(*id).grade()));
         let best = *successors.first()?;
         // A leader that stops has nothing to lose. Any other one must not leave the cluster without a leader.
-        if !self.fitness.own().has(Flaw::Stopping) && !self.could_win(best, &gone).await {
+        if !self.eligibility.own().has(HealthCondition::Stopping) && !self.could_win(best, &gone).await {
             return None;
         }
         Some(self.try_in_turn(&successors, reason).await)
@@ -200,12 +204,12 @@ impl HandOver {
 
     /// Offers leadership to one voter after the other, for at most two election timeouts. Returns whether one took it.
     async fn try_in_turn(&self, successors: &[NodeId], reason: &str) -> bool {
-        let membership = self.replica.metrics().membership_config;
+        let membership = self.local.metrics().membership_config;
         let attempts = async {
             for to in successors.iter().copied() {
                 let Some(member) = membership.get_node(&to) else { continue };
                 tracing::info!(to, reason, "this node hands leadership over");
-                if self.replica.raft().trigger().transfer_leader(to).await.is_err() {
+                if self.local.raft().trigger().transfer_leader(to).await.is_err() {
                     break;
                 }
                 self.wait_until_failed(to, member).await;
@@ -215,10 +219,10 @@ impl HandOver {
         };
         let is_taken = tokio::select! {
             biased;
-            () = self.leadership.until(|leader| leader.id != self.replica.id()) => true,
+            () = self.leadership.until(|leader| leader.id != self.local.id()) => true,
             () = attempts => false,
-            () = sleep(self.replica.timeouts().election_max.saturating_mul(2)) => false,
-            _ = self.replica.life().stopping() => false,
+            () = sleep(self.local.timeouts().election_max.saturating_mul(2)) => false,
+            _ = self.local.lifecycle().stopping() => false,
         };
         if !is_taken {
             tracing::warn!(reason, "no other voter has taken leadership over");
@@ -228,18 +232,19 @@ impl HandOver {
 
     /// Whether enough voters would vote for a successor.
     async fn could_win(&self, successor: NodeId, gone: &BTreeSet<NodeId>) -> bool {
-        let metrics = self.replica.metrics();
+        let metrics = self.local.metrics();
         let quorums = Quorums::of(metrics.membership_config.membership());
         let responding = self.responding(&metrics, gone);
-        if quorums.can_elect(|id| responding.contains(id) && self.fitness.flaws_of(*id).votes()) {
+        if quorums.can_elect(|id| responding.contains(id) && self.eligibility.conditions_of(*id).votes()) {
             return true;
         }
         // Voters that were restarted refuse an expired certificate, and may still accept that of the successor.
         let member = metrics.membership_config.get_node(&successor);
-        let Some(member) = member.filter(|_| self.fitness.own().has(Flaw::CertificateExpired)) else {
+        let Some(member) = member.filter(|_| self.eligibility.own().has(HealthCondition::CertificateExpired))
+        else {
             return false;
         };
-        let within = self.replica.timeouts().election_max;
+        let within = self.local.timeouts().election_max;
         let reached =
             self.peers.ask_about::<BTreeSet<NodeId>>((successor, member), Topic::Reach, within).await;
         reached.is_ok_and(|reached| quorums.can_elect(|id| *id == successor || reached.contains(id)))
@@ -247,26 +252,26 @@ impl HandOver {
 
     /// The voters that respond to this leader, itself included.
     fn responding(&self, metrics: &RaftMetrics<NodeConfig>, gone: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let contact = Progress::of(metrics).contact;
+        let contact = MemberProgress::of(metrics).contact;
         // A new leader may not have heard from a voter yet.
         let silence = |id: &NodeId| contact.get(id).copied().unwrap_or_else(|| self.leadership.awaited(*id));
         let voters = metrics.membership_config.voter_ids();
-        voters.filter(|id| !gone.contains(id) && silence(id) < self.replica.timeouts().election_max).collect()
+        voters.filter(|id| !gone.contains(id) && silence(id) < self.local.timeouts().election_max).collect()
     }
 
     /// The voters that could take over now, the best first.
     fn successors(&self, metrics: &RaftMetrics<NodeConfig>, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let progress = Progress::of(metrics);
+        let progress = MemberProgress::of(metrics);
         let has_caught_up =
             |id: &NodeId| progress.lag.get(id).is_some_and(|lag| *lag <= self.leadership.lag_max());
-        let must_go = self.fitness.own().has(Flaw::Stopping);
-        let others = self.responding(metrics, gone).into_iter().filter(|id| *id != self.replica.id());
+        let must_go = self.eligibility.own().has(HealthCondition::Stopping);
+        let others = self.responding(metrics, gone).into_iter().filter(|id| *id != self.local.id());
         let mut successors: Vec<NodeId> = others.filter(|id| must_go || has_caught_up(id)).collect();
-        let settings = &self.replica.state().members().settings;
+        let settings = &self.local.state().members().settings;
         successors.sort_by_cached_key(|id| {
             let matched = progress.matched.get(id).copied();
             Reverse((
-                self.fitness.flaws_of(*id).grade(),
+                self.eligibility.conditions_of(*id).grade(),
                 has_caught_up(id),
                 settings.of(*id).priority,
                 matched,
@@ -278,22 +283,22 @@ impl HandOver {
     /// Waits until a voter will not take over. The library does not report that it refused.
     async fn wait_until_failed(&self, id: NodeId, member: &Member) {
         // The voter waits that long for the last entries.
-        let within = self.replica.timeouts().election_min;
-        let may_lead = async || match self.fitness.ask((id, member), within).await {
-            Ok(flaws) => flaws.grade() > Grade::Unable,
+        let within = self.local.timeouts().election_min;
+        let may_lead = async || match self.eligibility.ask((id, member), within).await {
+            Ok(conditions) => conditions.grade() > Grade::Unable,
             Err(miss) => miss.is_in_doubt(),
         };
         let _ = timeout(within, async {
-            sleep(self.replica.timeouts().heartbeat).await;
+            sleep(self.local.timeouts().heartbeat).await;
             while may_lead().await {
-                sleep(self.replica.timeouts().heartbeat).await;
+                sleep(self.local.timeouts().heartbeat).await;
             }
         })
         .await;
     }
 }
 
-fn log(own: &Flaws) {
+fn log(own: &HealthConditions) {
     match own.grade() {
         Grade::Fit => tracing::info!("this node is fit to lead again"),
         _ => tracing::warn!(reason = %own, "this node is not fit to lead"),
@@ -304,30 +309,34 @@ fn log(own: &Flaws) {
 mod tests {
     use super::*;
     use crate::api::attributes::AttributesChange;
-    use crate::api::membership_change::Change;
-    use crate::test_group::{LONG, Rig, brings, run};
+    use crate::api::membership_change::MembershipChange;
+    use crate::test_group::{LONG, TestGroup, brings, run};
 
     /// Voters, the leader first. Each is preferred to those after it.
-    async fn voters<const N: usize>() -> [Rig; N] {
-        let all = Rig::voters().await;
-        for (id, rig) in (1..).zip(&all) {
+    async fn voters<const N: usize>() -> [TestGroup; N] {
+        let all = TestGroup::voters().await;
+        for (id, test_group) in (1..).zip(&all) {
             let priority = AttributesChange { priority: Some(9 - id), ..AttributesChange::default() };
-            rig.members.change(Change::SetAttributes(id.into(), priority), LONG).await.unwrap();
+            test_group
+                .members
+                .change(MembershipChange::SetAttributes(id.into(), priority), LONG)
+                .await
+                .unwrap();
         }
         all
     }
 
-    async fn next_leader(rig: &Rig, after: NodeId) -> NodeId {
-        rig.leadership.until(|leader| leader.id != after).await;
-        rig.leadership.watch().borrow().as_ref().unwrap().id
+    async fn next_leader(test_group: &TestGroup, after: NodeId) -> NodeId {
+        test_group.leadership.until(|leader| leader.id != after).await;
+        test_group.leadership.watch().borrow().as_ref().unwrap().id
     }
 
     #[test]
     fn a_leader_that_stops_passes_over_preferred_voters_that_are_unfit() {
         run(async |_| {
             let [first, second, third, fourth] = voters().await;
-            second.fitness.mark(Flaw::Stopping, true);
-            third.fitness.mark(Flaw::DiskFull, true);
+            second.eligibility.mark(HealthCondition::Stopping, true);
+            third.eligibility.mark(HealthCondition::DiskFull, true);
             first.hand_over.prepare_stop().await;
             assert_eq!(next_leader(&fourth, 1).await, 4);
         });
@@ -337,7 +346,7 @@ mod tests {
     fn the_next_voter_is_tried_if_one_begins_to_stop_during_the_handover() {
         run(async |_| {
             let [first, second, third] = voters().await;
-            second.fitness.mark(Flaw::Stopping, true);
+            second.eligibility.mark(HealthCondition::Stopping, true);
             // As if it had answered just before.
             assert!(first.hand_over.try_in_turn(&[2, 3], "a test asks for it").await);
             assert_eq!(next_leader(&third, 1).await, 3);
@@ -348,8 +357,8 @@ mod tests {
     fn a_priority_does_not_count_while_the_disk_is_full() {
         run(async |_| {
             let all @ [first, _, last] = &voters::<3>().await;
-            all.iter().for_each(|rig| rig.start_work());
-            first.fitness.mark(Flaw::DiskFull, true);
+            all.iter().for_each(|test_group| test_group.start_work());
+            first.eligibility.mark(HealthCondition::DiskFull, true);
             next_leader(last, 1).await;
             last.members.transfer_leader(3, LONG).await.unwrap();
             last.leadership.until(|leader| leader.id == 3).await;
@@ -361,17 +370,17 @@ mod tests {
     fn an_unfit_leader_stays_until_another_voter_is_fitter_and_can_be_elected() {
         run(async |_| {
             let [first, second] = voters().await;
-            first.fitness.mark(Flaw::CertificateExpired, true);
+            first.eligibility.mark(HealthCondition::CertificateExpired, true);
             assert_eq!(
                 first.hand_over.hand_over().await,
                 None,
                 "the other voter would need a new connection to it"
             );
-            second.fitness.mark(Flaw::DiskFull, true);
-            first.fitness.mark(Flaw::DiskFull, true);
-            first.fitness.mark(Flaw::CertificateExpired, false);
+            second.eligibility.mark(HealthCondition::DiskFull, true);
+            first.eligibility.mark(HealthCondition::DiskFull, true);
+            first.eligibility.mark(HealthCondition::CertificateExpired, false);
             assert_eq!(first.hand_over.hand_over().await, None);
-            second.fitness.mark(Flaw::DiskFull, false);
+            second.eligibility.mark(HealthCondition::DiskFull, false);
             brings(first.hand_over.keep_leader_fit(), || second.leader() == Some(2)).await;
         });
     }

@@ -10,13 +10,13 @@ use futures_util::future::try_join_all;
 
 use crate::api::error::{GROUPS_NAMED_MAX, MembershipError};
 use crate::api::member::{Member, NodeId};
-use crate::api::membership_change::Change;
-use crate::cluster::members::Changes;
+use crate::api::membership_change::MembershipChange;
+use crate::cluster::members::MembershipChanger;
 use crate::cluster::members::fleet_hooks::Drain;
 use crate::cluster::members::leader::Refused;
-use crate::cluster::members::plan::{Step, View};
+use crate::cluster::members::plan::{MembershipStep, MembershipView};
 use crate::cluster::peers::{Changed, Miss};
-use crate::state::command::Command;
+use crate::state::command::LogCommand;
 use crate::storage::identity::is_same_machine;
 
 /// Maximum moves that wait for their commit at once.
@@ -25,20 +25,20 @@ const MOVES_IN_FLIGHT_MAX: usize = 1024;
 /// Election timeouts for which a member gets no new replicas after a request to remove it. Its caller repeats that much sooner.
 const DRAINING_TIMEOUTS: u32 = 3;
 
-impl Changes {
+impl MembershipChanger {
     /// Starts the moves that a change needs. Fails while the change would remove a member that holds replicas.
     pub(super) async fn drain(
         &self,
-        view: &View,
-        change: &Change,
-        step: Option<&Step>,
+        view: &MembershipView,
+        change: &MembershipChange,
+        step: Option<&MembershipStep>,
     ) -> Result<Changed, Refused> {
-        let (Some(placements), fleet) = (self.replica.placements(), self.replica.fleet()) else {
+        let (Some(placements), fleet) = (self.local.placements(), self.local.fleet()) else {
             return Ok(Ok(()));
         };
         let mut leaving = view.leaving(step);
         let (from, successor) = match change {
-            Change::Promote { id } => {
+            MembershipChange::Promote { id } => {
                 // The promotion must not wait for the replicas of an earlier node of the same machine. A group may have its only copy on
                 // a disk that is not mounted yet, and that disk can join again only after its old id is removed.
                 self.inherit(view, *id).await?;
@@ -46,8 +46,8 @@ impl Changes {
                 (leaving.clone(), Some(*id))
             }
             // The old node may have been removed by force before.
-            Change::Swap { old, new } => ([*old].into(), Some(*new)),
-            Change::Remove { .. } | Change::SetVoters { .. } => (leaving.clone(), None),
+            MembershipChange::Swap { old, new } => ([*old].into(), Some(*new)),
+            MembershipChange::Remove { .. } | MembershipChange::SetVoters { .. } => (leaving.clone(), None),
             _ => return Ok(Ok(())),
         };
         let Some(&first) = from.first() else { return Ok(Ok(())) };
@@ -67,7 +67,7 @@ impl Changes {
         if !plan.stuck.is_empty() {
             return Ok(Err(has_replicas(held().map_or(first, |(id, _)| id), plan.stuck, false)));
         }
-        fleet.mark_draining(&leaving, self.replica.timeouts().election_max.saturating_mul(DRAINING_TIMEOUTS));
+        fleet.mark_draining(&leaving, self.local.timeouts().election_max.saturating_mul(DRAINING_TIMEOUTS));
         if !plan.moves.is_empty() {
             tracing::info!(
                 node = first,
@@ -84,9 +84,9 @@ impl Changes {
     }
 
     /// Gives a node the replicas of the earlier nodes of its machine: those that are removed, or whose address it has taken.
-    pub(super) async fn inherit(&self, view: &View, id: NodeId) -> Result<(), Refused> {
+    pub(super) async fn inherit(&self, view: &MembershipView, id: NodeId) -> Result<(), Refused> {
         // Only the ids from `id_on_machine` belong to a machine.
-        let Some(placements) = self.replica.placements().filter(|_| is_same_machine(id, id)) else {
+        let Some(placements) = self.local.placements().filter(|_| is_same_machine(id, id)) else {
             return Ok(());
         };
         let mut from = placements.nodes();
@@ -104,21 +104,21 @@ impl Changes {
     pub(super) async fn check_leader_drains(
         &self,
         leader: (NodeId, &Member),
-        change: &Change,
+        change: &MembershipChange,
         within: Duration,
     ) -> Result<Changed, Miss> {
         let leaving = match change {
-            Change::Remove { id } | Change::Swap { old: id, .. } => [*id].into(),
-            Change::SetVoters { voters } => {
-                &self.replica.state().members().membership.voter_ids().collect::<BTreeSet<_>>() - voters
+            MembershipChange::Remove { id } | MembershipChange::Swap { old: id, .. } => [*id].into(),
+            MembershipChange::SetVoters { voters } => {
+                &self.local.state().members().membership.voter_ids().collect::<BTreeSet<_>>() - voters
             }
             _ => return Ok(Ok(())),
         };
-        if self.replica.placements().is_none_or(|placements| placements.groups_on(&leaving).is_empty()) {
+        if self.local.placements().is_none_or(|placements| placements.groups_on(&leaving).is_empty()) {
             return Ok(Ok(()));
         }
         // No node has the id 0, so this changes nothing. An earlier version cannot read the request.
-        match self.peers.change(leader, Change::ForceRemove { id: 0 }, within).await {
+        match self.peers.change(leader, MembershipChange::ForceRemove { id: 0 }, within).await {
             Err(Miss::Unknown(_)) => Ok(Err(MembershipError::Invalid {
                 cause: format!(
                     "the node holds replicas, and the leader, node {}, runs an earlier version that would not move them; complete the upgrade first",
@@ -131,21 +131,20 @@ impl Changes {
         }
     }
 
-    async fn write_moves(&self, moves: Vec<Command>) -> Result<(), Refused> {
+    async fn write_moves(&self, moves: Vec<LogCommand>) -> Result<(), Refused> {
         for moves in moves.chunks(MOVES_IN_FLIGHT_MAX) {
-            try_join_all(moves.iter().map(|command| self.replica.raft().client_write(command.clone())))
-                .await?;
+            try_join_all(moves.iter().map(|command| self.local.raft().client_write(command.clone()))).await?;
         }
         Ok(())
     }
 }
 
-impl View {
+impl MembershipView {
     /// The members that a step removes.
-    fn leaving(&self, step: Option<&Step>) -> BTreeSet<NodeId> {
+    fn leaving(&self, step: Option<&MembershipStep>) -> BTreeSet<NodeId> {
         match step {
-            Some(Step::RemoveLearner { id }) => [*id].into(),
-            Some(Step::Voters(rule)) => &self.voters() - &rule.voters(),
+            Some(MembershipStep::RemoveLearner { id }) => [*id].into(),
+            Some(MembershipStep::Voters(rule)) => &self.voters() - &rule.voters(),
             _ => BTreeSet::new(),
         }
     }

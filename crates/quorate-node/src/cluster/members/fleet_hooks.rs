@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::api::member::NodeId;
-use crate::state::command::Command;
+use crate::state::command::LogCommand;
 use crate::state::raft_types::{KnownMembers, StoredMembership};
 
 /// A node's part in a fleet.
@@ -63,18 +63,18 @@ pub(crate) trait Placements: Send + Sync {
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<u64>;
 
     /// The nodes on which a command for the catalog places a group.
-    fn targets_of(&self, command: &Command) -> Vec<NodeId>;
+    fn targets_of(&self, command: &LogCommand) -> Vec<NodeId>;
 
     /// Why a command for the catalog would delete a replica that its caller has not seen. `newest` is the last membership in the log.
     fn objection(
         &self,
-        command: &Command,
+        command: &LogCommand,
         applied: &KnownMembers,
         newest: &StoredMembership,
     ) -> Option<String>;
 
     /// A command that changes nothing. Once it is applied, so are all commands that the leader accepted before.
-    fn barrier(&self) -> Option<Command>;
+    fn barrier(&self) -> Option<LogCommand>;
 
     /// Plans to move all replicas off some nodes.
     fn drain(&self, drain: &Drain) -> DrainPlan;
@@ -102,7 +102,7 @@ pub(crate) struct Drain {
 #[derive(Debug, Default)]
 pub(crate) struct DrainPlan {
     /// One command for each group that can move.
-    pub(crate) moves: Vec<Command>,
+    pub(crate) moves: Vec<LogCommand>,
     /// The groups with a voter that no member can take.
     pub(crate) stuck: Vec<u64>,
 }

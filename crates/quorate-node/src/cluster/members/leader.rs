@@ -12,22 +12,22 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
-use crate::cluster::leadership::{Progress, UNCONFIRMED, forward_to};
-use crate::cluster::members::Changes;
-use crate::cluster::members::plan::{Step, View, must_catch_up};
+use crate::cluster::leadership::{MemberProgress, UNCONFIRMED, forward_to};
+use crate::cluster::members::MembershipChanger;
+use crate::cluster::members::plan::{MembershipStep, MembershipView, must_catch_up};
 use crate::cluster::peers::{Changed, Elsewhere, Joined, Miss};
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::raft_types::NodeConfig;
-use crate::state::settings::Settings;
+use crate::state::settings::ClusterSettings;
 
 /// The step for a change, if it needs one, or why it is refused.
-type Planned = Result<Option<Step>, MembershipError>;
+type Planned = Result<Option<MembershipStep>, MembershipError>;
 /// Why the library did not write an entry.
 pub(super) type Refused = RaftError<NodeConfig, ClientWriteError<NodeConfig>>;
 
-impl Changes {
+impl MembershipChanger {
     /// The members, if this node leads. A leader that has lost its voters must not present their last known state as current.
     pub(crate) async fn list_here(&self, within: Duration) -> Result<Members, Elsewhere> {
         self.reads.index_here(within).await?;
@@ -35,8 +35,12 @@ impl Changes {
     }
 
     /// Makes a change, if this node leads and the change is allowed.
-    pub(crate) async fn change_here(&self, change: Change, within: Duration) -> Result<Changed, Elsewhere> {
-        let within = within.min(self.replica.timeouts().request);
+    pub(crate) async fn change_here(
+        &self,
+        change: MembershipChange,
+        within: Duration,
+    ) -> Result<Changed, Elsewhere> {
+        let within = within.min(self.local.timeouts().request);
         let deadline = Instant::now() + within;
         let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else {
             return Err(self.leadership.elsewhere("another change of the members is in progress"));
@@ -64,7 +68,7 @@ impl Changes {
             }
         }
         tracing::info!(?change, ?step, "changing the membership");
-        let sets = matches!(step, Step::Settings(_));
+        let sets = matches!(step, MembershipStep::Settings(_));
         let taken = async {
             match self.take(step).await {
                 Ok(Ok(())) if sets => Ok(self.follow_settings(within).await?.map_err(stored)),
@@ -82,7 +86,7 @@ impl Changes {
         deadline: Instant,
         work: impl Future<Output = Result<T, Refused>>,
     ) -> Result<T, Elsewhere> {
-        if self.replica.fleet().has_groups() && self.replica.placements().is_none() {
+        if self.local.fleet().has_groups() && self.local.placements().is_none() {
             return Err(self.leadership.elsewhere("it is starting its groups"));
         }
         let done = timeout_at(deadline, work).await.ok().and_then(Result::ok);
@@ -90,14 +94,18 @@ impl Changes {
     }
 
     /// Plans a change. A leader that was just elected refuses it only once it has heard from all members, or could have.
-    async fn plan(&self, change: &Change, deadline: Instant) -> Result<(View, Planned), Elsewhere> {
-        let pause = self.replica.timeouts().heartbeat;
+    async fn plan(
+        &self,
+        change: &MembershipChange,
+        deadline: Instant,
+    ) -> Result<(MembershipView, Planned), Elsewhere> {
+        let pause = self.local.timeouts().heartbeat;
         loop {
             let view = self.current_view(deadline.saturating_duration_since(Instant::now())).await?;
             let planned = match change {
                 // Only the replicas of the old node are left to move. They may go to a learner of the catalog.
-                Change::Swap { old, new }
-                    if self.replica.fleet().has_groups()
+                MembershipChange::Swap { old, new }
+                    if self.local.fleet().has_groups()
                         && view.is_removed(*old)
                         && view.nodes.contains_key(new) =>
                 {
@@ -106,11 +114,11 @@ impl Changes {
                 _ => view.plan(change),
             };
             let knows_all = view.nodes.keys().all(|id| view.lag.contains_key(id));
-            let is_late = self.leadership.led() >= self.replica.timeouts().election_max
+            let is_late = self.leadership.led() >= self.local.timeouts().election_max
                 || Instant::now() + pause * 2 >= deadline;
             // In a fleet, the members that respond also decide where replicas can go.
             let needs_all = planned.is_err()
-                || self.replica.fleet().has_groups() && !matches!(change, Change::AddLearner { .. });
+                || self.local.fleet().has_groups() && !matches!(change, MembershipChange::AddLearner { .. });
             if !needs_all || knows_all || is_late {
                 return Ok((view, planned));
             }
@@ -120,14 +128,14 @@ impl Changes {
 
     /// Hands leadership over if a step removes this node, and returns whether another voter makes the change. Members refuse
     /// a removed node, so that it could not hand over afterwards.
-    async fn leaves_to_successor(&self, step: &Step) -> bool {
-        let Step::Voters(rule) = step else { return false };
+    async fn leaves_to_successor(&self, step: &MembershipStep) -> bool {
+        let MembershipStep::Voters(rule) = step else { return false };
         let staying = rule.voters();
         let has_left =
-            !staying.contains(&self.replica.id()) && self.hand_over.hand_over_to_one_of(&staying).await;
+            !staying.contains(&self.local.id()) && self.hand_over.hand_over_to_one_of(&staying).await;
         if has_left {
             // A successor of an earlier version refuses the change until it has heard from the voters.
-            sleep(self.replica.timeouts().heartbeat).await;
+            sleep(self.local.timeouts().heartbeat).await;
         }
         has_left
     }
@@ -137,12 +145,12 @@ impl Changes {
     /// A commit proves less than that. With `copies=2`, it takes two of five voters, and an election four. Voters whose certificates
     /// have expired still acknowledge entries on their old connections. The core lets a removed leader stay until it can be replaced,
     /// but the members refuse a removed node. The voters are asked now, because one that has just died still counts as live.
-    async fn check_successor(&self, step: &Step) -> Changed {
-        let (Step::Voters(rule), leader) = (step, self.replica.id()) else { return Ok(()) };
+    async fn check_successor(&self, step: &MembershipStep) -> Changed {
+        let (MembershipStep::Voters(rule), leader) = (step, self.local.id()) else { return Ok(()) };
         if rule.voters().contains(&leader) {
             return Ok(());
         }
-        let electors = self.fitness.would_vote(rule.voters()).await;
+        let electors = self.eligibility.would_vote(rule.voters()).await;
         if Quorums::with([rule.clone()]).can_elect(|id| electors.contains(id)) {
             return Ok(());
         }
@@ -176,27 +184,27 @@ impl Changes {
     }
 
     /// Writes a step to the log, and waits until it is applied.
-    async fn take(&self, step: Step) -> Result<Changed, Refused> {
+    async fn take(&self, step: MembershipStep) -> Result<Changed, Refused> {
         // The library rejects voters that lack entries which log-only members have purged.
-        self.fitness.tell_standings();
+        self.eligibility.tell_standings();
         let members = match step {
-            Step::AddNode { id, member } => ChangeMembers::AddNodes([(id, member)].into()),
-            Step::UpdateNode { id, member } => ChangeMembers::SetNodes([(id, member)].into()),
-            Step::RemoveLearner { id } => ChangeMembers::RemoveNodes([id].into()),
-            Step::Voters(rule) => return self.set_voters(rule).await,
-            Step::Settings(settings) => return self.set(&settings).await,
+            MembershipStep::AddNode { id, member } => ChangeMembers::AddNodes([(id, member)].into()),
+            MembershipStep::UpdateNode { id, member } => ChangeMembers::SetNodes([(id, member)].into()),
+            MembershipStep::RemoveLearner { id } => ChangeMembers::RemoveNodes([id].into()),
+            MembershipStep::Voters(rule) => return self.set_voters(rule).await,
+            MembershipStep::Settings(settings) => return self.set(&settings).await,
         };
-        self.replica.raft().change_membership(members, false).await.map(|_| Ok(()))
+        self.local.raft().change_membership(members, false).await.map(|_| Ok(()))
     }
 
     /// Replaces the settings of the cluster, if all members understand them.
-    async fn set(&self, settings: &Settings) -> Result<Changed, Refused> {
-        let is_first = self.replica.state().members().settings.is_default();
+    async fn set(&self, settings: &ClusterSettings) -> Result<Changed, Refused> {
+        let is_first = self.local.state().members().settings.is_default();
         if let Err(error) = self.check_settings_readers(|_| is_first).await {
             return Ok(Err(error));
         }
         match settings.to_command() {
-            Ok(command) => self.replica.raft().client_write(command).await.map(|_| Ok(())),
+            Ok(command) => self.local.raft().client_write(command).await.map(|_| Ok(())),
             Err(cause) => Ok(Err(MembershipError::Invalid { cause })),
         }
     }
@@ -208,10 +216,10 @@ impl Changes {
         }
         let voters = ChangeMembers::ReplaceAllVoters(rule.voters());
         let request = ChangeMembershipRequest::new(voters, false).with_rule(rule.clone());
-        let changed = self.replica.raft().change_membership_with_payload(request).await;
+        let changed = self.local.raft().change_membership_with_payload(request).await;
         if let Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) = &changed
             && matches!(error, ChangeMembershipError::UnsupportedMembershipTransition(_))
-            && let Some(error) = must_catch_up(&self.replica.raft().voters_behind(rule))
+            && let Some(error) = must_catch_up(&self.local.raft().voters_behind(rule))
         {
             return Ok(Err(error));
         }
@@ -221,7 +229,7 @@ impl Changes {
     /// Checks that new voters understand the settings, if there are any, and that these say which of them are log-only: the
     /// leader would otherwise count on a state that a voter does not have.
     async fn check_new_voters(&self, rule: &Rule) -> Changed {
-        let members = self.replica.state().members();
+        let members = self.local.state().members();
         let has_settings = !members.settings.is_default();
         let is_new = |id: &NodeId| {
             rule.voters().contains(id) && !members.membership.voter_ids().any(|voter| voter == *id)
@@ -250,9 +258,9 @@ impl Changes {
         &self,
         is_asked: impl Fn(&NodeId) -> bool,
     ) -> Vec<(NodeId, Result<Changed, Miss>)> {
-        let members = self.replica.state().members();
-        let asked = members.membership.nodes().filter(|(id, _)| **id != self.replica.id() && is_asked(id));
-        let within = self.replica.timeouts().election_max;
+        let members = self.local.state().members();
+        let asked = members.membership.nodes().filter(|(id, _)| **id != self.local.id() && is_asked(id));
+        let within = self.local.timeouts().election_max;
         join_all(
             asked.map(async |(id, member)| (*id, self.peers.reads_settings((*id, member), within).await)),
         )
@@ -262,8 +270,8 @@ impl Changes {
     /// Whether the settings say that this node is log-only, if it is. It tells the leader a moment
     /// after it became a member.
     pub(crate) fn is_known_as_it_is(&self) -> Changed {
-        let id = self.replica.id();
-        let is_known = !self.replica.is_log_only() || self.replica.state().members().settings.of(id).log_only;
+        let id = self.local.id();
+        let is_known = !self.local.is_log_only() || self.local.state().members().settings.of(id).log_only;
         if is_known { Ok(()) } else { Err(self.not_ready(id)) }
     }
 
@@ -272,12 +280,12 @@ impl Changes {
     }
 
     /// The membership, as this leader must know it to plan a change.
-    async fn current_view(&self, within: Duration) -> Result<View, Elsewhere> {
+    async fn current_view(&self, within: Duration) -> Result<MembershipView, Elsewhere> {
         // The leader must first apply all entries that were committed before its term. Until then, it may not know
         // which members were removed.
         let entry = self.reads.index_here(within).await?;
-        self.replica.state().wait_applied(&entry).await;
-        let metrics = self.replica.metrics();
+        self.local.state().wait_applied(&entry).await;
+        let metrics = self.local.metrics();
         if !metrics.state.is_leader() {
             return Err(self.leadership.elsewhere("this node does not lead"));
         }
@@ -285,24 +293,24 @@ impl Changes {
     }
 
     /// The same without a confirmation that this node still leads.
-    pub(super) fn view(&self, metrics: &RaftMetrics<NodeConfig>) -> View {
+    pub(super) fn view(&self, metrics: &RaftMetrics<NodeConfig>) -> MembershipView {
         // Metrics are published with a delay. The membership that is applied here may be newer.
-        let members = self.replica.state().members();
+        let members = self.local.state().members();
         let published = &metrics.membership_config;
         let newest =
             if published.log_id() > members.membership.log_id() { published } else { &members.membership };
         let unfinished =
             newest.log_id() != members.membership.log_id() || newest.get_joint_config().len() > 1;
-        let progress = Progress::of(metrics);
-        let recent = progress.contact.iter().filter(|(_, age)| **age < self.replica.timeouts().election_max);
-        let recent = recent.filter(|(id, _)| self.fitness.flaws_of(**id).stores());
-        View {
+        let progress = MemberProgress::of(metrics);
+        let recent = progress.contact.iter().filter(|(_, age)| **age < self.local.timeouts().election_max);
+        let recent = recent.filter(|(id, _)| self.eligibility.conditions_of(**id).stores());
+        MembershipView {
             rule: newest.membership().rules().last().unwrap_or_else(|| Rule::Majority(BTreeSet::new())),
             nodes: newest.nodes().map(|(id, member)| (*id, member.clone())).collect(),
             tombstones: members.tombstones.clone(),
             settings: members.settings.clone(),
             in_progress: unfinished.then(|| newest.log_id().as_ref().map(|log_id| log_id.index)),
-            live: recent.map(|(id, _)| *id).chain([self.replica.id()]).collect(),
+            live: recent.map(|(id, _)| *id).chain([self.local.id()]).collect(),
             moved: newest.nodes().filter(|node| self.has_moved(*node)).map(|(id, _)| *id).collect(),
             lag: progress.lag,
             lag_max: self.leadership.lag_max(),
@@ -311,8 +319,8 @@ impl Changes {
 
     fn has_moved(&self, (id, member): (&NodeId, &Member)) -> bool {
         let tag = NodeTag { node_id: id.to_string(), uid: Some(member.uid.0) };
-        let present = match *id == self.replica.id() {
-            true => Some(self.replica.member().peer_addr.clone()),
+        let present = match *id == self.local.id() {
+            true => Some(self.local.member().peer_addr.clone()),
             false => self.peers.transport().presented_address(&tag),
         };
         present.is_some_and(|address| address != member.peer_addr)
@@ -338,8 +346,8 @@ impl Changes {
             },
             other => {
                 let reason = self
-                    .replica
-                    .life()
+                    .local
+                    .lifecycle()
                     .stop_reason()
                     .unwrap_or(StopReason::Fatal { cause: other.to_string() });
                 OutcomeUnknown::Stopped(reason).into()
@@ -354,13 +362,13 @@ impl Changes {
         member: Member,
         within: Duration,
     ) -> Result<Joined, Elsewhere> {
-        let Some(cluster_id) = self.replica.cluster_id() else {
+        let Some(cluster_id) = self.local.cluster_id() else {
             return Ok(Err(MembershipError::Uninitialized));
         };
-        let deadline = Instant::now() + within.min(self.replica.timeouts().request);
-        let added = self.change_here(Change::AddLearner { id, member }, within).await?;
-        if added.is_ok() && self.replica.fleet().has_groups() {
-            let view = self.view(&self.replica.metrics());
+        let deadline = Instant::now() + within.min(self.local.timeouts().request);
+        let added = self.change_here(MembershipChange::AddLearner { id, member }, within).await?;
+        if added.is_ok() && self.local.fleet().has_groups() {
+            let view = self.view(&self.local.metrics());
             self.moved(deadline, self.inherit(&view, id)).await?;
         }
         Ok(added.map(|()| cluster_id))
@@ -389,15 +397,16 @@ fn stored(error: MembershipError) -> MembershipError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{LONG, Rig, brings, builder, run, until};
+    use crate::test_group::{LONG, TestGroup, brings, builder, run, until};
 
     #[test]
     fn a_log_only_node_votes_only_once_the_leader_knows_what_it_is() {
         run(async |_| {
-            let ([leader], options) = (Rig::voters().await, builder(2).log_only());
-            let second = Rig::open(options.clone()).await.joined().await;
-            until(|| second.replica.state().applied() == leader.replica.state().applied()).await;
-            let promoted = leader.members.change_here(Change::Promote { id: 2 }, LONG).await.unwrap();
+            let ([leader], options) = (TestGroup::voters().await, builder(2).log_only());
+            let second = TestGroup::open(options.clone()).await.joined().await;
+            until(|| second.local.state().applied() == leader.local.state().applied()).await;
+            let promoted =
+                leader.members.change_here(MembershipChange::Promote { id: 2 }, LONG).await.unwrap();
             assert!(matches!(promoted, Err(MembershipError::LearnerNotReady { id: 2, .. })), "{promoted:?}");
             let is_known = || second.members.is_known_as_it_is().is_ok();
             brings(second.joining.announce_attributes(options.attributes), is_known).await;

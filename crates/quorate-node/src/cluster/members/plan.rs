@@ -8,27 +8,27 @@ use quorate_core::quorum::majority;
 use crate::api::attributes::AttributesChange;
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId, Uid};
-use crate::api::membership_change::Change;
+use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, Members, Tombstone};
 use crate::state::quorums::{Quorums, Rule};
-use crate::state::settings::Settings;
+use crate::state::settings::ClusterSettings;
 
 /// Maximum number of members, learners included. Each change of the members writes all of them to the log.
 pub(crate) const MEMBERS_MAX: usize = 1000;
 
 /// What to write to the log for a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum MembershipStep {
     AddNode { id: NodeId, member: Member },
     UpdateNode { id: NodeId, member: Member },
     RemoveLearner { id: NodeId },
     Voters(Rule),
-    Settings(Settings),
+    Settings(ClusterSettings),
 }
 
 /// The membership as known to the leader.
 #[derive(Debug, Clone)]
-pub(super) struct View {
+pub(super) struct MembershipView {
     /// The voters of the newest configuration, and which of them are a quorum.
     pub(super) rule: Rule,
     /// All members, learners included.
@@ -36,7 +36,7 @@ pub(super) struct View {
     /// The removed members.
     pub(super) tombstones: BTreeMap<NodeId, Tombstone>,
     /// What operators have set.
-    pub(super) settings: Settings,
+    pub(super) settings: ClusterSettings,
     /// Set if a change is not finished, with its log index if that is known.
     pub(super) in_progress: Option<Option<u64>>,
     /// Number of entries that each member lacks, if known.
@@ -49,12 +49,12 @@ pub(super) struct View {
     pub(super) lag_max: u64,
 }
 
-impl View {
+impl MembershipView {
     /// The membership as the leader reports it, if node `id` were a member that has caught up. Members that the leader has
     /// not heard for `silence` count as dead.
     pub(super) fn with_candidate(
         members: &Members,
-        settings: Settings,
+        settings: ClusterSettings,
         (id, member): (NodeId, &Member),
         silence: Duration,
     ) -> Self {
@@ -82,36 +82,38 @@ impl View {
     }
 
     /// Returns the step for a change, or the reason why the change is not allowed.
-    pub(super) fn plan(&self, change: &Change) -> Result<Option<Step>, MembershipError> {
+    pub(super) fn plan(&self, change: &MembershipChange) -> Result<Option<MembershipStep>, MembershipError> {
         if !self.has_addresses_of(change) {
             change.check()?;
         }
         match change {
-            Change::AddLearner { id, member } => self.add_learner(*id, member),
-            Change::Promote { id } => {
+            MembershipChange::AddLearner { id, member } => self.add_learner(*id, member),
+            MembershipChange::Promote { id } => {
                 self.known(*id)?;
                 let mut voters = self.voters();
                 voters.retain(|voter| !self.is_displaced(*voter, *id));
                 voters.insert(*id);
                 self.set_voters(voters)
             }
-            Change::Remove { id } | Change::ForceRemove { id } => self.remove(*id),
-            Change::Swap { old, new } => self.swap(*old, *new),
-            Change::SetVoters { voters } => self.set_voters(voters.clone()),
-            Change::SetAttributes(id, attributes) => self.set_attributes(*id, attributes),
-            Change::SetRule(rule) => self.set(Settings { rule: rule.clone(), ..self.settings.clone() }),
+            MembershipChange::Remove { id } | MembershipChange::ForceRemove { id } => self.remove(*id),
+            MembershipChange::Swap { old, new } => self.swap(*old, *new),
+            MembershipChange::SetVoters { voters } => self.set_voters(voters.clone()),
+            MembershipChange::SetAttributes(id, attributes) => self.set_attributes(*id, attributes),
+            MembershipChange::SetRule(rule) => {
+                self.set(ClusterSettings { rule: rule.clone(), ..self.settings.clone() })
+            }
         }
     }
 
     /// Returns the step that gives the voters the rule that the settings ask for; `None` if they have it. A leader may have
     /// stored the settings, and failed before that step.
-    pub(super) fn unfinished(&self) -> Result<Option<Step>, MembershipError> {
+    pub(super) fn unfinished(&self) -> Result<Option<MembershipStep>, MembershipError> {
         self.set(self.settings.clone())
     }
 
     /// Whether a member reports the addresses that it has. An earlier version may have accepted them without a check.
-    fn has_addresses_of(&self, change: &Change) -> bool {
-        let Change::AddLearner { id, member } = change else { return false };
+    fn has_addresses_of(&self, change: &MembershipChange) -> bool {
+        let MembershipChange::AddLearner { id, member } = change else { return false };
         let is_same =
             |known: &Member| known.peer_addr == member.peer_addr && known.client_addr == member.client_addr;
         self.nodes.get(id).is_some_and(is_same)
@@ -125,22 +127,26 @@ impl View {
         self.tombstones.contains_key(&id) && !self.nodes.contains_key(&id)
     }
 
-    fn set_attributes(&self, id: NodeId, change: &AttributesChange) -> Result<Option<Step>, MembershipError> {
+    fn set_attributes(
+        &self,
+        id: NodeId,
+        change: &AttributesChange,
+    ) -> Result<Option<MembershipStep>, MembershipError> {
         self.known(id)?;
         self.set(self.settings.with(id, change.applied_to(self.settings.of(id))))
     }
 
     /// Replaces the settings, and then the rule of the present voters, if another one follows from the settings.
-    fn set(&self, settings: Settings) -> Result<Option<Step>, MembershipError> {
+    fn set(&self, settings: ClusterSettings) -> Result<Option<MembershipStep>, MembershipError> {
         let rule = settings.rule_for(&self.voters())?;
         if rule != self.rule {
             self.quiet()?;
             self.keeps_quorum(&rule)?;
         }
         Ok(if settings != self.settings {
-            Some(Step::Settings(settings))
+            Some(MembershipStep::Settings(settings))
         } else {
-            (rule != self.rule).then_some(Step::Voters(rule))
+            (rule != self.rule).then_some(MembershipStep::Voters(rule))
         })
     }
 
@@ -150,7 +156,7 @@ impl View {
         voter != by && !self.live.contains(&voter) && address(voter) == address(by)
     }
 
-    fn add_learner(&self, id: NodeId, member: &Member) -> Result<Option<Step>, MembershipError> {
+    fn add_learner(&self, id: NodeId, member: &Member) -> Result<Option<MembershipStep>, MembershipError> {
         let invalid = |cause: String| Err(MembershipError::Invalid { cause });
         if id == 0 {
             return invalid("a node's id must not be 0".to_owned());
@@ -199,25 +205,25 @@ impl View {
         }
         let member = member.clone();
         Ok(Some(if present.is_some() {
-            Step::UpdateNode { id, member }
+            MembershipStep::UpdateNode { id, member }
         } else {
-            Step::AddNode { id, member }
+            MembershipStep::AddNode { id, member }
         }))
     }
 
-    fn remove(&self, id: NodeId) -> Result<Option<Step>, MembershipError> {
+    fn remove(&self, id: NodeId) -> Result<Option<MembershipStep>, MembershipError> {
         if self.is_removed(id) {
             return Ok(None);
         }
         self.known(id)?;
         if !self.voters().contains(&id) {
             self.quiet()?;
-            return Ok(Some(Step::RemoveLearner { id }));
+            return Ok(Some(MembershipStep::RemoveLearner { id }));
         }
         self.set_voters(self.voters().into_iter().filter(|voter| *voter != id).collect())
     }
 
-    fn swap(&self, old: NodeId, new: NodeId) -> Result<Option<Step>, MembershipError> {
+    fn swap(&self, old: NodeId, new: NodeId) -> Result<Option<MembershipStep>, MembershipError> {
         if self.is_removed(old) && self.voters().contains(&new) {
             return Ok(None);
         }
@@ -238,7 +244,7 @@ impl View {
         self.set_voters(voters)
     }
 
-    fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<Option<Step>, MembershipError> {
+    fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<Option<MembershipStep>, MembershipError> {
         if voters.is_empty() {
             return Err(MembershipError::EmptyVoters);
         }
@@ -255,7 +261,7 @@ impl View {
         }
         let rule = self.settings.rule_for(&voters)?;
         self.keeps_quorum(&rule)?;
-        Ok(Some(Step::Voters(rule)))
+        Ok(Some(MembershipStep::Voters(rule)))
     }
 
     /// Checks that a learner has caught up. A voter that is far behind or silent would delay commits.
@@ -332,12 +338,12 @@ mod tests {
     }
 
     /// Members 1 to 5, of which `voters` vote, all alive and caught up; 9 was removed at index 90.
-    fn view<const N: usize>(voters: [NodeId; N]) -> View {
-        View {
+    fn view<const N: usize>(voters: [NodeId; N]) -> MembershipView {
+        MembershipView {
             rule: Rule::Majority(voters.into()),
             nodes: (1..=5).map(|id| (id, member(id))).collect(),
             tombstones: [(9, Tombstone { id: 9, uid: Uid(109), index: 90 })].into(),
-            settings: Settings::default(),
+            settings: ClusterSettings::default(),
             in_progress: None,
             lag: (1..=5).map(|id| (id, 0)).collect(),
             live: (1..=5).collect(),
@@ -346,26 +352,27 @@ mod tests {
         }
     }
 
-    fn majority_of<const N: usize>(voters: [NodeId; N]) -> Step {
-        Step::Voters(Rule::Majority(voters.into()))
+    fn majority_of<const N: usize>(voters: [NodeId; N]) -> MembershipStep {
+        MembershipStep::Voters(Rule::Majority(voters.into()))
     }
 
-    fn add(id: NodeId, member: Member) -> Change {
-        Change::AddLearner { id, member }
+    fn add(id: NodeId, member: Member) -> MembershipChange {
+        MembershipChange::AddLearner { id, member }
     }
 
     #[test]
     fn all_that_enters_the_log_has_a_limit() {
         let mut view = view([1, 2, 3]);
         let long = "a".repeat(1_000_000);
-        let zones =
-            |zones: Vec<String>| Change::SetRule(crate::QuorumRule::Zones(zones.into_iter().collect()));
+        let zones = |zones: Vec<String>| {
+            MembershipChange::SetRule(crate::QuorumRule::Zones(zones.into_iter().collect()))
+        };
         let zone = AttributesChange { zone: Some(long.clone()), ..AttributesChange::default() };
         for (change, limit) in [
             (add(6, Member { peer_addr: format!("{long}:1"), ..member(6) }), "260 bytes"),
             (add(6, Member { client_addr: long.clone(), ..member(6) }), "1024 bytes"),
             (add(5, Member { client_addr: "\u{1b}".to_owned(), ..member(5) }), "control characters"),
-            (Change::SetAttributes(1, zone), "1 to 64"),
+            (MembershipChange::SetAttributes(1, zone), "1 to 64"),
             (zones(vec![long.clone()]), "1 to 64"),
             (zones((0..257).map(|zone| zone.to_string()).collect()), "between 1 and 256"),
         ] {
@@ -383,10 +390,16 @@ mod tests {
     #[test]
     fn a_stranger_is_added_once_and_may_move_house() {
         let view = view([1, 2, 3]);
-        assert_eq!(view.plan(&add(6, member(6))), Ok(Some(Step::AddNode { id: 6, member: member(6) })));
+        assert_eq!(
+            view.plan(&add(6, member(6))),
+            Ok(Some(MembershipStep::AddNode { id: 6, member: member(6) }))
+        );
         assert_eq!(view.plan(&add(5, member(5))), Ok(None));
         let moved = Member { peer_addr: "elsewhere:1".to_owned(), ..member(5) };
-        assert_eq!(view.plan(&add(5, moved.clone())), Ok(Some(Step::UpdateNode { id: 5, member: moved })));
+        assert_eq!(
+            view.plan(&add(5, moved.clone())),
+            Ok(Some(MembershipStep::UpdateNode { id: 5, member: moved }))
+        );
     }
 
     #[test]
@@ -430,9 +443,9 @@ mod tests {
         let mut view = view([1, 2, 3]);
         view.nodes.insert(4, Member { peer_addr: "host2:1".to_owned(), ..member(4) });
         let voters = |voters: [NodeId; 3]| Ok(Some(majority_of(voters)));
-        assert_eq!(view.plan(&Change::Promote { id: 4 }), Ok(Some(majority_of([1, 2, 3, 4]))));
+        assert_eq!(view.plan(&MembershipChange::Promote { id: 4 }), Ok(Some(majority_of([1, 2, 3, 4]))));
         view.live.remove(&2);
-        assert_eq!(view.plan(&Change::Promote { id: 4 }), voters([1, 3, 4]));
+        assert_eq!(view.plan(&MembershipChange::Promote { id: 4 }), voters([1, 3, 4]));
     }
 
     #[test]
@@ -441,8 +454,8 @@ mod tests {
         let reused = Err(MembershipError::IdReused { id: 9, removed_at: 90 });
         assert_eq!(view.plan(&add(9, member(9))), reused);
         assert_eq!(view.plan(&add(9, Member { uid: Uid(1), ..member(9) })), reused);
-        assert_eq!(view.plan(&Change::Promote { id: 9 }), reused);
-        assert_eq!(view.plan(&Change::Remove { id: 9 }), Ok(None));
+        assert_eq!(view.plan(&MembershipChange::Promote { id: 9 }), reused);
+        assert_eq!(view.plan(&MembershipChange::Remove { id: 9 }), Ok(None));
     }
 
     #[test]
@@ -457,7 +470,7 @@ mod tests {
 
     #[test]
     fn a_majority_cannot_leave_in_one_change() {
-        let to = |voters: &[NodeId]| Change::SetVoters { voters: voters.iter().copied().collect() };
+        let to = |voters: &[NodeId]| MembershipChange::SetVoters { voters: voters.iter().copied().collect() };
         for (view, voters) in [(view([1, 2, 3]), vec![1]), (view([1, 2, 3, 4, 5]), vec![4, 5])] {
             let error = view.plan(&to(&voters)).unwrap_err();
             assert!(matches!(error, MembershipError::WouldLoseQuorum { .. }), "{error}");
@@ -471,24 +484,24 @@ mod tests {
     fn silent_voters_must_not_become_the_majority() {
         let mut view = view([1, 2, 3]);
         view.live.remove(&3);
-        let error = view.plan(&Change::Remove { id: 2 }).unwrap_err();
+        let error = view.plan(&MembershipChange::Remove { id: 2 }).unwrap_err();
         assert!(
             matches!(error, MembershipError::WouldLoseQuorum { voters: 2, needed: 2, live: 1, .. }),
             "{error}"
         );
-        assert_eq!(view.plan(&Change::Remove { id: 3 }), Ok(Some(majority_of([1, 2]))));
+        assert_eq!(view.plan(&MembershipChange::Remove { id: 3 }), Ok(Some(majority_of([1, 2]))));
     }
 
     #[test]
     fn somebody_must_vote() {
-        assert_eq!(view([1]).plan(&Change::Remove { id: 1 }), Err(MembershipError::EmptyVoters));
-        let nobody = Change::SetVoters { voters: BTreeSet::new() };
+        assert_eq!(view([1]).plan(&MembershipChange::Remove { id: 1 }), Err(MembershipError::EmptyVoters));
+        let nobody = MembershipChange::SetVoters { voters: BTreeSet::new() };
         assert_eq!(view([1, 2, 3]).plan(&nobody), Err(MembershipError::EmptyVoters));
     }
 
     #[test]
     fn a_learner_that_lags_or_is_silent_is_not_promoted() {
-        let promote = Change::Promote { id: 4 };
+        let promote = MembershipChange::Promote { id: 4 };
         let mut view = view([1, 2, 3]);
         assert_eq!(view.plan(&promote), Ok(Some(majority_of([1, 2, 3, 4]))));
         view.lag.insert(4, 11);
@@ -505,12 +518,12 @@ mod tests {
         let mut view = view([1, 2, 3]);
         view.in_progress = Some(Some(42));
         let busy = Err(MembershipError::ChangeInProgress { index: Some(42) });
-        assert_eq!(view.plan(&Change::Promote { id: 4 }), busy);
-        assert_eq!(view.plan(&Change::Remove { id: 4 }), busy);
+        assert_eq!(view.plan(&MembershipChange::Promote { id: 4 }), busy);
+        assert_eq!(view.plan(&MembershipChange::Remove { id: 4 }), busy);
         assert_eq!(view.plan(&add(6, member(6))), busy);
         assert_eq!(view.plan(&add(5, member(5))), Ok(None));
         view.in_progress = None;
-        assert_eq!(view.plan(&Change::Promote { id: 3 }), Ok(None));
+        assert_eq!(view.plan(&MembershipChange::Promote { id: 3 }), Ok(None));
     }
 
     #[test]
@@ -518,36 +531,43 @@ mod tests {
         let mut view = view([1, 2, 3]);
         let set = |id, zone: &str| {
             let zone = Some(zone.to_owned());
-            Change::SetAttributes(id, AttributesChange { zone, ..AttributesChange::default() })
+            MembershipChange::SetAttributes(id, AttributesChange { zone, ..AttributesChange::default() })
         };
-        let Ok(Some(Step::Settings(settings))) = view.plan(&set(4, "b")) else { panic!("nothing to do") };
+        let Ok(Some(MembershipStep::Settings(settings))) = view.plan(&set(4, "b")) else {
+            panic!("nothing to do")
+        };
         assert_eq!((settings.of(4).zone.as_str(), settings.of(3).zone.as_str()), ("b", ""));
         view.settings = settings;
         assert_eq!(view.plan(&set(4, "b")), Ok(None));
         assert_eq!(view.plan(&set(7, "b")), Err(MembershipError::UnknownNode { id: 7 }));
         assert!(matches!(view.plan(&set(4, "b c")), Err(MembershipError::Invalid { .. })));
-        assert_eq!(view.plan(&set(4, "")), Ok(Some(Step::Settings(Settings::default()))));
+        assert_eq!(view.plan(&set(4, "")), Ok(Some(MembershipStep::Settings(ClusterSettings::default()))));
     }
 
     #[test]
     fn a_rule_is_set_first_and_then_derived_for_the_voters_of_each_change() {
         let mut view = view([1, 2, 3, 4]);
-        let rule = |text: &str| Change::SetRule(text.parse().unwrap());
+        let rule = |text: &str| MembershipChange::SetRule(text.parse().unwrap());
         let two_of = |voters: &[NodeId]| Rule::copies(2, voters.iter().copied().collect()).unwrap();
-        let Ok(Some(Step::Settings(settings))) = view.plan(&rule("copies=2")) else { panic!("not set") };
+        let Ok(Some(MembershipStep::Settings(settings))) = view.plan(&rule("copies=2")) else {
+            panic!("not set")
+        };
         view.settings = settings;
         let step = view.plan(&rule("copies=2")).unwrap().unwrap();
-        assert_eq!(step, Step::Voters(two_of(&[1, 2, 3, 4])));
+        assert_eq!(step, MembershipStep::Voters(two_of(&[1, 2, 3, 4])));
         view.rule = two_of(&[1, 2, 3, 4]);
         assert_eq!(view.plan(&rule("copies=2")), Ok(None));
 
-        let promoted = view.plan(&Change::Promote { id: 5 });
-        assert_eq!(promoted, Ok(Some(Step::Voters(two_of(&[1, 2, 3, 4, 5])))));
-        assert_eq!(view.plan(&Change::Remove { id: 4 }), Ok(Some(Step::Voters(two_of(&[1, 2, 3])))));
+        let promoted = view.plan(&MembershipChange::Promote { id: 5 });
+        assert_eq!(promoted, Ok(Some(MembershipStep::Voters(two_of(&[1, 2, 3, 4, 5])))));
+        assert_eq!(
+            view.plan(&MembershipChange::Remove { id: 4 }),
+            Ok(Some(MembershipStep::Voters(two_of(&[1, 2, 3]))))
+        );
         view.live = [1, 2].into();
-        assert!(view.plan(&Change::Remove { id: 4 }).is_ok(), "two of them commit");
+        assert!(view.plan(&MembershipChange::Remove { id: 4 }).is_ok(), "two of them commit");
         view.live = [1, 4].into();
-        let text = view.plan(&Change::Remove { id: 4 }).unwrap_err().to_string();
+        let text = view.plan(&MembershipChange::Remove { id: 4 }).unwrap_err().to_string();
         assert!(text.contains("need 2 of (1, 2, 3), and only {1} would answer"), "{text}");
         let text = view.plan(&rule("copies=3")).unwrap_err().to_string();
         assert!(text.contains("need 3 of (1, 2, 3, 4), and only {1, 4} would answer"), "{text}");
@@ -562,41 +582,50 @@ mod tests {
         let mut view = view([1, 2, 3]);
         let zone = |id, zone: &str| {
             let zone = Some(zone.to_owned());
-            Change::SetAttributes(id, AttributesChange { zone, ..AttributesChange::default() })
+            MembershipChange::SetAttributes(id, AttributesChange { zone, ..AttributesChange::default() })
         };
-        let set = |view: &mut View, change: &Change| {
+        let set = |view: &mut MembershipView, change: &MembershipChange| {
             let planned = view.plan(change).unwrap();
-            let Some(Step::Settings(settings)) = planned else { panic!("{planned:?}") };
+            let Some(MembershipStep::Settings(settings)) = planned else { panic!("{planned:?}") };
             view.settings = settings;
         };
         for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
             set(&mut view, &zone(id, name));
         }
-        set(&mut view, &Change::SetRule("zones=a,b,c".parse().unwrap()));
+        set(&mut view, &MembershipChange::SetRule("zones=a,b,c".parse().unwrap()));
         let zones = |zones: &[&[NodeId]]| {
             Rule::zones(zones.iter().map(|zone| zone.iter().copied().collect())).unwrap()
         };
         view.rule = zones(&[&[1], &[2], &[3]]);
-        let promote = Change::Promote { id: 4 };
+        let promote = MembershipChange::Promote { id: 4 };
         assert!(matches!(view.plan(&promote), Err(MembershipError::RuleMismatch { .. })));
         set(&mut view, &zone(4, "b"));
-        assert_eq!(view.plan(&promote), Ok(Some(Step::Voters(zones(&[&[1], &[2, 4], &[3]])))));
-        assert!(matches!(view.plan(&Change::Remove { id: 3 }), Err(MembershipError::RuleMismatch { .. })));
+        assert_eq!(view.plan(&promote), Ok(Some(MembershipStep::Voters(zones(&[&[1], &[2, 4], &[3]])))));
+        assert!(matches!(
+            view.plan(&MembershipChange::Remove { id: 3 }),
+            Err(MembershipError::RuleMismatch { .. })
+        ));
 
         view.rule = zones(&[&[1], &[2, 4], &[3]]);
         assert!(matches!(view.plan(&zone(3, "b")), Err(MembershipError::RuleMismatch { .. })));
         set(&mut view, &zone(4, "c"));
-        assert_eq!(view.plan(&zone(4, "c")), Ok(Some(Step::Voters(zones(&[&[1], &[2], &[3, 4]])))));
+        assert_eq!(view.plan(&zone(4, "c")), Ok(Some(MembershipStep::Voters(zones(&[&[1], &[2], &[3, 4]])))));
     }
 
     #[test]
     fn a_member_takes_the_place_of_another() {
         let view = view([1, 2, 3]);
-        assert_eq!(view.plan(&Change::Swap { old: 3, new: 4 }), Ok(Some(majority_of([1, 2, 4]))));
-        assert_eq!(view.plan(&Change::Swap { old: 5, new: 4 }), Ok(Some(Step::RemoveLearner { id: 5 })));
-        assert_eq!(view.plan(&Change::Swap { old: 9, new: 3 }), Ok(None));
-        assert_eq!(view.plan(&Change::Swap { old: 7, new: 4 }), Err(MembershipError::UnknownNode { id: 7 }));
+        assert_eq!(view.plan(&MembershipChange::Swap { old: 3, new: 4 }), Ok(Some(majority_of([1, 2, 4]))));
+        assert_eq!(
+            view.plan(&MembershipChange::Swap { old: 5, new: 4 }),
+            Ok(Some(MembershipStep::RemoveLearner { id: 5 }))
+        );
+        assert_eq!(view.plan(&MembershipChange::Swap { old: 9, new: 3 }), Ok(None));
+        assert_eq!(
+            view.plan(&MembershipChange::Swap { old: 7, new: 4 }),
+            Err(MembershipError::UnknownNode { id: 7 })
+        );
         let alone = self::view([1]);
-        assert_eq!(alone.plan(&Change::Swap { old: 1, new: 2 }), Ok(Some(majority_of([2]))));
+        assert_eq!(alone.plan(&MembershipChange::Swap { old: 1, new: 2 }), Ok(Some(majority_of([2]))));
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::api::error::MembershipError;
-use crate::cluster::members::Changes;
-use quorate_host::Site;
+use crate::cluster::members::MembershipChanger;
+use quorate_host::Host;
 
 /// Interval at which a leader compares the rule of the voters with the settings.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Maximum pause after such a change.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-impl Changes {
+impl MembershipChanger {
     /// On a leader: why the voters do not have the quorum rule that the settings ask for.
     pub(crate) fn rule_refusal(&self) -> Option<MembershipError> {
         self.rule_refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -30,7 +30,7 @@ impl Changes {
     pub(crate) async fn keep_rule(&self) {
         let (mut next, mut pause) = (Instant::now(), PAUSE_MIN);
         loop {
-            sleep(Site::default().paced(INTERVAL)).await;
+            sleep(Host::default().paced(INTERVAL)).await;
             let refusal = match self.unfinished_rule() {
                 None => {
                     (next, pause) = (Instant::now(), PAUSE_MIN);
@@ -39,7 +39,7 @@ impl Changes {
                 Some(Ok(())) if Instant::now() < next => continue,
                 Some(Ok(())) => {
                     let finished =
-                        self.finish_settings(self.replica.timeouts().election_max.saturating_mul(4)).await;
+                        self.finish_settings(self.local.timeouts().election_max.saturating_mul(4)).await;
                     next = Instant::now() + pause;
                     pause = pause.saturating_mul(2).min(PAUSE_MAX);
                     finished.err()
@@ -48,7 +48,7 @@ impl Changes {
                 Some(Err(MembershipError::ChangeInProgress { .. })) => continue,
                 // A new leader has not heard from all voters yet.
                 Some(Err(_))
-                    if self.leadership.led() < self.replica.timeouts().election_max.saturating_mul(2) =>
+                    if self.leadership.led() < self.local.timeouts().election_max.saturating_mul(2) =>
                 {
                     continue;
                 }
@@ -60,8 +60,8 @@ impl Changes {
 
     /// Whether this node leads voters with another rule than the settings ask for, and why that cannot be changed now.
     fn unfinished_rule(&self) -> Option<Result<(), MembershipError>> {
-        let metrics = self.replica.metrics();
-        if !metrics.state.is_leader() || self.replica.is_log_only() {
+        let metrics = self.local.metrics();
+        if !metrics.state.is_leader() || self.local.is_log_only() {
             return None;
         }
         self.view(&metrics).unfinished().map(|step| step.map(drop)).transpose()
@@ -79,31 +79,31 @@ impl Changes {
 
 #[cfg(test)]
 mod tests {
-    use crate::api::membership_change::Change;
+    use crate::api::membership_change::MembershipChange;
     use crate::observe::node_status::status;
     use crate::observe::quorum::explained;
     use crate::state::quorums::Rule;
-    use crate::state::settings::Settings;
-    use crate::test_group::{LONG, Rig, brings, builder, run};
+    use crate::state::settings::ClusterSettings;
+    use crate::test_group::{LONG, TestGroup, brings, builder, run};
     use crate::{AlarmKind, AttributesChange};
 
     /// Sets a rule as a leader does that dies before the voters have it.
-    async fn set(rig: &Rig, rule: &str) {
-        let settings = Settings { rule: rule.parse().unwrap(), ..Settings::default() };
-        rig.replica.raft().client_write(settings.to_command().unwrap()).await.unwrap();
+    async fn set(test_group: &TestGroup, rule: &str) {
+        let settings = ClusterSettings { rule: rule.parse().unwrap(), ..ClusterSettings::default() };
+        test_group.local.raft().client_write(settings.to_command().unwrap()).await.unwrap();
     }
 
-    fn rule(rig: &Rig) -> Option<Rule> {
-        rig.replica.metrics().membership_config.membership().rules().last()
+    fn rule(test_group: &TestGroup) -> Option<Rule> {
+        test_group.local.metrics().membership_config.membership().rules().last()
     }
 
     #[test]
     fn the_next_leader_completes_a_change_of_the_rule() {
         run(async |_| {
-            let [first] = Rig::voters().await;
+            let [first] = TestGroup::voters().await;
             set(&first, "copies=1").await;
             first.close().await;
-            let next = Rig::open(builder(1)).await;
+            let next = TestGroup::open(builder(1)).await;
             brings(next.members.keep_rule(), || rule(&next) == Rule::copies(1, [1].into()).ok()).await;
         });
     }
@@ -111,19 +111,22 @@ mod tests {
     #[test]
     fn a_rule_that_does_not_fit_yet_waits_without_writing_anything() {
         run(async |_| {
-            let [only] = Rig::voters().await;
+            let [only] = TestGroup::voters().await;
             set(&only, "zones=a").await;
-            let last = only.replica.state().applied();
+            let last = only.local.state().applied();
             let alarm =
                 || status(&only).alarms.into_iter().find(|alarm| alarm.kind == AlarmKind::MembershipChange);
             brings(only.members.keep_rule(), || alarm().is_some()).await;
             let text = alarm().unwrap().text;
             assert!(text.contains("zones=a was set") && text.contains("voter 1 is in no zone"), "{text}");
             assert!(explained(&only).join(" ").contains("zones=a was set, but is not in force yet"));
-            assert_eq!(only.replica.metrics().last_log_index, last);
+            assert_eq!(only.local.metrics().last_log_index, last);
 
             let zone = AttributesChange { zone: Some("a".to_owned()), ..AttributesChange::default() };
-            assert_eq!(only.members.change_here(Change::SetAttributes(1, zone), LONG).await, Ok(Ok(())));
+            assert_eq!(
+                only.members.change_here(MembershipChange::SetAttributes(1, zone), LONG).await,
+                Ok(Ok(()))
+            );
             brings(only.members.keep_rule(), || alarm().is_none()).await;
             assert_eq!((rule(&only), explained(&only).len()), (Rule::zones([[1].into()]).ok(), 3));
         });

@@ -11,9 +11,9 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::api::member::{Member, NodeId};
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Interval at which a leader reads the clocks of the voters.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -61,27 +61,27 @@ impl Clock {
 
 /// The clocks of the other voters, as this leader sees them.
 pub(crate) struct Clocks {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     peers: Arc<Peers>,
     clocks: Mutex<BTreeMap<NodeId, Clock>>,
 }
 
 impl Clocks {
-    pub(crate) fn new(replica: Arc<Replica>, peers: Arc<Peers>) -> Self {
-        Self { replica, peers, clocks: Mutex::default() }
+    pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>) -> Self {
+        Self { local, peers, clocks: Mutex::default() }
     }
 
     /// Reads the clocks of the other voters while this node leads.
     pub(crate) async fn compare(&self) {
         loop {
-            sleep(Site::default().paced(INTERVAL)).await;
-            let metrics = self.replica.metrics();
+            sleep(Host::default().paced(INTERVAL)).await;
+            let metrics = self.local.metrics();
             if !metrics.state.is_leader() {
                 self.lock().clear();
                 continue;
             }
             let membership = &metrics.membership_config;
-            let others = membership.voter_ids().filter(|id| *id != self.replica.id());
+            let others = membership.voter_ids().filter(|id| *id != self.local.id());
             let others = others.filter_map(|id| Some((id, membership.get_node(&id)?)));
             let readings =
                 join_all(others.map(async |(id, member)| (id, self.read_clock(id, member).await))).await;
@@ -114,7 +114,7 @@ impl Clocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{Rig, brings, run};
+    use crate::test_group::{TestGroup, brings, run};
 
     #[test]
     fn a_clock_is_wrong_while_its_speed_differs() {
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_leader_compares_the_clocks_of_the_voters() {
         run(async |_| {
-            let [leader, _second] = Rig::voters().await;
+            let [leader, _second] = TestGroup::voters().await;
             brings(leader.clocks.compare(), || {
                 leader.clocks.lock().get(&2).is_some_and(|clock| clock.ahead.is_some())
             })

@@ -19,7 +19,7 @@ use crate::api::time::Time;
 use crate::cluster::peers::{ClockReport, Miss};
 use crate::state::quorums::Quorums;
 use crate::storage::time_file::TimeRecord;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Interval at which a leader reads the clocks of all members, whether commands wait or not.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 const FULL_ROUNDS: u32 = 2;
 
 /// The rounds of one term.
-pub(super) struct Rounds<'a> {
+pub(super) struct TimeRounds<'a> {
     time: &'a ClusterTime,
     term: u64,
     /// `None` until a quorum has responded.
@@ -52,7 +52,7 @@ struct Round {
     too_old: Option<NodeId>,
 }
 
-impl<'a> Rounds<'a> {
+impl<'a> TimeRounds<'a> {
     pub(super) fn new(time: &'a ClusterTime, term: u64) -> Self {
         let (requests, asked, silent) = Default::default();
         Self { time, term, stopwatch: None, first_quorum: None, number: 0, requests, asked, silent }
@@ -60,7 +60,7 @@ impl<'a> Rounds<'a> {
 
     /// Runs rounds once the cluster uses time.
     pub(super) async fn run(mut self) -> Infallible {
-        let timeouts = self.time.replica.timeouts();
+        let timeouts = self.time.local.timeouts();
         let (mut waiting, mut next_full, mut full_rounds) = (Vec::<StampRequest>::new(), Instant::now(), 0);
         // The stamps of earlier leaders must be applied, because the time continues from the newest one.
         let mut has_caught_up = false;
@@ -72,7 +72,7 @@ impl<'a> Rounds<'a> {
             waiting.retain(|request| !request.is_closed());
             let is_due = Instant::now() >= next_full;
             if is_due {
-                next_full = Instant::now() + Site::default().paced(INTERVAL);
+                next_full = Instant::now() + Host::default().paced(INTERVAL);
             }
             if waiting.is_empty() && self.time.estimate().is_none() {
                 full_rounds = 0;
@@ -93,7 +93,7 @@ impl<'a> Rounds<'a> {
 
     /// Advances the time, and gives it to the waiting commands if it may. Returns `false` if the round has failed.
     async fn run_round(&mut self, is_full: bool, waiting: &mut Vec<StampRequest>) -> bool {
-        let (round, stamped) = (self.ask(is_full).await, self.time.replica.state().time());
+        let (round, stamped) = (self.ask(is_full).await, self.time.local.state().time());
         if let Some(id) = round.too_old.filter(|_| stamped.is_none()) {
             waiting.drain(..).for_each(|request| drop(request.send(Err(too_old(id)))));
             return false;
@@ -123,7 +123,7 @@ impl<'a> Rounds<'a> {
     fn resume(&mut self, round: &Round, stamped: Time) -> Option<Stopwatch> {
         let Round { readings, records, .. } = round;
         let stopwatch = Stopwatch::resume(records, readings, since_1970(stamped));
-        let wait_max = 2 * self.time.replica.timeouts().election_max;
+        let wait_max = 2 * self.time.local.timeouts().election_max;
         let is_complete = readings.voters.iter().all(|id| readings.members.contains_key(id));
         let waited = self.first_quorum.get_or_insert_with(Instant::now).elapsed();
         (is_complete || stopwatch.shortfall(readings) <= wait_max || waited >= wait_max).then_some(stopwatch)
@@ -131,7 +131,7 @@ impl<'a> Rounds<'a> {
 
     /// Reads the clocks of a quorum. A full round reads those of all members that respond soon after it.
     async fn ask(&mut self, is_full: bool) -> Round {
-        let (membership, timeouts) = (self.time.membership(), self.time.replica.timeouts());
+        let (membership, timeouts) = (self.time.membership(), self.time.local.timeouts());
         let quorums = Quorums::of(membership.membership());
         let readings = Readings { voters: quorums.voters(), members: BTreeMap::new() };
         let members: BTreeMap<NodeId, &Member> = membership
@@ -173,8 +173,8 @@ impl<'a> Rounds<'a> {
                 Err(Miss::Unknown(_)) => round.too_old = Some(id),
                 Err(_) => {}
             }
-            if let Some((_, last)) = round.readings.members.get_mut(&self.time.replica.id()) {
-                *last = Site::default().clocks();
+            if let Some((_, last)) = round.readings.members.get_mut(&self.time.local.id()) {
+                *last = Host::default().clocks();
             }
             round.has_quorum = quorums.can_commit(|id| round.readings.members.contains_key(id));
             if round.has_quorum {
@@ -198,9 +198,9 @@ impl<'a> Rounds<'a> {
         let (time, number, member) = (self.time, self.number, member.clone());
         let record = self.stopwatch.as_ref().map(|stopwatch| stopwatch.record_for(id, self.term));
         self.requests.push(Box::pin(async move {
-            let response = match id == time.replica.id() {
+            let response = match id == time.local.id() {
                 true => Ok(time.receive(record).await),
-                false => time.peers.clocks((id, &member), record, time.replica.timeouts().election_max).await,
+                false => time.peers.clocks((id, &member), record, time.local.timeouts().election_max).await,
             };
             (id, number, response)
         }));

@@ -9,10 +9,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::time::Time;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::local_member::Replica;
+use crate::cluster::local_member::LocalMember;
 use crate::cluster::time::{CORRECTION_PARTS, ClusterTime, INTERVAL};
 use crate::requests::proposals::Proposals;
-use quorate_host::Site;
+use quorate_host::Host;
 
 /// Minimum time between two questions to the state, so that a busy leader does not ask after each command.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -21,7 +21,7 @@ const PAUSE_FAILED: Duration = Duration::from_millis(500);
 
 /// The timers of a state that uses time.
 pub(crate) struct Timers {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     time: Arc<ClusterTime>,
     proposals: Arc<Proposals>,
@@ -29,12 +29,12 @@ pub(crate) struct Timers {
 
 impl Timers {
     pub(crate) fn new(
-        replica: Arc<Replica>,
+        local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         time: Arc<ClusterTime>,
         proposals: Arc<Proposals>,
     ) -> Self {
-        Self { replica, leadership, time, proposals }
+        Self { local, leadership, time, proposals }
     }
 
     /// Writes an entry whenever this node leads, and a timer is due.
@@ -53,7 +53,7 @@ impl Timers {
 
     /// Wakes the state, or waits until that may be due.
     async fn look(&self) -> Result<(), String> {
-        let (state, within) = (self.replica.state(), self.replica.timeouts().request);
+        let (state, within) = (self.local.state(), self.local.timeouts().request);
         let changed =
             state.wait_applied_index(state.applied().map_or(0, |applied| applied.saturating_add(1)));
         let Some(due) = self.due().await? else {
@@ -63,7 +63,7 @@ impl Timers {
         let left = self.time.estimate().map_or(Duration::ZERO, |now| due.saturating_duration_since(now));
         if !left.is_zero() {
             // The cluster's time may run faster than the clock here, and each round corrects the estimate.
-            let wait = (left - left / CORRECTION_PARTS).min(Site::default().paced(INTERVAL));
+            let wait = (left - left / CORRECTION_PARTS).min(Host::default().paced(INTERVAL));
             return timeout(wait, changed).await.or(Ok(()));
         }
         // The clock here may be ahead. No entry is written before a majority agrees.
@@ -72,11 +72,11 @@ impl Timers {
     }
 
     async fn due(&self) -> Result<Option<Time>, String> {
-        let state = self.replica.state();
+        let state = self.local.state();
         match state.on_disk.clone() {
             None => state.call(|| state.application.next_wake()),
             Some(on_disk) => {
-                let due = Site::default().blocking(move || on_disk.next_wake()).await;
+                let due = Host::default().blocking(move || on_disk.next_wake()).await;
                 due.and_then(|due| due).map_err(|error| error.to_string())
             }
         }

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 
-use super::{SavedGroup, Writer};
+use super::{BackupWriter, SavedGroup};
 use crate::api::member::NodeId;
 use crate::fleet::Fleet;
-use crate::fleet::catalog::Plan;
+use crate::fleet::catalog::GroupPlan;
 use crate::fleet::error::GroupError;
-use crate::fleet::observe::survey::{Backoff, Silence};
-use crate::fleet::types::{GroupId, GroupSnapshot, Illness};
-use crate::fleet::wire::{Call, Outcome};
+use crate::fleet::observe::survey::{Silence, SilentNodes};
+use crate::fleet::types::{GroupId, GroupSnapshot, HealthProblem};
+use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::storage::group_backup_file::Missing;
 
 /// Maximum passes over the catalog. Each one reads the groups that were created during the one before, so they get shorter.
@@ -38,7 +38,7 @@ pub(crate) struct OrderedReads<'a> {
     lasting: BTreeSet<Obstacle>,
     /// Whether a read has failed. A node that is asked for a state waits a whole timeout for a leader, so ask for its status first then.
     has_failed: bool,
-    backoff: Backoff,
+    backoff: SilentNodes,
 }
 
 /// What a group lacks that cannot be read now.
@@ -56,7 +56,7 @@ impl<'a> OrderedReads<'a> {
     /// Writes each group that can be read. Returns the number of these, and the others. This node's catalog must be up to date.
     pub(crate) async fn write_all(
         fleet: &'a Fleet<()>,
-        writer: &mut Writer,
+        writer: &mut BackupWriter,
     ) -> Result<(u64, Missing), String> {
         let (saved, missing, removed, lasting, backoff) = Default::default();
         let mut reads = Self { fleet, saved, missing, removed, lasting, has_failed: false, backoff };
@@ -80,7 +80,12 @@ impl<'a> OrderedReads<'a> {
     }
 
     /// Saves one group, or notes why it is not saved. Returns whether it may have handed data to a newer group.
-    async fn save(&mut self, group: GroupId, plan: Arc<Plan>, writer: &mut Writer) -> Result<bool, String> {
+    async fn save(
+        &mut self,
+        group: GroupId,
+        plan: Arc<GroupPlan>,
+        writer: &mut BackupWriter,
+    ) -> Result<bool, String> {
         let generation = plan.generation;
         if self.saved.contains_key(&group) {
             // A file holds one state for each id, and the new group may have data of a group that was read after the old one.
@@ -146,7 +151,7 @@ impl<'a> OrderedReads<'a> {
     }
 
     /// The nodes to ask for a state: this one first, then the last known leader. Those that did not respond lately come last.
-    fn sources(&self, plan: &Plan) -> Vec<NodeId> {
+    fn sources(&self, plan: &GroupPlan) -> Vec<NodeId> {
         let mut nodes = Vec::from_iter(self.fleet.hosts(plan));
         let (here, leader) = (self.fleet.client.setup.node, plan.last_leader().map(|seat| seat.node));
         nodes.sort_by_key(|node| (self.backoff.is_paused(*node), *node != here, Some(*node) != leader));
@@ -158,7 +163,7 @@ impl<'a> OrderedReads<'a> {
     async fn keep_led(
         &self,
         group: GroupId,
-        plan: &Plan,
+        plan: &GroupPlan,
         nodes: &mut Vec<NodeId>,
         causes: &mut BTreeMap<NodeId, String>,
     ) -> Obstacle {
@@ -170,8 +175,8 @@ impl<'a> OrderedReads<'a> {
             match status {
                 Ok(status) if status.leader.is_some() => nodes.push(node),
                 Ok(status) => {
-                    let illness = status.illness.unwrap_or(Illness::NoLeader);
-                    electing.extend((illness == Illness::NoLeader).then_some(node));
+                    let illness = status.illness.unwrap_or(HealthProblem::NoLeader);
+                    electing.extend((illness == HealthProblem::NoLeader).then_some(node));
                     causes.insert(node, illness.to_string());
                 }
                 Err(error) => drop(causes.insert(node, error.to_string())),
@@ -213,8 +218,8 @@ impl<'a> OrderedReads<'a> {
 async fn has_changed(fleet: &Fleet<()>, group: GroupId, generation: u64, index: u64) -> bool {
     let Some(plan) = fleet.plan_of(group, generation) else { return true };
     let mut patience = fleet.client.patience(fleet.timeout);
-    match fleet.client.call(group, plan, &Call::ReadIndex { by_lease: false }, &mut patience).await {
-        Ok(Outcome::Index(committed)) => committed > index,
+    match fleet.client.call(group, plan, &LeaderCall::ReadIndex { by_lease: false }, &mut patience).await {
+        Ok(CallOutcome::Index(committed)) => committed > index,
         Ok(_) | Err(_) => true,
     }
 }

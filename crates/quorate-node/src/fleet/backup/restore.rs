@@ -14,14 +14,14 @@ use crate::api::member::{ClusterId, NodeId};
 use crate::api::status::LogPosition;
 use crate::fleet::Fleet;
 use crate::fleet::catalog::placements::voters_in_zone_of;
-use crate::fleet::catalog::{CatalogMachine, Plan};
+use crate::fleet::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::error::GroupError;
 use crate::fleet::types::{GroupId, GroupSnapshot, Limits, Placement};
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
-use crate::storage::group_backup_file::{Decoder, End, Record, Verified, verify};
+use crate::storage::group_backup_file::{BackupRecord, BackupTrailer, Decoder, Verified, verify};
 use crate::storage::replace::Recovered;
 use quorate_host::fs;
 
@@ -67,7 +67,7 @@ pub struct Origin {
 pub struct SavedGroups {
     pub origin: Origin,
     pub count: u64,
-    pub annex: Bytes,
+    pub metadata: Bytes,
     /// The groups that the file names.
     named: Restored,
     decoder: Decoder,
@@ -78,7 +78,7 @@ impl<S: StateMachine> Fleet<S> {
     /// and keep clients away until it is complete. After an error or a crash, call it again.
     ///
     /// A group keeps the nodes of its placement whose ids are members of this cluster. Members that respond take the places of missing
-    /// voters, spread over the zones, as far as there are any; missing learners are left out. The [annex](crate::Node::annex) is restored last, unless this
+    /// voters, spread over the zones, as far as there are any; missing learners are left out. The [annex](crate::Node::metadata) is restored last, unless this
     /// cluster has one.
     ///
     /// A backup overwrites no state. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
@@ -114,7 +114,7 @@ impl<S: StateMachine> Fleet<S> {
         ids: Option<&BTreeSet<GroupId>>,
     ) -> Result<Restored, BackupError> {
         let (fleet, saved) = (&self.untyped(), SavedGroups::open(file).await?);
-        let (origin, annex) = (saved.origin, saved.annex.clone());
+        let (origin, metadata) = (saved.origin, saved.metadata.clone());
         let restore = |group: SavedGroup, state| async move {
             if ids.is_some_and(|ids| !ids.contains(&group.id)) {
                 return Ok(Restored::default());
@@ -124,8 +124,11 @@ impl<S: StateMachine> Fleet<S> {
             fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
         };
         let restored = saved.restore_each(restore).await?;
-        if !annex.is_empty() && ids.is_none() {
-            fleet.restore_annex(annex).await.map_err(|error| not_restored("the annex".to_owned(), &error))?;
+        if !metadata.is_empty() && ids.is_none() {
+            fleet
+                .restore_metadata(metadata)
+                .await
+                .map_err(|error| not_restored("the annex".to_owned(), &error))?;
         }
         Ok(restored)
     }
@@ -218,14 +221,14 @@ impl Fleet<()> {
         let mut truncated = Vec::new();
         if let Some(plan) = &old {
             match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
-                Verdict::Keep => {
+                RestoreVerdict::Keep => {
                     if is_unfinished(plan) {
                         self.place(id, adapt(id, &plan.placement, &self.candidates().await)).await?;
                     }
                     return Ok(Restored { existing: 1, ..Restored::default() });
                 }
-                Verdict::Replace => {}
-                Verdict::Truncate => truncated.push(id),
+                RestoreVerdict::Replace => {}
+                RestoreVerdict::Truncate => truncated.push(id),
             }
             self.check_upgraded(origin).await?;
             // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
@@ -256,7 +259,7 @@ impl Fleet<()> {
 
     async fn candidates(&self) -> Candidates {
         let (known, timeout) =
-            (self.engine().replica().state().members(), self.client.setup.options.election_timeout_max);
+            (self.inner().local.state().members(), self.client.setup.options.election_timeout_max);
         let members = known.membership.nodes().map(|(node, _)| (*node, known.settings.of(*node)));
         let members = members
             .filter(|(_, attributes)| !attributes.log_only)
@@ -276,27 +279,36 @@ impl Fleet<()> {
 
     /// Sets the annex, unless the cluster has another one. Returns whether it has this one now. Not a stable API.
     #[doc(hidden)]
-    pub async fn restore_annex(&self, bytes: Bytes) -> Result<bool, GroupError> {
+    pub async fn restore_metadata(&self, bytes: Bytes) -> Result<bool, GroupError> {
         self.read_catalog().await?;
-        let annex = self.node().annex();
-        if !annex.bytes.is_empty() {
-            return Ok(annex.bytes == bytes);
+        let metadata = self.node().metadata();
+        if !metadata.bytes.is_empty() {
+            return Ok(metadata.bytes == bytes);
         }
-        self.node().set_annex(annex.revision, bytes).await.map_err(GroupError::Catalog)
+        self.node().set_metadata(metadata.revision, bytes).await.map_err(GroupError::Catalog)
     }
 
     /// What to do with the group that has the id of a saved one. It is an error if it is neither replaced nor the same.
-    async fn verdict(&self, origin: Origin, saved: &SavedGroup, plan: &Plan) -> Result<Verdict, String> {
+    async fn verdict(
+        &self,
+        origin: Origin,
+        saved: &SavedGroup,
+        plan: &GroupPlan,
+    ) -> Result<RestoreVerdict, String> {
         let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
         if origin.is_stale && is_ours && plan.generation == saved.generation {
             return self.compare_survivors(saved, plan).await;
         }
         // The node that was to create it may have crashed before it had stored the state.
         if is_unfinished(plan) {
-            return Ok(if self.has_no_state(id, plan).await? { Verdict::Replace } else { Verdict::Keep });
+            return Ok(if self.has_no_state(id, plan).await? {
+                RestoreVerdict::Replace
+            } else {
+                RestoreVerdict::Keep
+            });
         }
         if plan.is_seeded || is_ours && !origin.is_stale {
-            return Ok(Verdict::Keep);
+            return Ok(RestoreVerdict::Keep);
         }
         if is_ours {
             return Err(format!(
@@ -308,7 +320,7 @@ impl Fleet<()> {
 }
 
 /// What a saved state means for the group that has its id.
-pub(crate) enum Verdict {
+pub(crate) enum RestoreVerdict {
     Keep,
     Replace,
     /// Replace it, although a survivor has later entries that cannot be applied.
@@ -327,7 +339,7 @@ struct Candidates {
 /// Whether a group is created from a state, and may never have reached a placement. Its first replica keeps its seat until then.
 ///
 /// A later move of a group that still has this replica looks the same. So this is no proof that the group lacks a state.
-pub(crate) fn is_unfinished(plan: &Plan) -> bool {
+pub(crate) fn is_unfinished(plan: &GroupPlan) -> bool {
     plan.is_seeded
         && plan.is_moving
         && plan.founders.voters.iter().flatten().all(|seat| plan.seats.contains(seat))
@@ -359,12 +371,13 @@ impl SavedGroups {
     pub async fn open(path: PathBuf) -> Result<Self, BackupError> {
         blocking(move || {
             let file = open_file(&path)?;
-            let Verified { end: End { groups, lost, sealed, stateless, truncated }, missing, .. } =
-                verify(&path, file.clone())?;
-            let (decoder, head, annex) = Decoder::open(&path, file)?;
+            let Verified {
+                end: BackupTrailer { groups, lost, sealed, stateless, truncated }, missing, ..
+            } = verify(&path, file.clone())?;
+            let (decoder, head, metadata) = Decoder::open(&path, file)?;
             let origin = Origin { cluster_id: head.cluster_id, is_stale: head.is_stale };
             let named = Restored { lost, missing, truncated, sealed, stateless, ..Restored::default() };
-            Ok(Self { origin, count: groups, annex, named, decoder })
+            Ok(Self { origin, count: groups, metadata, named, decoder })
         })
         .await
     }
@@ -416,7 +429,7 @@ type Batch = Vec<(SavedGroup, Bytes)>;
 fn next_groups(decoder: &mut Decoder) -> Result<(Batch, bool), BackupError> {
     let (mut groups, mut bytes) = (Vec::new(), 0_usize);
     while groups.len() < RESTORING_MAX && bytes < RESTORING_BYTES_MAX {
-        let (Record::Group(group), state) = decoder.next()? else { return Ok((groups, true)) };
+        let (BackupRecord::Group(group), state) = decoder.next()? else { return Ok((groups, true)) };
         bytes = bytes.saturating_add(state.len());
         groups.push((group, state));
     }
@@ -443,6 +456,6 @@ mod tests {
         assert_eq!(on(0, &[2]), Placement::voters([2]).preferring(2));
         assert_eq!(on(0, &[6, 7, 8, 9]), Placement::voters([6, 7, 8]));
         assert_eq!(on(3, &[6, 7, 8, 9]), Placement::voters([9, 6, 7]));
-        assert!(on(1, &[]).flaw().is_some());
+        assert!(on(1, &[]).condition().is_some());
     }
 }

@@ -8,12 +8,12 @@ use futures_util::future::BoxFuture;
 use quorate::watch;
 
 use super::locations::host_of;
-use super::{Catalog, CatalogMachine, Change, Plan};
+use super::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use crate::api::member::NodeId;
 use crate::cluster::members::fleet_hooks::{Drain, DrainPlan, Placements};
 use crate::fleet::observe::ready::Starting;
 use crate::fleet::types::{GroupId, Placement};
-use crate::state::command::Command;
+use crate::state::command::LogCommand;
 use crate::state::raft_types::{KnownMembers, StoredMembership};
 
 pub(crate) struct CatalogPlacements {
@@ -35,31 +35,33 @@ impl Placements for CatalogPlacements {
         held.map(|(group, _)| *group).collect()
     }
 
-    fn targets_of(&self, command: &Command) -> Vec<NodeId> {
+    fn targets_of(&self, command: &LogCommand) -> Vec<NodeId> {
         match command.decode() {
-            Ok(Change::Create { placement, seeded_on, .. }) => placement.nodes().chain(seeded_on).collect(),
-            Ok(Change::Replace { placement, seeded_on, .. }) => {
+            Ok(CatalogCommand::Create { placement, seeded_on, .. }) => {
+                placement.nodes().chain(seeded_on).collect()
+            }
+            Ok(CatalogCommand::Replace { placement, seeded_on, .. }) => {
                 placement.nodes().chain([seeded_on]).collect()
             }
-            Ok(Change::Place { placement, .. }) => placement.nodes().collect(),
+            Ok(CatalogCommand::Place { placement, .. }) => placement.nodes().collect(),
             _ => Vec::new(),
         }
     }
 
     fn objection(
         &self,
-        command: &Command,
+        command: &LogCommand,
         applied: &KnownMembers,
         newest: &StoredMembership,
     ) -> Option<String> {
-        let Ok(Change::Replace { unasked, .. }) = command.decode() else { return None };
+        let Ok(CatalogCommand::Replace { unasked, .. }) = command.decode() else { return None };
         let logged = KnownMembers { membership: newest.clone(), ..applied.clone() };
         let node = unasked.into_iter().find_map(|node| host_of(applied, node).or(host_of(&logged, node)))?;
         Some(format!("node {node} has joined during the recovery, and may have a newer replica; try again"))
     }
 
-    fn barrier(&self) -> Option<Command> {
-        Command::of::<CatalogMachine<()>>(&Change::BARRIER, false).ok()
+    fn barrier(&self) -> Option<LogCommand> {
+        LogCommand::of::<CatalogMachine<()>>(&CatalogCommand::BARRIER, false).ok()
     }
 
     fn drain(&self, drain: &Drain) -> DrainPlan {
@@ -86,9 +88,10 @@ impl Placements for CatalogPlacements {
                 .learners
                 .extend(learners.map(|learner| learner.node).filter(|node| given_up.contains(node)));
             if placement != plan.placement {
-                drained
-                    .moves
-                    .extend(Command::of::<CatalogMachine<()>>(&Change::Place { group, placement }, false));
+                drained.moves.extend(LogCommand::of::<CatalogMachine<()>>(
+                    &CatalogCommand::Place { group, placement },
+                    false,
+                ));
             }
         }
         drained
@@ -117,7 +120,7 @@ impl Placements for CatalogPlacements {
 /// The voters that the move in progress adds or promotes, and that are not among the members which may take replicas.
 ///
 /// A voter from before the move keeps its place, even if it is silent. It may only be restarting, and the move does not wait for it.
-fn failed_targets(plan: &Plan, drain: &Drain) -> BTreeSet<NodeId> {
+fn failed_targets(plan: &GroupPlan, drain: &Drain) -> BTreeSet<NodeId> {
     let Some(before) = plan.before_move() else { return BTreeSet::new() };
     let is_added = |node| before.voters.iter().flatten().all(|voter| Some(*voter) != plan.seat(node));
     let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);

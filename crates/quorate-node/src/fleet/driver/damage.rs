@@ -4,25 +4,25 @@ use std::time::Duration;
 
 use quorate_log::LogError;
 
-use super::{Absent, Driver};
-use crate::fleet::context::Done;
-use crate::fleet::entry::{DAMAGED, Key, Label, Seat};
-use crate::fleet::failure::Failure;
-use crate::fleet::types::{GroupId, Illness};
+use super::{Absent, FleetDriver};
+use crate::fleet::context::JobResult;
+use crate::fleet::entry::{DAMAGED, Key, Label, ReplicaId};
+use crate::fleet::failure::ReplicaFailure;
+use crate::fleet::types::{GroupId, HealthProblem};
 
 /// Time for which the reads of an entry must fail before it counts as lost, unless its checksum shows that.
 const READ_FAILS_MAX: Duration = Duration::from_secs(60);
 
-impl Driver {
+impl FleetDriver {
     /// Stops a replica until the node restarts. Its data stays.
-    pub(super) fn stop_replica(&mut self, key: Key, failure: Failure) {
+    pub(super) fn stop_replica(&mut self, key: Key, failure: ReplicaFailure) {
         if let Some(replica) = self.replicas.get(&key) {
             let illness = reported(replica.group, failure);
             self.end_replica(key, illness);
         }
     }
 
-    pub(super) fn end_replica(&mut self, key: Key, illness: Illness) {
+    pub(super) fn end_replica(&mut self, key: Key, illness: HealthProblem) {
         if let Some(replica) = self.replicas.remove(&key) {
             let (group, generation, seat) = (replica.group, replica.generation, replica.seat());
             let snapshot_bytes = replica.snapshot_bytes();
@@ -33,14 +33,15 @@ impl Driver {
     }
 
     /// See [`Order::Damaged`](super::Order::Damaged).
-    pub(super) fn damaged(&self) -> Option<Vec<(GroupId, Seat)>> {
+    pub(super) fn damaged(&self) -> Option<Vec<(GroupId, ReplicaId)>> {
         // After a recovery of the cluster, a new node may have the id of a lost one, and so its seats.
         let restored = self.catalog.lock().plans.restored;
-        let is_lost = |absent: &Absent| absent.illness == Illness::NoReplica && absent.seat.since < restored;
+        let is_lost =
+            |absent: &Absent| absent.illness == HealthProblem::NoReplica && absent.seat.since < restored;
         let damaged = self
             .absent
             .values()
-            .filter(|absent| matches!(absent.illness, Illness::Damaged { .. }) || is_lost(absent));
+            .filter(|absent| matches!(absent.illness, HealthProblem::Damaged { .. }) || is_lost(absent));
         self.watermark.map(|_| damaged.map(|absent| (absent.group, absent.seat)).collect())
     }
 
@@ -66,9 +67,9 @@ impl Driver {
         self.shared.run(key, move || match log.read(key, index..index.saturating_add(1), 0) {
             Err(error) if matches!(error, LogError::Corrupt { .. }) || error.is_damage() && is_overdue => {
                 log.overwrite(key, index, DAMAGED)?;
-                Err(Failure::Damage(cause))
+                Err(ReplicaFailure::Damage(cause))
             }
-            _ => Ok(Done::Nothing),
+            _ => Ok(JobResult::Nothing),
         });
     }
 
@@ -79,7 +80,7 @@ impl Driver {
         let (Some(replica), log) = (self.replicas.get(&key), &self.shared.setup.log) else { return false };
         let older = self.seats.range((replica.group, 0)..(replica.group, key));
         let damaged = older.filter_map(|(_, key)| {
-            let absent = self.absent.get(key).filter(|absent| absent.illness != Illness::Superseded)?;
+            let absent = self.absent.get(key).filter(|absent| absent.illness != HealthProblem::Superseded)?;
             Some(absent.snapshot_bytes.saturating_add(log.bytes_of(*key)))
         });
         log.has_space_for_snapshot(bytes, damaged.fold(replica.snapshot_bytes(), u64::saturating_add))
@@ -88,7 +89,11 @@ impl Driver {
 
 impl Absent {
     /// A replica that is in the log, and does not run.
-    pub(super) fn stopped((group, generation): (GroupId, u64), seat: Seat, failure: Failure) -> Self {
+    pub(super) fn stopped(
+        (group, generation): (GroupId, u64),
+        seat: ReplicaId,
+        failure: ReplicaFailure,
+    ) -> Self {
         Self {
             group,
             generation,
@@ -100,7 +105,7 @@ impl Absent {
     }
 
     /// A seat without a replica in the log.
-    pub(super) fn missing(label: &Label, illness: Illness) -> Self {
+    pub(super) fn missing(label: &Label, illness: HealthProblem) -> Self {
         Self {
             group: label.group,
             generation: label.generation,
@@ -113,7 +118,7 @@ impl Absent {
 }
 
 /// Logs the failure of a replica.
-fn reported(group: GroupId, failure: Failure) -> Illness {
+fn reported(group: GroupId, failure: ReplicaFailure) -> HealthProblem {
     let illness = failure.into_illness();
     tracing::error!(group, cause = %illness, "a replica has stopped; the other groups go on");
     illness

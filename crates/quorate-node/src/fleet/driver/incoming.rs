@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::Driver;
+use super::FleetDriver;
 use crate::api::member::NodeId;
 use crate::fleet::catalog::locations;
 use crate::fleet::entry::{Key, Vote};
-use crate::fleet::links::{Arrival, Asked, Asker, PipeId};
+use crate::fleet::links::{Asker, NetworkEvent, PendingRequest, StreamId};
 use crate::fleet::replica::Reception;
-use crate::fleet::wire::{Answer, Ask, Outcome, Request, Response, messages};
+use crate::fleet::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse, messages};
 
 /// Snapshots that may arrive at once, for each one that a node may send at once.
 const RECEPTIONS_PER_SENDING: usize = 2;
@@ -22,14 +22,14 @@ const RECEPTION_LEASES_MAX: u32 = 10;
 
 /// A message that heartbeats may overtake.
 pub(super) enum Deferred {
-    Request(PipeId, Request),
-    Response(NodeId, Response),
+    Request(StreamId, LinkRequest),
+    Response(NodeId, LinkResponse),
 }
 
-impl Driver {
-    pub(super) fn take_arrival(&mut self, arrival: Arrival) {
+impl FleetDriver {
+    pub(super) fn take_arrival(&mut self, arrival: NetworkEvent) {
         match arrival {
-            Arrival::Dialed(node, link) => {
+            NetworkEvent::Dialed(node, link) => {
                 let is_up = link.is_some();
                 self.has_local_link |= node == self.shared.setup.node;
                 self.shared.links.dialed(node, link);
@@ -37,20 +37,20 @@ impl Driver {
                     self.wake_all(|replica, links| replica.may_ask(links, node));
                 }
             }
-            Arrival::Accepted(node, lane, pipe) => {
+            NetworkEvent::Accepted(node, lane, pipe) => {
                 let replaced = self.shared.links.accept(self.shared.now, node, lane, *pipe);
                 replaced.into_iter().for_each(|pipe| self.end_pipe(pipe));
             }
             // An earlier frame of this round has ended the pipe.
-            Arrival::Requests(pipe, _) if self.shared.links.heard(pipe).is_none() => {}
-            Arrival::Requests(pipe, frame) => match read::<Request>(frame) {
+            NetworkEvent::Requests(pipe, _) if self.shared.links.heard(pipe).is_none() => {}
+            NetworkEvent::Requests(pipe, frame) => match read::<LinkRequest>(frame) {
                 Some(requests) => requests.into_iter().for_each(|request| match request.is_heartbeat() {
                     true => self.take_request(pipe, request),
                     false => self.backlog.push_back(Deferred::Request(pipe, request)),
                 }),
                 None => self.end_pipe(pipe),
             },
-            Arrival::Responses(node, frame) => match read::<Response>(frame) {
+            NetworkEvent::Responses(node, frame) => match read::<LinkResponse>(frame) {
                 Some(responses) => responses.into_iter().for_each(|response| match response.is_heartbeat() {
                     true => self.take_response(node, response),
                     false => self.backlog.push_back(Deferred::Response(node, response)),
@@ -73,19 +73,21 @@ impl Driver {
         }
     }
 
-    fn take_request(&mut self, pipe: PipeId, request: Request) {
+    fn take_request(&mut self, pipe: StreamId, request: LinkRequest) {
         match request {
-            Request::Beat => {
+            LinkRequest::Beat => {
                 self.shared.links.hear_beat(self.shared.now, pipe, !self.shared.setup.log.has_space())
             }
-            Request::Unlist { to, from } => {
+            LinkRequest::Unlist { to, from } => {
                 self.wake(to, |replica, _| replica.lose_list(pipe, from));
             }
-            Request::Ask { number, to, ask } => {
+            LinkRequest::Ask { number, to, ask } => {
                 let asker = Asker { pipe, number };
                 match ask {
-                    _ if !self.replicas.contains_key(&to) => self.shared.answer(asker, Answer::Refused),
-                    Ask::Snapshot { vote, offset, bytes, is_last } => {
+                    _ if !self.replicas.contains_key(&to) => {
+                        self.shared.answer(asker, ReplicaResponse::Refused)
+                    }
+                    ReplicaRequest::Snapshot { vote, offset, bytes, is_last } => {
                         self.take_part(asker, to, (vote, offset), &bytes, is_last);
                     }
                     ask => drop(self.wake(to, |replica, shared| replica.receive(shared, asker, ask))),
@@ -94,26 +96,26 @@ impl Driver {
         }
     }
 
-    fn take_response(&mut self, node: NodeId, response: Response) {
+    fn take_response(&mut self, node: NodeId, response: LinkResponse) {
         let Some(link) = self.shared.links.to(node) else { return };
         match response {
-            Response::Beat => link.beat_answered(),
-            Response::Unlist { to, from } => {
+            LinkResponse::Beat => link.beat_answered(),
+            LinkResponse::Unlist { to, from } => {
                 self.wake(to, |replica, shared| replica.note_unlisted(&shared.links, node, from));
             }
-            _ if response == Response::DISK_FULL => link.note_full(),
-            Response::Answer { number, answer } => match link.answered(number, &mut self.shared.ready) {
-                Some(Asked::Raft { key, peer, request }) => {
+            _ if response == LinkResponse::DISK_FULL => link.note_full(),
+            LinkResponse::Answer { number, answer } => match link.answered(number, &mut self.shared.ready) {
+                Some(PendingRequest::Raft { key, peer, request }) => {
                     self.wake(key, |replica, shared| {
                         replica.answered(shared, (peer, number), request, answer)
                     });
                 }
-                Some(Asked::Call(caller)) => {
+                Some(PendingRequest::Call(caller)) => {
                     // The caller may have given up.
                     let _ = caller.send(match answer {
-                        Answer::Call(outcome) => outcome,
-                        Answer::Refused => Outcome::NotLeader(None),
-                        _ => Outcome::Lost,
+                        ReplicaResponse::Call(outcome) => outcome,
+                        ReplicaResponse::Refused => CallOutcome::NotLeader(None),
+                        _ => CallOutcome::Lost,
                     });
                 }
                 None => {}
@@ -131,19 +133,21 @@ impl Driver {
             }
             earlier => earlier.filter(|it| (it.pipe, it.vote, it.bytes.len() as u64) == (pipe, vote, offset)),
         };
-        let Some(mut reception) = reception else { return self.shared.answer(asker, Answer::Refused) };
+        let Some(mut reception) = reception else {
+            return self.shared.answer(asker, ReplicaResponse::Refused);
+        };
         // The size is known only at the end. Give up as soon as the parts so far do not fit.
         let bytes = offset.saturating_add(part.len() as u64);
         if !self.has_space_for_snapshot(key, bytes) {
             self.shared.dispose(key, reception);
-            return self.shared.answer(asker, Answer::NO_SPACE);
+            return self.shared.answer(asker, ReplicaResponse::NO_SPACE);
         }
         reception.bytes.extend_from_slice(part);
         if is_last {
             self.wake(key, |replica, shared| replica.offer(shared, asker, reception));
         } else {
             self.receptions.insert(key, Reception { heard, ..reception });
-            self.shared.answer(asker, Answer::Received);
+            self.shared.answer(asker, ReplicaResponse::Received);
         }
     }
 
@@ -161,7 +165,7 @@ impl Driver {
 
     /// Learns which nodes have joined again under other ids, and drops the link of this node to itself when it has no use.
     pub(super) fn follow_hosts(&mut self) {
-        let (own, members) = (self.shared.setup.node, self.shared.engine.replica().state().members());
+        let (own, members) = (self.shared.setup.node, self.shared.inner.local.state().members());
         let groups = || self.seats.iter().map(|(group, _)| group);
         if self.has_local_link && groups().zip(groups().skip(1)).all(|(group, next)| group != next) {
             self.end_link(own);
@@ -191,7 +195,7 @@ impl Driver {
         }
     }
 
-    fn end_pipe(&mut self, pipe: PipeId) {
+    fn end_pipe(&mut self, pipe: StreamId) {
         if let Some(heard) = self.shared.links.heard(pipe) {
             self.wake_all(|replica, _| replica.lose_pipe(pipe, heard));
         }

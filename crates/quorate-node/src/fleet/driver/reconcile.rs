@@ -12,20 +12,20 @@ use std::task::Context;
 
 use quorate_log::LogError;
 
-use super::{Absent, Driver};
-use crate::fleet::catalog::Plan;
+use super::{Absent, FleetDriver};
+use crate::fleet::catalog::GroupPlan;
 use crate::fleet::catalog::locations;
 use crate::fleet::context::{Setup, Synced};
-use crate::fleet::entry::{DAMAGED, Key, Label, LogId, Seat, extend};
-use crate::fleet::failure::Failure;
-use crate::fleet::replica::Replica;
-use crate::fleet::replica_state::Machine;
-use crate::fleet::types::{GroupId, Illness};
+use crate::fleet::entry::{DAMAGED, Key, Label, LogId, ReplicaId, extend};
+use crate::fleet::failure::ReplicaFailure;
+use crate::fleet::replica::GroupReplica;
+use crate::fleet::replica_state::ReplicaState;
+use crate::fleet::types::{GroupId, HealthProblem};
 use crate::state::command::decode;
 
 /// The replicas on the disk.
-pub(crate) struct Opened {
-    pub(super) replicas: BTreeMap<Key, Box<Replica>>,
+pub(crate) struct OpenedReplicas {
+    pub(super) replicas: BTreeMap<Key, Box<GroupReplica>>,
     pub(super) absent: BTreeMap<Key, Absent>,
     pub(super) watermark: Option<Watermark>,
     pub(super) orphans: Vec<Key>,
@@ -41,15 +41,15 @@ pub(super) struct Watermark {
 }
 
 /// The first state of a group. Its snapshot is on the disk, with this last entry and size.
-pub(crate) struct Seed {
+pub(crate) struct InitialSnapshot {
     pub(crate) label: Label,
-    pub(crate) machine: Machine,
+    pub(crate) machine: ReplicaState,
     pub(crate) snapshot: (LogId, u64),
 }
 
-impl Opened {
+impl OpenedReplicas {
     /// Opens all replicas. One that fails does not keep the others from starting. Blocks.
-    pub(crate) fn open(setup: &Setup) -> Result<Self, Failure> {
+    pub(crate) fn open(setup: &Setup) -> Result<Self, ReplicaFailure> {
         let watermark = Watermark::decode(setup.log.note().as_deref())?;
         let mut opened =
             Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark, orphans: Vec::new() };
@@ -61,9 +61,9 @@ impl Opened {
             }
             let label =
                 Label::decode(&stored.label).map_err(|cause| format!("a replica cannot be read: {cause}"))?;
-            match Replica::open(setup, &label, &stored) {
+            match GroupReplica::open(setup, &label, &stored) {
                 Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
-                Err(transient @ Failure::Transient(_)) => return Err(transient),
+                Err(transient @ ReplicaFailure::Transient(_)) => return Err(transient),
                 Err(failure) => {
                     let absent = Absent::stopped((label.group, label.generation), label.seat, failure);
                     let snapshot_bytes = setup.snapshots.file_bytes(stored.key).unwrap_or(0);
@@ -100,7 +100,7 @@ impl Watermark {
     }
 }
 
-impl Driver {
+impl FleetDriver {
     /// Whether [`follow_catalog`](Self::follow_catalog) has work. If not, the task is woken by the next change.
     pub(super) fn has_catalog_news(&self, cx: &Context<'_>) -> bool {
         let mut copy = self.catalog.lock();
@@ -124,10 +124,11 @@ impl Driver {
             (Watermark { revision: copy.plans.revision, ..watermark }, copy.plans.restored);
         drop(copy);
         let (own, members) =
-            (self.shared.engine.replica().member().uid, self.shared.engine.replica().state().members());
+            (self.shared.inner.local.member().uid, self.shared.inner.local.state().members());
         let node = self.shared.setup.node;
-        let is_hosted =
-            |seat: &&Seat| seat.node == node || locations::directory_of(&members, seat.node) == Some(own);
+        let is_hosted = |seat: &&ReplicaId| {
+            seat.node == node || locations::directory_of(&members, seat.node) == Some(own)
+        };
         for (group, plan) in plans {
             let seats = plan.as_ref().map_or(&[][..], |plan| &plan.seats);
             let present =
@@ -180,27 +181,34 @@ impl Driver {
         Ok(())
     }
 
-    fn seat_of(&self, key: Key) -> Option<Seat> {
+    fn seat_of(&self, key: Key) -> Option<ReplicaId> {
         let running = self.replicas.get(&key).map(|replica| replica.seat());
         running.or_else(|| self.absent.get(&key).map(|absent| absent.seat))
     }
 
     /// Creates an empty replica, unless its seat may have had one: before the catalog was `restored`, or before replicas were `lost`.
-    fn create(&mut self, plan: &Plan, label: Label, (restored, lost): (u64, u64)) -> Result<(), LogError> {
+    fn create(
+        &mut self,
+        plan: &GroupPlan,
+        label: Label,
+        (restored, lost): (u64, u64),
+    ) -> Result<(), LogError> {
         let (Label { group, seat, .. }, setup) = (label.clone(), &self.shared.setup);
         let founders = plan.founders.voters.first().into_iter().flatten();
         let is_founder = founders.clone().any(|founder| *founder == seat);
         let is_stored = setup.log.group(seat.since).is_some();
         if is_stored || seat.since < restored || seat.since <= lost || plan.is_seeded && is_founder {
             let illness = match is_stored || seat.since <= lost {
-                true => Illness::Damaged { cause: "it was lost with a part of the shared log".to_owned() },
-                false => Illness::NoReplica,
+                true => {
+                    HealthProblem::Damaged { cause: "it was lost with a part of the shared log".to_owned() }
+                }
+                false => HealthProblem::NoReplica,
             };
             self.absent.insert(seat.since, Absent { is_stored, ..Absent::missing(&label, illness) });
             return Ok(());
         }
         setup.log.create(seat.since, &label.encode())?;
-        match Replica::empty(setup, self.shared.now, &label) {
+        match GroupReplica::empty(setup, self.shared.now, &label) {
             Ok(mut replica) => {
                 // Without a preference, the groups take turns in who leads first.
                 let turn = usize::try_from(group).unwrap_or(0).checked_rem(founders.clone().count());
@@ -218,10 +226,14 @@ impl Driver {
     }
 
     /// Creates the first replica of a group from a state, unless the group was removed in the meantime.
-    pub(super) fn plant(&mut self, Seed { label, machine, snapshot }: Seed) -> Result<(), LogError> {
+    pub(super) fn plant(
+        &mut self,
+        InitialSnapshot { label, machine, snapshot }: InitialSnapshot,
+    ) -> Result<(), LogError> {
         self.follow_catalog()?;
         let (key, last) = (label.seat.since, snapshot.0);
-        let is_awaited = self.absent.get(&key).is_some_and(|absent| absent.illness == Illness::NoReplica);
+        let is_awaited =
+            self.absent.get(&key).is_some_and(|absent| absent.illness == HealthProblem::NoReplica);
         let Some(plan) = self.catalog.plan(label.group).filter(|_| is_awaited) else {
             self.shared.delete_snapshot(key);
             self.shared.dispose(key, machine);
@@ -231,7 +243,7 @@ impl Driver {
         setup.log.create(key, &label.encode())?;
         setup.log.purge(key, last.index, &extend(Vec::new(), &last))?;
         self.absent.remove(&key);
-        self.replicas.insert(key, Replica::seeded(setup, self.shared.now, &label, machine, snapshot));
+        self.replicas.insert(key, GroupReplica::seeded(setup, self.shared.now, &label, machine, snapshot));
         if plan.generation == label.generation {
             self.wake(key, |replica, _| replica.set_plan(plan));
         }

@@ -1,6 +1,6 @@
 //! The status of all replicas of a node, in one pass.
 
-use super::Driver;
+use super::FleetDriver;
 use crate::fleet::catalog;
 use crate::fleet::entry::Key;
 use crate::fleet::types::{Counters, FleetStatus, GroupStatus};
@@ -8,7 +8,7 @@ use crate::fleet::types::{Counters, FleetStatus, GroupStatus};
 /// Maximum groups that a status names, in each of its lists.
 const NAMED_MAX: usize = 100;
 
-impl Driver {
+impl FleetDriver {
     pub(super) fn status(&mut self) -> FleetStatus {
         let mut status = FleetStatus::default();
         let mut ill: Vec<_> =

@@ -2,18 +2,18 @@
 
 use quorate_log::LogError;
 
-use super::{Absent, Driver};
+use super::{Absent, FleetDriver};
 use crate::fleet::entry::Key;
 use crate::fleet::recovery::superseded::Superseded;
-use crate::fleet::types::Illness;
+use crate::fleet::types::HealthProblem;
 
-impl Driver {
+impl FleetDriver {
     /// Stops a replica that the catalog does not list. Returns whether its data must be kept.
     pub(super) fn keep_superseded(&mut self, key: Key) -> bool {
         if self.keeps_unlisted {
             self.superseded.insert(key);
-            self.end_replica(key, Illness::Superseded);
-            self.absent.entry(key).and_modify(|absent| absent.illness = Illness::Superseded);
+            self.end_replica(key, HealthProblem::Superseded);
+            self.absent.entry(key).and_modify(|absent| absent.illness = HealthProblem::Superseded);
         }
         self.superseded.contains(&key)
     }

@@ -7,7 +7,7 @@ use crate::api::error::{GROUPS_NAMED_MAX, Groups};
 use crate::api::member::NodeId;
 use crate::fleet::Fleet;
 use crate::fleet::catalog::locations::host_of;
-use crate::fleet::catalog::{Catalog, Plan};
+use crate::fleet::catalog::{Catalog, GroupPlan};
 use crate::fleet::types::GroupId;
 use crate::observe::quorum::explained_voters;
 use crate::state::raft_types::KnownMembers;
@@ -52,10 +52,10 @@ impl<S: StateMachine> Fleet<S> {
     /// Like [`Node::explain_quorum`](crate::Node::explain_quorum), after a [survey](Self::survey). So it also counts stopped replicas,
     /// and knows on any node which members respond.
     pub async fn explain_quorum(&self) -> Vec<String> {
-        let (survey, engine, catalog) =
-            (self.survey().await, self.engine().clone(), self.client.catalog.clone());
-        let explained = self.client.setup.site.blocking(move || {
-            let members = engine.replica().state().members();
+        let (survey, inner, catalog) =
+            (self.survey().await, self.inner().clone(), self.client.catalog.clone());
+        let explained = self.client.setup.host.blocking(move || {
+            let members = inner.local.state().members();
             let mut lines = explain(&catalog, &members, |node| survey.nodes.contains_key(&node));
             let problems = survey.problems();
             if !problems.is_empty() {
@@ -69,7 +69,7 @@ impl<S: StateMachine> Fleet<S> {
             } else if lines.is_empty() && survey.groups > 0 {
                 lines.push("Each group survives the loss of any one node.".to_owned());
             }
-            lines.extend(explained_voters(&engine));
+            lines.extend(explained_voters(&inner));
             lines
         });
         explained.await.unwrap_or_else(|error| vec![format!("The explanation failed: {error}.")])
@@ -108,7 +108,7 @@ pub(crate) fn explain(
 }
 
 /// `running_on` returns the responding member that has the data directory of a node.
-fn tolerance(plan: &Plan, running_on: impl Fn(NodeId) -> Option<NodeId>) -> Tolerance {
+fn tolerance(plan: &GroupPlan, running_on: impl Fn(NodeId) -> Option<NodeId>) -> Tolerance {
     if plan.is_moving {
         return Tolerance::Moving;
     }
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn a_group_needs_a_majority_and_one_more_voter() {
         let judge = |voters: u64, running: u64| {
-            let plan = Plan::new(1, Placement::voters(1..=voters).with_learners([0]), None);
+            let plan = GroupPlan::new(1, Placement::voters(1..=voters).with_learners([0]), None);
             tolerance(&plan, |node| (node <= running).then_some(node))
         };
         for (voters, running) in [(1, 0), (2, 1), (3, 1), (4, 2)] {
@@ -142,9 +142,9 @@ mod tests {
         }
         assert_eq!([judge(3, 3), judge(4, 4), judge(5, 4)], [Tolerance::AnyOneNode; 3]);
         let three = Placement::voters([1, 2, 3]);
-        let shared_host = tolerance(&Plan::new(1, three.clone(), None), |node| Some(node.min(2)));
+        let shared_host = tolerance(&GroupPlan::new(1, three.clone(), None), |node| Some(node.min(2)));
         assert_eq!(shared_host, Tolerance::NoSpareVoter);
-        assert_eq!(tolerance(&Plan::new(1, three, Some(1)), Some), Tolerance::Moving);
+        assert_eq!(tolerance(&GroupPlan::new(1, three, Some(1)), Some), Tolerance::Moving);
     }
 
     #[test]

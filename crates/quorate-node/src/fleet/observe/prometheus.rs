@@ -11,7 +11,7 @@ use crate::api::status::Role;
 use crate::fleet::Fleet;
 use crate::fleet::catalog::GROUPS_MAX;
 use crate::fleet::types::{FleetStatus, GroupId};
-use crate::observe::prometheus::Text;
+use crate::observe::prometheus::MetricsText;
 use crate::state::state_machine::StateMachine;
 
 /// Interval at which the alarm looks at all replicas.
@@ -23,7 +23,7 @@ const STATUS_WITHIN: Duration = Duration::from_secs(2);
 impl<S: StateMachine> Fleet<S> {
     /// The [metrics](crate::docs::metrics) of the node and the totals of its groups, in the text format of Prometheus.
     pub async fn prometheus(&self) -> String {
-        let mut text = Text(self.node().prometheus());
+        let mut text = MetricsText(self.node().prometheus());
         if let Ok(Ok(status)) = tokio::time::timeout(STATUS_WITHIN, self.status()).await {
             render(&mut text, &status);
         }
@@ -43,7 +43,7 @@ impl Fleet<()> {
         self.node().watch_limit("groups", "remove or merge groups", move || {
             (counted.upgrade().map_or(0, |fleet| fleet.catalog().lock().plans.groups.len()), GROUPS_MAX)
         });
-        self.engine().replica().life().spawn(async move {
+        self.inner().local.lifecycle().spawn(async move {
             let (mut before, mut worst) = (BTreeSet::new(), None);
             loop {
                 sleep(CHECK_EVERY).await;
@@ -78,7 +78,7 @@ impl Fleet<()> {
     }
 }
 
-fn render(text: &mut Text, status: &FleetStatus) {
+fn render(text: &mut MetricsText, status: &FleetStatus) {
     for (name, help, value) in [
         ("groups", "Groups of the cluster.", status.groups),
         ("group_replicas", "Groups with a replica on this node.", status.replicas),

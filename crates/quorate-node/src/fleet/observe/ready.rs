@@ -12,7 +12,7 @@ use quorate::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::fleet::catalog::locations::is_predecessor;
-use crate::fleet::entry::Seat;
+use crate::fleet::entry::ReplicaId;
 use crate::fleet::types::GroupId;
 use crate::fleet::{Fleet, WeakFleet};
 
@@ -28,7 +28,7 @@ impl Fleet<()> {
         let options = &self.client.setup.options;
         let (fleet, pause) =
             (self.with_timeout(options.election_timeout_max).downgrade(), options.heartbeat_interval);
-        self.engine().replica().life().spawn(async move {
+        self.inner().local.lifecycle().spawn(async move {
             let mut pending = loop {
                 if let Some(groups) = placed_here(&fleet).await {
                     break groups;
@@ -60,10 +60,10 @@ impl Fleet<()> {
 
 /// The groups that have a seat on this node or on a predecessor, by a current catalog.
 async fn placed_here(fleet: &WeakFleet) -> Option<BTreeSet<GroupId>> {
-    let (engine, timeout) = (fleet.upgrade()?.engine().clone(), fleet.timeout);
-    engine.wait_linearizable(timeout).await.ok()?;
+    let (inner, timeout) = (fleet.upgrade()?.inner().clone(), fleet.timeout);
+    inner.wait_linearizable(timeout).await.ok()?;
     let (placements, members, own) =
-        (engine.replica().placements()?, engine.replica().state().members(), engine.replica().id());
+        (inner.local.placements()?, inner.local.state().members(), inner.local.id());
     let known = members.membership.nodes().map(|(node, _)| *node).chain(members.tombstones.keys().copied());
     let nodes =
         known.chain(placements.nodes()).filter(|node| is_predecessor(&members, *node, own)).chain([own]);
@@ -72,10 +72,10 @@ async fn placed_here(fleet: &WeakFleet) -> Option<BTreeSet<GroupId>> {
 
 /// Asks the leader for the replicas of this node's predecessors, if groups are still placed on those.
 async fn claim_replicas(fleet: &WeakFleet) -> Option<()> {
-    let engine = fleet.upgrade()?.engine().clone();
-    let (members, own) = (engine.replica().state().members(), engine.replica().id());
-    if engine.replica().placements()?.nodes().into_iter().any(|node| is_predecessor(&members, node, own)) {
-        engine.joining().is_accepted_by_leader().await;
+    let inner = fleet.upgrade()?.inner().clone();
+    let (members, own) = (inner.local.state().members(), inner.local.id());
+    if inner.local.placements()?.nodes().into_iter().any(|node| is_predecessor(&members, node, own)) {
+        inner.joining.is_accepted_by_leader().await;
     }
     Some(())
 }
@@ -86,11 +86,11 @@ async fn claim_replicas(fleet: &WeakFleet) -> Option<()> {
 /// although it is lost.
 async fn has_caught_up(fleet: &WeakFleet, group: GroupId) -> Option<bool> {
     let client = fleet.client.upgrade()?;
-    let (own, members) = (client.setup.node, client.node.engine().replica().state().members());
+    let (own, members) = (client.setup.node, client.node.inner().local.state().members());
     let Some(plan) = client.catalog.plan(group) else { return Some(true) };
     let seat = plan.seat(own);
     let is_replaced =
-        |old: &Seat| Some(*old) != seat && (old.node == own || is_predecessor(&members, old.node, own));
+        |old: &ReplicaId| Some(*old) != seat && (old.node == own || is_predecessor(&members, old.node, own));
     if plan.seats.iter().any(is_replaced) && (seat.is_none() || plan.is_moving) {
         return Some(false);
     }

@@ -10,20 +10,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use quorate_grpc::Pipe;
+use quorate_grpc::FrameStream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::api::member::NodeId;
-use crate::cluster::peers::Purpose;
-use crate::fleet::catalog::Plan;
+use crate::cluster::peers::StreamPurpose;
+use crate::fleet::catalog::GroupPlan;
 use crate::fleet::catalog::locations::host_of;
-use crate::fleet::entry::Seat;
+use crate::fleet::entry::ReplicaId;
 use crate::fleet::error::GroupError;
 use crate::fleet::recovery::rebuild::Rebuilt;
-use crate::fleet::recovery::survivors::SeatReport;
+use crate::fleet::recovery::survivors::ReplicaReport;
 use crate::fleet::types::{FleetStatus, GroupId, GroupSnapshot, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
@@ -84,15 +84,15 @@ enum Question {
     },
     Seat {
         group: GroupId,
-        seat: Seat,
+        seat: ReplicaId,
     },
     Rebuilt {
         group: GroupId,
-        seat: Seat,
+        seat: ReplicaId,
     },
     Remains {
         group: GroupId,
-        seat: Seat,
+        seat: ReplicaId,
     },
 }
 
@@ -105,13 +105,13 @@ struct StateHead<T> {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Applied {
+struct AppliedSample {
     index: u64,
 }
 
 /// The nodes that did not respond, with the end of their pause. Without it, one dead node would cost a timeout for each of its groups.
 #[derive(Default)]
-pub(crate) struct Backoff(Mutex<BTreeMap<NodeId, (Instant, String)>>);
+pub(crate) struct SilentNodes(Mutex<BTreeMap<NodeId, (Instant, String)>>);
 
 /// Why a node gave no answer.
 #[derive(Debug, thiserror::Error)]
@@ -126,13 +126,13 @@ impl<S: StateMachine> Fleet<S> {
     /// Asks all members for their [status](Self::status), to find the ill groups of the whole cluster. It needs no quorum, and
     /// takes about a second at most.
     pub async fn survey(&self) -> FleetSurvey {
-        let (fleet, members) = (&self.untyped(), self.engine().replica().state().members());
+        let (fleet, members) = (&self.untyped(), self.inner().local.state().members());
         let asked = members.membership.nodes().map(|(&node, _)| async move {
             Some((node, timeout(STATUS_WITHIN, fleet.status_on(node)).await.ok()?.ok()?))
         });
         let nodes: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
         let is_seen =
-            |seat: &Seat| host_of(&members, seat.node).is_some_and(|host| nodes.contains_key(&host));
+            |seat: &ReplicaId| host_of(&members, seat.node).is_some_and(|host| nodes.contains_key(&host));
         let plans = &self.catalog().lock().plans.groups;
         let unseen = plans.iter().filter(|(_, plan)| !plan.seats.iter().any(is_seen));
         let unseen = unseen.map(|(id, _)| *id);
@@ -162,23 +162,23 @@ impl<S: StateMachine> Fleet<S> {
 impl Fleet<()> {
     /// The member that has the data directory of a node now.
     pub(crate) fn host_of(&self, node: NodeId) -> Option<NodeId> {
-        host_of(&self.engine().replica().state().members(), node)
+        host_of(&self.inner().local.state().members(), node)
     }
 
     /// The members that host a seat of a group.
-    pub(crate) fn hosts(&self, plan: &Plan) -> BTreeSet<NodeId> {
+    pub(crate) fn hosts(&self, plan: &GroupPlan) -> BTreeSet<NodeId> {
         plan.seats.iter().filter_map(|seat| self.host_of(seat.node)).collect()
     }
 
     async fn status_on(&self, node: NodeId) -> Result<FleetStatus, Silence> {
-        if node == self.engine().replica().id() {
+        if node == self.inner().local.id() {
             return Ok(self.status().await?);
         }
         Ok(self.ask(node, Question::Status).await?.0)
     }
 
     pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, Silence> {
-        if node == self.engine().replica().id() {
+        if node == self.inner().local.id() {
             return Ok(self.group(group).status().await?);
         }
         Ok(self.ask(node, Question::Replica(group)).await?.0)
@@ -188,9 +188,9 @@ impl Fleet<()> {
         &self,
         node: NodeId,
         group: GroupId,
-        seat: Seat,
-    ) -> Result<SeatReport, Silence> {
-        if node == self.engine().replica().id() {
+        seat: ReplicaId,
+    ) -> Result<ReplicaReport, Silence> {
+        if node == self.inner().local.id() {
             return Ok(self.seat_here(group, seat).await?);
         }
         Ok(self.ask(node, Question::Seat { group, seat }).await?.0)
@@ -201,9 +201,9 @@ impl Fleet<()> {
         &self,
         node: NodeId,
         group: GroupId,
-        seat: Seat,
+        seat: ReplicaId,
     ) -> Result<(Rebuilt, Bytes), Silence> {
-        if node == self.engine().replica().id() {
+        if node == self.inner().local.id() {
             return Ok(self.rebuilt_here(group, seat).await?);
         }
         self.fetch(node, Question::Rebuilt { group, seat }).await
@@ -214,9 +214,9 @@ impl Fleet<()> {
         &self,
         node: NodeId,
         group: GroupId,
-        seat: Seat,
+        seat: ReplicaId,
     ) -> Result<Bytes, Silence> {
-        if node == self.engine().replica().id() {
+        if node == self.inner().local.id() {
             return Ok(self.remains_here(group, seat).await?);
         }
         Ok(self.fetch::<()>(node, Question::Remains { group, seat }).await?.1)
@@ -230,7 +230,7 @@ impl Fleet<()> {
         generation: u64,
     ) -> Result<GroupSnapshot, Silence> {
         let (is_stale, generation) = (false, Some(generation));
-        let (Applied { index }, state) = if node == self.engine().replica().id() {
+        let (AppliedSample { index }, state) = if node == self.inner().local.id() {
             self.state_here(group, is_stale, generation).await?
         } else {
             self.fetch(node, Question::State { group, is_stale, generation }).await?
@@ -243,14 +243,14 @@ impl Fleet<()> {
         id: GroupId,
         is_stale: bool,
         generation: Option<u64>,
-    ) -> Result<(Applied, Bytes), GroupError> {
+    ) -> Result<(AppliedSample, Bytes), GroupError> {
         let group = self.group(id);
         let snapshot = if is_stale { group.snapshot_stale().await } else { group.snapshot().await }?;
         // A read of a sealed group continues with the next group of that id.
         if generation.is_some_and(|generation| self.plan_of(id, generation).is_none()) {
             return Err(GroupError::NotFound { group: id });
         }
-        Ok((Applied { index: snapshot.index }, snapshot.state))
+        Ok((AppliedSample { index: snapshot.index }, snapshot.state))
     }
 
     /// Asks a question whose answer is followed by a state.
@@ -268,12 +268,16 @@ impl Fleet<()> {
         Ok((about, state.into()))
     }
 
-    async fn ask<T: DeserializeOwned>(&self, node: NodeId, question: Question) -> Result<(T, Pipe), Silence> {
-        let member = self.engine().replica().state().members().membership.get_node(&node).cloned();
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        question: Question,
+    ) -> Result<(T, FrameStream), Silence> {
+        let member = self.inner().local.state().members().membership.get_node(&node).cloned();
         let member = member.ok_or_else(|| unreachable("the node is no member of the cluster"))?;
         let mut pipe = self
-            .engine()
-            .peers()
+            .inner()
+            .peers
             .open_question(node, &member)
             .await
             .map_err(|error| unreachable(error.reason()))?;
@@ -285,8 +289,8 @@ impl Fleet<()> {
 
     /// Answers the questions of other nodes, until this one stops.
     pub(crate) fn answer_members(&self) {
-        let (fleet, mut pipes) = (self.downgrade(), self.engine().peers().accept(Purpose::Question));
-        self.engine().replica().life().spawn(async move {
+        let (fleet, mut pipes) = (self.downgrade(), self.inner().peers.accept(StreamPurpose::Question));
+        self.inner().local.lifecycle().spawn(async move {
             let (fleet, states) = (&fleet, &Semaphore::new(STATES_MAX));
             let answered = stream::poll_fn(|cx| pipes.poll_recv(cx)).for_each_concurrent(
                 ANSWERS_MAX,
@@ -301,7 +305,7 @@ impl Fleet<()> {
     }
 }
 
-impl Backoff {
+impl SilentNodes {
     pub(crate) fn is_paused(&self, node: NodeId) -> bool {
         self.pause(node).is_some()
     }
@@ -332,7 +336,7 @@ impl Backoff {
     }
 }
 
-async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: Pipe) -> Result<(), Silence> {
+async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: FrameStream) -> Result<(), Silence> {
     let question = serde_json::from_slice(&receive(&mut pipe).await?).map_err(unreachable)?;
     let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
     let _place = match question {
@@ -354,7 +358,7 @@ async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: Pipe) -> Result
 }
 
 async fn send_state<T: Serialize>(
-    mut pipe: Pipe,
+    mut pipe: FrameStream,
     state: Result<(T, Bytes), GroupError>,
 ) -> Result<(), Silence> {
     send(&pipe, &state.as_ref().map(|(about, state)| StateHead { about, size: state.len() }))?;
@@ -371,12 +375,12 @@ pub(crate) fn pieces(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(PIECE_BYTES))))
 }
 
-fn send(pipe: &Pipe, value: &impl Serialize) -> Result<(), Silence> {
+fn send(pipe: &FrameStream, value: &impl Serialize) -> Result<(), Silence> {
     pipe.sender.send(serde_json::to_vec(value).map_err(unreachable)?.into());
     Ok(())
 }
 
-async fn receive(pipe: &mut Pipe) -> Result<Bytes, Silence> {
+async fn receive(pipe: &mut FrameStream) -> Result<Bytes, Silence> {
     let frame = timeout(SILENCE_MAX, pipe.receiver.next()).await;
     frame.map_or_else(late, |frame| frame.ok_or_else(|| unreachable("the connection broke")))
 }

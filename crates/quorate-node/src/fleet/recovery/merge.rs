@@ -11,9 +11,9 @@ use bytes::Bytes;
 use quorate_core::log::next_index;
 use serde::{Deserialize, Serialize};
 
-use super::rebuild::{Rebuilt, Replay};
-use crate::fleet::entry::{Head, LeaderId, LogId};
-use crate::fleet::replica_state::Position;
+use super::rebuild::{Rebuilt, StateReplay};
+use crate::fleet::entry::{EntryHeader, LeaderId, LogId};
+use crate::fleet::replica_state::ReplicaHeader;
 
 /// All that can be read of a replica.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ struct Merged {
 }
 
 /// Builds the state of the newest log, up to its first entry that no survivor has. Blocks.
-pub(crate) fn rebuild(replay: &Replay, survivors: &[Remains]) -> Result<(Rebuilt, Bytes), String> {
+pub(crate) fn rebuild(replay: &StateReplay, survivors: &[Remains]) -> Result<(Rebuilt, Bytes), String> {
     let Merged { log, snapshot, goal } = merge(survivors);
     let snapshot = snapshot.as_ref().map(|(_, snapshot)| &snapshot[..]);
     let machine = replay.run(snapshot, u64::MAX, |indexes, visit| {
@@ -87,7 +87,7 @@ fn merge(survivors: &[Remains]) -> Merged {
 }
 
 fn with_last_entry(snapshot: &Bytes) -> Option<(LogId, Bytes)> {
-    Some((Position::of(snapshot).ok()?.0.applied?, snapshot.clone()))
+    Some((ReplicaHeader::of(snapshot).ok()?.0.applied?, snapshot.clone()))
 }
 
 impl SparseLog {
@@ -95,7 +95,7 @@ impl SparseLog {
         let entries = survivor
             .entries
             .iter()
-            .filter_map(|entry| Some((Head::of(entry).ok()?.0.id, Some(entry.clone()))));
+            .filter_map(|entry| Some((EntryHeader::of(entry).ok()?.0.id, Some(entry.clone()))));
         let mut log = Self::default();
         for (id, entry) in survivor.purged.map(|id| (id, None)).into_iter().chain(entries) {
             // Damage may have taken the truncation that has removed an entry.
@@ -131,13 +131,13 @@ impl SparseLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::entry::{Kind, Seat};
+    use crate::fleet::entry::{EntryKind, ReplicaId};
 
     /// The terms of the merged log, for logs that are given by their terms. A dot is a gap.
     fn merged(logs: &[&str]) -> String {
         let entry = |(index, term): (u64, char)| {
-            let leader_id = LeaderId { term: term.to_digit(10)?.into(), node_id: Seat::default() };
-            Some(Head { id: LogId::new(leader_id, index), kind: Kind::Blank }.entry(&[]))
+            let leader_id = LeaderId { term: term.to_digit(10)?.into(), node_id: ReplicaId::default() };
+            Some(EntryHeader { id: LogId::new(leader_id, index), kind: EntryKind::Blank }.entry(&[]))
         };
         let remains = |log: &&str| Remains {
             entries: (0..).zip(log.chars()).filter_map(entry).collect(),

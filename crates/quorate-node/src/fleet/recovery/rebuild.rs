@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::merge::Remains;
 use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
-use crate::fleet::entry::{Head, Key, Kind, LogId, Members, Vote};
-use crate::fleet::replica_state::{Machine, NewState, Position};
+use crate::fleet::entry::{EntryHeader, EntryKind, GroupMembership, Key, LogId, Vote};
+use crate::fleet::replica_state::{NewState, ReplicaHeader, ReplicaState};
 use crate::fleet::types::GroupId;
 use crate::state::command::decode;
 
@@ -26,9 +26,9 @@ pub(crate) struct StoredReplica {
     pub(crate) setup: Setup,
     pub(crate) group: GroupId,
     pub(crate) key: Key,
-    pub(crate) founders: Members,
+    pub(crate) founders: GroupMembership,
     /// Its state in memory, if it runs. That replaces a damaged snapshot, and damaged entries that it has applied.
-    pub(crate) running: Option<Arc<Machine>>,
+    pub(crate) running: Option<Arc<ReplicaState>>,
 }
 
 /// How far a replica can be read.
@@ -37,7 +37,7 @@ pub(crate) struct LogEnd {
     /// The last entry that follows the snapshot without a gap. `None` if there is no state to recover.
     pub(crate) last: Option<LogId>,
     /// The newest membership up to that entry.
-    pub(crate) members: Members,
+    pub(crate) members: GroupMembership,
     /// The last entry whose id is known, also behind a gap or in a damaged snapshot.
     pub(crate) stored_last: Option<LogId>,
     /// The index after the last entry in its log, readable or not.
@@ -59,22 +59,22 @@ pub(crate) struct Rebuilt {
 }
 
 /// Builds a state of a group from a snapshot and entries.
-pub(crate) struct Replay {
+pub(crate) struct StateReplay {
     pub(crate) new_state: NewState,
     pub(crate) group: GroupId,
-    pub(crate) founders: Members,
+    pub(crate) founders: GroupMembership,
 }
 
-impl Replay {
+impl StateReplay {
     /// Applies the entries below `end` to a snapshot, up to the first one that cannot be applied. `each_entry` visits a range of them.
     pub(crate) fn run(
         &self,
         snapshot: Option<&[u8]>,
         mut end: u64,
         each_entry: impl Fn(Range<u64>, &mut dyn FnMut(&Bytes) -> bool) -> Result<(), String>,
-    ) -> Result<Machine, String> {
+    ) -> Result<ReplicaState, String> {
         loop {
-            let machine = Machine::new(&self.new_state, self.group, self.founders.clone())?;
+            let machine = ReplicaState::new(&self.new_state, self.group, self.founders.clone())?;
             snapshot.map_or(Ok(()), |snapshot| machine.install(snapshot))?;
             let (first, mut failure) = (next_index(machine.position().applied.as_ref()), None);
             each_entry(first..end, &mut |entry| {
@@ -91,7 +91,7 @@ impl Replay {
 
 impl Rebuilt {
     /// Describes a state, and takes its snapshot. It is whole if it has reached the entry `goal`.
-    pub(crate) fn of(machine: &Machine, goal: Option<LogId>) -> Result<(Self, Bytes), String> {
+    pub(crate) fn of(machine: &ReplicaState, goal: Option<LogId>) -> Result<(Self, Bytes), String> {
         let last = machine.position().applied;
         let rebuilt = Self { last, is_whole: goal.is_some() && last == goal, is_sealed: machine.is_sealed() };
         Ok((rebuilt, machine.freeze()?.snapshot()?.into()))
@@ -108,7 +108,7 @@ impl StoredReplica {
         self.read_stable(|stored| {
             let (snapshot, log_end) = self.best_start(stored)?;
             let end = next_index(log_end.last.as_ref());
-            let replay = Replay {
+            let replay = StateReplay {
                 new_state: self.setup.new_state.clone(),
                 group: self.group,
                 founders: self.founders.clone(),
@@ -175,7 +175,7 @@ impl StoredReplica {
 
     fn stored_snapshot(&self) -> Result<Option<Bytes>, String> {
         let file = self.readable(self.setup.snapshots.load(self.key))?.flatten();
-        Ok(file.filter(|snapshot| Position::of(snapshot).is_ok()))
+        Ok(file.filter(|snapshot| ReplicaHeader::of(snapshot).is_ok()))
     }
 
     fn running_snapshot(&self) -> Option<Bytes> {
@@ -184,7 +184,7 @@ impl StoredReplica {
 
     /// Follows the log from a snapshot, or from its beginning.
     fn scan(&self, stored: &StoredGroup, snapshot: Option<&[u8]>) -> Result<LogEnd, String> {
-        let position = snapshot.map(Position::of).transpose()?.map(|(position, _)| position);
+        let position = snapshot.map(ReplicaHeader::of).transpose()?.map(|(position, _)| position);
         let (mut last, mut members) =
             position.map_or((None, self.founders.clone()), |position| (position.applied, position.members));
         // A snapshot of the leader can be durable before the log is truncated. Entries that follow another entry in the place of its
@@ -205,12 +205,12 @@ impl StoredReplica {
             is_linked = found.is_some();
         }
         self.each_entry(next_index(last.as_ref()), stored.end, |entry| {
-            let Ok((Head { id, kind }, _)) = Head::of(entry) else { return false };
+            let Ok((EntryHeader { id, kind }, _)) = EntryHeader::of(entry) else { return false };
             let fits = |last: LogId| id.leader_id == last.leader_id || is_linked && id > last;
             if id.index != next_index(last.as_ref()) || !last.is_none_or(fits) {
                 return false;
             }
-            if let Kind::Members(newer) = kind {
+            if let EntryKind::Members(newer) = kind {
                 members = newer;
             }
             (last, is_linked) = (Some(id), true);
@@ -238,7 +238,7 @@ impl StoredReplica {
     fn id_at(&self, index: u64) -> Result<Option<LogId>, String> {
         let mut found = None;
         self.each_entry(index, index.saturating_add(1), |entry| {
-            found = Head::of(entry).ok().map(|(head, _)| head.id);
+            found = EntryHeader::of(entry).ok().map(|(head, _)| head.id);
             true
         })?;
         Ok(found)

@@ -22,16 +22,16 @@ use super::rebuild::{LogEnd, StoredReplica};
 use crate::api::alarm::AlarmKind;
 use crate::api::error::{GROUPS_NAMED_MAX, Groups};
 use crate::fleet::Fleet;
-use crate::fleet::backup::{SavedGroup, Writer, blocking, store};
-use crate::fleet::catalog::Change;
-use crate::fleet::driver::Order;
+use crate::fleet::backup::{BackupWriter, SavedGroup, blocking, store};
+use crate::fleet::catalog::CatalogCommand;
+use crate::fleet::driver::DriverRequest;
 use crate::fleet::entry::{Key, Label, LogId};
 use crate::fleet::error::GroupError;
-use crate::fleet::observe::survey::Backoff;
+use crate::fleet::observe::survey::SilentNodes;
 use crate::fleet::types::{GroupId, Placement};
 use crate::show::quoted;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
-use crate::storage::group_backup_file::{Decoder, End, Head, Record};
+use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTrailer, Decoder};
 use crate::storage::join_file;
 use quorate_host::fs;
 
@@ -86,7 +86,7 @@ impl Fleet<()> {
         self.node().raise_while(AlarmKind::IllGroups, move || {
             shown.lock().unwrap_or_else(PoisonError::into_inner).clone()
         });
-        self.engine().replica().life().spawn(async move {
+        self.inner().local.lifecycle().spawn(async move {
             let (mut next_attempt, mut pause) = (Instant::now(), INTERVAL);
             let (mut unsaved, mut saved, mut truncated) = (None, None, BTreeMap::new());
             while let Some(fleet) = fleet.upgrade() {
@@ -119,7 +119,7 @@ impl Fleet<()> {
     }
 
     /// Brings the catalog up to date, and returns the first record of a file.
-    async fn head_after_barrier(&self) -> Option<Head> {
+    async fn head_after_barrier(&self) -> Option<BackupHeader> {
         self.read_catalog().await.ok()?;
         self.pass_barrier().await.ok()?;
         self.file_head(true).await.ok()
@@ -129,19 +129,22 @@ impl Fleet<()> {
     ///
     /// A read is not enough: the leader may have accepted a recovery just before it saw this node's join, and ordered it after that.
     pub(crate) async fn pass_barrier(&self) -> Result<(), GroupError> {
-        self.client.change(&Change::BARRIER, &self.client.patience(self.timeout)).await.map(drop)
+        self.client.change(&CatalogCommand::BARRIER, &self.client.patience(self.timeout)).await.map(drop)
     }
 
     /// Saves and deletes as many superseded replicas as possible. Fails if one is left.
     async fn end_return(
         &self,
         dir: &Path,
-        head: Head,
+        head: BackupHeader,
         truncated: &mut BTreeMap<Key, GroupId>,
     ) -> Result<(), String> {
         self.end_keeping().await;
-        let replicas =
-            self.client.order(Order::Superseded).await.ok_or_else(|| self.client.stopped().to_string())?;
+        let replicas = self
+            .client
+            .order(DriverRequest::Superseded)
+            .await
+            .ok_or_else(|| self.client.stopped().to_string())?;
         let replicas = replicas.into_iter().filter(|replica| !truncated.contains_key(&replica.key));
         let mut triage = self.triage(replicas.collect()).await;
         if !triage.savable.is_empty()
@@ -152,7 +155,7 @@ impl Fleet<()> {
             triage.causes.insert(at, error.to_string());
         }
         // If the driver has ended, the next start deletes them.
-        drop(self.client.orders.send(Order::DeleteSuperseded(triage.deletable)).await);
+        drop(self.client.orders.send(DriverRequest::DeleteSuperseded(triage.deletable)).await);
         truncated.append(&mut triage.truncated);
         let partly =
             |group| format!("group {group} is saved only up to an entry that cannot be read or applied");
@@ -170,13 +173,13 @@ impl Fleet<()> {
     pub(crate) async fn end_keeping(&self) {
         self.confirm_catalog().await;
         // If the driver has ended, the caller's next order fails.
-        drop(self.client.orders.send(Order::EndKeeping).await);
+        drop(self.client.orders.send(DriverRequest::EndKeeping).await);
     }
 
     async fn triage(&self, replicas: Vec<Superseded>) -> Triage {
         let probe = |replica: Superseded| async move { (replica, self.runs_elsewhere(replica).await) };
         let probed: Vec<_> = stream::iter(replicas).map(probe).buffered(PROBES_IN_FLIGHT_MAX).collect().await;
-        let (mut triage, backoff) = (Triage::default(), &Backoff::default());
+        let (mut triage, backoff) = (Triage::default(), &SilentNodes::default());
         for (Superseded { key, group }, runs_elsewhere) in probed {
             if runs_elsewhere {
                 triage.deletable.push(key);
@@ -225,13 +228,18 @@ impl Fleet<()> {
     }
 
     /// Writes the savable replicas to a new file. One whose state cannot be built does not keep the others out of it.
-    async fn write_file(&self, dir: &Path, head: Head, triage: &mut Triage) -> Result<(), BackupError> {
-        let (file, (mut writer, bytes)) = (new_file(dir.to_owned()).await?, Writer::new());
+    async fn write_file(
+        &self,
+        dir: &Path,
+        head: BackupHeader,
+        triage: &mut Triage,
+    ) -> Result<(), BackupError> {
+        let (file, (mut writer, bytes)) = (new_file(dir.to_owned()).await?, BackupWriter::new());
         let Triage { savable, deletable, truncated, causes } = triage;
         // If the file fails, so do all further writes, and `store` returns the cause.
         let write = async move {
-            drop(writer.write(&Record::Head(head), Bytes::new()).await);
-            let (mut end, mut keys) = (End::default(), Vec::new());
+            drop(writer.write(&BackupRecord::Head(head), Bytes::new()).await);
+            let (mut end, mut keys) = (BackupTrailer::default(), Vec::new());
             for (&group, replica) in savable.iter() {
                 match self.write_replica(&mut writer, &mut end, group, replica).await {
                     Ok(reached) => {
@@ -246,7 +254,7 @@ impl Fleet<()> {
             }
             // Without its end, no file appears.
             if end.groups > 0 {
-                drop(writer.write(&Record::End(end), Bytes::new()).await);
+                drop(writer.write(&BackupRecord::End(end), Bytes::new()).await);
             }
             keys
         };
@@ -261,8 +269,8 @@ impl Fleet<()> {
     /// Returns the last entry that the saved state has.
     async fn write_replica(
         &self,
-        writer: &mut Writer,
-        end: &mut End,
+        writer: &mut BackupWriter,
+        end: &mut BackupTrailer,
         group: GroupId,
         Savable { key, generation, log, .. }: &Savable,
     ) -> Result<Option<LogId>, String> {
@@ -357,7 +365,7 @@ async fn find_file(dir: PathBuf, known: &mut Option<(PathBuf, String)>) -> Resul
 /// Blocks.
 fn groups_in(file: &Path) -> Result<Vec<GroupId>, BackupError> {
     let (mut decoder, mut groups) = (Decoder::open(file, open_file(file)?)?.0, Vec::new());
-    while let (Record::Group(SavedGroup { id, .. }), _) = decoder.next()? {
+    while let (BackupRecord::Group(SavedGroup { id, .. }), _) = decoder.next()? {
         groups.push(id);
     }
     Ok(groups)

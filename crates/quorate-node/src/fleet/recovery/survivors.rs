@@ -13,27 +13,27 @@ use futures_util::stream::{self, StreamExt as _};
 use serde::{Deserialize, Serialize};
 
 use super::merge;
-use super::rebuild::{LogEnd, Rebuilt, Replay, StoredReplica};
+use super::rebuild::{LogEnd, Rebuilt, StateReplay, StoredReplica};
 use crate::api::member::NodeId;
 use crate::fleet::Fleet;
-use crate::fleet::backup::restore::{Verdict, is_unfinished};
-use crate::fleet::backup::{SavedGroup, Writer};
-use crate::fleet::catalog::Plan;
-use crate::fleet::driver::Order;
-use crate::fleet::entry::{LogId, Seat, extend};
+use crate::fleet::backup::restore::{RestoreVerdict, is_unfinished};
+use crate::fleet::backup::{BackupWriter, SavedGroup};
+use crate::fleet::catalog::GroupPlan;
+use crate::fleet::driver::DriverRequest;
+use crate::fleet::entry::{LogId, ReplicaId, extend};
 use crate::fleet::error::GroupError;
-use crate::fleet::observe::survey::{Backoff, STATES_MAX, Silence};
-use crate::fleet::types::{GroupId, GroupStatus, Illness};
-use crate::fleet::wire::{Call, Outcome};
+use crate::fleet::observe::survey::{STATES_MAX, Silence, SilentNodes};
+use crate::fleet::types::{GroupId, GroupStatus, HealthProblem};
+use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::state::command::decode;
-use crate::storage::group_backup_file::End;
+use crate::storage::group_backup_file::BackupTrailer;
 
 /// Maximum attempts to examine a group whose seats change.
 const ATTEMPTS_MAX: usize = 3;
 
 /// What the host of a seat reports about its replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct SeatReport {
+pub(crate) struct ReplicaReport {
     /// Whether the replica runs, or may run again.
     may_vote: bool,
     /// Whether it is known never to have had a state.
@@ -46,7 +46,7 @@ pub(crate) struct SeatReport {
 /// A replica of a group without a quorum.
 struct SurvivingReplica {
     host: NodeId,
-    seat: Seat,
+    seat: ReplicaId,
     log: LogEnd,
     /// Whether it is known never to have had a state, for example because its node has only taken the id of a lost one.
     is_empty: bool,
@@ -66,7 +66,7 @@ fn term_and_index(id: LogId) -> (u64, u64) {
 }
 
 /// The result for one group.
-enum Salvage {
+enum SalvagedState {
     /// It has a quorum, or may get one.
     Intact,
     Lost,
@@ -78,20 +78,20 @@ enum Salvage {
 
 impl Fleet<()> {
     /// Writes the newest state of each group that has lost its quorum. This node's catalog must be up to date.
-    pub(crate) async fn write_survivors(&self, writer: &mut Writer) -> Result<End, String> {
-        let (mut end, backoff) = (End::default(), &Backoff::default());
+    pub(crate) async fn write_survivors(&self, writer: &mut BackupWriter) -> Result<BackupTrailer, String> {
+        let (mut end, backoff) = (BackupTrailer::default(), &SilentNodes::default());
         let salvaged =
-            stream::iter(self.plans_after(0)).map(|(group, plan): (GroupId, Arc<Plan>)| async move {
+            stream::iter(self.plans_after(0)).map(|(group, plan): (GroupId, Arc<GroupPlan>)| async move {
                 (group, self.salvage_group(group, &plan, backoff).await, plan)
             });
         let mut salvaged = salvaged.buffered(STATES_MAX);
         while let Some((id, salvage, plan)) = salvaged.next().await {
             match salvage.map_err(|cause| format!("the state of group {id} cannot be read: {cause}"))? {
-                Salvage::Intact => {}
-                Salvage::Lost => end.lost.push(id),
-                Salvage::Stateless => end.stateless.push(id),
-                Salvage::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
-                Salvage::State(Rebuilt { is_whole, .. }, snapshot) => {
+                SalvagedState::Intact => {}
+                SalvagedState::Lost => end.lost.push(id),
+                SalvagedState::Stateless => end.stateless.push(id),
+                SalvagedState::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
+                SalvagedState::State(Rebuilt { is_whole, .. }, snapshot) => {
                     writer.write_rebuilt((id, plan.generation), plan.placement.clone(), &snapshot).await?;
                     end.groups = end.groups.saturating_add(1);
                     end.truncated.extend((!is_whole).then_some(id));
@@ -101,10 +101,15 @@ impl Fleet<()> {
         Ok(end)
     }
 
-    async fn salvage_group(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> Result<Salvage, String> {
+    async fn salvage_group(
+        &self,
+        group: GroupId,
+        plan: &GroupPlan,
+        backoff: &SilentNodes,
+    ) -> Result<SalvagedState, String> {
         let Some(survivors) = self.survivors(group, plan, backoff).await? else {
             let is_stateless = is_unfinished(plan) && self.is_unseeded(group, plan, backoff).await;
-            return Ok(if is_stateless { Salvage::Stateless } else { Salvage::Intact });
+            return Ok(if is_stateless { SalvagedState::Stateless } else { SalvagedState::Intact });
         };
         let mut best: Option<(Rebuilt, Bytes)> = None;
         let reached = |best: &Option<(Rebuilt, Bytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
@@ -128,17 +133,17 @@ impl Fleet<()> {
                 best = Some(merged);
             }
         }
-        let Some((mut rebuilt, snapshot)) = best else { return Ok(Salvage::Lost) };
+        let Some((mut rebuilt, snapshot)) = best else { return Ok(SalvagedState::Lost) };
         let last = rebuilt.last.map_or((0, 0), term_and_index);
         rebuilt.is_whole &= !survivors.iter().any(|survivor| survivor.may_exceed(last));
-        Ok(Salvage::State(rebuilt, snapshot))
+        Ok(SalvagedState::State(rebuilt, snapshot))
     }
 
     /// Builds a state from all that the survivors can read together.
     async fn merged(
         &self,
         group: GroupId,
-        plan: &Plan,
+        plan: &GroupPlan,
         survivors: &[SurvivingReplica],
     ) -> Result<(Rebuilt, Bytes), String> {
         let mut remains = Vec::new();
@@ -149,7 +154,7 @@ impl Fleet<()> {
         let (setup, founders) = (self.client.setup.clone(), plan.founders.clone());
         let merged = self.on_blocking_thread(group, move || {
             let remains = remains.into_iter().map(|bytes| decode(&bytes)).collect::<Result<Vec<_>, _>>()?;
-            merge::rebuild(&Replay { new_state: setup.new_state, group, founders }, &remains)
+            merge::rebuild(&StateReplay { new_state: setup.new_state, group, founders }, &remains)
         });
         merged.await.map_err(|error| error.to_string())
     }
@@ -157,28 +162,34 @@ impl Fleet<()> {
     /// A state that a recovery has saved replaces its group if that still has no quorum.
     ///
     /// Fails if a survivor has a newer state. After the file was written, another survivor may have joined, or the group may have run.
-    pub(crate) async fn compare_survivors(&self, saved: &SavedGroup, plan: &Plan) -> Result<Verdict, String> {
-        let (group, backoff) = (saved.id, &Backoff::default());
-        let Some(survivors) = self.survivors(group, plan, backoff).await? else { return Ok(Verdict::Keep) };
+    pub(crate) async fn compare_survivors(
+        &self,
+        saved: &SavedGroup,
+        plan: &GroupPlan,
+    ) -> Result<RestoreVerdict, String> {
+        let (group, backoff) = (saved.id, &SilentNodes::default());
+        let Some(survivors) = self.survivors(group, plan, backoff).await? else {
+            return Ok(RestoreVerdict::Keep);
+        };
         // The file of an earlier version has no term.
         let newest = survivors.first().and_then(|survivor| survivor.log.last);
         let saved = (saved.term.or(newest.map(|last| last.leader_id.term)).unwrap_or(0), saved.index);
         if !survivors.iter().any(|survivor| survivor.may_exceed(saved)) {
-            return Ok(Verdict::Replace);
+            return Ok(RestoreVerdict::Replace);
         }
         // The saved state also ends early if the next entry cannot be read or applied.
-        if let Salvage::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
+        if let SalvagedState::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
             && rebuilt.last.map(term_and_index) > Some(saved)
         {
             return Err(
                 "a surviving replica is newer than this file; recover again, with another file".to_owned()
             );
         }
-        Ok(Verdict::Truncate)
+        Ok(RestoreVerdict::Truncate)
     }
 
     /// Whether the replica that was to get the first state of a group is known to be empty, and no other one reports a state.
-    async fn is_unseeded(&self, group: GroupId, plan: &Plan, backoff: &Backoff) -> bool {
+    async fn is_unseeded(&self, group: GroupId, plan: &GroupPlan, backoff: &SilentNodes) -> bool {
         let mut reports = BTreeMap::new();
         for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
             let report = backoff.ask(host, self.seat_on(host, group, seat)).await;
@@ -191,9 +202,9 @@ impl Fleet<()> {
     pub(crate) async fn is_covered(
         &self,
         group: GroupId,
-        plan: &Plan,
+        plan: &GroupPlan,
         last: Option<LogId>,
-        backoff: &Backoff,
+        backoff: &SilentNodes,
     ) -> bool {
         for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
             if backoff
@@ -208,7 +219,7 @@ impl Fleet<()> {
     }
 
     /// Whether no seat of a group has ever had a state. Fails if one that cannot be asked may have the only one.
-    pub(crate) async fn has_no_state(&self, group: GroupId, plan: &Plan) -> Result<bool, String> {
+    pub(crate) async fn has_no_state(&self, group: GroupId, plan: &GroupPlan) -> Result<bool, String> {
         let (mut removed, mut reports) = (None, BTreeMap::new());
         for &seat in &plan.seats {
             let Some(host) = self.host_of(seat.node) else {
@@ -237,8 +248,8 @@ impl Fleet<()> {
     async fn survivors(
         &self,
         group: GroupId,
-        plan: &Plan,
-        backoff: &Backoff,
+        plan: &GroupPlan,
+        backoff: &SilentNodes,
     ) -> Result<Option<Vec<SurvivingReplica>>, String> {
         for _ in 0..ATTEMPTS_MAX {
             let Some(plan) = self.plan_of(group, plan.generation) else { return Ok(None) };
@@ -258,8 +269,8 @@ impl Fleet<()> {
     async fn examine(
         &self,
         group: GroupId,
-        plan: &Arc<Plan>,
-        backoff: &Backoff,
+        plan: &Arc<GroupPlan>,
+        backoff: &SilentNodes,
     ) -> Result<Option<Vec<SurvivingReplica>>, String> {
         // This is cheap, settles almost all groups, and is understood by nodes of earlier versions.
         let (mut responding, mut has_leader) = (BTreeSet::new(), false);
@@ -301,7 +312,7 @@ impl Fleet<()> {
             None => vec![plan.seats_of(&plan.placement.voters)],
         };
         let may_vote =
-            |seat: &Seat| reports.get(seat).map_or(silent.contains_key(seat), |report| report.may_vote);
+            |seat: &ReplicaId| reports.get(seat).map_or(silent.contains_key(seat), |report| report.may_vote);
         if is_quorum(&voters, may_vote) {
             return Ok(None);
         }
@@ -309,26 +320,30 @@ impl Fleet<()> {
     }
 
     /// Whether a quorum confirms a leader of this generation of a group in time.
-    pub(crate) async fn has_quorum(&self, group: GroupId, plan: Arc<Plan>, within: Duration) -> bool {
-        let (read, mut patience) = (Call::ReadIndex { by_lease: false }, self.client.patience(within));
-        matches!(self.client.call(group, plan, &read, &mut patience).await, Ok(Outcome::Index(_)))
+    pub(crate) async fn has_quorum(&self, group: GroupId, plan: Arc<GroupPlan>, within: Duration) -> bool {
+        let (read, mut patience) = (LeaderCall::ReadIndex { by_lease: false }, self.client.patience(within));
+        matches!(self.client.call(group, plan, &read, &mut patience).await, Ok(CallOutcome::Index(_)))
     }
 
     /// Reports on a replica that this node hosts.
-    pub(crate) async fn seat_here(&self, group: GroupId, seat: Seat) -> Result<SeatReport, GroupError> {
+    pub(crate) async fn seat_here(
+        &self,
+        group: GroupId,
+        seat: ReplicaId,
+    ) -> Result<ReplicaReport, GroupError> {
         let (plan, stored) = self.stored_replica(group, seat).await?;
-        let status = self.client.order(|caller| Order::GroupStatus(seat.since, caller)).await;
+        let status = self.client.order(|caller| DriverRequest::GroupStatus(seat.since, caller)).await;
         if self.client.orders.is_closed() {
             return Err(self.client.stopped());
         }
         let restored = self.catalog().lock().plans.restored;
         // `create_from` was interrupted. It may have left a snapshot, which no replica has ever used.
         let is_unplanted = seat.since >= restored
-            && status.as_ref().is_some_and(|it| it.illness == Some(Illness::NoReplica));
+            && status.as_ref().is_some_and(|it| it.illness == Some(HealthProblem::NoReplica));
         let may_vote = match status.as_ref().map(|status| &status.illness) {
             // `create_from` may be about to store the first state.
-            Some(Some(Illness::NoReplica)) => is_unfinished(&plan) && seat.since >= restored,
-            Some(Some(Illness::Damaged { .. })) => false,
+            Some(Some(HealthProblem::NoReplica)) => is_unfinished(&plan) && seat.since >= restored,
+            Some(Some(HealthProblem::Damaged { .. })) => false,
             Some(_) => true,
             // The driver has not opened or created it yet.
             None => seat.node == stored.setup.node || stored.setup.log.group(seat.since).is_some(),
@@ -336,25 +351,25 @@ impl Fleet<()> {
         let log = self.on_blocking_thread(group, move || stored.log_end()).await?;
         // A replica that has stopped may have had more than can be read.
         let is_sound = |status: GroupStatus| {
-            matches!(status.illness, Some(Illness::NoReplica | Illness::NoLeader) | None)
+            matches!(status.illness, Some(HealthProblem::NoReplica | HealthProblem::NoLeader) | None)
         };
         let is_empty =
             is_unplanted || log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
-        Ok(SeatReport { may_vote, is_empty, is_unplanted, log })
+        Ok(ReplicaReport { may_vote, is_empty, is_unplanted, log })
     }
 
     /// Builds the state of a replica that this node hosts.
     pub(crate) async fn rebuilt_here(
         &self,
         group: GroupId,
-        seat: Seat,
+        seat: ReplicaId,
     ) -> Result<(Rebuilt, Bytes), GroupError> {
         let (_, stored) = self.stored_replica(group, seat).await?;
         self.on_blocking_thread(group, move || stored.rebuild()).await
     }
 
     /// The encoded [`Remains`](merge::Remains) of a replica that this node hosts.
-    pub(crate) async fn remains_here(&self, group: GroupId, seat: Seat) -> Result<Bytes, GroupError> {
+    pub(crate) async fn remains_here(&self, group: GroupId, seat: ReplicaId) -> Result<Bytes, GroupError> {
         let (_, stored) = self.stored_replica(group, seat).await?;
         self.on_blocking_thread(group, move || Ok(extend(Vec::new(), &stored.remains()?).into())).await
     }
@@ -362,15 +377,18 @@ impl Fleet<()> {
     async fn stored_replica(
         &self,
         group: GroupId,
-        seat: Seat,
-    ) -> Result<(Arc<Plan>, StoredReplica), GroupError> {
+        seat: ReplicaId,
+    ) -> Result<(Arc<GroupPlan>, StoredReplica), GroupError> {
         let plan = self.client.fresh_plan(group, &self.client.patience(self.timeout)).await?;
         if !plan.seats.contains(&seat) {
             return Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() });
         }
         let (setup, key, founders) = (self.client.setup.clone(), seat.since, plan.founders.clone());
-        let running =
-            self.client.order(|reader| Order::Read { key, end: 0, reader }).await.and_then(Result::ok);
+        let running = self
+            .client
+            .order(|reader| DriverRequest::Read { key, end: 0, reader })
+            .await
+            .and_then(Result::ok);
         Ok((plan, StoredReplica { setup, group, key, founders, running }))
     }
 
@@ -379,7 +397,7 @@ impl Fleet<()> {
         group: GroupId,
         work: impl FnOnce() -> Result<T, String> + Send + 'static,
     ) -> Result<T, GroupError> {
-        let done = self.client.setup.site.blocking(work).await;
+        let done = self.client.setup.host.blocking(work).await;
         done.unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Failed { group, cause })
     }
@@ -389,27 +407,27 @@ impl Fleet<()> {
 ///
 /// A replica that damage has taken whole cannot tell. But it can have got a state only from the initial voter. So it had none if that
 /// voter still waits for its own. Otherwise, an interrupted recovery could not be completed after the loss of an empty learner.
-fn are_stateless(plan: &Plan, reports: &BTreeMap<Seat, SeatReport>) -> bool {
+fn are_stateless(plan: &GroupPlan, reports: &BTreeMap<ReplicaId, ReplicaReport>) -> bool {
     let is_unplanted = is_unfinished(plan)
         && reports.iter().any(|(seat, report)| report.is_unplanted && is_initial_voter(plan, seat));
-    reports.values().all(|SeatReport { is_empty, log, .. }| {
+    reports.values().all(|ReplicaReport { is_empty, log, .. }| {
         *is_empty || is_unplanted && log.last.is_none() && log.stored_end == 0
     })
 }
 
-fn is_initial_voter(plan: &Plan, seat: &Seat) -> bool {
+fn is_initial_voter(plan: &GroupPlan, seat: &ReplicaId) -> bool {
     plan.founders.voters.iter().any(|voters| voters.contains(seat))
 }
 
 /// Whether a replica can win an election if all that may vote return: a voter grants its vote unless its own log is newer (section
 /// 3.6.1). Where a log is not known to its end, the vote counts as granted.
-fn has_winner(reports: &BTreeMap<Seat, SeatReport>, is_silent: impl Fn(&Seat) -> bool) -> bool {
+fn has_winner(reports: &BTreeMap<ReplicaId, ReplicaReport>, is_silent: impl Fn(&ReplicaId) -> bool) -> bool {
     // A learner may have the newest log, but never campaigns. A former voter does while another replica still asks for its vote.
-    let campaigns = |seat: &Seat| {
+    let campaigns = |seat: &ReplicaId| {
         reports.values().flat_map(|report| &report.log.members.voters).any(|voters| voters.contains(seat))
     };
     reports.iter().filter(|(seat, candidate)| candidate.may_vote && campaigns(seat)).any(|(_, candidate)| {
-        let grants = |voter: &SeatReport| {
+        let grants = |voter: &ReplicaReport| {
             voter.may_vote && (voter.log.last <= candidate.log.last || !candidate.log.is_whole)
         };
         is_quorum(&candidate.log.members.voters, |seat| reports.get(seat).map_or(is_silent(seat), grants))
@@ -417,17 +435,17 @@ fn has_winner(reports: &BTreeMap<Seat, SeatReport>, is_silent: impl Fn(&Seat) ->
 }
 
 /// In a joint configuration, the old and the new voters each need a majority.
-fn is_quorum(voters: &[BTreeSet<Seat>], counts: impl Fn(&Seat) -> bool) -> bool {
+fn is_quorum(voters: &[BTreeSet<ReplicaId>], counts: impl Fn(&ReplicaId) -> bool) -> bool {
     voters.iter().all(|voters| voters.iter().filter(|seat| counts(seat)).count() > voters.len() / 2)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::entry::{LeaderId, Members};
+    use crate::fleet::entry::{GroupMembership, LeaderId};
 
-    fn seat(node: NodeId) -> Seat {
-        Seat { node, since: 1 }
+    fn seat(node: NodeId) -> ReplicaId {
+        ReplicaId { node, since: 1 }
     }
 
     /// Whether one of the replicas can be elected. Each has a node, a last index and the voters that it knows.
@@ -437,13 +455,13 @@ mod tests {
             let last = Some(LogId::new(LeaderId { term: 1, node_id: seat(1) }, *index));
             let log = LogEnd {
                 last,
-                members: Members { voters, ..Members::default() },
+                members: GroupMembership { voters, ..GroupMembership::default() },
                 stored_last: last,
                 stored_end: index + 1,
                 has_lost_records: false,
                 is_whole: true,
             };
-            (seat(*node), SeatReport { may_vote: true, is_empty: false, is_unplanted: false, log })
+            (seat(*node), ReplicaReport { may_vote: true, is_empty: false, is_unplanted: false, log })
         };
         let reports: BTreeMap<_, _> = replicas.iter().map(report).collect();
         has_winner(&reports, |seat| silent.contains(&seat.node))

@@ -2,17 +2,17 @@
 
 use quorate_core::log::next_index;
 
-use super::Replica;
-use crate::fleet::context::{APPEND_BYTES_MAX, Done, Shared};
+use super::GroupReplica;
+use crate::fleet::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::entry::{Key, LogId};
-use crate::fleet::failure::Failure;
-use crate::fleet::replica_state::Machine;
-use crate::fleet::wire::Outcome;
-use quorate_host::SiteDirectory;
+use crate::fleet::failure::ReplicaFailure;
+use crate::fleet::replica_state::ReplicaState;
+use crate::fleet::wire::CallOutcome;
+use quorate_host::HostDirectory;
 
-impl Replica {
+impl GroupReplica {
     /// Gives the state machine its next job, if it has none.
-    pub(super) fn work(&mut self, shared: &mut Shared) {
+    pub(super) fn work(&mut self, shared: &mut DriverContext) {
         if let Some(again) = self.apply_again.take_if(|again| again.0 <= shared.now) {
             self.apply(shared, again.1);
         }
@@ -27,15 +27,15 @@ impl Replica {
         }
     }
 
-    fn apply(&self, shared: &mut Shared, last: LogId) {
+    fn apply(&self, shared: &mut DriverContext, last: LogId) {
         let (key, log, machine) = (self.key(), shared.setup.log.clone(), self.machine.clone());
         shared.run(key, move || {
             let mut outcomes = Vec::new();
             match apply_up_to(&log, key, &machine, last.index, &mut outcomes) {
-                Ok(()) => Ok(Done::Applied { last, outcomes, is_complete: true }),
-                Err(Failure::Transient(cause)) => {
+                Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
+                Err(ReplicaFailure::Transient(cause)) => {
                     tracing::debug!(cause, "cannot read the entries to apply; trying again");
-                    Ok(Done::Applied { last, outcomes, is_complete: false })
+                    Ok(JobResult::Applied { last, outcomes, is_complete: false })
                 }
                 Err(failure) => Err(failure),
             }
@@ -44,9 +44,9 @@ impl Replica {
 
     pub(super) fn applied(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut DriverContext,
         last: LogId,
-        outcomes: Vec<(u64, Outcome)>,
+        outcomes: Vec<(u64, CallOutcome)>,
         is_complete: bool,
     ) {
         if is_complete {
@@ -69,7 +69,7 @@ impl Replica {
         index < next_index(self.core.applied())
     }
 
-    /// Drops the stored responses that no caller has asked for since several calls of this. See [`Machine::expire_responses`].
+    /// Drops the stored responses that no caller has asked for since several calls of this. See [`ReplicaState::expire_responses`].
     pub(crate) fn expire_responses(&self) {
         self.machine.expire_responses();
     }
@@ -77,17 +77,17 @@ impl Replica {
 
 /// Applies the entries that the state lacks, up to the index `last`. Blocks.
 fn apply_up_to(
-    log: &quorate_log::shared::SharedLog<SiteDirectory>,
+    log: &quorate_log::shared::SharedLog<HostDirectory>,
     key: Key,
-    machine: &Machine,
+    machine: &ReplicaState,
     last: u64,
-    outcomes: &mut Vec<(u64, Outcome)>,
-) -> Result<(), Failure> {
+    outcomes: &mut Vec<(u64, CallOutcome)>,
+) -> Result<(), ReplicaFailure> {
     let mut next = next_index(machine.position().applied.as_ref());
     while next <= last {
         let entries = log.read(key, next..last.saturating_add(1), APPEND_BYTES_MAX)?;
         if entries.is_empty() {
-            return Err(Failure::Damage(format!("its log lacks the committed entry {next}")));
+            return Err(ReplicaFailure::Damage(format!("its log lacks the committed entry {next}")));
         }
         machine.apply(&entries, outcomes)?;
         next += entries.len() as u64;

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use quorate_core::Refusal;
 use quorate_core::log::next_index;
 
-use super::Replica;
-use crate::fleet::context::{Caller, Reader, Shared};
-use crate::fleet::entry::{Head, Kind, LeaderId};
-use crate::fleet::wire::{Call, Outcome};
+use super::GroupReplica;
+use crate::fleet::context::{CallOrigin, DriverContext, Reader};
+use crate::fleet::entry::{EntryHeader, EntryKind, LeaderId};
+use crate::fleet::wire::{CallOutcome, LeaderCall};
 
 /// Maximum entries of a group that are not applied, and maximum reads that wait for its quorum.
 pub(super) const WAITING_MAX: u64 = 8192;
@@ -15,20 +15,20 @@ pub(super) const WAITING_MAX: u64 = 8192;
 /// Maximum bytes that wait for the disk before leaders accept no more commands.
 const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
-impl Replica {
-    pub(crate) fn call(&mut self, shared: &mut Shared, call: Call, caller: Caller) {
+impl GroupReplica {
+    pub(crate) fn call(&mut self, shared: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
         match call {
-            Call::Propose { proposal, frees_space } => match self.refusal(shared, frees_space) {
+            LeaderCall::Propose { proposal, frees_space } => match self.refusal(shared, frees_space) {
                 Some(refusal) => shared.tell(caller, refusal),
-                None => self.propose(shared, Kind::Command { frees_space }, &proposal, caller),
+                None => self.propose(shared, EntryKind::Command { frees_space }, &proposal, caller),
             },
-            Call::Seal => self.propose(shared, Kind::Seal, &Bytes::new(), caller),
-            Call::ReadIndex { by_lease } => self.read(shared, by_lease, caller),
+            LeaderCall::Seal => self.propose(shared, EntryKind::Seal, &Bytes::new(), caller),
+            LeaderCall::ReadIndex { by_lease } => self.read(shared, by_lease, caller),
         }
     }
 
     /// Why this replica accepts no command now.
-    fn refusal(&mut self, shared: &Shared, frees_space: bool) -> Option<Outcome> {
+    fn refusal(&mut self, shared: &DriverContext, frees_space: bool) -> Option<CallOutcome> {
         if let Some(refusal) = self.core.refusal(shared.now) {
             return Some(outcome_of(&refusal));
         }
@@ -40,23 +40,23 @@ impl Replica {
         }
         let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));
         if shared.is_stalled {
-            Some(Outcome::NotLeader(None))
+            Some(CallOutcome::NotLeader(None))
         } else if unapplied >= WAITING_MAX || log.queued_bytes() >= QUEUED_BYTES_MAX {
-            Some(Outcome::Busy)
+            Some(CallOutcome::Busy)
         } else if frees_space {
             None
         } else if bytes > max {
-            Some(Outcome::OverQuota { bytes, max })
+            Some(CallOutcome::OverQuota { bytes, max })
         } else {
             self.space_refusal(shared)
         }
     }
 
-    fn propose(&mut self, shared: &mut Shared, kind: Kind, proposal: &[u8], caller: Caller) {
+    fn propose(&mut self, shared: &mut DriverContext, kind: EntryKind, proposal: &[u8], caller: CallOrigin) {
         match self.core.propose(shared.now, 1) {
             Ok(id) => {
                 shared.counters.proposals += 1;
-                self.unwritten.push_back(Head { id, kind }.entry(proposal));
+                self.unwritten.push_back(EntryHeader { id, kind }.entry(proposal));
                 self.proposers.push_back((id.index, caller));
             }
             Err(refusal) => shared.tell(caller, outcome_of(&refusal)),
@@ -64,7 +64,7 @@ impl Replica {
     }
 
     /// Sends the outcomes of applied entries to their callers. The index identifies a caller, because a step down removes all callers.
-    pub(super) fn tell_proposers(&mut self, shared: &mut Shared, outcomes: Vec<(u64, Outcome)>) {
+    pub(super) fn tell_proposers(&mut self, shared: &mut DriverContext, outcomes: Vec<(u64, CallOutcome)>) {
         for (index, outcome) in outcomes {
             if self.proposers.front().is_some_and(|(awaited, _)| *awaited == index)
                 && let Some((_, caller)) = self.proposers.pop_front()
@@ -77,14 +77,14 @@ impl Replica {
         }
     }
 
-    fn read(&mut self, shared: &mut Shared, by_lease: bool, caller: Caller) {
+    fn read(&mut self, shared: &mut DriverContext, by_lease: bool, caller: CallOrigin) {
         match self.core.read() {
             Err(refusal) => shared.tell(caller, outcome_of(&refusal)),
             Ok(read) if by_lease && self.core.read_leased(shared.now, None) => {
                 self.core.pass_commit_on();
-                shared.tell(caller, Outcome::Index(read.log_id.index));
+                shared.tell(caller, CallOutcome::Index(read.log_id.index));
             }
-            Ok(_) if self.reads.len() as u64 >= WAITING_MAX => shared.tell(caller, Outcome::Busy),
+            Ok(_) if self.reads.len() as u64 >= WAITING_MAX => shared.tell(caller, CallOutcome::Busy),
             Ok(read) => {
                 // A reader on a follower waits until that knows of the commit.
                 self.core.pass_commit_on();
@@ -102,12 +102,12 @@ impl Replica {
         self.readers.push((end, reader));
     }
 
-    pub(super) fn serve_reads(&mut self, shared: &mut Shared) {
+    pub(super) fn serve_reads(&mut self, shared: &mut DriverContext) {
         while let Some((read, _)) = self.reads.front() {
             let outcome = match self.core.read_confirmed(read) {
-                Some(true) => Outcome::Index(read.log_id.index),
+                Some(true) => CallOutcome::Index(read.log_id.index),
                 Some(false) if self.core.lease_is_valid(shared.now) => break,
-                _ => Outcome::NotLeader(None),
+                _ => CallOutcome::NotLeader(None),
             };
             if let Some((_, caller)) = self.reads.pop_front() {
                 shared.tell(caller, outcome);
@@ -121,11 +121,11 @@ impl Replica {
     }
 }
 
-fn outcome_of(refusal: &Refusal<LeaderId>) -> Outcome {
+fn outcome_of(refusal: &Refusal<LeaderId>) -> CallOutcome {
     match refusal {
-        Refusal::NotLeader(leader) => Outcome::NotLeader(leader.map(|seat| seat.node)),
-        Refusal::Transferring(to) => Outcome::NotLeader(Some(to.node)),
-        Refusal::LeaseExpired => Outcome::NotLeader(None),
-        Refusal::LogFull => Outcome::NoSpace,
+        Refusal::NotLeader(leader) => CallOutcome::NotLeader(leader.map(|seat| seat.node)),
+        Refusal::Transferring(to) => CallOutcome::NotLeader(Some(to.node)),
+        Refusal::LeaseExpired => CallOutcome::NotLeader(None),
+        Refusal::LogFull => CallOutcome::NoSpace,
     }
 }

@@ -12,9 +12,9 @@
 use quorate_core::Time;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::Replica;
-use crate::fleet::context::Shared;
-use crate::fleet::entry::Seat;
+use super::GroupReplica;
+use crate::fleet::context::DriverContext;
+use crate::fleet::entry::ReplicaId;
 
 /// Maximum replicas of a node with vote requests in flight.
 pub(crate) const CAMPAIGNS_MAX: usize = 256;
@@ -31,14 +31,14 @@ pub(super) struct Elections {
     /// Whether vote requests wait for a permit.
     is_queued: bool,
     /// The voters whose responses are missing, and until when they are awaited.
-    unanswered: Vec<Seat>,
+    unanswered: Vec<ReplicaId>,
     awaited_until: Time,
     /// Elections since this replica last knew a leader, and the earliest time for the next one.
     attempts: u32,
     not_before: Time,
 }
 
-impl Replica {
+impl GroupReplica {
     /// When the timer of the protocol is due.
     pub(super) fn deadline(&self) -> Option<Time> {
         let (deadline, elections) = (self.core.deadline()?, &self.elections);
@@ -47,7 +47,7 @@ impl Replica {
     }
 
     /// Sends the vote requests of a campaign to the voters that can be reached, once it is this replica's turn.
-    pub(super) fn campaign(&mut self, shared: &mut Shared) {
+    pub(super) fn campaign(&mut self, shared: &mut DriverContext) {
         self.elections.is_queued = false;
         if self.leads() || self.listed.is_some() {
             return;
@@ -77,7 +77,7 @@ impl Replica {
     }
 
     /// No response to a vote request comes from these voters any more.
-    pub(super) fn stop_awaiting(&mut self, is_settled: impl Fn(&Seat) -> bool) {
+    pub(super) fn stop_awaiting(&mut self, is_settled: impl Fn(&ReplicaId) -> bool) {
         self.elections.unanswered.retain(|voter| !is_settled(voter));
     }
 
@@ -91,10 +91,10 @@ impl Replica {
     }
 
     /// Delays the election after the one that begins now. The first repetition is not delayed.
-    pub(super) fn back_off(&mut self, shared: &Shared) {
+    pub(super) fn back_off(&mut self, shared: &DriverContext) {
         let timeouts =
             2_u32.saturating_pow(self.elections.attempts).saturating_sub(1).min(BACKOFF_TIMEOUTS_MAX);
-        let permille = u32::try_from(shared.setup.site.random() % 1000).unwrap_or(0);
+        let permille = u32::try_from(shared.setup.host.random() % 1000).unwrap_or(0);
         let delay = (self.core.options().election_timeout_max / 1000).saturating_mul(timeouts * permille);
         self.elections.attempts = self.elections.attempts.saturating_add(1);
         self.elections.not_before = shared.now + delay;

@@ -21,16 +21,16 @@ use quorate_core::Time;
 use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
 use quorate_core::quorum::Quorum;
 
-use super::Replica;
+use super::GroupReplica;
 use crate::api::member::NodeId;
-use crate::fleet::context::Shared;
-use crate::fleet::entry::{Key, Seat, Vote};
-use crate::fleet::links::{Links, PipeId};
-use crate::fleet::wire::Response;
+use crate::fleet::context::DriverContext;
+use crate::fleet::entry::{Key, ReplicaId, Vote};
+use crate::fleet::links::{Links, StreamId};
+use crate::fleet::wire::LinkResponse;
 
 /// Another member, as its leader sees it.
-pub(super) struct Peer {
-    pub(super) seat: Seat,
+pub(super) struct Follower {
+    pub(super) seat: ReplicaId,
     /// The number of the first heartbeat that may have put the group on the list.
     pub(super) offered: Option<u64>,
     /// The heartbeat that beats repeat, with the time of the last one that was acknowledged.
@@ -46,7 +46,7 @@ pub(super) struct Peer {
 
 /// A follower's place on a list.
 pub(super) struct Listed {
-    pipe: PipeId,
+    pipe: StreamId,
     vote: Vote,
     /// The last beat that the replica has heard.
     heard: Time,
@@ -54,13 +54,13 @@ pub(super) struct Listed {
     last_beat: Option<Time>,
 }
 
-impl Peer {
+impl Follower {
     pub(super) fn is_listed(&self) -> bool {
         self.listed.is_some()
     }
 
     /// Takes the group of the leader `key` off the list.
-    pub(super) fn unlist(&mut self, shared: &mut Shared, key: Key) {
+    pub(super) fn unlist(&mut self, shared: &mut DriverContext, key: Key) {
         self.listed = None;
         if self.offered.take().is_some() {
             shared.links.unlist(self.seat, key);
@@ -68,9 +68,9 @@ impl Peer {
     }
 }
 
-impl Replica {
+impl GroupReplica {
     /// Lets the protocol hear the last beat, or the last response to one, and then that their pipe has ended. Rules 1, 3, 4 and 6.
-    pub(super) fn hear_beats(&mut self, shared: &mut Shared) {
+    pub(super) fn hear_beats(&mut self, shared: &mut DriverContext) {
         if let Some(listed) = &mut self.listed
             && let Some(heard) = listed.last_beat.or_else(|| shared.links.heard(listed.pipe))
             && heard > listed.heard
@@ -97,7 +97,7 @@ impl Replica {
     }
 
     /// Leaves the lists on which this replica must not stay. Rules 2 and 5.
-    pub(super) fn tend_lists(&mut self, shared: &mut Shared) {
+    pub(super) fn tend_lists(&mut self, shared: &mut DriverContext) {
         if self.listed.as_ref().is_some_and(|listed| listed.vote != *self.core.vote()) {
             self.leave_list(shared);
         }
@@ -112,7 +112,7 @@ impl Replica {
         });
         for (&seat, _) in leader.peers() {
             if self.peer_at(seat).is_none() {
-                self.peers.push(Peer {
+                self.peers.push(Follower {
                     seat,
                     offered: None,
                     listed: None,
@@ -125,22 +125,23 @@ impl Replica {
         }
     }
 
-    pub(super) fn sends_heartbeats(&self, shared: &Shared) -> bool {
+    pub(super) fn sends_heartbeats(&self, shared: &DriverContext) -> bool {
         let leader = self.core.leading().filter(|_| !shared.is_stalled);
         leader.is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
     }
 
     /// Whether the beats and the state of the links tell this replica all that its timer would.
-    pub(super) fn is_resting(&self, shared: &mut Shared) -> bool {
+    pub(super) fn is_resting(&self, shared: &mut DriverContext) -> bool {
         if self.core.leading().is_none() {
             return self.listed.is_some();
         }
-        let is_listed = |seat: &Seat| self.peers.iter().any(|peer| peer.seat == *seat && peer.is_listed());
+        let is_listed =
+            |seat: &ReplicaId| self.peers.iter().any(|peer| peer.seat == *seat && peer.is_listed());
         let members = &self.core.effective_membership().membership;
         let preferred = self.plan.as_ref().and_then(|plan| plan.seat(plan.placement.preferred?));
         // A link that comes up gives all its groups a turn.
         let mut needs_no_heartbeat =
-            |peer: &Peer| peer.is_listed() || shared.links.to(peer.seat.node).is_none();
+            |peer: &Follower| peer.is_listed() || shared.links.to(peer.seat.node).is_none();
         self.peers.iter().all(|peer| peer.paused_until.is_none() && needs_no_heartbeat(peer))
             && members.is_quorum(Quorum::Write, |seat| seat == self.core.id() || is_listed(seat))
             && self.sends_heartbeats(shared)
@@ -152,16 +153,16 @@ impl Replica {
 
     // --- The leader's end.
 
-    fn peer_at(&self, seat: Seat) -> Option<usize> {
+    fn peer_at(&self, seat: ReplicaId) -> Option<usize> {
         self.peers.iter().position(|peer| peer.seat == seat)
     }
 
-    pub(super) fn peer(&mut self, seat: Seat) -> Option<&mut Peer> {
+    pub(super) fn peer(&mut self, seat: ReplicaId) -> Option<&mut Follower> {
         self.peers.iter_mut().find(|peer| peer.seat == seat)
     }
 
     /// The heartbeat with this number has put the group on the list, unless this leader has taken it off since.
-    pub(super) fn note_listed(&mut self, seat: Seat, number: u64, ticket: Ticket) {
+    pub(super) fn note_listed(&mut self, seat: ReplicaId, number: u64, ticket: Ticket) {
         if let Some(peer) = self.peer(seat).filter(|peer| peer.offered.is_some_and(|first| first <= number)) {
             peer.listed = Some(ticket);
         }
@@ -169,7 +170,7 @@ impl Replica {
 
     /// The follower with this key on the node `host` has left the list.
     pub(crate) fn note_unlisted(&mut self, links: &Links, host: NodeId, key: Key) {
-        let is_it = |peer: &&mut Peer| peer.seat.since == key && links.host(peer.seat.node) == host;
+        let is_it = |peer: &&mut Follower| peer.seat.since == key && links.host(peer.seat.node) == host;
         if let Some(peer) = self.peers.iter_mut().find(is_it) {
             peer.listed = None;
         }
@@ -195,7 +196,7 @@ impl Replica {
     // --- The follower's end.
 
     /// Joins the list of the pipe on which a heartbeat of the current leader has just arrived.
-    pub(super) fn join_list(&mut self, shared: &mut Shared, pipe: PipeId) {
+    pub(super) fn join_list(&mut self, shared: &mut DriverContext, pipe: StreamId) {
         let vote = *self.core.vote();
         if self.listed.as_ref().is_some_and(|listed| (listed.pipe, listed.vote) != (pipe, vote)) {
             self.leave_list(shared);
@@ -204,21 +205,21 @@ impl Replica {
         self.end_campaign();
     }
 
-    pub(super) fn leave_list(&mut self, shared: &mut Shared) {
+    pub(super) fn leave_list(&mut self, shared: &mut DriverContext) {
         if let Some(Listed { pipe, vote, .. }) = self.listed.take() {
             shared
                 .links
-                .respond(pipe, &Response::Unlist { to: vote.leader_id.node_id.since, from: self.key() });
+                .respond(pipe, &LinkResponse::Unlist { to: vote.leader_id.node_id.since, from: self.key() });
         }
     }
 
     /// The leader with this key has taken the group off the list of a pipe.
-    pub(crate) fn lose_list(&mut self, pipe: PipeId, leader: Key) {
+    pub(crate) fn lose_list(&mut self, pipe: StreamId, leader: Key) {
         self.listed.take_if(|listed| (listed.pipe, listed.vote.leader_id.node_id.since) == (pipe, leader));
     }
 
     /// A pipe ends, whose last beat arrived at `heard`. Returns whether this follower is on its list; its next step then leaves it.
-    pub(crate) fn lose_pipe(&mut self, pipe: PipeId, heard: Time) -> bool {
+    pub(crate) fn lose_pipe(&mut self, pipe: StreamId, heard: Time) -> bool {
         let listed = self.listed.as_mut().filter(|listed| listed.pipe == pipe);
         listed.map(|listed| listed.last_beat = Some(heard)).is_some()
     }

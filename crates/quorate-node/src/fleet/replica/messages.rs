@@ -9,21 +9,21 @@ use quorate_core::message::{
 };
 use quorate_core::work::{self, SendAppend};
 
-use super::Replica;
-use crate::fleet::context::{APPEND_BYTES_MAX, Caller, Done, Shared};
-use crate::fleet::entry::{Head, Kind, LeaderId, LogId, Placed, Seat, Vote};
-use crate::fleet::failure::Failure;
-use crate::fleet::links::{Asked, Asker, Sent};
-use crate::fleet::wire::{Answer, Ask};
+use super::GroupReplica;
+use crate::fleet::context::{APPEND_BYTES_MAX, CallOrigin, DriverContext, JobResult};
+use crate::fleet::entry::{EntryHeader, EntryKind, LeaderId, LogId, Placed, ReplicaId, Vote};
+use crate::fleet::failure::ReplicaFailure;
+use crate::fleet::links::{Asker, PendingRequest, SentRequest};
+use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
 
 /// Answers that may wait for the disk before further heartbeats and vote requests are refused. The leader's window limits the others.
 const ANSWERS_WAITING_MAX: usize = 64;
 
-impl Replica {
+impl GroupReplica {
     // --- Sending.
 
     /// Sends the requests that are ready, and of the entries one request for each peer.
-    pub(super) fn send(&mut self, shared: &mut Shared) {
+    pub(super) fn send(&mut self, shared: &mut DriverContext) {
         self.campaign(shared);
         for at in 0..self.peers.len() {
             let Some((peer, is_paused)) =
@@ -50,17 +50,23 @@ impl Replica {
         }
     }
 
-    pub(super) fn ask(&self, shared: &mut Shared, peer: Seat, ask: Ask, request: Sent) -> Option<u64> {
-        shared.links.ask(peer, ask, Asked::Raft { key: self.key(), peer, request })
+    pub(super) fn ask(
+        &self,
+        shared: &mut DriverContext,
+        peer: ReplicaId,
+        ask: ReplicaRequest,
+        request: SentRequest,
+    ) -> Option<u64> {
+        shared.links.ask(peer, ask, PendingRequest::Raft { key: self.key(), peer, request })
     }
 
-    pub(super) fn send_ask(&mut self, shared: &mut Shared, peer: Seat) {
+    pub(super) fn send_ask(&mut self, shared: &mut DriverContext, peer: ReplicaId) {
         let (request, is_pre_vote) = match self.core.next_ask(&peer) {
             None => return,
             Some(work::Ask::PreVote(request)) => (request, true),
             Some(work::Ask::Vote(request)) => (request, false),
             Some(work::Ask::Transfer(Transfer { from, to, last })) => {
-                self.ask(shared, peer, Ask::Transfer { from, to, last }, Sent::Transfer);
+                self.ask(shared, peer, ReplicaRequest::Transfer { from, to, last }, SentRequest::Transfer);
                 return;
             }
         };
@@ -68,12 +74,12 @@ impl Replica {
         self.ask(
             shared,
             peer,
-            Ask::Vote { vote, last, is_pre_vote, is_transfer },
-            Sent::Vote { vote, is_pre_vote },
+            ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer },
+            SentRequest::Vote { vote, is_pre_vote },
         );
     }
 
-    fn send_heartbeat(&mut self, shared: &mut Shared, seat: Seat) {
+    fn send_heartbeat(&mut self, shared: &mut DriverContext, seat: ReplicaId) {
         let (key, is_coalesced) =
             (self.key(), self.reads.is_empty() && self.peer(seat).is_some_and(|peer| peer.is_listed()));
         if !is_coalesced && !shared.links.to(seat.node).is_some_and(|link| link.heartbeats.has_room_for(key))
@@ -86,14 +92,18 @@ impl Replica {
             return;
         }
         shared.counters.heartbeats += 1;
-        let ask = Ask::Heartbeat { vote: heartbeat.vote, prev: heartbeat.prev, commit: heartbeat.commit };
-        let number = self.ask(shared, seat, ask, Sent::Heartbeat(heartbeat.ticket));
+        let ask = ReplicaRequest::Heartbeat {
+            vote: heartbeat.vote,
+            prev: heartbeat.prev,
+            commit: heartbeat.commit,
+        };
+        let number = self.ask(shared, seat, ask, SentRequest::Heartbeat(heartbeat.ticket));
         if let Some(peer) = self.peer(seat) {
             peer.offered = peer.offered.or(number);
         }
     }
 
-    fn send_append(&mut self, shared: &mut Shared, peer: Seat) {
+    fn send_append(&mut self, shared: &mut DriverContext, peer: ReplicaId) {
         let key = self.key();
         if !shared.links.to(peer.node).is_some_and(|link| link.entries.has_room_for(key)) {
             return;
@@ -112,8 +122,8 @@ impl Replica {
                 shared.run(key, move || {
                     let (ticket, first) = (append.ticket, Some(append.first));
                     Ok(match log.read(key, range, APPEND_BYTES_MAX) {
-                        Ok(entries) => Done::Read { peer, append, entries },
-                        Err(error) => Done::Unread { peer, ticket, first, failure: error.into() },
+                        Ok(entries) => JobResult::Read { peer, append, entries },
+                        Err(error) => JobResult::Unread { peer, ticket, first, failure: error.into() },
                     })
                 });
             }
@@ -124,25 +134,25 @@ impl Replica {
     /// Handles entries from the index `first` on, or with `None` a snapshot, that could not be read for a peer.
     pub(super) fn unread(
         &mut self,
-        shared: &Shared,
-        (peer, ticket): (Seat, Ticket),
+        shared: &DriverContext,
+        (peer, ticket): (ReplicaId, Ticket),
         first: Option<u64>,
-        failure: Failure,
+        failure: ReplicaFailure,
     ) {
-        self.pause(shared, peer, &ticket, &Answer::Refused);
+        self.pause(shared, peer, &ticket, &ReplicaResponse::Refused);
         match failure {
-            Failure::Transient(cause) => {
+            ReplicaFailure::Transient(cause) => {
                 tracing::debug!(group = self.group, cause, "cannot read for a peer; trying again")
             }
-            Failure::Damage(cause) => self.repair(first, cause),
-            fatal @ Failure::Fatal(_) => self.fail(fatal),
+            ReplicaFailure::Damage(cause) => self.repair(first, cause),
+            fatal @ ReplicaFailure::Fatal(_) => self.fail(fatal),
         }
     }
 
     pub(super) fn send_entries(
         &mut self,
-        shared: &mut Shared,
-        peer: Seat,
+        shared: &mut DriverContext,
+        peer: ReplicaId,
         append: &SendAppend<LeaderId>,
         entries: Vec<Bytes>,
     ) {
@@ -157,8 +167,8 @@ impl Replica {
         self.ask(
             shared,
             peer,
-            Ask::Append { vote, prev, commit, entries },
-            Sent::Append { ticket, prev, bytes },
+            ReplicaRequest::Append { vote, prev, commit, entries },
+            SentRequest::Append { ticket, prev, bytes },
         );
         if self.core.peer_ready(&peer).append {
             shared.ready.push(self.key());
@@ -168,58 +178,71 @@ impl Replica {
     /// Takes the answer to the request with this number.
     pub(crate) fn answered(
         &mut self,
-        shared: &mut Shared,
-        (peer, number): (Seat, u64),
-        request: Sent,
-        answer: Answer,
+        shared: &mut DriverContext,
+        (peer, number): (ReplicaId, u64),
+        request: SentRequest,
+        answer: ReplicaResponse,
     ) {
         let now = shared.now;
         match &request {
-            Sent::Vote { .. } => self.stop_awaiting(|voter| *voter == peer),
+            SentRequest::Vote { .. } => self.stop_awaiting(|voter| *voter == peer),
             // A probe without entries, or a part of a snapshot, says nothing about the peer's space.
-            Sent::Append { bytes: 1.., .. } if matches!(answer, Answer::Matched(_)) => self.note_stored(peer),
-            Sent::Snapshot(_) if matches!(answer, Answer::Installed(_)) => self.note_stored(peer),
+            SentRequest::Append { bytes: 1.., .. } if matches!(answer, ReplicaResponse::Matched(_)) => {
+                self.note_stored(peer)
+            }
+            SentRequest::Snapshot(_) if matches!(answer, ReplicaResponse::Installed(_)) => {
+                self.note_stored(peer)
+            }
             _ => {}
         }
         match (request, answer) {
-            (Sent::Vote { vote: asked, is_pre_vote }, Answer::Vote { vote, is_granted, last }) => {
+            (
+                SentRequest::Vote { vote: asked, is_pre_vote },
+                ReplicaResponse::Vote { vote, is_granted, last },
+            ) => {
                 let reply = VoteReply { vote, granted: is_granted, last };
                 if is_pre_vote {
-                    self.core.pre_vote_answer(now, shared.setup.site.random(), &peer, &asked, &reply);
+                    self.core.pre_vote_answer(now, shared.setup.host.random(), &peer, &asked, &reply);
                 } else {
                     self.core.vote_answer(now, &peer, &asked, &reply);
                 }
             }
-            (Sent::Vote { .. } | Sent::Transfer, _) => {}
-            (Sent::Heartbeat(ticket), answer) => {
-                if answer == Answer::Listed {
+            (SentRequest::Vote { .. } | SentRequest::Transfer, _) => {}
+            (SentRequest::Heartbeat(ticket), answer) => {
+                if answer == ReplicaResponse::Listed {
                     self.note_listed(peer, number, ticket);
                 }
                 self.core.heartbeat_answer(now, &peer, &ticket, answer.into_append_reply().as_ref());
             }
-            (Sent::Append { ticket, prev, .. }, answer) => match answer.clone().into_append_reply() {
+            (SentRequest::Append { ticket, prev, .. }, answer) => match answer.clone().into_append_reply() {
                 Some(reply) => self.core.append_answer(now, &peer, &ticket, prev.as_ref(), &reply),
                 None => self.pause(shared, peer, &ticket, &answer),
             },
-            (Sent::Snapshot(sending), answer) => self.part_answered(shared, peer, sending, &answer),
+            (SentRequest::Snapshot(sending), answer) => self.part_answered(shared, peer, sending, &answer),
         }
     }
 
     /// Gives up the requests in flight to a peer, and waits before the next one.
     ///
     /// Space does not come back soon, and each attempt may send a whole snapshot. So the wait for it doubles.
-    pub(super) fn pause(&mut self, shared: &Shared, seat: Seat, ticket: &Ticket, answer: &Answer) {
+    pub(super) fn pause(
+        &mut self,
+        shared: &DriverContext,
+        seat: ReplicaId,
+        ticket: &Ticket,
+        answer: &ReplicaResponse,
+    ) {
         self.core.peer_lost(&seat, ticket);
         let Some(peer) = self.peer(seat).filter(|peer| peer.paused_until.is_none()) else { return };
         let mut wait = Duration::ZERO;
-        if *answer == Answer::NO_SPACE {
+        if *answer == ReplicaResponse::NO_SPACE {
             wait = shared.setup.backoff(peer.refusals);
             (peer.lacks_space, peer.refusals) = (true, peer.refusals.saturating_add(1));
         }
         peer.paused_until = Some(shared.now + wait);
     }
 
-    fn note_stored(&mut self, seat: Seat) {
+    fn note_stored(&mut self, seat: ReplicaId) {
         if let Some(peer) = self.peer(seat) {
             (peer.lacks_space, peer.refusals) = (false, 0);
         }
@@ -228,92 +251,100 @@ impl Replica {
     // --- Receiving.
 
     /// Handles a request of another node. The driver collects the parts of snapshots.
-    pub(crate) fn receive(&mut self, shared: &mut Shared, asker: Asker, ask: Ask) {
+    pub(crate) fn receive(&mut self, shared: &mut DriverContext, asker: Asker, ask: ReplicaRequest) {
         let now = shared.now;
         match ask {
             // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.
-            Ask::Vote { .. } if shared.is_stalled => shared.answer(asker, Answer::Refused),
-            Ask::Vote { vote, last, is_pre_vote, is_transfer } => {
+            ReplicaRequest::Vote { .. } if shared.is_stalled => {
+                shared.answer(asker, ReplicaResponse::Refused)
+            }
+            ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer } => {
                 let request = VoteRequest { vote, last, transfer: is_transfer };
                 let Reply { message: VoteReply { vote, granted, last }, after } = match is_pre_vote {
                     true => Reply { message: self.core.pre_vote(now, &request), after: 0 },
                     false => self.core.vote_request(now, &request),
                 };
-                self.answer_after(shared, after, asker, Answer::Vote { vote, is_granted: granted, last });
+                self.answer_after(
+                    shared,
+                    after,
+                    asker,
+                    ReplicaResponse::Vote { vote, is_granted: granted, last },
+                );
             }
-            Ask::Transfer { from, to, last } => {
+            ReplicaRequest::Transfer { from, to, last } => {
                 let transfer = Transfer { from, to, last };
                 self.core.transfer_request(&transfer);
                 if to == self.seat() && !shared.is_leaving {
                     self.taking_over =
                         Some(Box::new((transfer, now + self.core.options().election_timeout_min)));
                 }
-                shared.answer(asker, Answer::Received);
+                shared.answer(asker, ReplicaResponse::Received);
             }
-            Ask::Heartbeat { vote, prev, commit } => {
+            ReplicaRequest::Heartbeat { vote, prev, commit } => {
                 let (entries, memberships) = (EntryIds::empty(next_index(prev.as_ref())), Vec::new());
                 let reply = self.core.append(now, &Append { vote, prev, entries, memberships, commit }).reply;
                 if matches!(reply.message, AppendReply::Success(_)) && reply.after <= self.core.flushed_seq()
                 {
                     self.join_list(shared, asker.pipe);
-                    shared.answer(asker, Answer::Listed);
+                    shared.answer(asker, ReplicaResponse::Listed);
                 } else {
                     self.answer_after(shared, reply.after, asker, reply.message.into());
                 }
             }
-            Ask::Append { vote, prev, commit, entries } => {
+            ReplicaRequest::Append { vote, prev, commit, entries } => {
                 match self.append(shared, vote, prev, commit, entries) {
                     // The leader matches answers to its requests by their order.
                     Ok(reply) => self.answers.push_back((reply.after, asker, reply.message.into())),
                     Err(refusal) => shared.answer(asker, refusal),
                 }
             }
-            Ask::Snapshot { .. } => shared.answer(asker, Answer::Refused),
-            Ask::Call(call) => self.call(shared, call, Caller::There(asker)),
+            ReplicaRequest::Snapshot { .. } => shared.answer(asker, ReplicaResponse::Refused),
+            ReplicaRequest::Call(call) => self.call(shared, call, CallOrigin::There(asker)),
         }
     }
 
     /// Answers once a write is durable.
     pub(super) fn answer_after(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut DriverContext,
         after: WriteSeq,
         asker: Asker,
-        answer: Answer,
+        answer: ReplicaResponse,
     ) {
         if after <= self.core.flushed_seq() {
             shared.answer(asker, answer);
         } else if self.answers.len() < ANSWERS_WAITING_MAX {
             self.answers.push_back((after, asker, answer));
         } else {
-            shared.answer(asker, Answer::Refused);
+            shared.answer(asker, ReplicaResponse::Refused);
         }
     }
 
     /// Takes a leader's entries. Refuses them if they cannot be read, or if there is no space for them.
     fn append(
         &mut self,
-        shared: &Shared,
+        shared: &DriverContext,
         vote: Vote,
         prev: Option<LogId>,
         commit: Option<LogId>,
         entries: Vec<Bytes>,
-    ) -> Result<Reply<AppendReply<LeaderId>>, Answer> {
+    ) -> Result<Reply<AppendReply<LeaderId>>, ReplicaResponse> {
         let first = next_index(prev.as_ref());
         let (mut ids, mut memberships, mut followed) = (EntryIds::empty(first), Vec::new(), Vec::new());
         let mut needs_space = false;
         for entry in &entries {
-            let (Head { id, kind }, _) = Head::of(entry).map_err(|_| Answer::Refused)?;
-            ids.push(id).map_err(|_| Answer::Refused)?;
-            needs_space |= kind == Kind::Command { frees_space: false };
-            if let Kind::Members(members) = kind {
+            let (EntryHeader { id, kind }, _) =
+                EntryHeader::of(entry).map_err(|_| ReplicaResponse::Refused)?;
+            ids.push(id).map_err(|_| ReplicaResponse::Refused)?;
+            needs_space |= kind == EntryKind::Command { frees_space: false };
+            if let EntryKind::Members(members) = kind {
                 memberships.push(Placed::new(Some(id), members.membership()));
                 followed.push((Some(id), members.plan));
             }
         }
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
         if needs_space && !self.has_space_for(shared, bytes, first..ids.end(), commit.as_ref()) {
-            return Err(Answer::NO_SPACE);
+            return Err(ReplicaResponse::NO_SPACE);
         }
         let appended =
             self.core.append(shared.now, &Append { vote, prev, entries: ids, memberships, commit });

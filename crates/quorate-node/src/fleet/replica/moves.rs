@@ -9,19 +9,19 @@
 use std::sync::Arc;
 
 use quorate_core::log::next_index;
-use quorate_core::{Mode, Standing};
+use quorate_core::{Mode, VoterAttributes};
 
-use super::Replica;
-use crate::fleet::catalog::{CatalogMachine, Change, Plan};
-use crate::fleet::context::Shared;
-use crate::fleet::entry::{Head, Kind, LogId, Members, Seat};
-use crate::state::command::Command;
+use super::GroupReplica;
+use crate::fleet::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
+use crate::fleet::context::DriverContext;
+use crate::fleet::entry::{EntryHeader, EntryKind, GroupMembership, LogId, ReplicaId};
+use crate::state::command::LogCommand;
 
 /// Maximum entries by which a member may lag to count as ready for its vote.
 const LAG_MAX: u64 = 1000;
 
-impl Replica {
-    pub(crate) fn set_plan(&mut self, plan: Arc<Plan>) {
+impl GroupReplica {
+    pub(crate) fn set_plan(&mut self, plan: Arc<GroupPlan>) {
         self.plan = Some(plan);
         self.set_preference();
     }
@@ -31,7 +31,8 @@ impl Replica {
         let plan = self.plan.as_ref().filter(|_| self.core.leading().is_some());
         let preferred = plan.and_then(|plan| plan.seat(plan.placement.preferred?));
         let other = preferred.filter(|seat| seat != self.core.id());
-        self.core.set_standings(other.map(|seat| (seat, Standing { log_only: false, priority: 1 })));
+        self.core
+            .set_voter_attributes(other.map(|seat| (seat, VoterAttributes { log_only: false, priority: 1 })));
     }
 
     pub(super) fn note_followed(&mut self, members_at: Option<LogId>, plan: u64) {
@@ -46,13 +47,14 @@ impl Replica {
         is_leaving || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
 
-    pub(super) fn follow_plan(&mut self, shared: &mut Shared) {
+    pub(super) fn follow_plan(&mut self, shared: &mut DriverContext) {
         if self.core.leading().is_none() {
             return;
         }
         if self.machine.is_sealed() {
             // The caller that sealed the group may be gone.
-            return self.report(shared, Change::Remove { group: self.group, generation: self.generation });
+            return self
+                .report(shared, CatalogCommand::Remove { group: self.group, generation: self.generation });
         }
         // The core lets a leader that has become a learner go on leading.
         let learners = self.core.effective_membership().membership.learners();
@@ -69,29 +71,34 @@ impl Replica {
         }
         let (voters, learners) =
             (effective.membership.configs().to_vec(), effective.membership.learners().clone());
-        let current = Members { voters, learners, plan: followed };
+        let current = GroupMembership { voters, learners, plan: followed };
         let next = self.next_members(shared, &plan, &current);
         if next != current {
             if let Ok(id) = self.core.propose_membership(shared.now, next.membership(), None) {
                 self.note_followed(Some(id), next.plan);
-                self.unwritten.push_back(Head { id, kind: Kind::Members(next) }.entry(&[]));
+                self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Members(next) }.entry(&[]));
             }
         } else if next.voters == [plan.seats_of(&plan.placement.voters)] {
-            self.report(shared, Change::Settle { group: self.group, revision: plan.revision });
+            self.report(shared, CatalogCommand::Settle { group: self.group, revision: plan.revision });
         }
     }
 
     /// The next step towards the plan. The current members if there is none, or none yet.
-    fn next_members(&self, shared: &Shared, plan: &Plan, current: &Members) -> Members {
+    fn next_members(
+        &self,
+        shared: &DriverContext,
+        plan: &GroupPlan,
+        current: &GroupMembership,
+    ) -> GroupMembership {
         let wanted = plan.seats_of(&plan.placement.voters);
         let with_voters = |voters: Vec<_>| {
             let all = wanted.iter().copied().chain(plan.seats_of(&plan.placement.learners));
             let learners = all.filter(|seat| !voters.iter().flatten().any(|voter| voter == seat)).collect();
-            Members { voters, learners, plan: plan.revision }
+            GroupMembership { voters, learners, plan: plan.revision }
         };
         let voters = current.voters.last().cloned().unwrap_or_default();
         let uniform = with_voters(vec![voters.clone()]);
-        let ready = |seat: &&Seat| self.is_ready(shared, **seat);
+        let ready = |seat: &&ReplicaId| self.is_ready(shared, **seat);
         let may_change = wanted.difference(&voters).all(|seat| ready(&seat))
             && wanted.iter().filter(ready).count() > wanted.len() / 2;
         if uniform == *current && voters != wanted && may_change {
@@ -104,7 +111,7 @@ impl Replica {
     ///
     /// It must have the last membership, which is newer than the plan. Otherwise a learner that died just before its promotion was
     /// ordered would count, and the joint configuration could wait for it permanently.
-    fn is_ready(&self, shared: &Shared, seat: Seat) -> bool {
+    fn is_ready(&self, shared: &DriverContext, seat: ReplicaId) -> bool {
         let members_at = self.core.effective_membership().log_id;
         let mut peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
         seat == self.seat()
@@ -120,22 +127,22 @@ impl Replica {
     }
 
     /// Proposes a change to the catalog in the background, at most once in an election timeout.
-    fn report(&mut self, shared: &Shared, change: Change) {
+    fn report(&mut self, shared: &DriverContext, change: CatalogCommand) {
         if shared.now < self.report_at {
             return;
         }
-        let (within, engine) = (self.core.options().election_timeout_max, shared.engine.clone());
+        let (within, inner) = (self.core.options().election_timeout_max, shared.inner.clone());
         self.report_at = shared.now + within;
-        let Ok(command) = Command::of::<CatalogMachine<()>>(&change, false) else { return };
-        shared.engine.replica().life().spawn(async move {
-            if let Err(error) = engine.propose(command, None, within).await {
+        let Ok(command) = LogCommand::of::<CatalogMachine<()>>(&change, false) else { return };
+        shared.inner.local.lifecycle().spawn(async move {
+            if let Err(error) = inner.propose(command, None, within).await {
                 tracing::debug!(%error, ?change, "cannot report to the catalog; trying again");
             }
         });
     }
 
     /// Hands leadership to the best voter. Returns whether a handover is in progress.
-    pub(crate) fn hand_over(&mut self, shared: &Shared) -> bool {
+    pub(crate) fn hand_over(&mut self, shared: &DriverContext) -> bool {
         let Some(leader) = self.core.leading() else { return false };
         if leader.transferring_to().is_some() {
             return true;
@@ -144,7 +151,7 @@ impl Replica {
         let ready =
             leader.peers().filter(|(seat, _)| members.is_voter(seat) && self.is_ready(shared, **seat));
         // Among equals, the groups spread over the nodes.
-        let spread = |seat: &Seat| (seat.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let spread = |seat: &ReplicaId| (seat.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let best = ready.max_by_key(|(seat, progress)| {
             (!shared.links.is_full(seat.node), next_index(progress.matched()), spread(seat))
         });

@@ -9,29 +9,31 @@ use quorate_core::message::EntryIds;
 use quorate_core::{Stored, Time};
 use quorate_log::shared::StoredGroup;
 
-use super::Replica;
-use super::snapshots::Snapshots;
+use super::GroupReplica;
+use super::snapshots::ReplicaSnapshots;
 use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
-use crate::fleet::entry::{DAMAGED, Head, Kind, Label, LeaderId, LogId, Members, Placed, Vote, extend};
-use crate::fleet::failure::Failure;
-use crate::fleet::replica_state::Machine;
+use crate::fleet::entry::{
+    DAMAGED, EntryHeader, EntryKind, GroupMembership, Label, LeaderId, LogId, Placed, Vote, extend,
+};
+use crate::fleet::failure::ReplicaFailure;
+use crate::fleet::replica_state::ReplicaState;
 use crate::state::command::decode;
 
 /// What the log and the snapshot hold, besides the state.
 #[derive(Default)]
-struct Found {
+struct RecoveredLog {
     vote: Option<Vote>,
     log: Log<LeaderId>,
     snapshot: Option<(LogId, u64)>,
     /// The memberships in the log that are not applied.
-    members: Vec<(Option<LogId>, Members)>,
+    members: Vec<(Option<LogId>, GroupMembership)>,
 }
 
-impl Replica {
+impl GroupReplica {
     /// A replica without vote and entries.
     pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
-        let machine = Machine::new(&setup.new_state, label.group, label.founders.clone())?;
-        Ok(Self::new(setup, now, label, machine, Found::default()))
+        let machine = ReplicaState::new(&setup.new_state, label.group, label.founders.clone())?;
+        Ok(Self::new(setup, now, label, machine, RecoveredLog::default()))
     }
 
     /// The first replica of a group that begins with a state. Its snapshot of `bytes` bytes is on the disk, and ends at `last`.
@@ -39,21 +41,29 @@ impl Replica {
         setup: &Setup,
         now: Time,
         label: &Label,
-        machine: Machine,
+        machine: ReplicaState,
         (last, bytes): (LogId, u64),
     ) -> Box<Self> {
-        let found =
-            Found { log: Log::new(Some(last), []), snapshot: Some((last, bytes)), ..Found::default() };
+        let found = RecoveredLog {
+            log: Log::new(Some(last), []),
+            snapshot: Some((last, bytes)),
+            ..RecoveredLog::default()
+        };
         Self::new(setup, now, label, machine, found)
     }
 
     /// Loads the snapshot, and applies the entries that are known to be committed. Blocks.
-    pub(crate) fn open(setup: &Setup, label: &Label, stored: &StoredGroup) -> Result<Box<Self>, Failure> {
+    pub(crate) fn open(
+        setup: &Setup,
+        label: &Label,
+        stored: &StoredGroup,
+    ) -> Result<Box<Self>, ReplicaFailure> {
         if stored.vote.as_deref() == Some(DAMAGED) {
-            return Err(Failure::Damage("records of its log were lost".to_owned()));
+            return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
-        let machine = Machine::new(&setup.new_state, label.group, label.founders.clone())?;
-        let mut found = Found { vote: stored.vote.as_deref().map(decode).transpose()?, ..Found::default() };
+        let machine = ReplicaState::new(&setup.new_state, label.group, label.founders.clone())?;
+        let mut found =
+            RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
         let loaded = match setup.snapshots.load(stored.key) {
             // The log still has all entries.
             Err(error) if error.is_damage() && stored.purged.is_none() => None,
@@ -66,7 +76,7 @@ impl Replica {
         let snapshot = found.snapshot.map(|(last, _)| last);
         let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
         if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
-            return Err(Failure::Damage("its snapshot is missing, or older than its log".to_owned()));
+            return Err(ReplicaFailure::Damage("its snapshot is missing, or older than its log".to_owned()));
         }
         let mut end = stored.end;
         if let Some(last) = snapshot.filter(|last| Some(*last) != purged)
@@ -81,7 +91,7 @@ impl Replica {
         while ids.end() < end {
             let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX)?;
             if entries.is_empty() {
-                return Err(Failure::Damage(format!("its log lacks entry {}", ids.end())));
+                return Err(ReplicaFailure::Damage(format!("its log lacks entry {}", ids.end())));
             }
             for entry in entries {
                 if let Some(last) = snapshot.filter(|_| entry == DAMAGED && ids.end() < covered) {
@@ -90,9 +100,9 @@ impl Replica {
                     (purged, ids) = (Some(last), EntryIds::empty(covered));
                     break;
                 }
-                let Head { id, kind } = head_of(&entry)?;
+                let EntryHeader { id, kind } = head_of(&entry)?;
                 if Some(id) <= purged || ids.push(id).is_err() {
-                    return Err(Failure::Damage(format!(
+                    return Err(ReplicaFailure::Damage(format!(
                         "entry {id} of its log does not follow the one before"
                     )));
                 }
@@ -101,7 +111,7 @@ impl Replica {
                     _ if Some(id.index) <= committed => {
                         machine.apply(std::slice::from_ref::<Bytes>(&entry), &mut Vec::new())?;
                     }
-                    Kind::Members(members) => found.members.push((Some(id), members)),
+                    EntryKind::Members(members) => found.members.push((Some(id), members)),
                     _ => {}
                 }
             }
@@ -110,7 +120,7 @@ impl Replica {
         Ok(Self::new(setup, Time::ZERO, label, machine, found))
     }
 
-    fn new(setup: &Setup, now: Time, label: &Label, machine: Machine, found: Found) -> Box<Self> {
+    fn new(setup: &Setup, now: Time, label: &Label, machine: ReplicaState, found: RecoveredLog) -> Box<Self> {
         let position = machine.position();
         let (applied, of_state) = (position.applied, (position.members_at, position.members.clone()));
         drop(position);
@@ -118,7 +128,8 @@ impl Replica {
         let effective = members.pop();
         // A membership is proposed only when the one before is committed.
         let committed = members.pop().unwrap_or(of_state);
-        let placed = |(id, members): &(Option<LogId>, Members)| Placed::new(*id, members.membership());
+        let placed =
+            |(id, members): &(Option<LogId>, GroupMembership)| Placed::new(*id, members.membership());
         let stored = Stored {
             vote: found.vote,
             log: found.log,
@@ -128,7 +139,7 @@ impl Replica {
             snapshot: found.snapshot.map(|(last, _)| last),
         };
         let followed = std::iter::once(committed).chain(effective).map(|(id, members)| (id, members.plan));
-        let mut snapshots = Snapshots::default();
+        let mut snapshots = ReplicaSnapshots::default();
         snapshots.bytes = found.snapshot.map_or(0, |(_, bytes)| bytes);
         Box::new(Self {
             group: label.group,
@@ -138,7 +149,7 @@ impl Replica {
                 setup.options.clone(),
                 stored,
                 now,
-                setup.site.random(),
+                setup.host.random(),
             ),
             machine: Arc::new(machine),
             plan: None,
@@ -169,7 +180,7 @@ impl Replica {
 ///
 /// A snapshot can be durable before the log is: it was just installed, or its entries were applied while they were written. Another entry
 /// in the place of its last one was not committed, and neither were those after it.
-fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Result<bool, Failure> {
+fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Result<bool, ReplicaFailure> {
     let range = last.index..stored.end.min(last.index.saturating_add(2));
     match setup.log.read(stored.key, range, u64::MAX)?.as_slice() {
         [entry, ..] if entry != DAMAGED => Ok(head_of(entry)?.id == last),
@@ -180,13 +191,13 @@ fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Resul
     }
 }
 
-fn head_of(entry: &[u8]) -> Result<Head, Failure> {
+fn head_of(entry: &[u8]) -> Result<EntryHeader, ReplicaFailure> {
     match entry {
         DAMAGED => Err(lost_entry()),
-        _ => Ok(Head::of(entry)?.0),
+        _ => Ok(EntryHeader::of(entry)?.0),
     }
 }
 
-fn lost_entry() -> Failure {
-    Failure::Damage("an entry of its log was lost".to_owned())
+fn lost_entry() -> ReplicaFailure {
+    ReplicaFailure::Damage("an entry of its log was lost".to_owned())
 }

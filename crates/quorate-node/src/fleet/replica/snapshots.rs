@@ -6,21 +6,21 @@ use quorate_core::{Install, Time};
 use quorate_log::LogError;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::Replica;
-use crate::fleet::context::{Done, Shared, Unstored};
-use crate::fleet::entry::{Key, LogId, Seat, Vote};
-use crate::fleet::failure::Failure;
-use crate::fleet::links::{Asker, PipeId, Sending, Sent};
-use crate::fleet::replica_state::{Frozen, Position};
+use super::GroupReplica;
+use crate::fleet::context::{DriverContext, JobResult, Unstored};
+use crate::fleet::entry::{Key, LogId, ReplicaId, Vote};
+use crate::fleet::failure::ReplicaFailure;
+use crate::fleet::links::{Asker, OutgoingSnapshot, SentRequest, StreamId};
+use crate::fleet::replica_state::{FrozenReplica, ReplicaHeader};
 use crate::fleet::types::GroupId;
-use crate::fleet::wire::{Answer, Ask};
+use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
 use crate::storage::groups_folder::GroupSnapshots;
 
 /// Size of the parts in which a snapshot is sent. One is in flight at a time, so entries of other groups wait little.
 const PART_BYTES: usize = 512 << 10;
 
 #[derive(Default)]
-pub(super) struct Snapshots {
+pub(super) struct ReplicaSnapshots {
     /// Size of the newest one.
     pub(super) bytes: u64,
     /// A job writes the file. A received snapshot waits, or the older one could replace it.
@@ -38,21 +38,21 @@ pub(super) struct Snapshots {
 
 /// A snapshot that is arriving.
 pub(crate) struct Reception {
-    pub(crate) pipe: PipeId,
+    pub(crate) pipe: StreamId,
     pub(crate) vote: Vote,
     pub(crate) bytes: Vec<u8>,
     /// When its last part arrived.
     pub(crate) heard: Time,
 }
 
-impl Snapshots {
+impl ReplicaSnapshots {
     /// When a snapshot that has failed is written again.
     pub(super) fn retry_at(&self, now: Time) -> Option<Time> {
         (self.not_before > now).then_some(self.not_before)
     }
 }
 
-impl Replica {
+impl GroupReplica {
     // --- Building.
 
     /// Removes all applied entries from the log, after a new snapshot if that is needed.
@@ -70,7 +70,7 @@ impl Replica {
     /// The state in memory is intact. A new snapshot of it replaces the old one, and the entries that it has applied.
     pub(crate) fn repair(&mut self, first: Option<u64>, cause: String) {
         if first.is_some_and(|first| !self.has_applied(first)) {
-            return self.fail(Failure::Damage(cause));
+            return self.fail(ReplicaFailure::Damage(cause));
         }
         if !self.snapshots.is_compacting {
             tracing::error!(
@@ -90,18 +90,23 @@ impl Replica {
     }
 
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
-    pub(super) fn freeze(&mut self, shared: &mut Shared) -> bool {
+    pub(super) fn freeze(&mut self, shared: &mut DriverContext) -> bool {
         let is_due = self.core.ready().build && shared.now >= self.snapshots.not_before;
         let place = is_due.then(|| shared.building.enter(self.key())).flatten();
         let Some(place) = place.filter(|_| self.core.next_build()) else { return false };
         let machine = self.machine.clone();
         self.snapshots.is_writing = true;
-        shared.run(self.key(), move || Ok(Done::Frozen(Box::new(machine.freeze()?), place)));
+        shared.run(self.key(), move || Ok(JobResult::Frozen(Box::new(machine.freeze()?), place)));
         true
     }
 
     /// Writes a snapshot, while further entries are applied.
-    pub(super) fn build(&mut self, shared: &mut Shared, frozen: Frozen, place: OwnedSemaphorePermit) {
+    pub(super) fn build(
+        &mut self,
+        shared: &mut DriverContext,
+        frozen: FrozenReplica,
+        place: OwnedSemaphorePermit,
+    ) {
         self.busy_since = None;
         let (group, key, snapshots) = (self.group, self.key(), shared.setup.snapshots.clone());
         shared.run(key, move || {
@@ -112,11 +117,15 @@ impl Replica {
             });
             let saved = written.and_then(|bytes| save(&snapshots, (group, key), &bytes));
             drop(place);
-            Ok(Done::Built(saved.map(|bytes| (last, bytes))))
+            Ok(JobResult::Built(saved.map(|bytes| (last, bytes))))
         });
     }
 
-    pub(super) fn built(&mut self, shared: &mut Shared, built: Result<(Option<LogId>, u64), Unstored>) {
+    pub(super) fn built(
+        &mut self,
+        shared: &mut DriverContext,
+        built: Result<(Option<LogId>, u64), Unstored>,
+    ) {
         let snapshots = &mut self.snapshots;
         (snapshots.is_writing, snapshots.lacks_space) = (false, built == Err(Unstored::NoSpace));
         self.core.built(built.ok().and_then(|(last, _)| last));
@@ -134,7 +143,7 @@ impl Replica {
 
     // --- Sending.
 
-    pub(super) fn send_snapshot(&mut self, shared: &mut Shared, peer: Seat) {
+    pub(super) fn send_snapshot(&mut self, shared: &mut DriverContext, peer: ReplicaId) {
         // A peer that does not respond would keep others from their turn.
         if !self.peer(peer).is_some_and(|peer| peer.is_listed()) {
             return;
@@ -145,21 +154,33 @@ impl Replica {
         let session = self.core.peer_ready(&peer).session;
         shared.run(key, move || {
             let (ticket, vote) = (work.ticket, work.vote);
-            let loaded = snapshots.load(key).map_err(Failure::from);
+            let loaded = snapshots.load(key).map_err(ReplicaFailure::from);
             let rest = match loaded
-                .and_then(|bytes| bytes.ok_or(Failure::Damage("its snapshot is missing".to_owned())))
+                .and_then(|bytes| bytes.ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned())))
             {
                 Ok(bytes) => bytes,
-                Err(failure) => return Ok(Done::Unread { peer, ticket, first: None, failure }),
+                Err(failure) => return Ok(JobResult::Unread { peer, ticket, first: None, failure }),
             };
-            let last = Position::of(&rest)?.0.applied;
-            let sending =
-                Box::new(Sending { ticket, session, vote, last, offset: 0, rest, place: Some(place) });
-            Ok(Done::Loaded { peer, sending })
+            let last = ReplicaHeader::of(&rest)?.0.applied;
+            let sending = Box::new(OutgoingSnapshot {
+                ticket,
+                session,
+                vote,
+                last,
+                offset: 0,
+                rest,
+                place: Some(place),
+            });
+            Ok(JobResult::Loaded { peer, sending })
         });
     }
 
-    pub(super) fn send_part(&mut self, shared: &mut Shared, peer: Seat, mut sending: Box<Sending>) {
+    pub(super) fn send_part(
+        &mut self,
+        shared: &mut DriverContext,
+        peer: ReplicaId,
+        mut sending: Box<OutgoingSnapshot>,
+    ) {
         if self.core.peer_ready(&peer).session != sending.session {
             return;
         }
@@ -171,19 +192,24 @@ impl Replica {
             (sending.rest, sending.place) = (Bytes::new(), None);
             shared.counters.snapshots_sent += 1;
         }
-        self.ask(shared, peer, Ask::Snapshot { vote, offset, bytes, is_last }, Sent::Snapshot(sending));
+        self.ask(
+            shared,
+            peer,
+            ReplicaRequest::Snapshot { vote, offset, bytes, is_last },
+            SentRequest::Snapshot(sending),
+        );
     }
 
     pub(super) fn part_answered(
         &mut self,
-        shared: &mut Shared,
-        peer: Seat,
-        sending: Box<Sending>,
-        answer: &Answer,
+        shared: &mut DriverContext,
+        peer: ReplicaId,
+        sending: Box<OutgoingSnapshot>,
+        answer: &ReplicaResponse,
     ) {
         match answer {
-            Answer::Received if !sending.rest.is_empty() => self.send_part(shared, peer, sending),
-            Answer::Installed(vote) if sending.rest.is_empty() => {
+            ReplicaResponse::Received if !sending.rest.is_empty() => self.send_part(shared, peer, sending),
+            ReplicaResponse::Installed(vote) if sending.rest.is_empty() => {
                 self.core.snapshot_answer(shared.now, &peer, &sending.ticket, sending.last.as_ref(), vote);
             }
             _ => {
@@ -196,10 +222,10 @@ impl Replica {
     // --- Installing.
 
     /// Offers a snapshot that has arrived whole.
-    pub(crate) fn offer(&mut self, shared: &mut Shared, asker: Asker, reception: Reception) {
+    pub(crate) fn offer(&mut self, shared: &mut DriverContext, asker: Asker, reception: Reception) {
         let Reception { vote, bytes, .. } = reception;
-        let Ok((position @ Position { applied: Some(last), .. }, _)) = Position::of(&bytes) else {
-            return shared.answer(asker, Answer::Refused);
+        let Ok((position @ ReplicaHeader { applied: Some(last), .. }, _)) = ReplicaHeader::of(&bytes) else {
+            return shared.answer(asker, ReplicaResponse::Refused);
         };
         match self.core.install(shared.now, &vote, &last, position.placed()) {
             Install::Accepted => {
@@ -207,14 +233,14 @@ impl Replica {
                 (self.snapshots.received, self.snapshots.sender) = (Some(bytes), Some(asker));
             }
             Install::Covered(reply) | Install::HigherVote(reply) => {
-                self.answer_after(shared, reply.after, asker, Answer::Installed(reply.message));
+                self.answer_after(shared, reply.after, asker, ReplicaResponse::Installed(reply.message));
             }
-            Install::Busy | Install::Impossible(_) => shared.answer(asker, Answer::Refused),
+            Install::Busy | Install::Impossible(_) => shared.answer(asker, ReplicaResponse::Refused),
         }
     }
 
     /// Starts the job that installs the received snapshot, if that is due.
-    pub(super) fn install(&mut self, shared: &mut Shared) -> bool {
+    pub(super) fn install(&mut self, shared: &mut DriverContext) -> bool {
         if self.snapshots.is_writing || self.core.next_install().is_none() {
             return false;
         }
@@ -226,12 +252,12 @@ impl Replica {
             if saved.is_ok() {
                 machine.install(&bytes)?;
             }
-            Ok(Done::Installed(saved))
+            Ok(JobResult::Installed(saved))
         });
         true
     }
 
-    pub(super) fn installed(&mut self, shared: &mut Shared, bytes: Result<u64, Unstored>) {
+    pub(super) fn installed(&mut self, shared: &mut DriverContext, bytes: Result<u64, Unstored>) {
         self.busy_since = None;
         let reply = bytes.ok().and_then(|_| self.core.installed());
         self.core.install_failed();
@@ -240,10 +266,12 @@ impl Replica {
         debug_assert!(reply.is_none() || next_index(self.core.applied()) == self.core.log().first_index());
         match (self.snapshots.sender.take(), reply) {
             (Some(asker), Some(reply)) => {
-                self.answer_after(shared, reply.after, asker, Answer::Installed(reply.message));
+                self.answer_after(shared, reply.after, asker, ReplicaResponse::Installed(reply.message));
             }
-            (Some(asker), None) if bytes == Err(Unstored::NoSpace) => shared.answer(asker, Answer::NO_SPACE),
-            (Some(asker), None) => shared.answer(asker, Answer::Refused),
+            (Some(asker), None) if bytes == Err(Unstored::NoSpace) => {
+                shared.answer(asker, ReplicaResponse::NO_SPACE)
+            }
+            (Some(asker), None) => shared.answer(asker, ReplicaResponse::Refused),
             (None, _) => {}
         }
     }

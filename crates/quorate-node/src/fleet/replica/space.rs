@@ -8,28 +8,28 @@ use std::ops::Range;
 
 use quorate_core::log::next_index;
 
-use super::Replica;
+use super::GroupReplica;
 use crate::api::member::NodeId;
-use crate::fleet::context::Shared;
-use crate::fleet::entry::{LogId, Seat};
-use crate::fleet::wire::Outcome;
+use crate::fleet::context::DriverContext;
+use crate::fleet::entry::{LogId, ReplicaId};
+use crate::fleet::wire::CallOutcome;
 use crate::state::quorums::lacks_space;
 
 /// Election timeouts between two handovers of a leader whose disk is full.
 const ESCAPE_TIMEOUTS: u32 = 4;
 
-impl Replica {
+impl GroupReplica {
     /// Why a leader has no space for a command that frees none.
-    pub(super) fn space_refusal(&mut self, shared: &Shared) -> Option<Outcome> {
+    pub(super) fn space_refusal(&mut self, shared: &DriverContext) -> Option<CallOutcome> {
         if self.quorum_lacks_space(shared) {
-            Some(Outcome::NoSpace)
+            Some(CallOutcome::NoSpace)
         } else {
             (!self.has_space(shared)).then(|| self.escape(shared))
         }
     }
 
     /// A node whose lack of space harms this group.
-    pub(super) fn node_without_space(&self, shared: &Shared) -> Option<NodeId> {
+    pub(super) fn node_without_space(&self, shared: &DriverContext) -> Option<NodeId> {
         let has_refused = self.peers.iter().find(|peer| peer.lacks_space).map(|peer| peer.seat.node);
         let is_full =
             || self.peers.iter().map(|peer| peer.seat.node).find(|node| shared.links.is_full(*node));
@@ -43,7 +43,7 @@ impl Replica {
     /// quorum, and the commands block the log. Only then they get the reserve of the disk, which all groups share.
     pub(super) fn has_space_for(
         &mut self,
-        shared: &Shared,
+        shared: &DriverContext,
         bytes: u64,
         indexes: Range<u64>,
         commit: Option<&LogId>,
@@ -62,19 +62,19 @@ impl Replica {
     }
 
     /// Whether a leader has entries that it cannot commit without a follower that has refused entries for lack of space.
-    pub(super) fn is_blocked_by_space(&self, shared: &Shared) -> bool {
+    pub(super) fn is_blocked_by_space(&self, shared: &DriverContext) -> bool {
         self.peers.iter().any(|peer| peer.lacks_space)
             && self.core.committed() < self.core.log().last()
             && self.quorum_lacks_space(shared)
     }
 
     /// The log of a group whose snapshot does not fit is never purged. If it grew, it would fill the disk for all groups.
-    fn has_space(&self, shared: &Shared) -> bool {
+    fn has_space(&self, shared: &DriverContext) -> bool {
         !self.snapshots.lacks_space && shared.setup.log.has_space()
     }
 
-    fn quorum_lacks_space(&self, shared: &Shared) -> bool {
-        let is_full = |seat: &Seat| {
+    fn quorum_lacks_space(&self, shared: &DriverContext) -> bool {
+        let is_full = |seat: &ReplicaId| {
             shared.links.is_full(seat.node)
                 || self.peers.iter().any(|peer| peer.seat == *seat && peer.lacks_space)
         };
@@ -92,12 +92,12 @@ impl Replica {
     }
 
     /// Lets another voter lead, whose disk may have space. If that one hands back, none has.
-    fn escape(&mut self, shared: &Shared) -> Outcome {
+    fn escape(&mut self, shared: &DriverContext) -> CallOutcome {
         if shared.now < self.escape_at || !self.hand_over(shared) {
-            return Outcome::NoSpace;
+            return CallOutcome::NoSpace;
         }
         self.escape_at =
             shared.now + self.core.options().election_timeout_max.saturating_mul(ESCAPE_TIMEOUTS);
-        Outcome::NotLeader(None)
+        CallOutcome::NotLeader(None)
     }
 }

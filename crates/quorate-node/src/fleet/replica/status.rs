@@ -3,15 +3,19 @@
 use quorate_core::Time;
 use quorate_core::log::next_index;
 
-use super::Replica;
+use super::GroupReplica;
 use super::calls::WAITING_MAX;
 use crate::api::member::NodeId;
-use crate::fleet::context::Shared;
-use crate::fleet::types::{FleetStatus, GroupStatus, Illness};
+use crate::fleet::context::DriverContext;
+use crate::fleet::types::{FleetStatus, GroupStatus, HealthProblem};
 
-impl Replica {
+impl GroupReplica {
     /// Adds this replica to the counts, and returns what is wrong with it.
-    pub(crate) fn count(&self, shared: &mut Shared, status: &mut FleetStatus) -> Option<Illness> {
+    pub(crate) fn count(
+        &self,
+        shared: &mut DriverContext,
+        status: &mut FleetStatus,
+    ) -> Option<HealthProblem> {
         if self.leads() {
             let has_quorum = self.core.lease_is_valid(shared.now);
             status.leading += 1;
@@ -24,7 +28,7 @@ impl Replica {
         self.illness(shared)
     }
 
-    pub(crate) fn status(&self, shared: &Shared) -> GroupStatus {
+    pub(crate) fn status(&self, shared: &DriverContext) -> GroupStatus {
         let members = &self.core.effective_membership().membership;
         GroupStatus {
             id: self.group,
@@ -56,21 +60,21 @@ impl Replica {
         self.core.leader().filter(|_| is_there).map(|seat| seat.node)
     }
 
-    fn illness(&self, shared: &Shared) -> Option<Illness> {
+    fn illness(&self, shared: &DriverContext) -> Option<HealthProblem> {
         let now = shared.now;
         let entries = next_index(self.core.committed()).saturating_sub(next_index(self.core.applied()));
         if self.leader(now).is_none() {
-            Some(Illness::NoLeader)
+            Some(HealthProblem::NoLeader)
         } else if self.snapshots.bytes > shared.setup.limits.group_bytes {
-            Some(Illness::OverQuota)
+            Some(HealthProblem::OverQuota)
         } else if let Some(node) = self.node_without_space(shared) {
-            Some(Illness::NoSpace { node })
+            Some(HealthProblem::NoSpace { node })
         } else if entries >= WAITING_MAX / 2
             || self.busy_since.is_some() && !self.is_recent(now, self.busy_since)
         {
-            Some(Illness::ApplyLags { entries })
+            Some(HealthProblem::ApplyLags { entries })
         } else {
-            self.member_away(now).map(|node| Illness::MemberAway { node })
+            self.member_away(now).map(|node| HealthProblem::MemberAway { node })
         }
     }
 

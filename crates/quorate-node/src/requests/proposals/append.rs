@@ -14,10 +14,10 @@ use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::leadership::forward_to;
 use crate::cluster::peers::{Elsewhere, Proposed};
-use crate::requests::admission::{Admitted, RETRY_AFTER, Responder};
+use crate::requests::admission::{ProposalPermit, ProposalResponder, RETRY_AFTER};
 use crate::requests::proposals::Proposals;
-use crate::requests::window::{Window, WindowSlot};
-use crate::state::command::{Command, Reply};
+use crate::requests::window::{ApplyWindow, WindowSlot};
+use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
 
@@ -30,38 +30,38 @@ const LARGE_BYTES: usize = 16 * 1024;
 const TINY_BYTES_MAX: usize = 256;
 
 /// The result of a command in the log.
-pub(crate) type Written = Result<Reply, ClientWriteError<NodeConfig>>;
+pub(crate) type Written = Result<ApplyReply, ClientWriteError<NodeConfig>>;
 
 impl Proposals {
     /// Checks a command of a peer again, because an entry that cannot be read would stop every member.
-    pub(crate) fn check_of_peer(&self, command: &Command) -> Result<(), ProposeError> {
+    pub(crate) fn check_of_peer(&self, command: &LogCommand) -> Result<(), ProposeError> {
         self.check_size(command)?;
         self.check_readers(command.version, [])?;
-        if command.annex().is_some() {
+        if command.metadata().is_some() {
             return Ok(());
         }
-        self.replica.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
+        self.local.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
     }
 
     /// Writes an entry that wakes the state, if this node leads, and waits until it is applied.
     pub(crate) async fn wake(&self, within: Duration) -> Result<(), String> {
-        let wake = Command::wake(self.replica.state().application.wake_version().unwrap_or_default());
+        let wake = LogCommand::wake(self.local.state().application.wake_version().unwrap_or_default());
         let applied = self.propose_here(wake, None, within).await.map_err(|elsewhere| elsewhere.cause)?;
         applied.map(drop).map_err(|error| error.to_string())
     }
 
     /// Whether a command is accepted while the disk is full. Timers end leases, and a revoked token must not stay valid.
-    pub(crate) fn may_use_reserved_space(&self, command: &Command) -> bool {
+    pub(crate) fn may_use_reserved_space(&self, command: &LogCommand) -> bool {
         command.is_wake()
-            || command.annex().is_some()
-            || self.replica.state().application.frees_space(command)
+            || command.metadata().is_some()
+            || self.local.state().application.frees_space(command)
     }
 
     /// Writes a command to the log of this node, and waits until it is applied. Fails if this node does not lead, or
     /// does not lead as `leader`, if that is given.
     pub(crate) async fn propose_here(
         &self,
-        mut command: Command,
+        mut command: LogCommand,
         leader: Option<LeaderId>,
         within: Duration,
     ) -> Result<Proposed, Elsewhere> {
@@ -77,13 +77,13 @@ impl Proposals {
             Ok(slot) => place.hold(slot),
             Err(error) => return Ok(Err(error)),
         }
-        let (responder, answered) = Responder::new(place);
+        let (responder, answered) = ProposalResponder::new(place);
         let frees_space = || self.may_use_reserved_space(&command);
         if let Err(full) = self
             .space
             .admit(|| self.proposed_bytes(), frees_space, within.saturating_sub(started.elapsed()))
             .await
-            && self.replica.raft().is_leader()
+            && self.local.raft().is_leader()
         {
             return Ok(Err(full.into()));
         }
@@ -94,8 +94,8 @@ impl Proposals {
             }
         }
         let proposed = match leader {
-            None => self.replica.raft().client_write_ff(command, Some(responder)).await,
-            Some(leader) => self.replica.raft().write(command).responder(responder).with_leader(leader).await,
+            None => self.local.raft().client_write_ff(command, Some(responder)).await,
+            Some(leader) => self.local.raft().write(command).responder(responder).with_leader(leader).await,
         };
         proposed.map_err(|stopped| self.leadership.elsewhere(stopped.to_string()))?;
         let written = async { Ok(answered.await?.map(|written| written.data)) };
@@ -120,7 +120,7 @@ impl Proposals {
 
     async fn wait_for_window(
         &self,
-        window: &Arc<Window>,
+        window: &Arc<ApplyWindow>,
         bytes: usize,
         within: Duration,
     ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
@@ -140,38 +140,41 @@ impl Proposals {
     ///
     /// Callers that waited for a while propose their command again, often through another node. On a slow link, each copy
     /// in the log would delay all commands behind it, whose callers then do the same.
-    pub(crate) fn is_repeated(&self, command: &Command) -> bool {
+    pub(crate) fn is_repeated(&self, command: &LogCommand) -> bool {
         let Some(request) = &command.request else { return false };
-        self.proposed.contains(&request.id) && self.replica.raft().is_leader()
+        self.proposed.contains(&request.id) && self.local.raft().is_leader()
             || self.known_result(command).is_some()
     }
 
     /// The result of a large or urgent command that was applied before. It is cheaper to write any other one again.
-    pub(crate) fn known_result(&self, command: &Command) -> Option<Proposed> {
+    pub(crate) fn known_result(&self, command: &LogCommand) -> Option<Proposed> {
         if command.payload.len() < LARGE_BYTES && !command.is_urgent() {
             return None;
         }
-        Some(self.replica.state().reply_to(command)?.into_result())
+        Some(self.local.state().reply_to(command)?.into_result())
     }
 
     /// Waits for the result of the first copy of a command.
-    pub(crate) async fn result_of_first(&self, command: &Command, within: Duration) -> Proposed {
+    pub(crate) async fn result_of_first(&self, command: &LogCommand, within: Duration) -> Proposed {
         if let Some(request) = &command.request
             && timeout(within, self.proposed.end_of(&request.id)).await.is_err()
         {
             return Err(OutcomeUnknown::Timeout { waited: within }.into());
         }
-        let reply = self.replica.state().reply_to(command);
+        let reply = self.local.state().reply_to(command);
         reply.map_or(Err(OutcomeUnknown::LeaderChanged.into()), |reply| reply.into_result())
     }
 
     /// Admits a command to the log of this node, if every member can read it.
-    pub(crate) fn admit_here(&self, command: &Command) -> Result<Result<Admitted, ProposeError>, Elsewhere> {
-        if self.replica.state().is_halted() {
+    pub(crate) fn admit_here(
+        &self,
+        command: &LogCommand,
+    ) -> Result<Result<ProposalPermit, ProposeError>, Elsewhere> {
+        if self.local.state().is_halted() {
             return Err(self.leadership.elsewhere("its state is damaged, and it applies no commands"));
         }
         if command.version > 0 {
-            let server = self.replica.raft().server_metrics().borrow_watched().clone();
+            let server = self.local.raft().server_metrics().borrow_watched().clone();
             // Only the leader knows which command version each member reads.
             if !server.state.is_leader() {
                 return Err(self.leadership.elsewhere("this node does not lead"));
@@ -199,22 +202,22 @@ impl Proposals {
     }
 
     /// Why a command would replace a group of a fleet without the replica of a member. That member's join may not be applied yet.
-    fn objection(&self, command: &Command) -> Option<String> {
-        let placements = self.replica.placements()?;
-        let published = self.replica.raft().server_metrics().borrow_watched().membership_config.clone();
-        placements.objection(command, &self.replica.state().members(), &published)
+    fn objection(&self, command: &LogCommand) -> Option<String> {
+        let placements = self.local.placements()?;
+        let published = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
+        placements.objection(command, &self.local.state().members(), &published)
     }
 
     /// A node on which a command would place a group of a fleet, although it is being removed.
     ///
     /// The removal has checked that the node holds no replica. A group that is created there before the removal is committed would have
     /// no quorum from its start.
-    fn leaving_target(&self, command: &Command) -> Option<NodeId> {
-        let targets = self.replica.placements()?.targets_of(command);
+    fn leaving_target(&self, command: &LogCommand) -> Option<NodeId> {
+        let targets = self.local.placements()?.targets_of(command);
         // The log may hold a removal that is not applied yet, also one of an earlier leader. Metrics are published with a delay.
         let (applied, published) = (
-            self.replica.state().members(),
-            self.replica.raft().server_metrics().borrow_watched().membership_config.clone(),
+            self.local.state().members(),
+            self.local.raft().server_metrics().borrow_watched().membership_config.clone(),
         );
         let newest =
             if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
@@ -226,7 +229,7 @@ impl Proposals {
                 .is_some_and(|(old, new)| old.contains(node) && !new.contains(node))
         };
         targets.into_iter().find(|node| {
-            newest.get_node(node).is_none() || leaves(node) || self.replica.fleet().is_draining(*node)
+            newest.get_node(node).is_none() || leaves(node) || self.local.fleet().is_draining(*node)
         })
     }
 
@@ -242,7 +245,7 @@ impl Proposals {
         started: Instant,
         within: Duration,
     ) -> Result<Proposed, Elsewhere> {
-        let stopped = |cause: String| OutcomeUnknown::Stopped(self.replica.cause_of_stop(&cause));
+        let stopped = |cause: String| OutcomeUnknown::Stopped(self.local.cause_of_stop(&cause));
         let unknown = match timeout(within.saturating_sub(started.elapsed()), written).await {
             Ok(Ok(Ok(reply))) => return Ok(reply.into_result()),
             Ok(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) => return Err(forward_to(forward)),
@@ -254,7 +257,7 @@ impl Proposals {
         Ok(Err(unknown.into()))
     }
 
-    pub(crate) fn check_size(&self, command: &Command) -> Result<(), ProposeError> {
+    pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
         let (size, max) = (command.payload.len(), self.command_bytes_max);
         if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
     }
@@ -265,11 +268,11 @@ impl Proposals {
         version: u32,
         members: impl IntoIterator<Item = (&'a NodeId, &'a Member)>,
     ) -> Result<(), ProposeError> {
-        let own = self.replica.id();
+        let own = self.local.id();
         let others = members.into_iter().filter(|(id, _)| **id != own);
         let readers = others.filter_map(|(id, member)| Some((*id, member.command_version?)));
         match readers
-            .chain([(own, self.replica.state().application.command_version())])
+            .chain([(own, self.local.state().application.command_version())])
             .min_by_key(|(_, reads)| *reads)
         {
             Some((member, reads)) if reads < version => Err(ProposeError::TooNew { version, member, reads }),

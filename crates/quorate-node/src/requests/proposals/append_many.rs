@@ -10,19 +10,19 @@ use tokio::time::Instant;
 
 use crate::api::error::ProposeError;
 use crate::cluster::peers::{Elsewhere, Outcomes};
-use crate::requests::admission::{Admitted, Responder};
+use crate::requests::admission::{ProposalPermit, ProposalResponder};
 use crate::requests::proposals::Proposals;
 use crate::requests::proposals::append::Written;
-use crate::state::command::Command;
+use crate::state::command::LogCommand;
 
 /// A command that passed its checks, or why it was rejected.
-pub(crate) type Checked = Result<Command, ProposeError>;
+pub(crate) type Checked = Result<LogCommand, ProposeError>;
 /// A command with its place in the log of the leader, or why it was rejected.
-type Entering = Result<(Command, Admitted), ProposeError>;
+type Entering = Result<(LogCommand, ProposalPermit), ProposeError>;
 
 impl Proposals {
     /// Proposes the commands of another node, if this one leads.
-    pub(crate) async fn propose_for_peer(&self, commands: Vec<Command>, within: Duration) -> Outcomes {
+    pub(crate) async fn propose_for_peer(&self, commands: Vec<LogCommand>, within: Duration) -> Outcomes {
         let (number, check) = (commands.len(), |command| self.check_of_peer(&command).map(|()| command));
         let outcomes = self.propose_many_here(commands.into_iter().map(check).collect(), within).await;
         // A batch is answered command by command: its sender accepts nothing else.
@@ -82,14 +82,14 @@ impl Proposals {
         }
         for entry in entering {
             answers.push(entry.map(|(command, place)| {
-                let (responder, answered) = Responder::<Written>::new(place);
+                let (responder, answered) = ProposalResponder::<Written>::new(place);
                 writes.push(command);
                 responders.push(responder);
                 answered
             }));
         }
         if !writes.is_empty() {
-            let written = self.replica.raft().client_write_many(writes).await;
+            let written = self.local.raft().client_write_many(writes).await;
             let mut written = written.map_err(|stopped| self.leadership.elsewhere(stopped.to_string()))?;
             // A task of its own, because a place in the log is taken until the command is applied, even if the caller
             // gives up.
@@ -130,7 +130,7 @@ impl Proposals {
     async fn with_space(&self, mut entering: Vec<Entering>, within: Duration) -> Vec<Entering> {
         let bytes = || self.proposed_bytes();
         let Err(full) = self.space.admit(bytes, || false, within).await else { return entering };
-        if !self.replica.raft().is_leader() {
+        if !self.local.raft().is_leader() {
             return entering;
         }
         // Those that free space may still fit, without the others.

@@ -13,7 +13,7 @@ use tracing::{Span, debug_span};
 
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Miss, Outcomes, Peers};
-use crate::state::command::Command;
+use crate::state::command::LogCommand;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
 
@@ -29,7 +29,7 @@ const END_WITHIN: Duration = Duration::from_millis(10);
 /// One queue per leader, so that a leader that hangs delays only its own proposals, and per [`Priority`].
 pub(super) struct Batches {
     peers: Arc<Peers>,
-    batches: Mutex<BTreeMap<(NodeId, Priority), (Member, mpsc::Sender<Waiting>)>>,
+    batches: Mutex<BTreeMap<(NodeId, Priority), (Member, mpsc::Sender<QueuedForward>)>>,
 }
 
 /// The leader lets small commands pass large ones. In one queue, they would wait here behind the requests that it holds back.
@@ -42,8 +42,8 @@ enum Priority {
 
 /// The queued commands of one caller. They are sent in one request.
 #[derive(Debug)]
-struct Waiting {
-    commands: Offer,
+struct QueuedForward {
+    commands: PendingCommands,
     number: usize,
     bytes: usize,
     deadline: Instant,
@@ -52,7 +52,7 @@ struct Waiting {
 
 /// Commands on their way out.
 struct Departing {
-    commands: Vec<Command>,
+    commands: Vec<LogCommand>,
     deadline: Instant,
     reply: oneshot::Sender<Result<Outcomes, Miss>>,
 }
@@ -66,26 +66,26 @@ impl Batches {
     pub(super) async fn propose(
         &self,
         leader: (NodeId, &Member),
-        commands: Vec<Command>,
+        commands: Vec<LogCommand>,
         within: Duration,
     ) -> Result<Outcomes, Miss> {
         let (reply, answer) = oneshot::channel();
         let number = commands.len();
         let bytes = commands.iter().map(|command| command.payload.len()).sum();
         let priority = match bytes {
-            _ if commands.iter().all(Command::is_urgent) => Priority::Urgent,
+            _ if commands.iter().all(LogCommand::is_urgent) => Priority::Urgent,
             0..=SMALL_BYTES_MAX => Priority::Small,
             _ => Priority::Large,
         };
         let lane = self.to(leader, priority);
-        let offer = Offer::new(commands);
+        let offer = PendingCommands::new(commands);
         let deadline = Instant::now() + within;
-        let waiting = Waiting { commands: offer.clone(), number, bytes, deadline, reply };
+        let waiting = QueuedForward { commands: offer.clone(), number, bytes, deadline, reply };
         let mut proposed = pin!(async {
             lane.send(waiting).await.map_err(|_| Miss::Undelivered("the node is stopping".to_owned()))?;
             answer.await.map_err(|_| Miss::Unanswered("the node is stopping".to_owned()))?
         });
-        let _withdrawn = Withdrawn(&offer);
+        let _withdrawn = ForwardGuard(&offer);
         match timeout(within, &mut proposed).await {
             Ok(answer) => answer,
             Err(_) if offer.take().is_some() => {
@@ -102,7 +102,7 @@ impl Batches {
         self.batches.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<Waiting> {
+    fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<QueuedForward> {
         let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, lane)) = batches.get(&(id, priority))
             && known == member
@@ -120,7 +120,7 @@ impl Batches {
 }
 
 /// Sends queued proposals in batches until all senders are dropped.
-async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Receiver<Waiting>) {
+async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Receiver<QueuedForward>) {
     let calls = Arc::new(Semaphore::new(CALLS_MAX));
     let mut left_over = None;
     // Acquire a permit first: while there is none, proposals gather for the next batch.
@@ -158,7 +158,7 @@ async fn deliver(peers: &Peers, id: NodeId, member: &Member, mut batch: Vec<Depa
     let Some(deadline) = batch.iter().map(|departing| departing.deadline).max() else { return };
     let within = deadline.saturating_duration_since(Instant::now());
     let numbers: Vec<usize> = batch.iter().map(|departing| departing.commands.len()).collect();
-    let commands: Vec<Command> =
+    let commands: Vec<LogCommand> =
         batch.iter_mut().flat_map(|departing| std::mem::take(&mut departing.commands)).collect();
     let requests = commands.iter().filter_map(|command| command.request.as_ref());
     let spans =
@@ -173,7 +173,7 @@ async fn deliver(peers: &Peers, id: NodeId, member: &Member, mut batch: Vec<Depa
     }
 }
 
-impl Waiting {
+impl QueuedForward {
     /// Takes the commands to send them. `None` if their caller has given up.
     fn depart(self) -> Option<Departing> {
         let Self { commands, deadline, reply, .. } = self;
@@ -184,22 +184,22 @@ impl Waiting {
 /// Commands that are taken once: by the task that sends them, or by their caller when it gives up. So commands that
 /// were given up first are certainly never sent, and do not use memory until the queue reaches them.
 #[derive(Debug, Clone)]
-struct Offer(Arc<Mutex<Option<Vec<Command>>>>);
+struct PendingCommands(Arc<Mutex<Option<Vec<LogCommand>>>>);
 
-impl Offer {
-    fn new(commands: Vec<Command>) -> Self {
+impl PendingCommands {
+    fn new(commands: Vec<LogCommand>) -> Self {
         Self(Arc::new(Mutex::new(Some(commands))))
     }
 
-    fn take(&self) -> Option<Vec<Command>> {
+    fn take(&self) -> Option<Vec<LogCommand>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
 /// Takes an offer back when its caller is dropped.
-struct Withdrawn<'a>(&'a Offer);
+struct ForwardGuard<'a>(&'a PendingCommands);
 
-impl Drop for Withdrawn<'_> {
+impl Drop for ForwardGuard<'_> {
     fn drop(&mut self) {
         self.0.take();
     }
@@ -211,11 +211,11 @@ mod tests {
 
     #[test]
     fn commands_are_either_sent_or_given_up() {
-        let offer = Offer::new(vec![Command::new("a".into())]);
+        let offer = PendingCommands::new(vec![LogCommand::new("a".into())]);
         let (reply, _answer) = oneshot::channel();
         let (commands, deadline) = (offer.clone(), Instant::now());
-        let waiting = Waiting { commands, number: 1, bytes: 1, deadline, reply };
-        drop(Withdrawn(&offer));
+        let waiting = QueuedForward { commands, number: 1, bytes: 1, deadline, reply };
+        drop(ForwardGuard(&offer));
         assert!(waiting.depart().is_none());
     }
 }

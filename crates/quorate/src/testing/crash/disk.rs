@@ -11,7 +11,7 @@ use std::{fmt, io};
 const ROOT: &str = "/dev/null/quorate-disk";
 
 /// The disks in use, by number. Needed because [`fs`](super::fs) only receives paths.
-static DISKS: Mutex<BTreeMap<u64, Weak<World>>> = Mutex::new(BTreeMap::new());
+static DISKS: Mutex<BTreeMap<u64, Weak<SharedCrashDisk>>> = Mutex::new(BTreeMap::new());
 
 static NEXT_DISK: AtomicU64 = AtomicU64::new(0);
 
@@ -23,7 +23,7 @@ static NEXT_DISK: AtomicU64 = AtomicU64::new(0);
 /// survive in order. Writes survive in any order, sector by sector.
 #[derive(Clone)]
 pub struct Disk {
-    world: Arc<World>,
+    world: Arc<SharedCrashDisk>,
 }
 
 /// Loss of unsynced changes in a power failure.
@@ -54,18 +54,18 @@ impl Display for Loss {
     }
 }
 
-pub(super) struct World {
+pub(super) struct SharedCrashDisk {
     number: u64,
-    state: Mutex<State>,
+    state: Mutex<CrashDiskState>,
 }
 
-struct State {
+struct CrashDiskState {
     /// The initial content, which is durable.
-    first: Tree,
+    first: FileTree,
     /// The content that programs see.
-    live: Tree,
+    live: FileTree,
     /// All changes since then.
-    changes: Vec<(Change, PathBuf)>,
+    changes: Vec<(DiskChange, PathBuf)>,
     /// The number of the sync that fails, starting at 0.
     failing_sync: Option<usize>,
     syncs: usize,
@@ -79,19 +79,19 @@ pub(super) type NodeId = u64;
 const TOP: NodeId = 0;
 
 #[derive(Clone, PartialEq)]
-struct Tree {
+struct FileTree {
     /// Shared between disks until one of them changes the file.
     files: BTreeMap<NodeId, Arc<Vec<u8>>>,
     dirs: BTreeMap<NodeId, BTreeMap<String, NodeId>>,
 }
 
 #[derive(Clone)]
-enum Change {
+enum DiskChange {
     Data(NodeId, DataChange),
     Name(NameChange),
-    Sync(Node),
+    Sync(TreeNode),
     /// Its unsynced changes are lost, even if later syncs succeed.
-    FailedSync(Node),
+    FailedSync(TreeNode),
 }
 
 #[derive(Clone)]
@@ -109,7 +109,7 @@ struct NameChange {
 
 /// A file or directory found at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Node {
+pub(super) enum TreeNode {
     File(NodeId),
     Dir(NodeId),
 }
@@ -123,16 +123,16 @@ impl Default for Disk {
 impl Disk {
     /// Creates an empty disk.
     pub fn new() -> Self {
-        Self::with(Tree { files: BTreeMap::new(), dirs: BTreeMap::from([(TOP, BTreeMap::new())]) })
+        Self::with(FileTree { files: BTreeMap::new(), dirs: BTreeMap::from([(TOP, BTreeMap::new())]) })
     }
 
-    fn with(tree: Tree) -> Self {
+    fn with(tree: FileTree) -> Self {
         let number = NEXT_DISK.fetch_add(1, Ordering::Relaxed);
         let next_node =
             tree.files.keys().chain(tree.dirs.keys()).max().map_or(1, |last| last.saturating_add(1));
         let (first, changes) = (tree.clone(), Vec::new());
-        let state = State { first, live: tree, changes, failing_sync: None, syncs: 0, next_node };
-        let world = Arc::new(World { number, state: Mutex::new(state) });
+        let state = CrashDiskState { first, live: tree, changes, failing_sync: None, syncs: 0, next_node };
+        let world = Arc::new(SharedCrashDisk { number, state: Mutex::new(state) });
         let mut disks = DISKS.lock().unwrap_or_else(PoisonError::into_inner);
         disks.retain(|_, disk| disk.strong_count() > 0);
         disks.insert(number, Arc::downgrade(&world));
@@ -173,18 +173,18 @@ impl Disk {
             |(change, path)| {
                 let path = path.display();
                 match change {
-                    Change::Data(_, DataChange::Write(at, bytes)) => {
+                    DiskChange::Data(_, DataChange::Write(at, bytes)) => {
                         format!("a write of {} bytes at {at} of `{path}`", bytes.len())
                     }
-                    Change::Data(_, DataChange::SetLen(len)) => {
+                    DiskChange::Data(_, DataChange::SetLen(len)) => {
                         format!("setting the length of `{path}` to {len}")
                     }
-                    Change::Sync(Node::File(_)) => format!("the sync of `{path}`"),
-                    Change::Sync(Node::Dir(_)) => format!("the sync of the directory `{path}`"),
-                    Change::FailedSync(_) => format!("the failed sync of `{path}`"),
-                    Change::Name(NameChange { set: None, .. }) => format!("the removal of `{path}`"),
-                    Change::Name(NameChange { unset: None, .. }) => format!("the creation of `{path}`"),
-                    Change::Name(_) => format!("the renaming to `{path}`"),
+                    DiskChange::Sync(TreeNode::File(_)) => format!("the sync of `{path}`"),
+                    DiskChange::Sync(TreeNode::Dir(_)) => format!("the sync of the directory `{path}`"),
+                    DiskChange::FailedSync(_) => format!("the failed sync of `{path}`"),
+                    DiskChange::Name(NameChange { set: None, .. }) => format!("the removal of `{path}`"),
+                    DiskChange::Name(NameChange { unset: None, .. }) => format!("the creation of `{path}`"),
+                    DiskChange::Name(_) => format!("the renaming to `{path}`"),
                 }
             },
         )
@@ -199,11 +199,11 @@ impl Disk {
         let mut live = before.first.clone();
         for (change, _) in &changes {
             match change {
-                Change::Data(file, change) => {
+                DiskChange::Data(file, change) => {
                     change.apply(Arc::make_mut(live.files.entry(*file).or_default()))
                 }
-                Change::Name(change) => live.rename_all(vec![change.clone()]),
-                Change::Sync(_) | Change::FailedSync(_) => {}
+                DiskChange::Name(change) => live.rename_all(vec![change.clone()]),
+                DiskChange::Sync(_) | DiskChange::FailedSync(_) => {}
             }
         }
         live.forget_nameless();
@@ -228,23 +228,23 @@ impl Disk {
 
 /// The durable content, and the changes that are not durable yet.
 struct Platter {
-    tree: Tree,
+    tree: FileTree,
     data: BTreeMap<NodeId, Vec<DataChange>>,
     names: Vec<NameChange>,
 }
 
 impl Platter {
-    fn take(&mut self, change: &Change) {
+    fn take(&mut self, change: &DiskChange) {
         match change {
-            Change::Data(file, change) => self.data.entry(*file).or_default().push(change.clone()),
-            Change::Name(change) => self.names.push(change.clone()),
-            Change::FailedSync(Node::File(file)) => drop(self.data.remove(file)),
-            Change::FailedSync(Node::Dir(dir)) => self.names.retain(|change| !change.touches(*dir)),
-            Change::Sync(Node::File(file)) => {
+            DiskChange::Data(file, change) => self.data.entry(*file).or_default().push(change.clone()),
+            DiskChange::Name(change) => self.names.push(change.clone()),
+            DiskChange::FailedSync(TreeNode::File(file)) => drop(self.data.remove(file)),
+            DiskChange::FailedSync(TreeNode::Dir(dir)) => self.names.retain(|change| !change.touches(*dir)),
+            DiskChange::Sync(TreeNode::File(file)) => {
                 let content = Arc::make_mut(self.tree.files.entry(*file).or_default());
                 self.data.remove(file).unwrap_or_default().iter().for_each(|change| change.apply(content));
             }
-            Change::Sync(Node::Dir(dir)) => {
+            DiskChange::Sync(TreeNode::Dir(dir)) => {
                 let (synced, rest) = self.names.drain(..).partition(|change| change.touches(*dir));
                 self.names = rest;
                 self.tree.rename_all(synced);
@@ -252,7 +252,7 @@ impl Platter {
         }
     }
 
-    fn settle(mut self, loss: Loss) -> Tree {
+    fn settle(mut self, loss: Loss) -> FileTree {
         let mut rng = Rng(match loss {
             Loss::Some { seed, .. } => seed,
             Loss::All | Loss::Nothing => 0,
@@ -330,7 +330,7 @@ impl NameChange {
     }
 }
 
-impl Tree {
+impl FileTree {
     fn rename_all(&mut self, changes: Vec<NameChange>) {
         for NameChange { unset, set } in changes {
             if let Some((dir, name)) = unset {
@@ -356,8 +356,8 @@ impl Tree {
     }
 }
 
-impl World {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl SharedCrashDisk {
+    fn lock(&self) -> MutexGuard<'_, CrashDiskState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -371,7 +371,7 @@ impl World {
         Some(Ok((world, way)))
     }
 
-    pub(super) fn node(&self, way: &[String]) -> io::Result<Node> {
+    pub(super) fn node(&self, way: &[String]) -> io::Result<TreeNode> {
         self.lock().live.node(way)
     }
 
@@ -384,7 +384,7 @@ impl World {
         }
         let node = state.next_node;
         state.next_node = node.saturating_add(1);
-        let State { live, first, .. } = &mut *state;
+        let CrashDiskState { live, first, .. } = &mut *state;
         for tree in [live, first] {
             // Exists without a name until the change of names is applied.
             if is_dir {
@@ -399,7 +399,7 @@ impl World {
 
     pub(super) fn rename(&self, from: &[String], to: &[String]) -> io::Result<()> {
         let mut state = self.lock();
-        let (Node::File(node) | Node::Dir(node)) = state.live.node(from)?;
+        let (TreeNode::File(node) | TreeNode::Dir(node)) = state.live.node(from)?;
         let (from_dir, from_name) = state.live.place(from)?;
         let (to_dir, to_name) = state.live.place(to)?;
         let change = NameChange { unset: Some((from_dir, from_name)), set: Some((to_dir, to_name, node)) };
@@ -409,7 +409,7 @@ impl World {
 
     pub(super) fn remove(&self, way: &[String]) -> io::Result<()> {
         let mut state = self.lock();
-        if let Node::Dir(dir) = state.live.node(way)?
+        if let TreeNode::Dir(dir) = state.live.node(way)?
             && state.live.dirs.get(&dir).is_some_and(|names| !names.is_empty())
         {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
@@ -446,46 +446,46 @@ impl World {
         self.lock().change_data(file, DataChange::SetLen(len));
     }
 
-    pub(super) fn sync(&self, node: Node) -> io::Result<()> {
+    pub(super) fn sync(&self, node: TreeNode) -> io::Result<()> {
         let mut state = self.lock();
-        let (Node::File(id) | Node::Dir(id)) = node;
+        let (TreeNode::File(id) | TreeNode::Dir(id)) = node;
         let path = state.live.path_of(id);
         let fails = state.failing_sync == Some(state.syncs);
         state.syncs = state.syncs.saturating_add(1);
-        state.changes.push((if fails { Change::FailedSync(node) } else { Change::Sync(node) }, path));
+        state.changes.push((if fails { DiskChange::FailedSync(node) } else { DiskChange::Sync(node) }, path));
         if fails { Err(io::Error::other("input/output error")) } else { Ok(()) }
     }
 }
 
-impl State {
+impl CrashDiskState {
     fn change_names(&mut self, change: NameChange, way: &[String]) {
         self.live.rename_all(vec![change.clone()]);
-        self.changes.push((Change::Name(change), way.iter().collect()));
+        self.changes.push((DiskChange::Name(change), way.iter().collect()));
     }
 
     fn change_data(&mut self, file: NodeId, change: DataChange) {
         change.apply(Arc::make_mut(self.live.files.entry(file).or_default()));
         let path = self.live.path_of(file);
-        self.changes.push((Change::Data(file, change), path));
+        self.changes.push((DiskChange::Data(file, change), path));
     }
 }
 
-impl Tree {
-    fn node(&self, way: &[String]) -> io::Result<Node> {
+impl FileTree {
+    fn node(&self, way: &[String]) -> io::Result<TreeNode> {
         let mut node = TOP;
         for name in way {
             let names = self.dirs.get(&node).ok_or(io::ErrorKind::NotADirectory)?;
             node = *names.get(name).ok_or(io::ErrorKind::NotFound)?;
         }
-        Ok(if self.dirs.contains_key(&node) { Node::Dir(node) } else { Node::File(node) })
+        Ok(if self.dirs.contains_key(&node) { TreeNode::Dir(node) } else { TreeNode::File(node) })
     }
 
     /// The directory that contains a path, and the last part of the path.
     fn place(&self, way: &[String]) -> io::Result<(NodeId, String)> {
         let (name, dir) = way.split_last().ok_or(io::ErrorKind::InvalidInput)?;
         match self.node(dir)? {
-            Node::Dir(dir) => Ok((dir, name.clone())),
-            Node::File(_) => Err(io::ErrorKind::NotADirectory.into()),
+            TreeNode::Dir(dir) => Ok((dir, name.clone())),
+            TreeNode::File(_) => Err(io::ErrorKind::NotADirectory.into()),
         }
     }
 

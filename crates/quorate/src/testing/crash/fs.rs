@@ -22,28 +22,28 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::disk::{Node, World};
+use super::disk::{SharedCrashDisk, TreeNode};
 
 /// An open file, or an open directory that can be synced.
 #[derive(Debug)]
 pub struct File {
-    inner: Inner,
+    inner: FileBackend,
 }
 
 #[derive(Debug)]
-enum Inner {
+enum FileBackend {
     Real(std::fs::File),
-    Disk(OnDisk),
+    Disk(SimulatedFile),
 }
 
-struct OnDisk {
-    world: Arc<World>,
-    node: Node,
+struct SimulatedFile {
+    world: Arc<SharedCrashDisk>,
+    node: TreeNode,
     at: Arc<Mutex<u64>>,
     access: OpenOptions,
 }
 
-impl std::fmt::Debug for OnDisk {
+impl std::fmt::Debug for SimulatedFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OnDisk").field("node", &self.node).finish_non_exhaustive()
     }
@@ -73,24 +73,24 @@ impl File {
     /// Makes all writes to a file durable, or all names in a directory.
     pub fn sync_all(&self) -> io::Result<()> {
         match &self.inner {
-            Inner::Real(file) => file.sync_all(),
-            Inner::Disk(file) => file.world.sync(file.node),
+            FileBackend::Real(file) => file.sync_all(),
+            FileBackend::Disk(file) => file.world.sync(file.node),
         }
     }
 
     /// Like [`sync_all`](Self::sync_all).
     pub fn sync_data(&self) -> io::Result<()> {
         match &self.inner {
-            Inner::Real(file) => file.sync_data(),
-            Inner::Disk(_) => self.sync_all(),
+            FileBackend::Real(file) => file.sync_data(),
+            FileBackend::Disk(_) => self.sync_all(),
         }
     }
 
     /// Truncates the file, or extends it with zeros.
     pub fn set_len(&self, len: u64) -> io::Result<()> {
         match &self.inner {
-            Inner::Real(file) => file.set_len(len),
-            Inner::Disk(file) => {
+            FileBackend::Real(file) => file.set_len(len),
+            FileBackend::Disk(file) => {
                 file.world.set_len(file.to_write()?, len);
                 Ok(())
             }
@@ -100,21 +100,23 @@ impl File {
     /// Metadata of the file.
     pub fn metadata(&self) -> io::Result<Metadata> {
         match &self.inner {
-            Inner::Real(file) => file.metadata().map(Metadata::real),
-            Inner::Disk(file) => Ok(Metadata::of(&file.world, file.node)),
+            FileBackend::Real(file) => file.metadata().map(Metadata::real),
+            FileBackend::Disk(file) => Ok(Metadata::of(&file.world, file.node)),
         }
     }
 
     /// Another handle with the same position in the file.
     pub fn try_clone(&self) -> io::Result<Self> {
         let inner = match &self.inner {
-            Inner::Real(file) => Inner::Real(file.try_clone()?),
-            Inner::Disk(OnDisk { world, node, at, access }) => Inner::Disk(OnDisk {
-                world: world.clone(),
-                node: *node,
-                at: at.clone(),
-                access: access.clone(),
-            }),
+            FileBackend::Real(file) => FileBackend::Real(file.try_clone()?),
+            FileBackend::Disk(SimulatedFile { world, node, at, access }) => {
+                FileBackend::Disk(SimulatedFile {
+                    world: world.clone(),
+                    node: *node,
+                    at: at.clone(),
+                    access: access.clone(),
+                })
+            }
         };
         Ok(Self { inner })
     }
@@ -125,27 +127,27 @@ impl File {
     /// Reads from `offset`. Returns the number of bytes read.
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         match &self.inner {
-            Inner::Real(file) => FileExt::read_at(file, buf, offset),
-            Inner::Disk(file) => Ok(file.world.read(file.to_read()?, buf, offset)),
+            FileBackend::Real(file) => FileExt::read_at(file, buf, offset),
+            FileBackend::Disk(file) => Ok(file.world.read(file.to_read()?, buf, offset)),
         }
     }
 
     /// Fills `buf` from `offset`, or errors.
     pub fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         match &self.inner {
-            Inner::Real(file) => FileExt::read_exact_at(file, buf, offset),
-            Inner::Disk(_) if self.read_at(buf, offset)? < buf.len() => {
+            FileBackend::Real(file) => FileExt::read_exact_at(file, buf, offset),
+            FileBackend::Disk(_) if self.read_at(buf, offset)? < buf.len() => {
                 Err(io::ErrorKind::UnexpectedEof.into())
             }
-            Inner::Disk(_) => Ok(()),
+            FileBackend::Disk(_) => Ok(()),
         }
     }
 
     /// Writes at `offset`. Returns the number of bytes written.
     pub fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         match &self.inner {
-            Inner::Real(file) => FileExt::write_at(file, buf, offset),
-            Inner::Disk(file) => {
+            FileBackend::Real(file) => FileExt::write_at(file, buf, offset),
+            FileBackend::Disk(file) => {
                 file.world.write(file.to_write()?, buf, offset);
                 Ok(buf.len())
             }
@@ -155,18 +157,18 @@ impl File {
     /// Writes all of `buf` at `offset`.
     pub fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         match &self.inner {
-            Inner::Real(file) => FileExt::write_all_at(file, buf, offset),
-            Inner::Disk(_) => self.write_at(buf, offset).map(drop),
+            FileBackend::Real(file) => FileExt::write_all_at(file, buf, offset),
+            FileBackend::Disk(_) => self.write_at(buf, offset).map(drop),
         }
     }
 }
 
-impl OnDisk {
+impl SimulatedFile {
     fn file(&self, allowed: bool) -> io::Result<u64> {
         match self.node {
-            Node::File(file) if allowed => Ok(file),
-            Node::File(_) => Err(io::ErrorKind::PermissionDenied.into()),
-            Node::Dir(_) => Err(io::ErrorKind::IsADirectory.into()),
+            TreeNode::File(file) if allowed => Ok(file),
+            TreeNode::File(_) => Err(io::ErrorKind::PermissionDenied.into()),
+            TreeNode::Dir(_) => Err(io::ErrorKind::IsADirectory.into()),
         }
     }
 
@@ -186,8 +188,8 @@ impl OnDisk {
 impl Read for &File {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match &self.inner {
-            Inner::Real(file) => (&mut &*file).read(buf),
-            Inner::Disk(file) => {
+            FileBackend::Real(file) => (&mut &*file).read(buf),
+            FileBackend::Disk(file) => {
                 let mut at = file.at();
                 let count = file.world.read(file.to_read()?, buf, *at);
                 *at = at.saturating_add(count as u64);
@@ -200,8 +202,8 @@ impl Read for &File {
 impl Write for &File {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match &self.inner {
-            Inner::Real(file) => (&mut &*file).write(buf),
-            Inner::Disk(file) => {
+            FileBackend::Real(file) => (&mut &*file).write(buf),
+            FileBackend::Disk(file) => {
                 let node = file.to_write()?;
                 let mut at = file.at();
                 if file.access.append {
@@ -222,8 +224,8 @@ impl Write for &File {
 impl Seek for &File {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         match &self.inner {
-            Inner::Real(file) => (&mut &*file).seek(to),
-            Inner::Disk(file) => {
+            FileBackend::Real(file) => (&mut &*file).seek(to),
+            FileBackend::Disk(file) => {
                 let mut at = file.at();
                 let found = match to {
                     SeekFrom::Start(offset) => Some(offset),
@@ -315,28 +317,28 @@ impl OpenOptions {
     /// Opens the file.
     pub fn open(&self, path: impl AsRef<Path>) -> io::Result<File> {
         let path = path.as_ref();
-        let Some(found) = World::find(path) else { return self.open_real(path) };
+        let Some(found) = SharedCrashDisk::find(path) else { return self.open_real(path) };
         let (world, way) = found?;
         let node = match world.node(&way) {
             Ok(_) if self.create_new => return Err(io::ErrorKind::AlreadyExists.into()),
             Ok(node) => node,
             Err(error) if error.kind() == io::ErrorKind::NotFound && (self.create || self.create_new) => {
-                Node::File(world.create(&way, false)?)
+                TreeNode::File(world.create(&way, false)?)
             }
             Err(error) => return Err(error),
         };
-        let file = OnDisk { world, node, at: Arc::default(), access: self.clone() };
+        let file = SimulatedFile { world, node, at: Arc::default(), access: self.clone() };
         if self.truncate && file.world.len(file.to_write()?) > 0 {
             file.world.set_len(file.to_write()?, 0);
         }
-        Ok(File { inner: Inner::Disk(file) })
+        Ok(File { inner: FileBackend::Disk(file) })
     }
 
     fn open_real(&self, path: &Path) -> io::Result<File> {
         let mut options = std::fs::OpenOptions::new();
         options.read(self.read).write(self.write).append(self.append);
         options.truncate(self.truncate).create(self.create).create_new(self.create_new);
-        Ok(File { inner: Inner::Real(options.open(path)?) })
+        Ok(File { inner: FileBackend::Real(options.open(path)?) })
     }
 }
 
@@ -352,10 +354,10 @@ impl Metadata {
         Self { len: metadata.len(), is_dir: metadata.is_dir() }
     }
 
-    fn of(world: &World, node: Node) -> Self {
+    fn of(world: &SharedCrashDisk, node: TreeNode) -> Self {
         match node {
-            Node::File(file) => Self { len: world.len(file), is_dir: false },
-            Node::Dir(_) => Self { len: 0, is_dir: true },
+            TreeNode::File(file) => Self { len: world.len(file), is_dir: false },
+            TreeNode::Dir(_) => Self { len: 0, is_dir: true },
         }
     }
 
@@ -407,11 +409,13 @@ impl DirEntry {
 /// The entries of a directory.
 pub fn read_dir(path: impl AsRef<Path>) -> io::Result<impl Iterator<Item = io::Result<DirEntry>>> {
     let path = path.as_ref();
-    let names: Vec<io::Result<DirEntry>> = match World::find(path) {
+    let names: Vec<io::Result<DirEntry>> = match SharedCrashDisk::find(path) {
         None => std::fs::read_dir(path)?.map(|entry| Ok(DirEntry { path: entry?.path() })).collect(),
         Some(found) => {
             let (world, way) = found?;
-            let Node::Dir(dir) = world.node(&way)? else { return Err(io::ErrorKind::NotADirectory.into()) };
+            let TreeNode::Dir(dir) = world.node(&way)? else {
+                return Err(io::ErrorKind::NotADirectory.into());
+            };
             world.list(dir).into_iter().map(|name| Ok(DirEntry { path: path.join(name) })).collect()
         }
     };
@@ -421,7 +425,7 @@ pub fn read_dir(path: impl AsRef<Path>) -> io::Result<impl Iterator<Item = io::R
 /// Metadata of the file or directory at `path`.
 pub fn metadata(path: impl AsRef<Path>) -> io::Result<Metadata> {
     let path = path.as_ref();
-    let Some(found) = World::find(path) else { return std::fs::metadata(path).map(Metadata::real) };
+    let Some(found) = SharedCrashDisk::find(path) else { return std::fs::metadata(path).map(Metadata::real) };
     let (world, way) = found?;
     Ok(Metadata::of(&world, world.node(&way)?))
 }
@@ -455,7 +459,7 @@ pub fn write(path: impl AsRef<Path>, content: impl AsRef<[u8]>) -> io::Result<()
 /// Renames a file or directory. Replaces an existing one of that name.
 pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     let (from, to) = (from.as_ref(), to.as_ref());
-    match (World::find(from), World::find(to)) {
+    match (SharedCrashDisk::find(from), SharedCrashDisk::find(to)) {
         (None, None) => std::fs::rename(from, to),
         (Some(from), Some(to)) => {
             let ((world, from), (other, to)) = (from?, to?);
@@ -472,22 +476,22 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
 /// Removes a file.
 pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     let path = path.as_ref();
-    let Some(found) = World::find(path) else { return std::fs::remove_file(path) };
+    let Some(found) = SharedCrashDisk::find(path) else { return std::fs::remove_file(path) };
     let (world, way) = found?;
     match world.node(&way)? {
-        Node::File(_) => world.remove(&way),
-        Node::Dir(_) => Err(io::ErrorKind::IsADirectory.into()),
+        TreeNode::File(_) => world.remove(&way),
+        TreeNode::Dir(_) => Err(io::ErrorKind::IsADirectory.into()),
     }
 }
 
 /// Removes an empty directory.
 pub fn remove_dir(path: impl AsRef<Path>) -> io::Result<()> {
     let path = path.as_ref();
-    let Some(found) = World::find(path) else { return std::fs::remove_dir(path) };
+    let Some(found) = SharedCrashDisk::find(path) else { return std::fs::remove_dir(path) };
     let (world, way) = found?;
     match world.node(&way)? {
-        Node::Dir(_) => world.remove(&way),
-        Node::File(_) => Err(io::ErrorKind::NotADirectory.into()),
+        TreeNode::Dir(_) => world.remove(&way),
+        TreeNode::File(_) => Err(io::ErrorKind::NotADirectory.into()),
     }
 }
 
@@ -503,7 +507,7 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 /// Creates a directory. Errors if the path exists.
 pub fn create_dir(path: impl AsRef<Path>) -> io::Result<()> {
     let path = path.as_ref();
-    let Some(found) = World::find(path) else { return std::fs::create_dir(path) };
+    let Some(found) = SharedCrashDisk::find(path) else { return std::fs::create_dir(path) };
     let (world, way) = found?;
     world.create(&way, true).map(drop)
 }

@@ -17,14 +17,14 @@ use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::vote::{RaftLeaderId, RaftVote};
 
 /// Timeout for the callback of an append.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The node that writes all entries.
 const NODE: u64 = 1;
 
 /// One call of the store.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Step {
+pub(super) enum StoreCall {
     /// Saves a vote: its term, its node, and whether a quorum has granted it.
     Vote(u64, u64, bool),
     /// Appends entries: their term, first index, number, and approximate size in bytes. Does not wait for the callback.
@@ -39,12 +39,12 @@ pub(super) enum Step {
     Committed(u64, u64),
 }
 
-use Step::Append;
-use Step::{Committed, Purge, Settle, Truncate, Vote};
+use StoreCall::Append;
+use StoreCall::{Committed, Purge, Settle, Truncate, Vote};
 
 /// The scripts. Each runs on an empty store.
 #[rustfmt::skip]
-pub(super) const SCRIPTS: &[(&str, &[Step])] = &[
+pub(super) const SCRIPTS: &[(&str, &[StoreCall])] = &[
     ("votes", &[Vote(1, 1, false), Vote(1, 1, true), Vote(2, 3, false), Vote(4, 2, true)]),
     (
         "appends",
@@ -96,12 +96,12 @@ pub(super) const SCRIPTS: &[(&str, &[Step])] = &[
 
 /// Content of a log: the last purged entry, and the other entries with their text.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Held<C: RaftTypeConfig> {
+pub(super) struct LogContent<C: RaftTypeConfig> {
     purged: Option<LogIdOf<C>>,
     entries: Vec<(LogIdOf<C>, String)>,
 }
 
-impl<C: RaftTypeConfig> Held<C> {
+impl<C: RaftTypeConfig> LogContent<C> {
     /// The index after the last entry.
     pub(super) fn end(&self) -> u64 {
         self.entries.last().map(|(id, _)| id).or(self.purged.as_ref()).cloned().next_index()
@@ -119,13 +119,13 @@ impl<C: RaftTypeConfig> Held<C> {
 }
 
 /// The content of a store when it is opened.
-pub(super) struct Found<C: RaftTypeConfig> {
+pub(super) struct StoreContent<C: RaftTypeConfig> {
     vote: Option<VoteOf<C>>,
     committed: Option<LogIdOf<C>>,
-    pub(super) held: Held<C>,
+    pub(super) held: LogContent<C>,
 }
 
-impl<C: RaftTypeConfig> Found<C> {
+impl<C: RaftTypeConfig> StoreContent<C> {
     /// Reads everything, and checks that it is consistent.
     pub(super) async fn read<LS: RaftLogStorage<C>>(store: &mut LS) -> Result<Self, String> {
         let failed = |what: &str| {
@@ -137,7 +137,7 @@ impl<C: RaftTypeConfig> Found<C> {
         let committed = store.read_committed().await.map_err(failed("what is committed"))?;
         let state = store.get_log_state().await.map_err(failed("the state of the log"))?;
         let entries = reader.try_get_log_entries(..).await.map_err(failed("the entries"))?;
-        let held = Held { purged: state.last_purged_log_id, entries: texts::<C>(&entries) };
+        let held = LogContent { purged: state.last_purged_log_id, entries: texts::<C>(&entries) };
         let first = held.purged.next_index();
         for ((id, _), index) in held.entries.iter().zip(first..) {
             if id.index != index {
@@ -159,7 +159,7 @@ impl<C: RaftTypeConfig> Found<C> {
             return Err(format!("the vote was {}, and is now {}", shown(&read.vote), shown(&self.vote)));
         }
         let first = self.held.purged.next_index().max(read.held.purged.next_index());
-        let since = |held: &Held<C>| {
+        let since = |held: &LogContent<C>| {
             let entries = held.entries.iter().filter(|(id, _)| id.index >= first);
             entries.cloned().collect::<Vec<_>>()
         };
@@ -171,7 +171,7 @@ impl<C: RaftTypeConfig> Found<C> {
 }
 
 /// A version of a value. It may be on the disk after `begun`, and must be there after `done`.
-struct Version<T> {
+struct ValueVersion<T> {
     begun: usize,
     /// `usize::MAX` for never.
     done: Arc<AtomicUsize>,
@@ -180,30 +180,30 @@ struct Version<T> {
 
 /// All versions of a value, oldest first. Version 0 is the initial value.
 struct Versions<T> {
-    all: Vec<Version<T>>,
+    all: Vec<ValueVersion<T>>,
     last: T,
 }
 
 impl<T: Clone + PartialEq> Versions<T> {
     fn new(first: T) -> Self {
-        Self { all: vec![Version { begun: 0, done: Arc::default(), value: first.clone() }], last: first }
+        Self { all: vec![ValueVersion { begun: 0, done: Arc::default(), value: first.clone() }], last: first }
     }
 
     fn push(&mut self, begun: usize, value: T) -> Arc<AtomicUsize> {
         let done = Arc::new(AtomicUsize::new(usize::MAX));
         self.last = value.clone();
-        self.all.push(Version { begun, done: done.clone(), value });
+        self.all.push(ValueVersion { begun, done: done.clone(), value });
         done
     }
 
     /// Versions that may have reached the disk within `now` changes.
-    fn begun(&self, now: usize) -> &[Version<T>] {
+    fn begun(&self, now: usize) -> &[ValueVersion<T>] {
         let until = self.all.partition_point(|version| version.begun < now).max(1);
         self.all.get(..until).unwrap_or_default()
     }
 
     /// Versions that may be on the disk after `now` changes: the last one that is done, and those begun after it.
-    fn possible(&self, now: usize) -> &[Version<T>] {
+    fn possible(&self, now: usize) -> &[ValueVersion<T>] {
         let from =
             self.all.iter().rposition(|version| version.done.load(Ordering::SeqCst) <= now).unwrap_or(0);
         // A version can be done without any change.
@@ -214,7 +214,7 @@ impl<T: Clone + PartialEq> Versions<T> {
 
 /// Entries written to a log. A purge may become durable late: then its entries come back, and nothing else.
 #[derive(Clone, PartialEq, Eq)]
-struct Written<C: RaftTypeConfig> {
+struct WrittenEntries<C: RaftTypeConfig> {
     /// The last purge that cannot be undone: entries before it would not connect to those after it.
     floor: Option<LogIdOf<C>>,
     /// Other purges.
@@ -223,7 +223,7 @@ struct Written<C: RaftTypeConfig> {
     entries: Vec<(LogIdOf<C>, String)>,
 }
 
-impl<C: RaftTypeConfig> Written<C> {
+impl<C: RaftTypeConfig> WrittenEntries<C> {
     fn purge(&mut self, upto: LogIdOf<C>) {
         if self.entries.last().is_some_and(|(last, _)| last.index >= upto.index) {
             self.purges.push(upto);
@@ -233,17 +233,17 @@ impl<C: RaftTypeConfig> Written<C> {
     }
 
     /// The content of the log if it is purged up to `purged`. `None` if it never was.
-    fn purged_to(&self, purged: &Option<LogIdOf<C>>) -> Option<Held<C>> {
+    fn purged_to(&self, purged: &Option<LogIdOf<C>>) -> Option<LogContent<C>> {
         let was = *purged == self.floor || self.purges.iter().any(|upto| Some(upto) == purged.as_ref());
         let first = purged.next_index();
         let entries = self.entries.iter().filter(|(id, _)| id.index >= first).cloned();
-        was.then(|| Held { purged: purged.clone(), entries: entries.collect() })
+        was.then(|| LogContent { purged: purged.clone(), entries: entries.collect() })
     }
 
     /// The content of the log when every purge is durable.
-    fn held(&self) -> Held<C> {
+    fn held(&self) -> LogContent<C> {
         let purged = self.purges.last().or(self.floor.as_ref()).cloned();
-        self.purged_to(&purged).unwrap_or(Held { purged, entries: Vec::new() })
+        self.purged_to(&purged).unwrap_or(LogContent { purged, entries: Vec::new() })
     }
 }
 
@@ -252,17 +252,17 @@ fn texts<C: RaftTypeConfig>(entries: &[C::Entry]) -> Vec<(LogIdOf<C>, String)> {
 }
 
 /// The calls of a store, and their times.
-pub(super) struct History<C: RaftTypeConfig> {
+pub(super) struct CallHistory<C: RaftTypeConfig> {
     votes: Versions<Option<VoteOf<C>>>,
     committed: Versions<Option<LogIdOf<C>>>,
-    logs: Versions<Written<C>>,
+    logs: Versions<WrittenEntries<C>>,
     appends: Vec<OneshotReceiverOf<C, io::Result<()>>>,
 }
 
 /// Returns the number of changes on the disk.
 pub(super) type Clock = Arc<dyn Fn() -> usize + Send + Sync>;
 
-impl<C> History<C>
+impl<C> CallHistory<C>
 where
     C: RaftTypeConfig,
     C::Term: From<u64>,
@@ -271,15 +271,19 @@ where
 {
     /// The history of an empty store, without calls.
     pub(super) fn new() -> Self {
-        Self::since(Found { vote: None, committed: None, held: Held { purged: None, entries: Vec::new() } })
+        Self::since(StoreContent {
+            vote: None,
+            committed: None,
+            held: LogContent { purged: None, entries: Vec::new() },
+        })
     }
 
     /// The history of a store with this content, without calls.
-    pub(super) fn since(found: Found<C>) -> Self {
+    pub(super) fn since(found: StoreContent<C>) -> Self {
         Self {
             votes: Versions::new(found.vote),
             committed: Versions::new(found.committed),
-            logs: Versions::new(Written {
+            logs: Versions::new(WrittenEntries {
                 floor: found.held.purged,
                 purges: Vec::new(),
                 entries: found.held.entries,
@@ -296,7 +300,7 @@ where
     /// Runs one step, and records when it began and ended.
     pub(super) async fn take<LS, O>(
         &mut self,
-        step: Step,
+        step: StoreCall,
         store: &mut LS,
         opener: &O,
         clock: &Clock,
@@ -363,7 +367,7 @@ where
     /// Waits for the callbacks of all appends.
     pub(super) async fn settle(&mut self) -> io::Result<()> {
         for flushed in self.appends.drain(..) {
-            match C::timeout(PATIENCE, flushed).await {
+            match C::timeout(WAIT_MAX, flushed).await {
                 Ok(Ok(outcome)) => outcome?,
                 Ok(Err(_)) => {
                     return Err(io::Error::other("the callback of an append was dropped and not called"));
@@ -375,7 +379,7 @@ where
     }
 
     /// Errors unless `found` is possible if the power fails after `now` changes.
-    pub(super) fn check(&self, now: usize, found: &Found<C>) -> Result<(), String> {
+    pub(super) fn check(&self, now: usize, found: &StoreContent<C>) -> Result<(), String> {
         let votes = self.votes.possible(now);
         if !votes.iter().any(|version| version.value == found.vote) {
             let asked = votes.iter().map(|version| shown(&version.value)).collect::<Vec<_>>().join(" or ");
@@ -389,10 +393,11 @@ where
         let purged = &found.held.purged;
         let held: Vec<_> = logs.iter().map(|version| version.value.purged_to(purged)).collect();
         let is_there = held.iter().flatten().any(|held| *held == found.held);
-        let is_between = |(before, after): (&Option<Held<C>>, &Option<Held<C>>)| match (before, after) {
-            (Some(before), Some(after)) => found.held.is_between(before, after),
-            _ => false,
-        };
+        let is_between =
+            |(before, after): (&Option<LogContent<C>>, &Option<LogContent<C>>)| match (before, after) {
+                (Some(before), Some(after)) => found.held.is_between(before, after),
+                _ => false,
+            };
         if is_there || held.iter().zip(held.iter().skip(1)).any(is_between) {
             return Ok(());
         }
@@ -402,7 +407,7 @@ where
     }
 }
 
-impl<C: RaftTypeConfig> Held<C> {
+impl<C: RaftTypeConfig> LogContent<C> {
     /// Whether this is the result of a partial append or truncation: some first entries of the longer log.
     fn is_between(&self, before: &Self, after: &Self) -> bool {
         let (short, long) =

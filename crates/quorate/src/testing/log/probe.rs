@@ -20,7 +20,7 @@ use crate::types::responder::CoreResponder;
 use crate::vote::{RaftLeaderId, RaftVote};
 
 /// Timeout for a store to make entries durable and call back, and for a state machine to respond to a client.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The node that writes all entries.
 const NODE: u64 = 0;
@@ -103,10 +103,10 @@ where
     LS: RaftLogStorage<C>,
 {
     let entries: Vec<EntryOf<C>> = entries.into_iter().collect();
-    match C::timeout(PATIENCE, log.blocking_append(entries)).await {
+    match C::timeout(WAIT_MAX, log.blocking_append(entries)).await {
         Ok(appended) => Ok(appended?),
         Err(_) => Err(io::Error::other(format!(
-            "the callback of an append is called when the entries are durable; the store did not call it in {PATIENCE:?}"
+            "the callback of an append is called when the entries are durable; the store did not call it in {WAIT_MAX:?}"
         ))),
     }
 }
@@ -143,7 +143,7 @@ where
     }
     machine.apply(stream::iter(items)).await?;
     for (log_id, answer) in answers {
-        match C::timeout(PATIENCE, answer).await {
+        match C::timeout(WAIT_MAX, answer).await {
             Ok(Ok(Ok(answered))) => {
                 same_ids("the entry that an answer is for", [&answered.log_id], [&log_id])?;
                 responses.push(answered);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_check::linearizability::{Operation, What};
-use quorate_host::Site;
+use quorate_host::Host;
 use quorate_server::client::{ClientError, Consistency};
 use quorate_server::machine::{Expect, Value};
 use serde_json::json;
@@ -143,7 +143,7 @@ async fn post(
     path: &str,
     body: serde_json::Value,
 ) -> Result<serde_json::Value, Failure> {
-    let server = servers.get(Site::default().random() as usize % servers.len()).ok_or(Failure::NoEffect)?;
+    let server = servers.get(Host::default().random() as usize % servers.len()).ok_or(Failure::NoEffect)?;
     match Response::of(
         exchange(&Request::new(*server, ("POST", path, &body.to_string()), JSON, within)).await,
     ) {

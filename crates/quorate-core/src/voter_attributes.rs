@@ -1,0 +1,271 @@
+//! What is expected of voters besides their votes: some hold no state, and some should rather lead than others.
+//!
+//! Votes do not depend on any of this. A **log-only voter** is a voter whose state machine is empty. It cannot bring a peer
+//! up to date with a snapshot, so it keeps its log entries until all voters with a state hold them. It leads only as a last
+//! resort, rejects proposals and reads, and hands leadership over as soon as another voter has caught up.
+//!
+//! A **priority** only delays the campaigns of other voters, and makes a leader hand over. If it refused votes, the only node with
+//! the latest log might never win.
+
+use alloc::collections::BTreeSet;
+use core::cmp::Reverse;
+use core::time::Duration;
+
+use crate::ids::RaftLeaderId;
+use crate::log::next_index;
+use crate::membership::Membership;
+use crate::message::PurgeWatermark;
+use crate::options::Time;
+use crate::progress::{Mode, Progress};
+use crate::quorum::Quorum;
+use crate::replica::{Replica, RoleState};
+
+/// Additional election timeouts for which a log-only voter waits before it campaigns.
+const LOG_ONLY_PATIENCE: u32 = 2;
+
+/// Election timeouts for which a leader leads before it hands over to a preferred voter.
+const LEADS_MIN: u32 = 4;
+
+/// Maximum number of times that this period doubles.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// What is expected of a voter besides its vote.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VoterAttributes {
+    /// The voter holds no state. This never changes while the node belongs to the cluster.
+    pub log_only: bool,
+    /// Voters with a greater priority are preferred as leaders.
+    pub priority: u32,
+}
+
+impl VoterAttributes {
+    /// The order in which voters should lead, greatest first.
+    fn rank(self) -> (bool, u32) {
+        (!self.log_only, if self.log_only { 0 } else { self.priority })
+    }
+}
+
+impl<L: RaftLeaderId> Replica<L> {
+    /// Sets the standings of the nodes. All others have the default one.
+    ///
+    /// A log-only node must know that it is one whenever it does anything: call this right after [`new`](Self::new). The others
+    /// must know it before that node votes. They may learn priorities at any time.
+    ///
+    /// Have at most one log-only voter. One that lags far behind gets a snapshot, and drops the entries that it has. If several did
+    /// so, too few voters might be left with an entry.
+    pub fn set_voter_attributes(
+        &mut self,
+        standings: impl IntoIterator<Item = (L::NodeId, VoterAttributes)>,
+    ) {
+        let is_special = |(_, standing): &(_, VoterAttributes)| *standing != VoterAttributes::default();
+        self.standings = standings.into_iter().filter(is_special).collect();
+    }
+
+    /// Former name of [`set_voter_attributes`](Self::set_voter_attributes).
+    #[deprecated(note = "renamed to `set_voter_attributes`")]
+    pub fn set_standings(&mut self, standings: impl IntoIterator<Item = (L::NodeId, VoterAttributes)>) {
+        self.set_voter_attributes(standings)
+    }
+
+    /// The standing of a node.
+    pub(crate) fn standing(&self, id: &L::NodeId) -> VoterAttributes {
+        self.standings.get(id).copied().unwrap_or_default()
+    }
+
+    /// Whether this node is a log-only voter.
+    pub(crate) fn is_log_only(&self) -> bool {
+        self.standing(&self.id).log_only
+    }
+
+    /// Extra wait before a campaign, so that a preferred voter campaigns first.
+    pub(crate) fn patience(&self) -> Duration {
+        let effective = self.effective();
+        // A candidate with a smaller log has asked this node, so perhaps no other node can win.
+        if self.standings.is_empty() || self.campaigns_needed > 0 {
+            return Duration::ZERO;
+        }
+        let timeout = self.options.election_timeout_max;
+        let own = self.standing(&self.id);
+        if own.log_only {
+            return timeout.saturating_mul(LOG_ONLY_PATIENCE);
+        }
+        let voters = effective.voters();
+        let preferred = voters.iter().filter(|id| self.standing(id).rank() > own.rank()).count();
+        let [preferred, others] = [preferred, voters.len().saturating_sub(1).max(1)]
+            .map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        timeout.saturating_mul(preferred) / others
+    }
+
+    // --- Handing over.
+
+    /// Hands leadership over to a voter that should rather lead, once that voter has caught up. A leader with a state first
+    /// leads for a while, and for longer each time: a preferred voter may fail again and again.
+    pub(crate) fn hand_over(&mut self, now: Time) {
+        let Some(leader) = self.leading() else { return };
+        let is_leaving = leader.transfer.is_some() || leader.stepping_down_at.is_some();
+        // The next leader would not know whether removed voters stay as learners. A log-only leader has begun no change, and may be
+        // unable to finish one.
+        let is_changing = self.is_changing() || self.effective().is_joint() && leader.finish.is_some();
+        if self.standings.is_empty() || is_leaving || is_changing && !self.is_log_only() {
+            return;
+        }
+        let period = self.options.election_timeout_max.saturating_mul(LEADS_MIN);
+        let forgotten = period.saturating_mul(1 << (DOUBLINGS_MAX + 1));
+        let recent = self.handed_over.filter(|(at, _)| now < *at + forgotten);
+        let times = recent.map_or(0, |(_, times)| times);
+        // After a handover that failed, this leadership goes on.
+        let since = recent.map_or(leader.since, |(at, _)| at.max(leader.since));
+        if !self.is_log_only() && now < since + period.saturating_mul(1 << times) {
+            return;
+        }
+        // A log-only leader is needed again. Perhaps its last successor reaches too few voters.
+        let tried = self.last_successor.as_ref().filter(|_| recent.is_some() && self.is_log_only());
+        if let Some(to) = self.successor(now, tried) {
+            self.last_successor = Some(to.clone());
+            self.handed_over = Some((now, times.saturating_add(1).min(DOUBLINGS_MAX)));
+            self.transfer(now, to);
+        }
+    }
+
+    /// The voter that should lead instead of this node, if it has caught up. After `tried`, the voters take turns.
+    fn successor(&self, now: Time, tried: Option<&L::NodeId>) -> Option<L::NodeId> {
+        let (leader, effective) = (self.leading()?, self.effective());
+        let own = self.standing(&self.id).rank();
+        let end = self.log.next_index().saturating_sub(self.options.payload_entries_max);
+        let is_ready = |progress: &Progress<L::Committed>| {
+            progress.mode == Mode::Stream
+                && next_index(progress.matched()) >= end
+                && self.is_heard(now, progress)
+        };
+        // A peer needs entries that this log-only voter has purged. Another one may still have them.
+        let lacks = |(id, progress): (&L::NodeId, &Progress<L::Committed>)| {
+            progress.mode == Mode::Snapshot && !self.standing(id).log_only
+        };
+        let fails = self.is_log_only() && leader.peers.iter().any(lacks);
+        let voters =
+            leader.peers.iter().filter(|(id, progress)| effective.is_voter(id) && is_ready(progress));
+        let ranked = voters.map(|(id, _)| (self.standing(id).rank(), id));
+        let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
+        let better = ranked.filter(|(rank, _)| *rank > own || fails);
+        let best = better.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
+        best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
+    }
+
+    // --- Entries that log-only voters keep for others.
+
+    /// On a leader: the entries that all voters with a state hold durably. Send this to log-only voters now and then, and
+    /// report it there with [`set_purge_watermark`](Self::set_purge_watermark). Until then, they purge nothing.
+    pub fn purge_watermark(&mut self) -> Option<PurgeWatermark<L>> {
+        self.leading()?;
+        let memberships = [self.memberships.committed(), self.memberships.effective()];
+        // A successor may continue with the committed membership.
+        let voters = memberships.iter().flat_map(|placed| {
+            let membership = &placed.membership;
+            membership.configs().iter().flatten().filter(|id| !self.standing(id).log_only)
+        });
+        let end = voters.map(|id| self.held_by(id)).min()?.min(next_index(self.cluster_committed.as_ref()));
+        Some(PurgeWatermark { vote: self.vote.clone(), end })
+    }
+
+    /// Former name of [`purge_watermark`](Self::purge_watermark).
+    #[deprecated(note = "renamed to `purge_watermark`")]
+    pub fn held(&mut self) -> Option<PurgeWatermark<L>> {
+        self.purge_watermark()
+    }
+
+    /// On a leader: the end of the entries that a node is known to hold durably.
+    fn held_by(&self, id: &L::NodeId) -> u64 {
+        if *id == self.id {
+            return self.durable_end;
+        }
+        let progress = self.leading().and_then(|leader| leader.peers.get(id));
+        progress.map_or(0, |progress| next_index(progress.matched()))
+    }
+
+    /// Reports what the leader said about the entries that all voters with a state hold. Only a log-only voter needs it.
+    pub fn set_purge_watermark(&mut self, held: &PurgeWatermark<L>) {
+        if held.vote == self.vote && held.end > self.held_end {
+            self.held_end = held.end;
+            self.resume_purge();
+        }
+    }
+
+    /// Former name of [`set_purge_watermark`](Self::set_purge_watermark).
+    #[deprecated(note = "renamed to `set_purge_watermark`")]
+    pub fn note_held(&mut self, held: &PurgeWatermark<L>) {
+        self.set_purge_watermark(held)
+    }
+
+    /// The end of the entries that this node may purge, as far as others are concerned.
+    pub(crate) fn spare_end(&self) -> u64 {
+        if self.is_log_only() { self.held_end } else { u64::MAX }
+    }
+
+    // --- Membership changes.
+
+    /// Whether a change could lose entries: voters are [behind](Self::voters_behind), or log-only voters alone could commit in one of
+    /// its new configurations, so that no other node may hold the state with these entries.
+    pub(crate) fn may_lose_entries(&self, next: &Membership<L::NodeId>) -> bool {
+        let commits_alone =
+            |part: Membership<_>| part.is_quorum(Quorum::Write, |id| self.standing(id).log_only);
+        self.new_parts_with_log_only(next).any(commits_alone) || !self.voters_behind(next).is_empty()
+    }
+
+    /// On a leader: the voters with a state that lack committed entries, if that forbids the change to `next`.
+    ///
+    /// A log-only voter does not count for entries that were committed before the change: it may have purged them, or receive a
+    /// snapshot in their place at any time. Example: 2 is away while 1 and 3 write on. If log-only node 4 replaced 3, then 2 and 4
+    /// would be a majority, and only the disk of 1 would have these entries.
+    pub fn voters_behind(&self, next: &Membership<L::NodeId>) -> BTreeSet<L::NodeId> {
+        let end = next_index(self.cluster_committed.as_ref());
+        let log_only = |id: &L::NodeId| self.standing(id).log_only;
+        let lacks = |id: &L::NodeId| log_only(id) || self.held_by(id) < end;
+        let parts = self.new_parts_with_log_only(next).filter(|part| part.is_quorum(Quorum::Election, lacks));
+        parts.flat_map(|part| part.voters()).filter(|id| !log_only(id) && lacks(id)).collect()
+    }
+
+    /// Call this if `next` was rejected as unsafe. Returns whether a voter that is [behind](Self::voters_behind) is about to catch
+    /// up. Then nothing is committed until `until` or the next change: propose `next` again as responses arrive.
+    ///
+    /// While clients write, a distant voter is always behind by a few entries. The pause lets it catch up within a round trip.
+    pub fn pause_commit(&mut self, now: Time, next: &Membership<L::NodeId>, until: Time) -> bool {
+        let now = self.pass(now);
+        let Some(leader) = self.leading() else { return false };
+        let near =
+            next_index(self.cluster_committed.as_ref()).saturating_sub(self.options.inflight_entries_max);
+        let streams =
+            |progress: &Progress<L::Committed>| progress.mode == Mode::Stream && self.is_heard(now, progress);
+        let is_near = |id: &L::NodeId| {
+            self.held_by(id) >= near && (*id == self.id || leader.peers.get(id).is_some_and(streams))
+        };
+        let waits = now < until && self.voters_behind(next).iter().any(is_near);
+        if waits && let RoleState::Leader(leader) = &mut self.role {
+            leader.commit_paused_until = Some(until);
+        } else {
+            self.resume_commit(now);
+        }
+        waits
+    }
+
+    /// Ends a [pause](Self::pause_commit), if there is one.
+    pub(crate) fn resume_commit(&mut self, now: Time) {
+        if let RoleState::Leader(leader) = &mut self.role
+            && leader.commit_paused_until.take().is_some()
+        {
+            self.advance_leader_commit(now);
+        }
+    }
+
+    /// On a leader: each configuration of `next` that is not in force yet and has a log-only voter.
+    fn new_parts_with_log_only(
+        &self,
+        next: &Membership<L::NodeId>,
+    ) -> impl Iterator<Item = Membership<L::NodeId>> {
+        let rules = next.rules().filter(|rule| {
+            self.leading().is_some()
+                && rule.voters().iter().any(|id| self.standing(id).log_only)
+                && self.effective().rules().all(|known| known != *rule)
+        });
+        rules.map(|rule| Membership::with_rules([rule], []))
+    }
+}

@@ -1,0 +1,355 @@
+//! [`FrameStream`]: an ordered, two-way stream of frames between two members.
+//!
+//! A pipe is one gRPC stream. HTTP/2 takes frames straight from the sender's queue, and the receiver reads straight from
+//! HTTP/2, so its flow control reaches from one application to the other. The task of a pipe only cleans up.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{self, FutureExt as _};
+use futures_util::task::AtomicWaker;
+use futures_util::{Stream, StreamExt as _};
+use quorate::impls::TokioRuntime;
+use quorate::{AsyncRuntime as _, RaftTypeConfig};
+use tokio::sync::{Notify, oneshot};
+use tonic::{Code, Request, Streaming};
+
+use crate::admission::{AcceptedConnection, RequestKind};
+use crate::error::{CallError, CallRefusal, TransportError};
+use crate::identity::PeerAddress;
+use crate::inner::TransportInner;
+use crate::peer::{Lane, PeerConnection};
+use crate::transport::Transport;
+use crate::wire;
+
+/// Maximum bytes in the queue of a [`FrameSender`]: 256 MiB. More break the pipe.
+pub const FRAME_QUEUE_MAX: usize = 256 * 1024 * 1024;
+
+/// The headers of the request that opens a pipe.
+const KIND: &str = "pipe-kind";
+const LANE: &str = "pipe-lane";
+
+/// One end of an ordered, two-way stream of frames. See [`Transport::open_frame_stream`].
+///
+/// Frames arrive in order and without gaps until the pipe breaks. It breaks when its connection is closed or
+/// [replaced](Transport::renew_connections), and at the first frame from a node that was removed from the cluster. Dropping both
+/// halves ends it: the other end still gets the frames that were sent.
+#[derive(Debug)]
+pub struct FrameStream {
+    /// Sends frames to the other end.
+    pub sender: FrameSender,
+    /// Receives its frames.
+    pub receiver: FrameReceiver,
+}
+
+/// The sending half of a [`FrameStream`]. Dropping it ends the other end's receiver, after the queued frames.
+pub struct FrameSender {
+    shared: Arc<FrameStreamState>,
+    frame_size_max: usize,
+}
+
+/// The receiving half of a [`FrameStream`]: a stream that ends when the pipe breaks, or the other end drops its sender.
+///
+/// While it is not polled, frames queue up at the sender, after about 2 MiB. After it is dropped, they are discarded. A frame
+/// may share its memory with its neighbours; copy a small part that is kept for long.
+pub struct FrameReceiver {
+    /// The frames, and where they go when this half has ended.
+    open: Option<(Frames, oneshot::Sender<Frames>)>,
+    shared: Arc<FrameStreamState>,
+    session: Arc<AcceptedConnection>,
+    // Weak, so that a pipe does not keep a stopped node alive.
+    inner: Weak<TransportInner>,
+}
+
+type Frames = Streaming<wire::Frame>;
+
+/// What the parts of one end share.
+#[derive(Default)]
+struct FrameStreamState {
+    queue: Mutex<FrameQueue>,
+    is_broken: AtomicBool,
+    outbound: AtomicWaker,
+    receiver: AtomicWaker,
+    /// Tells the task of the pipe that it is broken.
+    broke: Notify,
+}
+
+#[derive(Default)]
+struct FrameQueue {
+    frames: VecDeque<Bytes>,
+    bytes: usize,
+    /// Whether further frames are discarded.
+    is_closed: bool,
+}
+
+/// The queued frames, as HTTP/2 takes them.
+pub(crate) struct OutboundFrames {
+    shared: Arc<FrameStreamState>,
+    _alive: oneshot::Sender<()>,
+}
+
+/// An end of a pipe that cannot receive yet.
+pub(crate) struct Opening {
+    sender: FrameSender,
+    session: Arc<AcceptedConnection>,
+    /// Closed when HTTP/2 has dropped the [`OutboundFrames`].
+    sent: oneshot::Receiver<()>,
+}
+
+impl Transport {
+    /// Opens a pipe to a member, on the connection of `lane`. `kind` names its purpose. Returns once the member's
+    /// [handler](crate::CallHandler::accept_frame_stream) has accepted it.
+    ///
+    /// Frames from this end are paced like all requests, so that they do not delay heartbeats on a slow link. Those from the
+    /// other end are not. So open a pipe at the end that sends most.
+    ///
+    /// # Errors
+    /// If the member cannot be reached within `ttl`, or refuses. A member whose version has no pipes refuses with
+    /// [`CallRefusal::UnknownKind`].
+    pub async fn open_frame_stream<C>(
+        &self,
+        target: &C::NodeId,
+        node: &C::Node,
+        kind: u32,
+        lane: Lane,
+        ttl: Duration,
+    ) -> Result<FrameStream, CallError>
+    where
+        C: RaftTypeConfig,
+        C::Node: PeerAddress,
+    {
+        let open = |mut link: PeerConnection| async move {
+            let (opening, outbound) = Opening::new(Arc::clone(&link.session));
+            let mut request = Request::new(outbound);
+            request.metadata_mut().insert(KIND, kind.into());
+            request.metadata_mut().insert(LANE, u32::from(lane == Lane::Bulk).into());
+            let response = link.client.pipe(request).await.map_err(|status| match status.code() {
+                Code::Unimplemented => TransportError::Refused(CallRefusal::UnknownKind { kind }).to_status(),
+                _ => status,
+            })?;
+            Ok(response.map(|frames| opening.finish(frames, &self.inner, link.retired())))
+        };
+        Ok(self.peer::<C>(target, node).request(lane, ttl, open).await?)
+    }
+
+    /// Former name of [`open_frame_stream`](Self::open_frame_stream).
+    #[deprecated(note = "renamed to `open_frame_stream`")]
+    pub async fn open_pipe<C>(
+        &self,
+        target: &C::NodeId,
+        node: &C::Node,
+        kind: u32,
+        lane: Lane,
+        ttl: Duration,
+    ) -> Result<FrameStream, CallError>
+    where
+        C: RaftTypeConfig,
+        C::Node: PeerAddress,
+    {
+        self.open_frame_stream::<C>(target, node, kind, lane, ttl).await
+    }
+}
+
+/// Reads the kind and the lane from the request that opens a pipe.
+pub(crate) fn read_head<T>(request: &Request<T>) -> Result<(u32, Lane), TransportError> {
+    let number = |name| request.metadata().get(name)?.to_str().ok()?.parse::<u32>().ok();
+    match (number(KIND), number(LANE)) {
+        (Some(kind), Some(0)) => Ok((kind, Lane::Control)),
+        (Some(kind), Some(1)) => Ok((kind, Lane::Bulk)),
+        _ => Err(TransportError::Malformed { what: "a pipe without a valid kind and lane".into() }),
+    }
+}
+
+impl FrameSender {
+    /// Queues a frame, without blocking. It is lost if the pipe is broken.
+    ///
+    /// A frame above [`frame_size_max`](Self::frame_size_max) breaks the pipe, and so does a queue above [`FRAME_QUEUE_MAX`].
+    /// Hold frames back by [`queued_bytes`](Self::queued_bytes).
+    pub fn send(&self, frame: Bytes) {
+        let mut queue = self.shared.lock();
+        if queue.is_closed {
+            return;
+        }
+        let (size, queued) = (frame.len(), queue.bytes.saturating_add(frame.len()));
+        if size > self.frame_size_max || queued > FRAME_QUEUE_MAX {
+            drop(queue);
+            let size_max = self.frame_size_max;
+            tracing::warn!(size, size_max, queued, "closing a pipe: a frame or its queue is too large");
+            return self.shared.cut();
+        }
+        queue.bytes = queued;
+        queue.frames.push_back(frame);
+        drop(queue);
+        self.shared.outbound.wake();
+    }
+
+    /// Bytes of the frames that the connection has not taken yet. 0 if the pipe is broken.
+    pub fn queued_bytes(&self) -> usize {
+        self.shared.lock().bytes
+    }
+
+    /// Maximum size of a frame in bytes: the smaller [`message_size_max`](crate::TransportOptions::message_size_max) of the
+    /// two ends.
+    pub fn frame_size_max(&self) -> usize {
+        self.frame_size_max
+    }
+}
+
+impl Drop for FrameSender {
+    fn drop(&mut self) {
+        self.shared.lock().is_closed = true;
+        self.shared.outbound.wake();
+    }
+}
+
+impl Stream for FrameReceiver {
+    type Item = Bytes;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let this = &mut *self;
+        let Some((frames, _)) = &mut this.open else { return Poll::Ready(None) };
+        this.shared.receiver.register(cx.waker());
+        if !this.shared.is_broken.load(Ordering::Acquire) {
+            match ready!(frames.poll_next_unpin(cx)) {
+                Some(Ok(frame)) if this.is_admitted() => return Poll::Ready(Some(frame.data)),
+                Some(_) => this.shared.cut(),
+                None => {}
+            }
+        }
+        this.end();
+        Poll::Ready(None)
+    }
+}
+
+impl FrameReceiver {
+    /// A pipe lasts for long, so each frame is judged like a request.
+    fn is_admitted(&self) -> bool {
+        let inner = self.inner.upgrade();
+        inner.is_some_and(|inner| inner.admission.admit_request(&self.session, RequestKind::Raft).is_ok())
+    }
+
+    fn end(&mut self) {
+        if let Some((frames, unread)) = self.open.take() {
+            drop(unread.send(frames));
+        }
+    }
+}
+
+impl Drop for FrameReceiver {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+impl Opening {
+    pub(crate) fn new(session: Arc<AcceptedConnection>) -> (Self, OutboundFrames) {
+        let (shared, (alive, sent)) = (Arc::<FrameStreamState>::default(), oneshot::channel());
+        let sender = FrameSender { shared: Arc::clone(&shared), frame_size_max: session.message_size_max };
+        (Self { sender, session, sent }, OutboundFrames { shared, _alive: alive })
+    }
+
+    /// Returns the pipe that receives `frames`. It breaks when `retired` completes.
+    pub(crate) fn finish(
+        self,
+        frames: Frames,
+        inner: &Arc<TransportInner>,
+        retired: impl Future<Output = ()> + Send + 'static,
+    ) -> FrameStream {
+        let Self { sender, session, sent } = self;
+        let (shared, (end, unread)) = (Arc::clone(&sender.shared), oneshot::channel());
+        TokioRuntime::spawn(clean_up(Arc::clone(&shared), unread, sent, retired));
+        let receiver =
+            FrameReceiver { open: Some((frames, end)), shared, session, inner: Arc::downgrade(inner) };
+        FrameStream { sender, receiver }
+    }
+}
+
+/// Breaks the pipe when its connection is retired, and discards the frames that arrive after the receiver has ended.
+///
+/// Unread frames would block the other end's half of the stream. With both halves blocked, the stream would stay open, and hold
+/// a part of the connection's window, for as long as the connection lasts.
+async fn clean_up(
+    shared: Arc<FrameStreamState>,
+    unread: oneshot::Receiver<Frames>,
+    sent: oneshot::Receiver<()>,
+    retired: impl Future<Output = ()>,
+) {
+    let sent = sent.map(drop).shared();
+    let discarded = async {
+        let Ok(mut frames) = unread.await else { return };
+        while let Some(Ok(_)) = frames.next().await {}
+    };
+    let broken = async {
+        tokio::select! {
+            biased;
+            () = shared.broke.notified() => {}
+            () = retired => shared.cut(),
+        }
+        sent.clone().await;
+    };
+    tokio::select! {
+        biased;
+        () = broken => {}
+        _ = future::join(discarded, sent.clone()) => {}
+    }
+}
+
+impl FrameStreamState {
+    /// Breaks the pipe.
+    fn cut(&self) {
+        self.discard_queue();
+        self.is_broken.store(true, Ordering::Release);
+        self.outbound.wake();
+        self.receiver.wake();
+        self.broke.notify_one();
+    }
+
+    fn discard_queue(&self) {
+        *self.lock() = FrameQueue { is_closed: true, ..FrameQueue::default() };
+    }
+
+    fn lock(&self) -> MutexGuard<'_, FrameQueue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Stream for OutboundFrames {
+    type Item = wire::Frame;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<wire::Frame>> {
+        self.shared.outbound.register(cx.waker());
+        let mut queue = self.shared.lock();
+        match queue.frames.pop_front() {
+            Some(data) => {
+                queue.bytes = queue.bytes.saturating_sub(data.len());
+                Poll::Ready(Some(wire::Frame { data }))
+            }
+            None if queue.is_closed => Poll::Ready(None),
+            None => Poll::Pending,
+        }
+    }
+}
+
+impl Drop for OutboundFrames {
+    fn drop(&mut self) {
+        self.shared.discard_queue();
+    }
+}
+
+impl fmt::Debug for FrameSender {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PipeSender").field("queued_bytes", &self.queued_bytes()).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for FrameReceiver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PipeReceiver").field("peer", &self.session.peer.node_id).finish_non_exhaustive()
+    }
+}
