@@ -1,4 +1,4 @@
-//! The manual's page on disasters, `docs/trouble.md`, followed as written.
+//! The manual's page on disasters, `docs/trouble.md` of `quorate-service`, followed as written.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 
 use crate::cluster::{LONG, PROGRAM, free_address, until};
 
-const PAGE: &str = include_str!("../../docs/trouble.md");
+const PAGE: &str = include_str!("../../../quorate-service/docs/trouble.md");
 
 /// A shell session in which the commands of the page run. Its servers are killed when it is dropped.
 struct Session {
