@@ -11,7 +11,7 @@ name: quorate
 x-node: &node
   image: quorate
   restart: unless-stopped
-  # A leader hands over before it stops.
+  # A leader transfers leadership before it stops.
   stop_grace_period: 30s
   depends_on:
     certificates:

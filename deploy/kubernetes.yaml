@@ -63,7 +63,7 @@ spec:
       labels: {app: quorate}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7400"}
     spec:
-      # A leader hands over before it stops.
+      # A leader transfers leadership before it stops.
       terminationGracePeriodSeconds: 30
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname

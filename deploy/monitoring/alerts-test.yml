@@ -66,7 +66,7 @@ tests:
               summary: "a:80 raises the alarm no_space; `quorate status` explains it"
       - eval_time: 17m
         alertname: QuorateAlarm
-  - name: a leader that nobody can replace
+  - name: a leader that no voter can replace
     interval: 1m
     input_series:
       - series: 'quorate_alarm{instance="a:80", job="quorate", kind="no_successor"}'
@@ -170,7 +170,7 @@ tests:
               summary: "a:80 or another node refuses connections: certificate"
       - eval_time: 40m
         alertname: QuorateRefusedConnections
-  - name: a group that is ill
+  - name: a group that is unhealthy
     interval: 1m
     input_series:
       - series: 'quorate_alarm{instance="a:80", job="quorate", kind="ill_groups"}'
@@ -183,7 +183,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "a:80", job: "quorate", kind: "ill_groups"}
             exp_annotations:
-              summary: "Groups on a:80 are ill; the command `status` names them"
+              summary: "Groups on a:80 are unhealthy; the command `status` names them"
       - eval_time: 10m
         alertname: QuorateAlarm
       - eval_time: 16m

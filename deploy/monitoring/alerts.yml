@@ -35,7 +35,7 @@ groups:
         expr: quorate_alarm{kind="ill_groups"} == 1
         for: 2m
         annotations:
-          summary: "Groups on {{ $labels.instance }} are ill; the command `status` names them"
+          summary: "Groups on {{ $labels.instance }} are unhealthy; the command `status` names them"
 
       - alert: QuorateFailedOperations
         expr: rate(quorate_failed_writes_total[5m]) + rate(quorate_failed_reads_total[5m]) > 0

@@ -19,7 +19,7 @@ const LONG: Duration = Duration::from_secs(60);
 
 type Put = JoinHandle<Result<Written, ClientError>>;
 
-/// A server that answers as many requests as it was told to.
+/// A server that answers as many requests as the test allows.
 struct Slow {
     address: String,
     /// The keys in each request, in order of arrival.

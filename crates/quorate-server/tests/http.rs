@@ -495,7 +495,7 @@ async fn requests_of_other_websites_are_refused() {
     assert_eq!(send("POST", "host: localhost:7400\r\norigin: null").await, refused);
     assert_eq!(send("POST", "host: localhost:7400\r\norigin: http://localhost:7400").await.0, "200");
     assert_eq!(send("POST", "host: localhost:7400").await.0, "200");
-    // A site whose name leads to this machine.
+    // A website whose name leads to this machine.
     assert_eq!(send("GET", "host: site.example:7400").await, refused);
     assert_eq!(send("POST", "host: site.example:7400\r\norigin: http://site.example:7400").await, refused);
     server.stop().await;
@@ -634,7 +634,7 @@ async fn metrics_are_documented_and_those_of_dashboard_and_alerts_exist() {
 
 /// A connection that belongs on the peer port gets a single line.
 #[tokio::test]
-async fn a_member_that_calls_the_client_port_is_told_so() {
+async fn a_member_that_calls_the_client_port_gets_an_explanation() {
     let server = Server::fresh().await;
     let answer = raw(&server.address, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
     assert!(answer.starts_with("WrongProtocol: ") && answer.lines().count() == 1, "{answer:?}");

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 const TTL: Duration = Duration::from_secs(6);
 
-/// Time in which the cluster has deleted what is overdue, and told its watches.
+/// Time in which the cluster has deleted what is overdue, and notified its watches.
 const SOON: Duration = Duration::from_millis(500);
 
 /// The machine of the client that holds a lock first.

@@ -78,7 +78,7 @@ async fn the_longest_keys_can_be_paged() {
 }
 
 #[tokio::test]
-async fn a_body_without_a_length_is_told_the_limit_of_its_route() {
+async fn a_body_without_a_length_is_refused_with_the_limit_of_its_route() {
     let server = Server::founded().await;
     let body = " ".repeat(8 * 1024 * 1024 + 1);
     let head = "POST /v1/read HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ntransfer-encoding: chunked";

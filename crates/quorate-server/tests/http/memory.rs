@@ -16,7 +16,7 @@ async fn hold(server: &Server, request: &str) -> (TcpStream, String) {
 }
 
 #[tokio::test]
-async fn unread_responses_use_up_a_share_and_leave_room_for_small_requests() {
+async fn unread_responses_use_up_a_share_and_leave_capacity_for_small_requests() {
     let server = Server::founded().await;
     server.json(Method::PUT, "/v1/kv/large", vec![b'v'; VALUE_BYTES_MAX]).await;
     let request = format!("GET /v1/kv/large HTTP/1.1\r\nhost: {}\r\n\r\n", server.address);

@@ -42,7 +42,7 @@ async fn a_client_that_is_still_sending_gets_the_error() {
 
 /// Fifteen such clients once kept everyone out, also with a token that may only read.
 #[tokio::test]
-async fn slow_uploads_keep_nobody_out() {
+async fn slow_uploads_block_no_other_client() {
     let server = Server::founded().await;
     let mut slow = Vec::new();
     for path in ["/v1/read", "/v1/batch"].repeat(50) {

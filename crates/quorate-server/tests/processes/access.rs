@@ -122,8 +122,8 @@ fn guarded(dir: &Path, count: u64, file: &Path) -> Vec<Server> {
 }
 
 /// The error code of a write without a token.
-async fn code_for_strangers(client: &Client) -> String {
-    match client.put("k", "stranger".into()).await {
+async fn code_without_token(client: &Client) -> String {
+    match client.put("k", "anonymous".into()).await {
         Err(ClientError::Refused(body)) => body.code,
         other => panic!("{other:?}"),
     }
@@ -138,7 +138,7 @@ async fn the_token_of_a_file_from_before_protects_a_new_cluster_on_every_node() 
     let mut servers = guarded(dir.path(), 3, &file);
     servers[0].ok(&["init"]).await;
     for server in &servers {
-        assert_eq!(code_for_strangers(&server.client()).await, "unauthorized");
+        assert_eq!(code_without_token(&server.client()).await, "unauthorized");
         // A node that has not joined yet has no cluster to write to.
         until("a write", async || server.client().with_token(&secret).put("k", "1".into()).await.is_ok())
             .await;
@@ -149,7 +149,7 @@ async fn the_token_of_a_file_from_before_protects_a_new_cluster_on_every_node() 
     // The next day.
     assert_eq!(servers[2].terminate().await, Some(0));
     servers[2].start();
-    assert_eq!(code_for_strangers(&servers[2].client()).await, "unauthorized");
+    assert_eq!(code_without_token(&servers[2].client()).await, "unauthorized");
     assert_eq!(admin.tokens().await.unwrap().len(), 1);
 }
 
@@ -164,12 +164,12 @@ async fn nodes_that_share_a_missing_file_write_a_token_that_works() {
     servers[0].ok(&["init"]).await;
     until("the token", async || file.exists()).await;
     assert_eq!(Secret::read(&file).unwrap(), secret);
-    assert_eq!(code_for_strangers(&servers[0].client()).await, "unauthorized");
+    assert_eq!(code_without_token(&servers[0].client()).await, "unauthorized");
     servers[0].client().with_token(&secret).put("k", "1".into()).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_node_serves_no_strangers_until_its_token_file_is_usable() {
+async fn a_node_serves_no_anonymous_client_until_its_token_file_is_usable() {
     for content in [Some(""), Some("quorate_old"), None] {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("admin.token");
@@ -186,7 +186,7 @@ async fn a_node_serves_no_strangers_until_its_token_file_is_usable() {
         // The operator removes it, and need not restart the node.
         let removed = if content.is_some() { fs::remove_file(&file) } else { fs::remove_dir(&file) };
         removed.unwrap();
-        assert_eq!(code_for_strangers(&server.client()).await, "unauthorized");
+        assert_eq!(code_without_token(&server.client()).await, "unauthorized");
         until("the token", async || file.exists()).await;
         let admin = server.client().with_token(&Secret::read(&file).unwrap());
         assert_eq!(admin.get("k", Consistency::Linearizable).await.unwrap(), None);

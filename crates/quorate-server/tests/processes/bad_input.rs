@@ -183,7 +183,7 @@ async fn a_learner_that_is_not_there() {
     assert!(said.contains("not ready") && said.contains("lacks"), "{said}");
 }
 
-/// A removed node is told so and keeps its data. Its id cannot be used again.
+/// A removed node is notified and keeps its data. Its id cannot be used again.
 #[tokio::test]
 async fn a_removed_node_and_its_number() {
     let mut cluster = Cluster::steady(3).await;

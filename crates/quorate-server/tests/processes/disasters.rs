@@ -274,7 +274,7 @@ async fn an_answer_that_never_came() {
 }
 
 /// Concurrent writes are sent in batches, to the leader and to followers. Each still has its own result: what was
-/// acknowledged is there with the revision that its caller was told, and what was not accepted is never applied.
+/// acknowledged is there with the revision that its caller received, and what was not accepted is never applied.
 #[tokio::test]
 async fn a_leader_that_dies_during_batches() {
     let mut cluster = Cluster::of(3).await;

@@ -165,7 +165,7 @@ async fn a_damaged_state_is_fetched_again() {
     cluster.server(2).start();
     cluster.server(2).caught_up().await;
     writer.compare(cluster.server(2)).await;
-    // The repair of `trouble.md`, and what people do instead. The node stays on disk without being told again.
+    // The repair of the service's `trouble.md`, and what people do instead. The node stays on disk without the option.
     cluster.server(2).flags = Vec::new();
     for is_folder_kept in [true, false] {
         cluster.server(2).kill().await;

@@ -1,4 +1,4 @@
-//! Members that run and respond, but are not fit to lead: a disk hangs, or a certificate has expired.
+//! Members that run and respond, but are not eligible to lead: a disk hangs, or a certificate has expired.
 
 use std::fs;
 
@@ -103,7 +103,7 @@ async fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
 }
 
 #[tokio::test]
-async fn an_idle_leader_hands_over_whichever_of_its_disks_hangs() {
+async fn an_idle_leader_transfers_leadership_whichever_of_its_disks_hangs() {
     if !has_program("cc") {
         return;
     }
@@ -142,7 +142,7 @@ fn expire(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn a_leader_whose_certificate_has_expired_hands_over() {
+async fn a_leader_whose_certificate_has_expired_transfers_leadership() {
     if !has_program("cc") {
         return;
     }

@@ -89,10 +89,10 @@ async fn a_node_outlasts_a_disk_that_another_program_has_filled() {
         disk.take(cluster.server(1), folder).await;
         put_mib(&cluster, 1).await;
         disk.fill(0);
-        let is_told = async |server: &Server| {
+        let is_reported = async |server: &Server| {
             has_alarm(server, "the disk is full").await && has_alarm(server, "no space for the newest").await
         };
-        until("the node tells", async || is_told(&cluster.servers[0]).await).await;
+        until("the node reports it", async || is_reported(&cluster.servers[0]).await).await;
         let refused = cluster.server(1).quorate(&["put", "more", "1", "--timeout", "1"]).await;
         assert!(!refused.status.success());
         cluster.server(1).ok(&["delete", "0000"]).await;

@@ -66,7 +66,7 @@ async fn everything_is_there_after_all_nodes_were_killed() {
     assert_eq!(cluster.servers[2].ok(&["range", "k/"]).await.lines().count(), 50);
 }
 
-/// Checks that a leader has handed over before it ended, and returns the next one. Only that one must know it by now.
+/// Checks that a leader has transferred leadership before it ended, and returns the next one. Only that one must know it by now.
 async fn heir_of(cluster: &Cluster, old: u64) -> u64 {
     let mut named = Vec::new();
     for server in cluster.servers.iter().filter(|server| server.id != old) {
@@ -78,7 +78,7 @@ async fn heir_of(cluster: &Cluster, old: u64) -> u64 {
 
 /// On SIGTERM, the leader transfers leadership, so that the others do not have to wait for an election.
 #[tokio::test]
-async fn a_leader_that_is_told_to_end_hands_over() {
+async fn a_leader_that_is_terminated_transfers_leadership() {
     let mut cluster = Cluster::steady(3).await;
     let writer = Writer::start(&cluster);
     let leader = cluster.leader().await;
@@ -129,7 +129,7 @@ async fn a_watch_leaves_a_node_that_hangs() {
 }
 
 #[tokio::test]
-async fn leadership_is_handed_over_on_demand() {
+async fn leadership_is_transferred_on_demand() {
     let cluster = Cluster::steady(3).await;
     let leader = cluster.leader().await;
     let target = leader % 3 + 1;

@@ -99,8 +99,8 @@ async fn the_program_ends_when_the_command_is_killed_and_a_waiter_leaves_the_que
             .await;
     let mut waiter =
         server.command(&["lock", "l", "--ttl", "1h", "--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
-    let mut notes = BufReader::new(waiter.stderr.take().unwrap()).lines();
-    while !notes
+    let mut messages = BufReader::new(waiter.stderr.take().unwrap()).lines();
+    while !messages
         .next_line()
         .await
         .unwrap()

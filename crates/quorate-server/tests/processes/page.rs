@@ -194,12 +194,12 @@ async fn the_demo_can_be_watched() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(demo.stderr.take().unwrap()).lines();
-    let told = async {
+    let printed = async {
         let first = lines.next_line().await.unwrap().unwrap();
         while !lines.next_line().await.unwrap().expect("the demo has ended").contains("Ctrl-C") {}
         first
     };
-    let first = tokio::time::timeout(LONG, told).await.expect("the demo hangs");
+    let first = tokio::time::timeout(LONG, printed).await.expect("the demo hangs");
     let page = first.strip_prefix("watch it in a browser: ").expect("the page comes first");
     let text = reqwest::get(page).await.unwrap().text().await.unwrap();
     assert!(text.starts_with("<!doctype html>"), "{text}");

@@ -128,7 +128,7 @@ async fn no_error_shows_a_secret_argument() {
 }
 
 #[tokio::test]
-async fn a_running_node_shows_no_secret_and_tells_strangers_no_details() {
+async fn a_running_node_shows_no_secret_and_no_details_without_a_valid_token() {
     let place = tempfile::tempdir().unwrap();
     let (key, token) = (issue(place.path()), Secret::random());
     let file = |name: &str| place.path().join(name).to_str().unwrap().to_owned();
@@ -165,8 +165,8 @@ async fn a_running_node_shows_no_secret_and_tells_strangers_no_details() {
 
     server.client().add_token(&token, TokenRole::Admin, "").await.unwrap();
     assert!(alarms(Some(&token)).await.contains("node.key"));
-    for stranger in [None, Some(&Secret::random())] {
-        let closed = alarms(stranger).await;
+    for invalid in [None, Some(&Secret::random())] {
+        let closed = alarms(invalid).await;
         assert!(!closed.contains("node.key") && closed.contains("access token"), "{closed}");
     }
     assert_eq!(server.terminate().await, Some(0));

@@ -173,7 +173,7 @@ async fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
             Err(error) if error.to_string().contains("those of too many voters") => break,
             Err(_) => {}
         }
-        assert!(written < 500, "it has no room for that");
+        assert!(written < 500, "it has no space for that");
     }
     assert_eq!(cluster.get("large").await.map(|value| value.len()), Some(500_000));
     cluster.server(leader).says("node 3: the disk is full").await;
@@ -182,7 +182,7 @@ async fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
     cluster.server(3 - leader).caught_up().await;
     cluster.put("after", "1").await;
     // The third deletes its log once both machines have it. Until then, it cannot replace one of them.
-    until("room on the third", async || {
+    until("space on the third", async || {
         let alarms = cluster.servers[2].status().await.node.alarms;
         !alarms.iter().any(|alarm| alarm.text.contains("the disk is full"))
     })
