@@ -134,7 +134,7 @@ pub fn server() -> PathBuf {
 pub async fn quorate() -> (Servers, Client) {
     let mut servers = Servers::new();
     let addresses = addresses();
-    let [founder, founder_peer] = &addresses[0];
+    let [first_node, first_peer] = &addresses[0];
     let program = server();
     for (id, [client, peer]) in (1..).zip(&addresses) {
         let mut command = Command::new(&program);
@@ -148,12 +148,12 @@ pub async fn quorate() -> (Servers, Client) {
         ]);
         command.args(["--listen", client, "--peer-listen", peer]);
         if id > 1 {
-            command.args(["--join", founder_peer]);
+            command.args(["--join", first_peer]);
         }
         servers.spawn(&mut command);
     }
     let init =
-        Command::new(&program).args(["init", "--timeout", "30", "--server", founder]).output().unwrap();
+        Command::new(&program).args(["init", "--timeout", "30", "--server", first_node]).output().unwrap();
     assert!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
     let client = Client::new(addresses.iter().map(|[client, _]| client.clone()), START_MAX);
     let begun = Instant::now();

@@ -46,7 +46,7 @@ pub trait Nodes: Send + Sync + 'static {
         None
     }
 
-    /// Stops a node without a handover.
+    /// Stops a node without a leadership transfer.
     async fn abort(&self, node: u64);
 }
 

@@ -77,7 +77,7 @@ impl<L: RaftLeaderId> Replica<L> {
         if let RoleState::Leader(leader) = &mut self.role {
             leader.peers.values_mut().for_each(|progress| progress.note_caught_up(due));
         }
-        let end = due.min(self.needed_by_peers(due)).min(self.spare_end());
+        let end = due.min(self.needed_by_peers(due)).min(self.purgeable_end());
         self.purge_waits = end < due;
         let enough = self.purge_end.saturating_add(self.options.purge_batch.max(1)) <= end;
         if enough {
@@ -114,9 +114,9 @@ impl<L: RaftLeaderId> Replica<L> {
     /// [`catch_up_entries_max`](crate::Options::catch_up_entries_max) entries before `due` are kept.
     fn needed_by_peers(&self, due: u64) -> u64 {
         let least = due.saturating_sub(self.options.catch_up_entries_max());
-        let patience = self.options.election_timeout_max.saturating_mul(GONE_TIMEOUTS);
+        let timeout = self.options.election_timeout_max.saturating_mul(GONE_TIMEOUTS);
         let peers = self.leading().into_iter().flat_map(|leader| leader.peers.values());
-        let present = peers.filter(|peer| peer.acked_time.is_some_and(|acked| self.clock < acked + patience));
+        let present = peers.filter(|peer| peer.acked_time.is_some_and(|acked| self.clock < acked + timeout));
         present.filter_map(Progress::needed_from).filter(|needed| *needed >= least).min().unwrap_or(u64::MAX)
     }
 
@@ -130,7 +130,7 @@ impl<L: RaftLeaderId> Replica<L> {
 
     /// Purges the entries up to `upto` at an operator's request. Entries that no snapshot covers stay.
     pub fn purge(&mut self, upto: u64) {
-        let end = upto.saturating_add(1).min(next_index(self.snapshot.as_ref())).min(self.spare_end());
+        let end = upto.saturating_add(1).min(next_index(self.snapshot.as_ref())).min(self.purgeable_end());
         if end > self.purge_end {
             self.purge_end = end;
             self.pump_purge();

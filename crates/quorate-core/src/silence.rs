@@ -46,7 +46,7 @@ impl<L: RaftLeaderId> Replica<L> {
         Some(confirmed + self.options.lease).filter(|lost| *lost < now)
     }
 
-    /// Notes that `candidate` asks for a vote. If it has not responded since the quorum was lost, it may be back, so the leader
+    /// Records that `candidate` asks for a vote. If it has not responded since the quorum was lost, it may be back, so the leader
     /// sends again. Each voter causes that once: one that never receives anything would otherwise prevent the silence.
     pub(crate) fn note_return(&mut self, now: Time, candidate: &L::NodeId) {
         let Some(lost) = self.quorum_lost_at(now) else { return };

@@ -21,7 +21,7 @@ use crate::quorum::Quorum;
 use crate::replica::{Replica, RoleState};
 
 /// Additional election timeouts for which a log-only voter waits before it campaigns.
-const LOG_ONLY_PATIENCE: u32 = 2;
+const LOG_ONLY_DELAY_TIMEOUTS: u32 = 2;
 
 /// Election timeouts for which a leader leads before it hands over to a preferred voter.
 const LEADS_MIN: u32 = 4;
@@ -46,7 +46,7 @@ impl VoterAttributes {
 }
 
 impl<L: RaftLeaderId> Replica<L> {
-    /// Sets the standings of the nodes. All others have the default one.
+    /// Sets the voter attributes of the nodes. All others have the default attributes.
     ///
     /// A log-only node must know that it is one whenever it does anything: call this right after [`new`](Self::new). The others
     /// must know it before that node votes. They may learn priorities at any time.
@@ -55,65 +55,68 @@ impl<L: RaftLeaderId> Replica<L> {
     /// so, too few voters might be left with an entry.
     pub fn set_voter_attributes(
         &mut self,
-        standings: impl IntoIterator<Item = (L::NodeId, VoterAttributes)>,
+        voter_attributes: impl IntoIterator<Item = (L::NodeId, VoterAttributes)>,
     ) {
-        let is_special = |(_, standing): &(_, VoterAttributes)| *standing != VoterAttributes::default();
-        self.standings = standings.into_iter().filter(is_special).collect();
+        let is_special = |(_, attributes): &(_, VoterAttributes)| *attributes != VoterAttributes::default();
+        self.voter_attributes = voter_attributes.into_iter().filter(is_special).collect();
     }
 
     /// Former name of [`set_voter_attributes`](Self::set_voter_attributes).
     #[deprecated(note = "renamed to `set_voter_attributes`")]
-    pub fn set_standings(&mut self, standings: impl IntoIterator<Item = (L::NodeId, VoterAttributes)>) {
-        self.set_voter_attributes(standings)
+    pub fn set_standings(
+        &mut self,
+        voter_attributes: impl IntoIterator<Item = (L::NodeId, VoterAttributes)>,
+    ) {
+        self.set_voter_attributes(voter_attributes)
     }
 
-    /// The standing of a node.
-    pub(crate) fn standing(&self, id: &L::NodeId) -> VoterAttributes {
-        self.standings.get(id).copied().unwrap_or_default()
+    /// The voter attributes of a node.
+    pub(crate) fn attributes_of(&self, id: &L::NodeId) -> VoterAttributes {
+        self.voter_attributes.get(id).copied().unwrap_or_default()
     }
 
     /// Whether this node is a log-only voter.
     pub(crate) fn is_log_only(&self) -> bool {
-        self.standing(&self.id).log_only
+        self.attributes_of(&self.id).log_only
     }
 
     /// Extra wait before a campaign, so that a preferred voter campaigns first.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn campaign_delay(&self) -> Duration {
         let effective = self.effective();
         // A candidate with a smaller log has asked this node, so perhaps no other node can win.
-        if self.standings.is_empty() || self.campaigns_needed > 0 {
+        if self.voter_attributes.is_empty() || self.campaigns_needed > 0 {
             return Duration::ZERO;
         }
         let timeout = self.options.election_timeout_max;
-        let own = self.standing(&self.id);
+        let own = self.attributes_of(&self.id);
         if own.log_only {
-            return timeout.saturating_mul(LOG_ONLY_PATIENCE);
+            return timeout.saturating_mul(LOG_ONLY_DELAY_TIMEOUTS);
         }
         let voters = effective.voters();
-        let preferred = voters.iter().filter(|id| self.standing(id).rank() > own.rank()).count();
+        let preferred = voters.iter().filter(|id| self.attributes_of(id).rank() > own.rank()).count();
         let [preferred, others] = [preferred, voters.len().saturating_sub(1).max(1)]
             .map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         timeout.saturating_mul(preferred) / others
     }
 
-    // --- Handing over.
+    // --- Leadership transfer to a preferred voter.
 
     /// Hands leadership over to a voter that should rather lead, once that voter has caught up. A leader with a state first
     /// leads for a while, and for longer each time: a preferred voter may fail again and again.
-    pub(crate) fn hand_over(&mut self, now: Time) {
+    pub(crate) fn transfer_to_preferred(&mut self, now: Time) {
         let Some(leader) = self.leading() else { return };
         let is_leaving = leader.transfer.is_some() || leader.stepping_down_at.is_some();
         // The next leader would not know whether removed voters stay as learners. A log-only leader has begun no change, and may be
         // unable to finish one.
         let is_changing = self.is_changing() || self.effective().is_joint() && leader.finish.is_some();
-        if self.standings.is_empty() || is_leaving || is_changing && !self.is_log_only() {
+        if self.voter_attributes.is_empty() || is_leaving || is_changing && !self.is_log_only() {
             return;
         }
         let period = self.options.election_timeout_max.saturating_mul(LEADS_MIN);
         let forgotten = period.saturating_mul(1 << (DOUBLINGS_MAX + 1));
-        let recent = self.handed_over.filter(|(at, _)| now < *at + forgotten);
+        let recent = self.last_transfer.filter(|(at, _)| now < *at + forgotten);
         let times = recent.map_or(0, |(_, times)| times);
-        // After a handover that failed, this leadership goes on.
+        // After a transfer that failed, this leadership goes on.
         let since = recent.map_or(leader.since, |(at, _)| at.max(leader.since));
         if !self.is_log_only() && now < since + period.saturating_mul(1 << times) {
             return;
@@ -122,7 +125,7 @@ impl<L: RaftLeaderId> Replica<L> {
         let tried = self.last_successor.as_ref().filter(|_| recent.is_some() && self.is_log_only());
         if let Some(to) = self.successor(now, tried) {
             self.last_successor = Some(to.clone());
-            self.handed_over = Some((now, times.saturating_add(1).min(DOUBLINGS_MAX)));
+            self.last_transfer = Some((now, times.saturating_add(1).min(DOUBLINGS_MAX)));
             self.transfer(now, to);
         }
     }
@@ -130,7 +133,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// The voter that should lead instead of this node, if it has caught up. After `tried`, the voters take turns.
     fn successor(&self, now: Time, tried: Option<&L::NodeId>) -> Option<L::NodeId> {
         let (leader, effective) = (self.leading()?, self.effective());
-        let own = self.standing(&self.id).rank();
+        let own = self.attributes_of(&self.id).rank();
         let end = self.log.next_index().saturating_sub(self.options.payload_entries_max);
         let is_ready = |progress: &Progress<L::Committed>| {
             progress.mode == Mode::Stream
@@ -139,12 +142,12 @@ impl<L: RaftLeaderId> Replica<L> {
         };
         // A peer needs entries that this log-only voter has purged. Another one may still have them.
         let lacks = |(id, progress): (&L::NodeId, &Progress<L::Committed>)| {
-            progress.mode == Mode::Snapshot && !self.standing(id).log_only
+            progress.mode == Mode::Snapshot && !self.attributes_of(id).log_only
         };
         let fails = self.is_log_only() && leader.peers.iter().any(lacks);
         let voters =
             leader.peers.iter().filter(|(id, progress)| effective.is_voter(id) && is_ready(progress));
-        let ranked = voters.map(|(id, _)| (self.standing(id).rank(), id));
+        let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
         let better = ranked.filter(|(rank, _)| *rank > own || fails);
         let best = better.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
@@ -161,9 +164,10 @@ impl<L: RaftLeaderId> Replica<L> {
         // A successor may continue with the committed membership.
         let voters = memberships.iter().flat_map(|placed| {
             let membership = &placed.membership;
-            membership.configs().iter().flatten().filter(|id| !self.standing(id).log_only)
+            membership.configs().iter().flatten().filter(|id| !self.attributes_of(id).log_only)
         });
-        let end = voters.map(|id| self.held_by(id)).min()?.min(next_index(self.cluster_committed.as_ref()));
+        let end =
+            voters.map(|id| self.durable_end_of(id)).min()?.min(next_index(self.cluster_committed.as_ref()));
         Some(PurgeWatermark { vote: self.vote.clone(), end })
     }
 
@@ -174,7 +178,7 @@ impl<L: RaftLeaderId> Replica<L> {
     }
 
     /// On a leader: the end of the entries that a node is known to hold durably.
-    fn held_by(&self, id: &L::NodeId) -> u64 {
+    fn durable_end_of(&self, id: &L::NodeId) -> u64 {
         if *id == self.id {
             return self.durable_end;
         }
@@ -183,22 +187,22 @@ impl<L: RaftLeaderId> Replica<L> {
     }
 
     /// Reports what the leader said about the entries that all voters with a state hold. Only a log-only voter needs it.
-    pub fn set_purge_watermark(&mut self, held: &PurgeWatermark<L>) {
-        if held.vote == self.vote && held.end > self.held_end {
-            self.held_end = held.end;
+    pub fn set_purge_watermark(&mut self, watermark: &PurgeWatermark<L>) {
+        if watermark.vote == self.vote && watermark.end > self.watermark_end {
+            self.watermark_end = watermark.end;
             self.resume_purge();
         }
     }
 
     /// Former name of [`set_purge_watermark`](Self::set_purge_watermark).
     #[deprecated(note = "renamed to `set_purge_watermark`")]
-    pub fn note_held(&mut self, held: &PurgeWatermark<L>) {
-        self.set_purge_watermark(held)
+    pub fn note_held(&mut self, watermark: &PurgeWatermark<L>) {
+        self.set_purge_watermark(watermark)
     }
 
     /// The end of the entries that this node may purge, as far as others are concerned.
-    pub(crate) fn spare_end(&self) -> u64 {
-        if self.is_log_only() { self.held_end } else { u64::MAX }
+    pub(crate) fn purgeable_end(&self) -> u64 {
+        if self.is_log_only() { self.watermark_end } else { u64::MAX }
     }
 
     // --- Membership changes.
@@ -207,7 +211,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// its new configurations, so that no other node may hold the state with these entries.
     pub(crate) fn may_lose_entries(&self, next: &Membership<L::NodeId>) -> bool {
         let commits_alone =
-            |part: Membership<_>| part.is_quorum(Quorum::Write, |id| self.standing(id).log_only);
+            |part: Membership<_>| part.is_quorum(Quorum::Write, |id| self.attributes_of(id).log_only);
         self.new_parts_with_log_only(next).any(commits_alone) || !self.voters_behind(next).is_empty()
     }
 
@@ -218,8 +222,8 @@ impl<L: RaftLeaderId> Replica<L> {
     /// would be a majority, and only the disk of 1 would have these entries.
     pub fn voters_behind(&self, next: &Membership<L::NodeId>) -> BTreeSet<L::NodeId> {
         let end = next_index(self.cluster_committed.as_ref());
-        let log_only = |id: &L::NodeId| self.standing(id).log_only;
-        let lacks = |id: &L::NodeId| log_only(id) || self.held_by(id) < end;
+        let log_only = |id: &L::NodeId| self.attributes_of(id).log_only;
+        let lacks = |id: &L::NodeId| log_only(id) || self.durable_end_of(id) < end;
         let parts = self.new_parts_with_log_only(next).filter(|part| part.is_quorum(Quorum::Election, lacks));
         parts.flat_map(|part| part.voters()).filter(|id| !log_only(id) && lacks(id)).collect()
     }
@@ -236,7 +240,7 @@ impl<L: RaftLeaderId> Replica<L> {
         let streams =
             |progress: &Progress<L::Committed>| progress.mode == Mode::Stream && self.is_heard(now, progress);
         let is_near = |id: &L::NodeId| {
-            self.held_by(id) >= near && (*id == self.id || leader.peers.get(id).is_some_and(streams))
+            self.durable_end_of(id) >= near && (*id == self.id || leader.peers.get(id).is_some_and(streams))
         };
         let waits = now < until && self.voters_behind(next).iter().any(is_near);
         if waits && let RoleState::Leader(leader) = &mut self.role {
@@ -263,7 +267,7 @@ impl<L: RaftLeaderId> Replica<L> {
     ) -> impl Iterator<Item = Membership<L::NodeId>> {
         let rules = next.rules().filter(|rule| {
             self.leading().is_some()
-                && rule.voters().iter().any(|id| self.standing(id).log_only)
+                && rule.voters().iter().any(|id| self.attributes_of(id).log_only)
                 && self.effective().rules().all(|known| known != *rule)
         });
         rules.map(|rule| Membership::with_rules([rule], []))

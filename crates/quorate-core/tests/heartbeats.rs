@@ -25,17 +25,17 @@ fn founded() -> Cluster<Std> {
 fn a_leader_keeps_its_lease_while_responses_take_longer_than_the_heartbeat_interval() {
     let mut cluster = founded();
     let begin = cluster.now_us / 1000;
-    let mut under_way = VecDeque::new();
+    let mut in_flight = VecDeque::new();
     for millis in begin..begin + 10_000 {
         let now = Time::from_millis(millis);
         cluster.node_mut(1).replica.timeout(now, 0);
         for peer in [2, 3] {
             while let Some(sent) = cluster.node_mut(1).replica.next_heartbeat(now, &peer) {
-                under_way.push_back((now + Duration::from_millis(140), peer, sent));
+                in_flight.push_back((now + Duration::from_millis(140), peer, sent));
             }
         }
-        while under_way.front().is_some_and(|(at, ..)| *at <= now)
-            && let Some((_, peer, sent)) = under_way.pop_front()
+        while in_flight.front().is_some_and(|(at, ..)| *at <= now)
+            && let Some((_, peer, sent)) = in_flight.pop_front()
         {
             let entries = EntryIds::empty(sent.prev.as_ref().map_or(0, |prev| prev.index + 1));
             let request = Append {
@@ -48,7 +48,7 @@ fn a_leader_keeps_its_lease_while_responses_take_longer_than_the_heartbeat_inter
             let reply = cluster.node_mut(peer).replica.append(now, &request).reply.message;
             cluster.node_mut(1).replica.heartbeat_answer(now, &peer, &sent.ticket, Some(&reply));
         }
-        assert!(under_way.len() <= 6, "three for each peer");
+        assert!(in_flight.len() <= 6, "three for each peer");
         assert_eq!(cluster.node(1).replica.refusal(now), None, "after {} ms", millis - begin);
         let is_due = |id: u64| cluster.node(id).replica.deadline().is_some_and(|deadline| now >= deadline);
         assert!(!is_due(2) && !is_due(3), "2 and 3 follow 1");

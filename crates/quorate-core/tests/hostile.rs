@@ -124,7 +124,7 @@ fn a_node_without_a_membership_never_campaigns() {
         let known = if is_member { brought(1) } else { Stored::<L>::default().committed };
         let stored = Stored { vote: Some(Vote::new(1, 1)), log, committed: known, ..Stored::default() };
         let mut replica: Replica<L> = Replica::new(4, Options::default(), stored, NOW, 7);
-        assert_eq!(replica.deadline(), None, "nobody needs it");
+        assert_eq!(replica.deadline(), None, "no node needs it");
         assert!(!replica.pre_vote(NOW, &request).granted);
         assert!(!replica.vote_request(NOW, &request).message.granted);
         assert_eq!(replica.deadline().is_some(), is_member);

@@ -45,7 +45,7 @@ fn entries_go_to_the_log_store_in_pieces_no_larger_than_set() {
     let mut cluster = founded(1, options);
     cluster.propose(1, 10).unwrap();
     assert_eq!(appends(&mut cluster), [4, 4, 2]);
-    // Later entries join the last append if it has room.
+    // Later entries join the last append if it has capacity.
     cluster.propose(1, 3).unwrap();
     cluster.propose(1, 1).unwrap();
     assert_eq!(appends(&mut cluster), [4, 4, 4, 2]);
@@ -83,22 +83,22 @@ fn a_candidate_that_has_caught_up_since_waits_no_longer_than_others() {
     let mut cluster = founded(3, Options { pre_vote: true, ..Options::default() });
     cluster.cut.insert((1, 3));
     cluster.propose(1, 3).unwrap();
-    let patience = |cluster: &Cluster<Std>| {
+    let delay = |cluster: &Cluster<Std>| {
         let node = cluster.node(3);
         node.replica.deadline().unwrap().since(node.clock.at(cluster.now_us))
     };
     let longest = cluster.options.lease + cluster.options.election_timeout_max;
     for _ in 0..20 {
         cluster.run(100);
-        if patience(&cluster) > longest {
+        if delay(&cluster) > longest {
             break;
         }
     }
-    assert!(patience(&cluster) > longest, "it waits for the holder of the greater log");
+    assert!(delay(&cluster) > longest, "it waits for the holder of the greater log");
     cluster.heal();
     cluster.run(100);
     assert_eq!(cluster.node(3).replica.log().last(), cluster.node(1).replica.log().last());
-    assert!(patience(&cluster) <= longest, "{:?}", patience(&cluster));
+    assert!(delay(&cluster) <= longest, "{:?}", delay(&cluster));
 }
 
 /// Found by seed 953: a node that could not win campaigned so often that the only possible winner always asked for an
@@ -148,7 +148,7 @@ fn a_commit_to_save_goes_before_an_append_that_may_wait() {
 }
 
 #[test]
-fn a_removed_leader_that_never_steps_down_by_itself_goes_when_told() {
+fn a_removed_leader_that_never_steps_down_by_itself_goes_on_request() {
     let mut cluster = founded(3, Options { removed_leader_step_down: None, ..Options::default() });
     cluster.partition(&BTreeSet::from([1]));
     cluster.change(1, uniform(&[2, 3]), None).unwrap();
@@ -238,13 +238,13 @@ fn a_peer_that_just_responded_gets_no_heartbeat() {
 }
 
 #[test]
-fn a_peer_that_lost_its_log_is_told_of_unless_that_is_allowed() {
+fn a_peer_that_lost_its_log_is_reported_unless_that_is_allowed() {
     for (always, once) in [(false, false), (true, false), (false, true)] {
         let mut cluster = founded(3, Options { allow_log_reversion: always, ..Options::default() });
         cluster.propose(1, 3).unwrap();
         cluster.stabilize();
         cluster.replica(1).allow_reversion(&2, once);
-        for told in [!always && !once, !always] {
+        for reported in [!always && !once, !always] {
             let replica = cluster.replica(1);
             let matched =
                 replica.leading().unwrap().peers().find(|(id, _)| **id == 2).unwrap().1.matched().cloned();
@@ -254,7 +254,10 @@ fn a_peer_that_lost_its_log_is_told_of_unless_that_is_allowed() {
             assert_eq!(heartbeat.prev, matched);
             replica.heartbeat_answer(now, &2, &heartbeat.ticket, Some(&AppendReply::Conflict));
             let events = replica.take_events();
-            assert_eq!(events, if told { vec![Event::Reverted { peer: 2, matched }] } else { Vec::new() });
+            assert_eq!(
+                events,
+                if reported { vec![Event::Reverted { peer: 2, matched }] } else { Vec::new() }
+            );
             // The peer receives the log again. The permission to lose its log is used up.
             cluster.settle(1);
             cluster.stabilize();

@@ -44,7 +44,7 @@ fn replace_the_third(cluster: &mut Cluster<Std>) {
 fn a_leader_learns_late_that_a_node_is_log_only() {
     let mut cluster = with_one_away();
     cluster.replica(4).set_voter_attributes([(4, LOG_ONLY)]);
-    cluster.node_mut(4).standing = LOG_ONLY;
+    cluster.node_mut(4).attributes = LOG_ONLY;
     cluster.oracle.log_only.insert(4);
     cluster.change(1, members(&[&[1, 2, 3]], &[4]), None).unwrap();
     cluster.run(100);
@@ -59,7 +59,7 @@ fn a_leader_learns_late_that_a_node_is_log_only() {
 #[test]
 fn a_log_only_node_receives_a_newer_snapshot_than_announced() {
     let mut cluster = with_one_away();
-    cluster.set_standing(4, LOG_ONLY);
+    cluster.set_attributes(4, LOG_ONLY);
     cluster.replica(1).options_mut().snapshot_after = Some(1000);
     cluster.cut.insert((1, 4));
     cluster.change(1, members(&[&[1, 2, 3]], &[4]), None).unwrap();
@@ -136,7 +136,7 @@ fn founded(options: Options, voters: u64, others: u64) -> Cluster<Std> {
 #[test]
 fn a_change_waits_for_a_voter_that_is_a_round_trip_behind() {
     let mut cluster = founded(Options::default(), 3, 1);
-    cluster.set_standing(4, LOG_ONLY);
+    cluster.set_attributes(4, LOG_ONLY);
     let next = members(&[&[1, 2, 3], &[1, 2, 4]], &[]);
     // 3 responds at once, and 2 after the next write.
     let write = |cluster: &mut Cluster<Std>| {
@@ -161,7 +161,7 @@ fn a_change_waits_for_a_voter_that_is_a_round_trip_behind() {
 #[test]
 fn a_change_does_not_wait_for_a_voter_that_is_away() {
     let mut cluster = with_one_away();
-    cluster.set_standing(4, LOG_ONLY);
+    cluster.set_attributes(4, LOG_ONLY);
     cluster.run(200);
     assert!(!cluster.pause_commit(1, &members(&[&[1, 2, 3], &[1, 2, 4]], &[]), Time::from_millis(10_000)));
 }

@@ -25,7 +25,7 @@ fn group(need: u64, voters: &[u64]) -> Thresholds<u64> {
 }
 
 #[test]
-fn a_read_quorum_is_whatever_meets_every_write_quorum() {
+fn a_read_quorum_is_any_set_that_meets_every_write_quorum() {
     let mut rng = SeededRng(1);
     for _ in 0..ROUNDS {
         let count = 1 + rng.below(8);
@@ -96,7 +96,7 @@ fn large_memberships_change_directly_between_majorities_only() {
     let plain = |count| uniform(Rule::Majority(voters(count)));
     let copies = |copies, count| uniform(Rule::copies(copies, voters(count)).unwrap());
     assert!(plain(41).may_be_followed_by(&plain(42)));
-    assert!(!plain(41).may_be_followed_by(&plain(43)), "21 and 22 of these may share nobody");
+    assert!(!plain(41).may_be_followed_by(&plain(43)), "21 and 22 of these may share no node");
     assert!(copies(9, 16).may_be_followed_by(&plain(16)), "decided for 16 common voters");
     assert!(!copies(9, 17).may_be_followed_by(&plain(17)), "not decided for more, although it would be safe");
     assert!(copies(9, 17).may_be_followed_by(&copies(9, 17)));

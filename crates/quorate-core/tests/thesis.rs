@@ -413,7 +413,7 @@ mod section_3_10_transfer {
         cluster.run(100);
         assert_eq!((cluster.leader(), term(&cluster, 1)), (Some(1), 1));
         assert!(cluster.propose(1, 1).is_ok(), "a quorum answers again");
-        assert!(!cluster.read_leased(1), "but voters may still be told to ignore the lease");
+        assert!(!cluster.read_leased(1), "but voters may still be asked to ignore the lease");
     }
 }
 
@@ -799,7 +799,7 @@ mod section_10_2_1_parallel_writes {
 
     /// Scenario 27
     #[test]
-    fn a_leader_whose_disk_hangs_makes_room_for_another() {
+    fn a_leader_whose_disk_hangs_steps_down_for_another() {
         let stall = Duration::from_millis(600);
         let mut cluster = cluster_with(3, Options { disk_stall_max: Some(stall), ..options() });
         cluster.node_mut(1).disk_hangs = true;

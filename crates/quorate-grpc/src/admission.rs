@@ -200,7 +200,7 @@ impl Admission {
             (RequestKind::Call, _) => Ok(()),
             (RequestKind::Raft, ConnectionPurpose::Calls) => Err(TransportError::CallsOnly),
             (RequestKind::Raft, ConnectionPurpose::Raft) => {
-                Ok(self.refuse_bad_standing(&session.peer, ConnectionPurpose::Raft)?)
+                Ok(self.check_peer_status(&session.peer, ConnectionPurpose::Raft)?)
             }
         }
     }
@@ -290,7 +290,7 @@ impl Admission {
         }
     }
 
-    fn refuse_bad_standing(
+    fn check_peer_status(
         &self,
         peer: &PeerIdentity,
         purpose: ConnectionPurpose,
@@ -327,7 +327,7 @@ impl Admission {
         certificate: Option<Certificate>,
     ) -> Result<Arc<AcceptedConnection>, HandshakeError> {
         let Introduction { from: peer, purpose, message_size_max, is_established, .. } = other;
-        self.refuse_bad_standing(&peer, purpose).map_err(|error| {
+        self.check_peer_status(&peer, purpose).map_err(|error| {
             match (error, self.roster.successor(&peer)) {
                 (HandshakeError::Removed { node_id, index }, Some(successor)) => {
                     HandshakeError::Replaced { node_id, index, successor }

@@ -128,8 +128,8 @@ pub(crate) struct AppendWindow<T> {
     state: Mutex<WindowState<T>>,
     count_max: usize,
     bytes_max: usize,
-    /// Wakes the request side when there is room.
-    room: AtomicWaker,
+    /// Wakes the request side when there is capacity.
+    capacity_freed: AtomicWaker,
     /// Wakes the response side when a request is in flight, or when the requests have failed.
     changed: Notify,
 }
@@ -157,20 +157,20 @@ impl<T> AppendWindow<T> {
             state: Mutex::new(state),
             count_max: count_max.max(1),
             bytes_max,
-            room: AtomicWaker::new(),
+            capacity_freed: AtomicWaker::new(),
             changed: Notify::new(),
         })
     }
 
     /// Ready when another request may be pushed. If none is in flight, one of any size may be pushed.
-    pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         let state = self.lock();
-        let has_room = state.in_flight.len() < self.count_max && state.bytes < self.bytes_max;
-        if has_room || state.in_flight.is_empty() || state.is_closed {
+        let has_capacity = state.in_flight.len() < self.count_max && state.bytes < self.bytes_max;
+        if has_capacity || state.in_flight.is_empty() || state.is_closed {
             Poll::Ready(())
         } else {
             // Only now, so that a response wakes no task in vain.
-            self.room.register(cx.waker());
+            self.capacity_freed.register(cx.waker());
             Poll::Pending
         }
     }
@@ -178,7 +178,7 @@ impl<T> AppendWindow<T> {
     /// Ends the requests, because the caller has stopped waiting for responses.
     pub(crate) fn close(&self) {
         self.lock().is_closed = true;
-        self.room.wake();
+        self.capacity_freed.wake();
     }
 
     fn is_closed(&self) -> bool {
@@ -201,7 +201,7 @@ impl<T> AppendWindow<T> {
         state.bytes = state.bytes.saturating_sub(size);
         state.waiting_since = if state.in_flight.is_empty() { None } else { Some(Instant::now()) };
         drop(state);
-        self.room.wake();
+        self.capacity_freed.wake();
         Some(item)
     }
 
@@ -282,7 +282,7 @@ where
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         while !this.is_over {
-            std::task::ready!(this.window.poll_room(cx));
+            std::task::ready!(this.window.poll_capacity(cx));
             if this.window.is_closed() {
                 break;
             }
@@ -334,7 +334,7 @@ where
         if this.is_over {
             return Poll::Ready(None);
         }
-        std::task::ready!(this.window.poll_room(cx));
+        std::task::ready!(this.window.poll_capacity(cx));
         let error = match std::task::ready!(this.messages.poll_next_unpin(cx)) {
             Some(Ok(message)) => match read_request(&message, this.decode_entry) {
                 Ok(request) => {

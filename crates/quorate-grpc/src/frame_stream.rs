@@ -1,7 +1,7 @@
 //! [`FrameStream`]: an ordered, two-way stream of frames between two members.
 //!
-//! A pipe is one gRPC stream. HTTP/2 takes frames straight from the sender's queue, and the receiver reads straight from
-//! HTTP/2, so its flow control reaches from one application to the other. The task of a pipe only cleans up.
+//! A frame stream is one gRPC stream. HTTP/2 takes frames straight from the sender's queue, and the receiver reads straight from
+//! HTTP/2, so its flow control reaches from one application to the other. The task of a frame stream only cleans up.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -28,16 +28,16 @@ use crate::peer::{Lane, PeerConnection};
 use crate::transport::Transport;
 use crate::wire;
 
-/// Maximum bytes in the queue of a [`FrameSender`]: 256 MiB. More break the pipe.
+/// Maximum bytes in the queue of a [`FrameSender`]: 256 MiB. More break the frame stream.
 pub const FRAME_QUEUE_MAX: usize = 256 * 1024 * 1024;
 
-/// The headers of the request that opens a pipe.
+/// The headers of the request that opens a frame stream.
 const KIND: &str = "pipe-kind";
 const LANE: &str = "pipe-lane";
 
 /// One end of an ordered, two-way stream of frames. See [`Transport::open_frame_stream`].
 ///
-/// Frames arrive in order and without gaps until the pipe breaks. It breaks when its connection is closed or
+/// Frames arrive in order and without gaps until the frame stream breaks. It breaks when its connection is closed or
 /// [replaced](Transport::renew_connections), and at the first frame from a node that was removed from the cluster. Dropping both
 /// halves ends it: the other end still gets the frames that were sent.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub struct FrameSender {
     frame_size_max: usize,
 }
 
-/// The receiving half of a [`FrameStream`]: a stream that ends when the pipe breaks, or the other end drops its sender.
+/// The receiving half of a [`FrameStream`]: a stream that ends when the frame stream breaks, or the other end drops its sender.
 ///
 /// While it is not polled, frames queue up at the sender, after about 2 MiB. After it is dropped, they are discarded. A frame
 /// may share its memory with its neighbours; copy a small part that is kept for long.
@@ -63,7 +63,7 @@ pub struct FrameReceiver {
     open: Option<(Frames, oneshot::Sender<Frames>)>,
     shared: Arc<FrameStreamState>,
     session: Arc<AcceptedConnection>,
-    // Weak, so that a pipe does not keep a stopped node alive.
+    // Weak, so that a frame stream does not keep a stopped node alive.
     inner: Weak<TransportInner>,
 }
 
@@ -76,7 +76,7 @@ struct FrameStreamState {
     is_broken: AtomicBool,
     outbound: AtomicWaker,
     receiver: AtomicWaker,
-    /// Tells the task of the pipe that it is broken.
+    /// Tells the task of the frame stream that it is broken.
     broke: Notify,
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct OutboundFrames {
     _alive: oneshot::Sender<()>,
 }
 
-/// An end of a pipe that cannot receive yet.
+/// An end of a frame stream that cannot receive yet.
 pub(crate) struct Opening {
     sender: FrameSender,
     session: Arc<AcceptedConnection>,
@@ -103,14 +103,14 @@ pub(crate) struct Opening {
 }
 
 impl Transport {
-    /// Opens a pipe to a member, on the connection of `lane`. `kind` names its purpose. Returns once the member's
+    /// Opens a frame stream to a member, on the connection of `lane`. `kind` names its purpose. Returns once the member's
     /// [handler](crate::CallHandler::accept_frame_stream) has accepted it.
     ///
     /// Frames from this end are paced like all requests, so that they do not delay heartbeats on a slow link. Those from the
-    /// other end are not. So open a pipe at the end that sends most.
+    /// other end are not. So open a frame stream at the end that sends most.
     ///
     /// # Errors
-    /// If the member cannot be reached within `ttl`, or refuses. A member whose version has no pipes refuses with
+    /// If the member cannot be reached within `ttl`, or refuses. A member whose version has no frame streams refuses with
     /// [`CallRefusal::UnknownKind`].
     pub async fn open_frame_stream<C>(
         &self,
@@ -156,20 +156,20 @@ impl Transport {
     }
 }
 
-/// Reads the kind and the lane from the request that opens a pipe.
+/// Reads the kind and the lane from the request that opens a frame stream.
 pub(crate) fn read_head<T>(request: &Request<T>) -> Result<(u32, Lane), TransportError> {
     let number = |name| request.metadata().get(name)?.to_str().ok()?.parse::<u32>().ok();
     match (number(KIND), number(LANE)) {
         (Some(kind), Some(0)) => Ok((kind, Lane::Control)),
         (Some(kind), Some(1)) => Ok((kind, Lane::Bulk)),
-        _ => Err(TransportError::Malformed { what: "a pipe without a valid kind and lane".into() }),
+        _ => Err(TransportError::Malformed { what: "a frame stream without a valid kind and lane".into() }),
     }
 }
 
 impl FrameSender {
-    /// Queues a frame, without blocking. It is lost if the pipe is broken.
+    /// Queues a frame, without blocking. It is lost if the frame stream is broken.
     ///
-    /// A frame above [`frame_size_max`](Self::frame_size_max) breaks the pipe, and so does a queue above [`FRAME_QUEUE_MAX`].
+    /// A frame above [`frame_size_max`](Self::frame_size_max) breaks the frame stream, and so does a queue above [`FRAME_QUEUE_MAX`].
     /// Hold frames back by [`queued_bytes`](Self::queued_bytes).
     pub fn send(&self, frame: Bytes) {
         let mut queue = self.shared.lock();
@@ -180,7 +180,12 @@ impl FrameSender {
         if size > self.frame_size_max || queued > FRAME_QUEUE_MAX {
             drop(queue);
             let size_max = self.frame_size_max;
-            tracing::warn!(size, size_max, queued, "closing a pipe: a frame or its queue is too large");
+            tracing::warn!(
+                size,
+                size_max,
+                queued,
+                "closing a frame stream: a frame or its queue is too large"
+            );
             return self.shared.cut();
         }
         queue.bytes = queued;
@@ -189,7 +194,7 @@ impl FrameSender {
         self.shared.outbound.wake();
     }
 
-    /// Bytes of the frames that the connection has not taken yet. 0 if the pipe is broken.
+    /// Bytes of the frames that the connection has not taken yet. 0 if the frame stream is broken.
     pub fn queued_bytes(&self) -> usize {
         self.shared.lock().bytes
     }
@@ -228,7 +233,7 @@ impl Stream for FrameReceiver {
 }
 
 impl FrameReceiver {
-    /// A pipe lasts for long, so each frame is judged like a request.
+    /// A frame stream lasts for long, so each frame is judged like a request.
     fn is_admitted(&self) -> bool {
         let inner = self.inner.upgrade();
         inner.is_some_and(|inner| inner.admission.admit_request(&self.session, RequestKind::Raft).is_ok())
@@ -254,7 +259,7 @@ impl Opening {
         (Self { sender, session, sent }, OutboundFrames { shared, _alive: alive })
     }
 
-    /// Returns the pipe that receives `frames`. It breaks when `retired` completes.
+    /// Returns the frame stream that receives `frames`. It breaks when `retired` completes.
     pub(crate) fn finish(
         self,
         frames: Frames,
@@ -270,7 +275,7 @@ impl Opening {
     }
 }
 
-/// Breaks the pipe when its connection is retired, and discards the frames that arrive after the receiver has ended.
+/// Breaks the frame stream when its connection is retired, and discards the frames that arrive after the receiver has ended.
 ///
 /// Unread frames would block the other end's half of the stream. With both halves blocked, the stream would stay open, and hold
 /// a part of the connection's window, for as long as the connection lasts.
@@ -301,7 +306,7 @@ async fn clean_up(
 }
 
 impl FrameStreamState {
-    /// Breaks the pipe.
+    /// Breaks the frame stream.
     fn cut(&self) {
         self.discard_queue();
         self.is_broken.store(true, Ordering::Release);
@@ -344,12 +349,12 @@ impl Drop for OutboundFrames {
 
 impl fmt::Debug for FrameSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PipeSender").field("queued_bytes", &self.queued_bytes()).finish_non_exhaustive()
+        f.debug_struct("FrameSender").field("queued_bytes", &self.queued_bytes()).finish_non_exhaustive()
     }
 }
 
 impl fmt::Debug for FrameReceiver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PipeReceiver").field("peer", &self.session.peer.node_id).finish_non_exhaustive()
+        f.debug_struct("FrameReceiver").field("peer", &self.session.peer.node_id).finish_non_exhaustive()
     }
 }

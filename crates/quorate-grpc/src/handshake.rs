@@ -32,7 +32,7 @@ const TLS: [[u8; 2]; 2] = [[0x16, 3], [0x15, 3]];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Follows {
     Http2,
-    /// The frames of a [shortcut](crate::shortcut).
+    /// The frames of a [raw connection](crate::raw_connection).
     Frames,
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn accept(
 
 /// Tells a dialer why it is refused, in a protocol that it understands.
 pub(crate) async fn refuse(connection: &mut Guarded, admission: &Admission, error: &HandshakeError) {
-    let told = match error {
+    let notified = match error {
         HandshakeError::WrongProtocol { found } => {
             connection.write_all(foreign_answer(found).as_bytes()).await.map_err(DialFailure::from)
         }
@@ -105,7 +105,7 @@ pub(crate) async fn refuse(connection: &mut Guarded, admission: &Admission, erro
             .await
         }
     };
-    if told.is_ok() {
+    if notified.is_ok() {
         hang_up(connection).await;
     }
 }
@@ -162,8 +162,8 @@ async fn read_magic(reader: &mut (impl AsyncRead + Unpin)) -> Result<(), DialFai
     while seen.len() < MAGIC.len() {
         let wanted = MAGIC.len().saturating_sub(seen.len());
         let mut part = [0; MAGIC.len()];
-        let room = part.get_mut(..wanted).unwrap_or_default();
-        let read = reader.read(room).await?;
+        let unfilled = part.get_mut(..wanted).unwrap_or_default();
+        let read = reader.read(unfilled).await?;
         if read == 0 {
             let what = "the connection was closed during the handshake";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, what).into());

@@ -23,7 +23,7 @@ const OTHER_CLUSTER: u128 = 0xc2;
 #[derive(Default)]
 struct Members {
     cluster: Mutex<Option<u128>>,
-    standings: HashMap<String, PeerStatus>,
+    statuses: HashMap<String, PeerStatus>,
     replaced: Mutex<Vec<(String, u128, u128)>>,
     /// The latest start on each data directory. On a disk, so it outlives the admission.
     starts: Arc<Mutex<HashMap<u128, NodeStart>>>,
@@ -37,7 +37,7 @@ impl Roster for Members {
     }
 
     fn standing(&self, node_id: &str) -> PeerStatus {
-        self.standings.get(node_id).copied().unwrap_or(PeerStatus::Unknown)
+        self.statuses.get(node_id).copied().unwrap_or(PeerStatus::Unknown)
     }
 
     fn adopt_cluster(&self, cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
@@ -51,7 +51,7 @@ impl Roster for Members {
 
     fn note_start(&self, member: &PeerIdentity, _: bool) -> BoxFuture<'_, io::Result<()>> {
         let noted = if self.disk_is_broken { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) };
-        if noted.is_ok() && self.standings.contains_key(&member.node_id) {
+        if noted.is_ok() && self.statuses.contains_key(&member.node_id) {
             self.starts.lock().unwrap().insert(member.uid, member.start());
         }
         Box::pin(std::future::ready(noted))
@@ -72,25 +72,25 @@ struct Node {
     incarnation: u64,
     cluster: Option<u128>,
     protocol: VersionRange,
-    standings: HashMap<String, PeerStatus>,
+    statuses: HashMap<String, PeerStatus>,
 }
 
 impl Node {
     fn new(id: u64) -> Self {
         let cluster = Some(CLUSTER);
         let uid = u128::from(id) + 0xa0;
-        Self { id, uid, incarnation: 1, cluster, protocol: PROTOCOL, standings: HashMap::new() }
+        Self { id, uid, incarnation: 1, cluster, protocol: PROTOCOL, statuses: HashMap::new() }
     }
 
-    fn knows(mut self, id: u64, standing: PeerStatus) -> Self {
-        self.standings.insert(id.to_string(), standing);
+    fn knows(mut self, id: u64, status: PeerStatus) -> Self {
+        self.statuses.insert(id.to_string(), status);
         self
     }
 
     fn admission(mut self) -> Admission {
-        let standings = std::mem::take(&mut self.standings);
+        let statuses = std::mem::take(&mut self.statuses);
         let cluster = Mutex::new(self.cluster);
-        self.admission_of(Arc::new(Members { cluster, standings, ..Members::default() }))
+        self.admission_of(Arc::new(Members { cluster, statuses, ..Members::default() }))
     }
 
     fn admission_of(self, members: Arc<Members>) -> Admission {
@@ -233,8 +233,8 @@ async fn of_two_nodes_with_one_id_the_second_is_refused() {
         addr_a: addr.into(),
         addr_b: "host-1".into(),
     };
-    for standing in [PeerStatus::Unknown, PeerStatus::Member { uid: Some(0xa1) }] {
-        let listener = Node::new(2).knows(1, standing).admission();
+    for status in [PeerStatus::Unknown, PeerStatus::Member { uid: Some(0xa1) }] {
+        let listener = Node::new(2).knows(1, status).admission();
         let (dialing, listening) = meet(&first, Some(&tag(2)), &listener).await;
         let (_a, (at_listener, _b)) = (let_in(dialing), let_in(listening));
         assert_eq!(refused_by_listener(&second, Some(&tag(2)), &listener).await, of_id_1("host-1"));
@@ -310,9 +310,9 @@ async fn a_data_directory_that_was_put_back_to_an_older_copy_is_refused() {
 async fn a_restarted_node_still_refuses_an_older_copy_of_a_members_directory() {
     let disk = Arc::default();
     let start = |disk_is_broken| {
-        let standings = HashMap::from([("1".to_owned(), PeerStatus::Member { uid: Some(0xa1) })]);
+        let statuses = HashMap::from([("1".to_owned(), PeerStatus::Member { uid: Some(0xa1) })]);
         let cluster = Mutex::new(Some(CLUSTER));
-        let members = Members { cluster, standings, starts: Arc::clone(&disk), ..Members::default() };
+        let members = Members { cluster, statuses, starts: Arc::clone(&disk), ..Members::default() };
         Node::new(2).admission_of(Arc::new(Members { disk_is_broken, ..members }))
     };
     let latest = Node { incarnation: 5, ..Node::new(1) }.admission();
@@ -355,16 +355,16 @@ async fn both_ends_learn_where_a_member_is() {
 }
 
 #[tokio::test]
-async fn a_node_is_told_that_a_member_looks_for_another_data_directory_under_its_id() {
+async fn a_node_is_notified_that_a_member_looks_for_another_data_directory_under_its_id() {
     let wiped = |cluster| Node { uid: 0xff, cluster, ..Node::new(2) };
     for cluster in [None, Some(CLUSTER), Some(OTHER_CLUSTER)] {
         let members = Arc::new(Members { cluster: Mutex::new(cluster), ..Members::default() });
         let listener = wiped(cluster).admission_of(members.clone());
         let (dialing, listening) = meet(&Node::new(1).admission(), Some(&tag(2)), &listener).await;
         assert!(dialing.is_err() && listening.is_err());
-        let told =
+        let reported =
             if cluster == Some(OTHER_CLUSTER) { vec![] } else { vec![("1".to_owned(), CLUSTER, 0xa2)] };
-        assert_eq!(*members.replaced.lock().unwrap(), told, "{cluster:x?}");
+        assert_eq!(*members.replaced.lock().unwrap(), reported, "{cluster:x?}");
     }
 }
 
@@ -383,7 +383,7 @@ async fn a_node_of_another_cluster_learns_only_that() {
 }
 
 #[test]
-fn a_refusal_of_a_stranger_does_not_count() {
+fn a_refusal_of_a_foreign_node_does_not_count() {
     let node = |cluster| Node { cluster, ..Node::new(1) }.admission();
     let removed = || HandshakeError::Removed { node_id: "1".into(), index: 7 };
     let judge = |ours, theirs: Option<u128>| {
@@ -399,7 +399,7 @@ fn a_refusal_of_a_stranger_does_not_count() {
 }
 
 #[tokio::test]
-async fn a_removed_node_is_told_so() {
+async fn a_removed_node_is_notified() {
     let a = Node::new(1).admission();
     let removed = PeerStatus::Removed { uid: Some(0xa1), index: 42 };
     let b = Node::new(2).knows(1, removed).admission();
@@ -608,7 +608,7 @@ async fn bytes_that_are_no_hello_are_refused() {
 }
 
 #[tokio::test]
-async fn a_node_that_dials_a_client_port_is_told_what_it_found() {
+async fn a_node_that_dials_a_client_port_learns_what_it_found() {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     let admission = Node::new(1).admission();
@@ -633,7 +633,7 @@ async fn a_node_that_dials_a_client_port_is_told_what_it_found() {
 }
 
 #[tokio::test]
-async fn a_reason_that_this_version_does_not_know_is_shown_as_told() {
+async fn a_reason_that_this_version_does_not_know_is_shown_as_received() {
     let refusal = crate::wire::Refusal {
         code: 99,
         detail: vec![1, 2].into(),
@@ -708,7 +708,7 @@ async fn a_refusal_counts_only_from_a_node_with_the_right_certificate() {
 }
 
 #[tokio::test]
-async fn a_node_with_tls_is_told_apart_from_a_foreign_protocol() {
+async fn a_node_with_tls_is_distinguished_from_a_foreign_protocol() {
     let (result, _) = send_raw(b"\x16\x03\x01\x02\x00\x01").await;
     assert!(matches!(&result, Err(DialFailure::Ours(HandshakeError::Untrusted { .. }))), "{result:?}");
 }

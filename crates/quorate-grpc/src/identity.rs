@@ -12,7 +12,7 @@ pub struct Identity {
     /// Id of the data directory: random, created when the directory was formatted, never changed.
     pub uid: u128,
     /// Number of this start on the data directory. It grows durably with each start, so that a copy of the directory
-    /// can be told from the original.
+    /// can be distinguished from the original.
     pub incarnation: u64,
     /// Address at which others reach this node.
     pub address: String,

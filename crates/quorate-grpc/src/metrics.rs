@@ -59,7 +59,7 @@ pub struct TransportMetrics {
     pub oversize: Counter,
     /// Append requests sent on streams; each carries a batch of entries.
     pub append_requests: Counter,
-    /// Times that the requests of a stream moved from HTTP/2 to a shortcut.
+    /// Times that the requests of a stream moved from HTTP/2 to a raw connection.
     pub shortcuts: Counter,
     /// Snapshot bytes sent.
     pub snapshot_bytes_sent: Counter,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::VersionRange;
 
-/// Protocol versions that this release supports. Version 2 has the messages of version 1, and adds shortcuts.
+/// Protocol versions that this release supports. Version 2 has the messages of version 1, and adds raw connections.
 pub const PROTOCOL: VersionRange = VersionRange { min: 1, max: 2 };
 /// Default of [`TransportOptions::message_size_max`]: 8 MiB.
 pub const MESSAGE_SIZE_MAX: usize = 8 * 1024 * 1024;

@@ -57,7 +57,7 @@ struct PacerState {
     time_min: Option<Duration>,
     /// When the next piece may be sent.
     next: Option<Instant>,
-    /// Requests that wait for room.
+    /// Requests that wait for capacity.
     waiting: Vec<Waker>,
 }
 
@@ -91,8 +91,8 @@ impl PacerState {
         usize::try_from(self.sent.saturating_sub(self.arrived)).unwrap_or(usize::MAX)
     }
 
-    /// Takes room for a piece of at most `size` bytes. Returns its size, and when to send it: the pieces are spread over
-    /// the time that they take. `None` if there is no room before the next probe.
+    /// Reserves capacity for a piece of at most `size` bytes. Returns its size, and when to send it: the pieces are spread over
+    /// the time that they take. `None` if there is no capacity before the next probe.
     fn take(&mut self, size: usize, now: Instant) -> Option<(usize, Instant)> {
         if self.load() >= self.window {
             return None;
@@ -104,7 +104,7 @@ impl PacerState {
         Some((size, at))
     }
 
-    /// Begins a probe if one is due. So one is always in progress while requests wait for room.
+    /// Begins a probe if one is due. So one is always in progress while requests wait for capacity.
     fn probe(&mut self, now: Instant) -> Option<RateProbe> {
         let (load, unprobed) = (self.load(), self.sent.saturating_sub(self.probed));
         let is_due = load >= self.window / 2

@@ -1,13 +1,13 @@
-//! The shortcut of a busy append stream: a connection of its own, with plain frames instead of HTTP/2.
+//! The raw connection of a busy append stream: a connection of its own, with plain frames instead of HTTP/2.
 //!
-//! HTTP/2 passes each request and each response through tasks of its own. On a shortcut, the task that waits for the
+//! HTTP/2 passes each request and each response through tasks of its own. On a raw connection, the task that waits for the
 //! responses writes and reads the socket itself.
 //!
-//! Each stream begins on HTTP/2, and stays open there. So it never waits for a shortcut, and works with peers that have none.
+//! Each stream begins on HTTP/2, and stays open there. So it never waits for a raw connection, and works with peers that have none.
 //! After some responses it dials. Its requests change ways only while none is in flight, which keeps them in order. They
-//! return to HTTP/2 when the shortcut is idle or closed, so a shortcut needs no pings.
+//! return to HTTP/2 when the raw connection is idle or closed, so a raw connection needs no pings.
 //!
-//! A shortcut carries no errors: the listener closes it. The next stream begins on HTTP/2, and learns the reason there.
+//! A raw connection carries no errors: the listener closes it. The next stream begins on HTTP/2, and learns the reason there.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -34,7 +34,7 @@ use crate::inner::TransportInner;
 use crate::pace::{Pacer, RateProbe, Turn};
 use crate::{peer, wire};
 
-/// The first protocol version with shortcuts.
+/// The first protocol version with raw connections.
 const PROTOCOL_MIN: u32 = 2;
 
 /// Responses on HTTP/2 after which a stream dials. The number doubles with each attempt that fails.
@@ -42,7 +42,7 @@ const RESPONSES_MIN: u64 = 32;
 
 type Source = Box<dyn Stream<Item = wire::AppendRequest> + Send + Unpin>;
 
-/// The requests of a stream. HTTP/2 takes them, unless they are lent to a shortcut.
+/// The requests of a stream. HTTP/2 takes them, unless they are lent to a raw connection.
 pub(crate) struct Requests {
     source: Mutex<Option<Source>>,
     returned: AtomicWaker,
@@ -146,7 +146,7 @@ impl RawConnection {
         }
     }
 
-    /// Sends requests, if they take the shortcut. Ready with the next response there, or if requests in `window` are lost.
+    /// Sends requests, if they take the raw connection. Ready with the next response there, or if requests in `window` are lost.
     pub(crate) fn poll_response<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -166,7 +166,7 @@ impl RawConnection {
         if open.requests.is_none()
             && let Some(requests) = self.requests.lend(window)
         {
-            tracing::debug!(peer = %self.session.peer.node_id, "a stream takes a shortcut");
+            tracing::debug!(peer = %self.session.peer.node_id, "an append stream switches to a raw connection");
             self.inner.metrics.shortcuts.increment();
             open.requests = Some(requests);
         }
@@ -180,7 +180,7 @@ impl RawConnection {
     }
 }
 
-/// A shortcut after its handshake.
+/// A raw connection after its handshake.
 struct Open {
     frames: Frames,
     /// `None` until HTTP/2 has no request in flight.
@@ -200,7 +200,7 @@ impl Open {
         Self { frames, requests: None, rest, pace, turn, probes, idle: Box::pin(sleep(idle_max)) }
     }
 
-    /// Ready with a response, or with `None` if the shortcut is no longer needed.
+    /// Ready with a response, or with `None` if the raw connection is no longer needed.
     fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! The listener's end of a shortcut: one task reads the requests, passes them to the library, and writes the responses.
+//! The listener's end of a raw connection: one task reads the requests, passes them to the library, and writes the responses.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -21,7 +21,7 @@ use crate::raw_connection::poll_idle;
 use crate::service::PeerService;
 use crate::wire;
 
-/// Serves a shortcut until its stream ends, or until it is silent for longer than its dialer keeps it.
+/// Serves a raw connection until its stream ends, or until it is silent for longer than its dialer keeps it.
 pub(crate) async fn serve<C: RaftTypeConfig, P: PeerService<C>>(
     inner: &TransportInner,
     raft: &P,

@@ -31,10 +31,10 @@ pub trait Roster: Send + Sync + 'static {
     /// Id of this node's cluster; `None` until the node has bootstrapped or joined one.
     fn cluster_id(&self) -> Option<u128>;
 
-    /// Returns what the newest known membership says about `node_id` (in `Display` form).
+    /// Returns the peer status of `node_id` (in `Display` form) in the newest known membership.
     fn standing(&self, node_id: &str) -> PeerStatus;
 
-    /// The id of the member that has taken the place of a removed node on the same machine. The removed node is told this, and can
+    /// The id of the member that has taken the place of a removed node on the same machine. The removed node learns this, and can
     /// so tell that no operator wanted its machine to leave.
     fn successor(&self, removed: &PeerIdentity) -> Option<String> {
         let _ = removed;

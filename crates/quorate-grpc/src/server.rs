@@ -387,8 +387,8 @@ where
         let caller = Caller { peer: session.peer.clone(), is_member: true };
         let (opening, outbound) = Opening::new(session);
         // Only the dialer replaces a connection.
-        let pipe = opening.finish(request.into_inner(), &self.inner, std::future::pending());
-        let accepted = self.calls.accept_frame_stream(caller, kind, lane, pipe);
+        let frames = opening.finish(request.into_inner(), &self.inner, std::future::pending());
+        let accepted = self.calls.accept_frame_stream(caller, kind, lane, frames);
         accepted.map_err(|refusal| TransportError::Refused(refusal).to_status())?;
         Ok(Response::new(Box::pin(outbound.map(Ok))))
     }

@@ -188,8 +188,8 @@ impl Theirs {
             return Ok(());
         }
         let key = <[u8; 16]>::try_from(&*chunks.key).ok().filter(|_| rest.is_empty());
-        let has_room = self.count.saturating_add(hashes.len() as u64) <= CHUNKS_MAX as u64;
-        let Some(key) = key.filter(|_| has_room) else {
+        let has_capacity = self.count.saturating_add(hashes.len() as u64) <= CHUNKS_MAX as u64;
+        let Some(key) = key.filter(|_| has_capacity) else {
             return Err(TransportError::Malformed { what: "the chunks of a receiver".into() });
         };
         (self.key, self.mean) = (key, to_usize(chunks.mean));
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn what_arrives_is_what_was_sent_whatever_the_receiver_has() {
+    fn what_arrives_is_what_was_sent_for_any_base() {
         let mut rng = StdRng::seed_from_u64(3);
         for _ in 0..200 {
             // Few different blocks, so that many chunks occur more than once.
@@ -440,7 +440,7 @@ mod tests {
         theirs.add(&hashes(16, 17)).unwrap_err();
         theirs.add(&hashes(16, 16 * (CHUNKS_MAX + 1))).unwrap_err();
         theirs.add(&hashes(16, 16)).unwrap();
-        // Whatever mean size it announces.
+        // For any mean size that it announces.
         let mut parts = SnapshotMessages::new(old, 0, theirs);
         assert!(parts.next(10).unwrap().is_some());
     }

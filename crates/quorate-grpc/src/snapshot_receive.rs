@@ -213,8 +213,8 @@ where
         let ReceiveStage::Receiving(partial) = stage else { return Ok(()) };
         let tell = async |chunks| {
             let part = Some(wire::snapshot_down::Part::Own(chunks));
-            let told = down.send(Ok(wire::SnapshotDown { part })).await;
-            told.map_err(|_| TransportError::Lost { message: "the sender left".into() })
+            let notified = down.send(Ok(wire::SnapshotDown { part })).await;
+            notified.map_err(|_| TransportError::Lost { message: "the sender left".into() })
         };
         let (interval, length) = (self.inner.options.installing_interval, partial.key.length);
         while timeout(interval, partial.seed.read(&self.files, length)).await.is_err() {

@@ -193,11 +193,11 @@ fn checksum_of<S: SnapshotSource>(source: &mut S, piece_max: usize) -> io::Resul
     let (mut offset, mut checksum) = (0, 0);
     while offset < length {
         let left = usize::try_from(length.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let room = left.min(piece_max);
-        let piece = buffer.get_mut(..room).unwrap_or_default();
+        let piece_len = left.min(piece_max);
+        let piece = buffer.get_mut(..piece_len).unwrap_or_default();
         source.read_at(offset, piece)?;
         checksum = crc32c::crc32c_append(checksum, piece);
-        offset = offset.saturating_add(u64::try_from(room).unwrap_or(u64::MAX));
+        offset = offset.saturating_add(u64::try_from(piece_len).unwrap_or(u64::MAX));
     }
     Ok(checksum)
 }

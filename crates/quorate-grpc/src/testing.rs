@@ -348,7 +348,7 @@ impl From<DialFailure> for HandshakeFailure {
     }
 }
 
-/// Reads the frames of a shortcut from these bytes. Returns its messages, and why no more follow.
+/// Reads the frames of a raw connection from these bytes. Returns its messages, and why no more follow.
 pub fn read_frames(bytes: &[u8], size_max: usize) -> (Vec<Bytes>, TransportError) {
     let connection = Connection::unsecured(io::Cursor::new(bytes.to_vec()));
     let (mut frames, mut messages) = (Frames::new(Guarded::new(connection, || {}), size_max), Vec::new());

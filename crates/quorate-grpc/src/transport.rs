@@ -162,7 +162,7 @@ impl Transport {
 
     /// Replaces the connections to peers by new ones, for which both ends check certificates again. Returns when that is
     /// done or has failed. An old connection is closed when its requests are finished. If there is no new one, it remains.
-    /// The [pipes](crate::Pipe) on an old connection break.
+    /// The [frame streams](crate::FrameStream) on an old connection break.
     pub async fn renew_connections(&self) {
         let peers: Vec<_> = self.peers.lock().values().cloned().collect();
         join_all(peers.iter().map(Peer::renew)).await;

@@ -49,7 +49,10 @@ async fn messages_that_cannot_be_read_are_refused_by_what_is_wrong_with_them() {
     }
     assert_eq!(node.raft.votes(), 0);
     let error = error_of(link.client.pipe(stream::iter([wire::Frame::default()])).await);
-    assert!(matches!(error, TransportError::Malformed { .. }), "a pipe without its headers: {error:?}");
+    assert!(
+        matches!(error, TransportError::Malformed { .. }),
+        "a frame stream without its headers: {error:?}"
+    );
     assert_eq!(node.transport.metrics().malformed.get(), 4);
 }
 

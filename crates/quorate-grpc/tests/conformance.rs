@@ -403,10 +403,10 @@ impl NetworkBuilder<Types, Machine> for BrokenBuilder {
 }
 
 macro_rules! broken {
-    ($($wrong:ident in $case:ident: $told:literal)*) => {
+    ($($wrong:ident in $case:ident: $reported:literal)*) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[should_panic(expected = $told)]
+            #[should_panic(expected = $reported)]
             #[allow(non_snake_case)]
             async fn $wrong() {
                 let broken = BrokenBuilder(builder(), Wrong::$wrong);
@@ -418,8 +418,8 @@ macro_rules! broken {
 
 broken! {
     AnswersLate in late_answer_is_not_taken_for_another: "with a late answer to another"
-    GrantsByItself in closed_port_is_an_error: "nobody listens"
-    FailsAtHigherVotes in higher_vote_is_an_answer: "the leader of an old term is told the newer vote"
+    GrantsByItself in closed_port_is_an_error: "no node listens"
+    FailsAtHigherVotes in higher_vote_is_an_answer: "the leader of an old term learns the newer vote"
     EndsStreamsEarly in stream_answers_in_order_and_ends_with_its_input: "each request is answered"
     TrustsAnybody in wrong_peer_is_not_talked_to: "node 3 answered what node 2 was asked"
 }

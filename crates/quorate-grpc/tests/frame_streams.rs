@@ -1,4 +1,4 @@
-//! Pipes between two nodes in memory, on a paused clock.
+//! Frame streams between two nodes in memory, on a paused clock.
 
 use std::time::Duration;
 
@@ -22,13 +22,13 @@ async fn try_open(a: &Node, b: &Node, kind: u32, lane: Lane) -> Result<FrameStre
 /// The dialer's end, and the listener's.
 async fn open(a: &Node, b: &mut Node, lane: Lane) -> (FrameStream, FrameStream) {
     let near = try_open(a, b, 1, lane).await.unwrap();
-    let (caller, found, far) = b.pipes.try_recv().unwrap();
+    let (caller, found, far) = b.frame_streams.try_recv().unwrap();
     assert_eq!((caller.peer.node_id.as_str(), found), ("1", lane));
     (near, far)
 }
 
-async fn next(pipe: &mut FrameStream) -> Option<Bytes> {
-    timeout(WAIT_MAX * 2, pipe.receiver.next()).await.expect("neither a frame nor the end")
+async fn next(frame_stream: &mut FrameStream) -> Option<Bytes> {
+    timeout(WAIT_MAX * 2, frame_stream.receiver.next()).await.expect("neither a frame nor the end")
 }
 
 fn frame(number: u8, size: usize) -> Bytes {
@@ -93,7 +93,7 @@ async fn a_receiver_that_is_not_polled_holds_back_only_its_sender() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pipes_that_are_dropped_while_full_leave_nothing_behind() {
+async fn frame_streams_that_are_dropped_while_full_leave_nothing_behind() {
     let (a, mut b) = pair();
     drop(open(&a, &mut b, Lane::Bulk).await);
     settle().await;
@@ -113,7 +113,7 @@ async fn pipes_that_are_dropped_while_full_leave_nothing_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_frame_above_the_limit_breaks_the_pipe_without_a_gap() {
+async fn a_frame_above_the_limit_breaks_the_frame_stream_without_a_gap() {
     let (a, mut b) = pair();
     let (mut near, mut far) = open(&a, &mut b, Lane::Bulk).await;
     near.sender.send(frame(1, MIB + 1));
@@ -122,7 +122,7 @@ async fn a_frame_above_the_limit_breaks_the_pipe_without_a_gap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_above_the_limit_breaks_the_pipe() {
+async fn a_queue_above_the_limit_breaks_the_frame_stream() {
     let (a, mut b) = pair();
     let (mut near, _far) = open(&a, &mut b, Lane::Bulk).await;
     let large = frame(1, MIB);
@@ -133,7 +133,7 @@ async fn a_queue_above_the_limit_breaks_the_pipe() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pipe_ends_with_its_connection() {
+async fn a_frame_stream_ends_with_its_connection() {
     for fault in 0..4 {
         let meddler = Meddler::new();
         let (a, mut b) = Node::pair([options(), options()], meddler.clone());
@@ -142,7 +142,7 @@ async fn a_pipe_ends_with_its_connection() {
             0 => meddler.set(Meddling::CutAfter(100)),
             1 => meddler.set(Meddling::Freeze),
             2 => a.transport.close(),
-            _ => timeout(WAIT_MAX, b.shutdown()).await.expect("a pipe keeps the server running"),
+            _ => timeout(WAIT_MAX, b.shutdown()).await.expect("a frame stream keeps the server running"),
         }
         near.sender.send(frame(1, 1000));
         assert_eq!((next(&mut near).await, next(&mut far).await), (None, None), "fault {fault}");
@@ -153,7 +153,7 @@ async fn a_pipe_ends_with_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pipe_does_not_keep_a_replaced_connection() {
+async fn a_frame_stream_does_not_keep_a_replaced_connection() {
     let (a, mut b) = pair();
     drop(open(&a, &mut b, Lane::Control).await);
     settle().await;
@@ -162,7 +162,11 @@ async fn a_pipe_does_not_keep_a_replaced_connection() {
     a.transport.renew_connections().await;
     assert_eq!((next(&mut near).await, next(&mut far).await), (None, None));
     settle().await;
-    assert_eq!(tasks(), before, "the tasks of one connection, although both ends of the pipe are kept");
+    assert_eq!(
+        tasks(),
+        before,
+        "the tasks of one connection, although both ends of the frame stream are kept"
+    );
     let (near, mut far) = open(&a, &mut b, Lane::Control).await;
     near.sender.send(frame(1, 1));
     assert_eq!(next(&mut far).await, Some(frame(1, 1)));

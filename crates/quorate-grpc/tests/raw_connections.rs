@@ -1,4 +1,4 @@
-//! Busy append streams on their shortcuts, in virtual time.
+//! Busy append streams on their raw connections, in virtual time.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn nodes() -> (Node, Node) {
     Node::pair(Default::default(), Meddler::new())
 }
 
-fn shortcuts(node: &Node) -> u64 {
+fn raw_switches(node: &Node) -> u64 {
     node.transport.metrics().shortcuts.get()
 }
 
@@ -38,8 +38,8 @@ async fn requests_of_any_size_stay_in_order_while_they_change_ways() {
             }
             appends.settle().await;
         }
-        assert_eq!(shortcuts(&near), round);
-        // An idle shortcut is closed, and the stream goes on.
+        assert_eq!(raw_switches(&near), round);
+        // An idle raw connection is closed, and the stream goes on.
         assert!(timeout(3 * SECOND, appends.answers.next()).await.is_err());
     }
     let last = appends.send(1);
@@ -59,7 +59,7 @@ async fn no_request_passes_one_that_waits_on_http2() {
         appends.answers.next().await.unwrap().unwrap().unwrap();
     }
     assert!(timeout(SECOND, appends.answers.next()).await.is_err());
-    assert_eq!((far.transport.metrics().accepted.get(), shortcuts(&near)), (2, 0));
+    assert_eq!((far.transport.metrics().accepted.get(), raw_switches(&near)), (2, 0));
     far.raft.reads.add_permits(BUSY);
     appends.end();
     assert_eq!(appends.answers.count().await, BUSY);
@@ -77,7 +77,7 @@ async fn a_stream_ends_after_its_last_response() {
     let begun = Instant::now();
     appends.settle().await;
     assert!(appends.answers.next().await.is_none());
-    assert_eq!((shortcuts(&near), begun.elapsed()), (1, Duration::ZERO));
+    assert_eq!((raw_switches(&near), begun.elapsed()), (1, Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,7 +90,10 @@ async fn a_conflict_is_the_last_response() {
     appends.send(1);
     appends.send(1);
     let answers: Vec<_> = appends.answers.map(Result::unwrap).collect().await;
-    assert_eq!((answers, shortcuts(&near)), (vec![Err(StreamAppendError::Conflict(log_id(BUSY as u64)))], 1));
+    assert_eq!(
+        (answers, raw_switches(&near)),
+        (vec![Err(StreamAppendError::Conflict(log_id(BUSY as u64)))], 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,11 +104,11 @@ async fn an_entry_that_is_too_large_has_its_error() {
     appends.one_by_one(BUSY).await;
     appends.send(options().message_size_max);
     let error = appends.answers.next().await.unwrap().unwrap_err();
-    assert_eq!((near.transport.metrics().oversize.get(), shortcuts(&near)), (1, 1), "{error}");
+    assert_eq!((near.transport.metrics().oversize.get(), raw_switches(&near)), (1, 1), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_of_protocol_1_gets_no_shortcut_and_takes_none() {
+async fn a_member_of_protocol_1_gets_no_raw_connection_and_takes_none() {
     let old = TransportOptions { protocol: VersionRange { min: 1, max: 1 }, ..Default::default() };
     for options in [[old.clone(), TransportOptions::default()], [TransportOptions::default(), old]] {
         let (near, far) = Node::pair(options, Meddler::new());
@@ -116,7 +119,7 @@ async fn a_member_of_protocol_1_gets_no_shortcut_and_takes_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_whose_shortcut_is_refused_goes_on_and_asks_less_often() {
+async fn a_stream_whose_raw_connection_is_refused_goes_on_and_asks_less_often() {
     let full = TransportOptions { connections_max: 1, ..Default::default() };
     let (near, far) = Node::pair([TransportOptions::default(), full], Meddler::new());
     let mut network = near.network_to(&far).await;
@@ -125,7 +128,7 @@ async fn a_stream_whose_shortcut_is_refused_goes_on_and_asks_less_often() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_shortcut_fails_its_requests_and_the_next_stream_works() {
+async fn a_broken_raw_connection_fails_its_requests_and_the_next_stream_works() {
     let meddler = Meddler::new();
     let (near, far) = Node::pair(Default::default(), meddler.clone());
     let mut network = near.network_to(&far).await;
@@ -137,11 +140,11 @@ async fn a_broken_shortcut_fails_its_requests_and_the_next_stream_works() {
     meddler.set(Meddling::Nothing);
     drop(appends);
     Appends::open(&mut network, SECOND).await.one_by_one(BUSY).await;
-    assert_eq!((near.transport.metrics().dials.get(), shortcuts(&near)), (1, 2));
+    assert_eq!((near.transport.metrics().dials.get(), raw_switches(&near)), (1, 2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_ends_give_up_a_shortcut_that_falls_silent() {
+async fn both_ends_give_up_a_raw_connection_that_falls_silent() {
     let meddler = Meddler::new();
     let (near, far) = Node::pair(Default::default(), meddler.clone());
     let mut network = near.network_to(&far).await;
@@ -171,7 +174,7 @@ async fn a_peer_that_does_not_respond_gets_a_limited_number_of_requests_and_time
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_transport_takes_no_request_from_a_shortcut() {
+async fn a_closed_transport_takes_no_request_from_a_raw_connection() {
     let (near, mut far) = nodes();
     let mut network = near.network_to(&far).await;
     let mut appends = Appends::open(&mut network, SECOND).await;

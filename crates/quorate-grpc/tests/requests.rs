@@ -87,7 +87,7 @@ async fn a_heartbeat_passes_entries_that_stand_still() {
 
 /// A follower without space reads no more entries. Its leader opens a new stream now and then.
 #[tokio::test]
-async fn streams_that_were_never_read_leave_room_for_others() {
+async fn streams_that_were_never_read_leave_capacity_for_others() {
     let (a, b) = (Node::start(1, options()).await, Node::start(2, options()).await);
     b.raft.reads.forget_permits(Semaphore::MAX_PERMITS);
     let mut network = a.network_to(&b).await;
@@ -96,7 +96,7 @@ async fn streams_that_were_never_read_leave_room_for_others() {
         // The connection breaks when it is given up, so streams and calls may fail before one succeeds.
         let Ok(mut answers) = network.stream_append(input, ttl()).await else { continue };
         let answer = tokio::time::timeout(Duration::from_millis(20), answers.next()).await;
-        assert!(!matches!(answer, Ok(Some(Ok(_)))), "nobody reads the entries");
+        assert!(!matches!(answer, Ok(Some(Ok(_)))), "no node reads the entries");
     }
     let answered = async {
         while a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), WAIT_MAX).await.is_err() {}
@@ -213,8 +213,8 @@ async fn a_call_without_an_answer_in_time_has_an_unknown_outcome() {
     a.transport.call::<Types>(&b.id, &b.member, 1, Bytes::new(), WAIT_MAX).await.unwrap();
     let error = a.transport.call::<Types>(&b.id, &b.member, 3, Bytes::new(), short).await.unwrap_err();
     assert!(matches!(error, CallError::OutcomeUnknown(_)), "{error:?}");
-    let nobody = unused_address();
-    let error = a.transport.call_address(&nobody, 1, Bytes::new(), WAIT_MAX).await.unwrap_err();
+    let unreachable = unused_address();
+    let error = a.transport.call_address(&unreachable, 1, Bytes::new(), WAIT_MAX).await.unwrap_err();
     assert!(matches!(error, CallError::NotDelivered(TransportError::Connect { .. })), "{error:?}");
 }
 

@@ -46,7 +46,7 @@ impl Line {
 
 /// Bytes on their way, in one direction of one connection.
 #[derive(Default)]
-struct Pipe {
+struct SocketBuffer {
     pieces: VecDeque<(Instant, Vec<u8>)>,
     bytes: usize,
     is_closed: bool,
@@ -57,8 +57,8 @@ struct Pipe {
 /// One end of a connection.
 struct End {
     line: Arc<Line>,
-    out: Arc<Mutex<Pipe>>,
-    incoming: Arc<Mutex<Pipe>>,
+    out: Arc<Mutex<SocketBuffer>>,
+    incoming: Arc<Mutex<SocketBuffer>>,
     /// Completes when the first piece arrives.
     arrival: Option<BoxFuture<'static, ()>>,
 }
@@ -70,38 +70,38 @@ impl AsyncRead for End {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let incoming = Arc::clone(&self.incoming);
-        let mut pipe = incoming.lock().unwrap();
-        let Some(at) = pipe.pieces.front().map(|(at, _)| *at) else {
-            pipe.reader = Some(cx.waker().clone());
-            return if pipe.is_closed { Poll::Ready(Ok(())) } else { Poll::Pending };
+        let mut socket = incoming.lock().unwrap();
+        let Some(at) = socket.pieces.front().map(|(at, _)| *at) else {
+            socket.reader = Some(cx.waker().clone());
+            return if socket.is_closed { Poll::Ready(Ok(())) } else { Poll::Pending };
         };
         if at > Instant::now() {
             ready!(self.arrival.get_or_insert_with(|| Box::pin(sleep_until(at))).poll_unpin(cx));
         }
         self.arrival = None;
-        let (at, mut piece) = pipe.pieces.pop_front().unwrap();
+        let (at, mut piece) = socket.pieces.pop_front().unwrap();
         let rest = piece.split_off(piece.len().min(buf.remaining()));
         buf.put_slice(&piece);
-        pipe.bytes -= piece.len();
+        socket.bytes -= piece.len();
         if !rest.is_empty() {
-            pipe.pieces.push_front((at, rest));
+            socket.pieces.push_front((at, rest));
         }
-        pipe.writer.take().into_iter().for_each(Waker::wake);
+        socket.writer.take().into_iter().for_each(Waker::wake);
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for End {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let mut pipe = self.out.lock().unwrap();
-        if pipe.bytes >= BUFFERS {
-            pipe.writer = Some(cx.waker().clone());
+        let mut socket = self.out.lock().unwrap();
+        if socket.bytes >= BUFFERS {
+            socket.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let piece = &buf[..buf.len().min(1400)];
-        pipe.bytes += piece.len();
-        pipe.pieces.push_back((self.line.carry(piece.len()), piece.to_vec()));
-        pipe.reader.take().into_iter().for_each(Waker::wake);
+        socket.bytes += piece.len();
+        socket.pieces.push_back((self.line.carry(piece.len()), piece.to_vec()));
+        socket.reader.take().into_iter().for_each(Waker::wake);
         Poll::Ready(Ok(piece.len()))
     }
 
@@ -110,19 +110,19 @@ impl AsyncWrite for End {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut pipe = self.out.lock().unwrap();
-        pipe.is_closed = true;
-        pipe.reader.take().into_iter().for_each(Waker::wake);
+        let mut socket = self.out.lock().unwrap();
+        socket.is_closed = true;
+        socket.reader.take().into_iter().for_each(Waker::wake);
         Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for End {
     fn drop(&mut self) {
-        for pipe in [&self.out, &self.incoming] {
-            let mut pipe = pipe.lock().unwrap();
-            pipe.is_closed = true;
-            pipe.reader.take().into_iter().for_each(Waker::wake);
+        for socket in [&self.out, &self.incoming] {
+            let mut socket = socket.lock().unwrap();
+            socket.is_closed = true;
+            socket.reader.take().into_iter().for_each(Waker::wake);
         }
     }
 }
@@ -136,7 +136,7 @@ struct Lines {
 
 impl Connector for Lines {
     fn connect(&self, _address: String) -> BoxFuture<'static, io::Result<Connection>> {
-        let (forth, back) = (Arc::<Mutex<Pipe>>::default(), Arc::<Mutex<Pipe>>::default());
+        let (forth, back) = (Arc::<Mutex<SocketBuffer>>::default(), Arc::<Mutex<SocketBuffer>>::default());
         let near = End {
             line: Arc::clone(&self.up),
             out: Arc::clone(&forth),
@@ -187,12 +187,12 @@ async fn beside<T>(large: impl Future<Output = T>, small: impl AsyncFn()) -> (T,
 /// The election timeout is 500 ms, as the library's TTL says.
 #[tokio::test(start_paused = true)]
 async fn an_entry_may_take_longer_than_an_election_and_votes_do_not_wait_for_it() {
-    for (before, shortcuts) in [(0, 0), (BUSY, 1)] {
-        assert_eq!(send_large_entry(before).await, shortcuts);
+    for (before, raw_switches) in [(0, 0), (BUSY, 1)] {
+        assert_eq!(send_large_entry(before).await, raw_switches);
     }
 }
 
-/// Sends a large entry after some small ones. Returns the number of shortcuts that were taken.
+/// Sends a large entry after some small ones. Returns the number of raw connections that were taken.
 async fn send_large_entry(before: usize) -> u64 {
     let (near, far) = slow_nodes();
     let mut network = near.network_to(&far).await;

@@ -136,7 +136,7 @@ fn edited(rng: &mut StdRng, data: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_whole_whatever_the_receiver_holds_and_wherever_the_connection_breaks() {
+async fn a_snapshot_arrives_whole_for_any_base_and_wherever_the_connection_breaks() {
     for seed in 0..24 {
         let (mut rng, meddler) = (StdRng::seed_from_u64(seed), Meddler::new());
         let a = Node::start_meddled(1, pieces(), meddler.clone()).await;
@@ -322,7 +322,7 @@ async fn a_slow_installation_is_waited_for_beyond_the_stall_timeout() {
 }
 
 #[tokio::test]
-async fn a_sender_that_comes_back_finds_its_installation_under_way() {
+async fn a_sender_that_comes_back_finds_its_installation_in_flight() {
     let (a, b) = (Node::start(1, pieces()).await, Node::start(2, pieces()).await);
     b.raft.installs.forget_permits(Semaphore::MAX_PERMITS);
     let first = send(&a, &b, 9);

@@ -165,13 +165,13 @@ impl Threaded {
         Self { log, _thread: writer.spawn().unwrap() }
     }
 
-    fn run(&self, batch: usize, batches: usize, under_way: usize) -> Duration {
+    fn run(&self, batch: usize, batches: usize, in_flight: usize) -> Duration {
         let (tx, rx) = mpsc::channel();
         let mut at = next(&self.log);
         let mut entries = EntryBatch::new();
         let begun = Instant::now();
         for i in 0..batches {
-            if i >= under_way {
+            if i >= in_flight {
                 rx.recv().unwrap();
             }
             fill(&mut entries, at, batch);
@@ -183,7 +183,7 @@ impl Threaded {
             };
             self.log.append(&entries, Box::new(done)).unwrap();
         }
-        (0..under_way.min(batches)).for_each(|_| rx.recv().unwrap());
+        (0..in_flight.min(batches)).for_each(|_| rx.recv().unwrap());
         begun.elapsed()
     }
 }

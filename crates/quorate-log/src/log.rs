@@ -206,7 +206,7 @@ impl<D: Directory> Log<D> {
     /// or [`LogError::Failed`].
     pub fn read(&self, range: Range<u64>, bytes_max: u64) -> Result<(u64, Vec<Bytes>), LogError> {
         let mut out = Vec::new();
-        let mut room = bytes_max;
+        let mut bytes_left = bytes_max;
         let mut first = None;
         let mut truncations = None;
         loop {
@@ -217,26 +217,26 @@ impl<D: Directory> Log<D> {
             {
                 // The log changed during this call: start over, to return a consistent view.
                 out.clear();
-                (room, first, truncations) = (bytes_max, None, None);
+                (bytes_left, first, truncations) = (bytes_max, None, None);
                 continue;
             }
             let start = *first.get_or_insert(range.start.max(low));
             let from = start.saturating_add(out.len() as u64);
             let to = range.end.min(high.saturating_add(1));
-            if from >= to || (room == 0 && !out.is_empty()) {
+            if from >= to || (bytes_left == 0 && !out.is_empty()) {
                 break;
             }
             state.seal_piece();
             let in_memory = state.tail.first().unwrap_or(u64::MAX);
             if from >= in_memory {
-                state.tail.read(from, to, &mut room, &mut out);
+                state.tail.read(from, to, &mut bytes_left, &mut out);
                 break;
             }
             let Some(place) = state.index.locate(from) else { break };
             let start_offset = state.start_of(place.segment);
             drop(state);
             let to = to.min(in_memory).min(place.last.saturating_add(1));
-            match self.read_disk(place, start_offset, from..to, &mut room, &mut out) {
+            match self.read_disk(place, start_offset, from..to, &mut bytes_left, &mut out) {
                 // Purged during the read, and the file perhaps reused: look up the bounds again.
                 Err(_) if self.purged_since(from)? => {}
                 other => other?,
@@ -263,8 +263,8 @@ impl<D: Directory> Log<D> {
             if state.tail.first().is_none_or(|first| from < first) {
                 return Ok(None);
             }
-            let mut room = bytes_max;
-            state.tail.read(from, to, &mut room, &mut out);
+            let mut bytes_left = bytes_max;
+            state.tail.read(from, to, &mut bytes_left, &mut out);
         }
         Ok(Some((from, out)))
     }
@@ -308,7 +308,7 @@ impl<D: Directory> Log<D> {
     /// too: votes, truncations, and even the purge that would free space. So compare this with the size of the
     /// entries before appending.
     pub fn available_bytes(&self) -> u64 {
-        self.shared.room.load(Ordering::Relaxed)
+        self.shared.available_bytes.load(Ordering::Relaxed)
     }
 
     /// Former name of [`available_bytes`](Self::available_bytes).
@@ -372,7 +372,7 @@ impl<D: Directory> Log<D> {
         place: SegmentPosition,
         start_offset: u64,
         range: Range<u64>,
-        room: &mut u64,
+        bytes_left: &mut u64,
         out: &mut Vec<Bytes>,
     ) -> Result<(), LogError> {
         let name = segment_name(place.segment);
@@ -398,11 +398,11 @@ impl<D: Directory> Log<D> {
                 continue;
             }
             let len = u64::from(record.payload_len);
-            if *room < len && !out.is_empty() {
-                *room = 0;
+            if *bytes_left < len && !out.is_empty() {
+                *bytes_left = 0;
                 return Ok(());
             }
-            *room = room.saturating_sub(len);
+            *bytes_left = bytes_left.saturating_sub(len);
             let Some(payload) = reader.payload(here, &record)? else {
                 return Err(LogError::Faulty {
                     index: record.index,
@@ -431,7 +431,7 @@ pub(crate) struct LogInner<D: Directory> {
     pub(crate) hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
     handles: Mutex<VecDeque<(u64, Arc<D::File>)>>,
     /// See [`Log::available_bytes`]; written by the writer.
-    pub(crate) room: AtomicU64,
+    pub(crate) available_bytes: AtomicU64,
     /// See [`Log::available_bytes_max`]; written by the writer.
     pub(crate) available_bytes_max: AtomicU64,
     /// See [`Log::leave_free`].
@@ -452,7 +452,7 @@ impl<D: Directory> LogInner<D> {
             work: Condvar::new(),
             hook: OnceLock::new(),
             handles: Mutex::new(VecDeque::new()),
-            room: AtomicU64::new(0),
+            available_bytes: AtomicU64::new(0),
             available_bytes_max: AtomicU64::new(0),
             reserve: OnceLock::new(),
             vote_copy: OnceLock::new(),

@@ -7,7 +7,7 @@ use crate::files::{Directory, StoredFile};
 use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind};
 
 /// Space reserved at the end of each segment for the seal record, in bytes.
-pub(crate) const SEAL_ROOM: u64 = RECORD_HEADER as u64;
+pub(crate) const SEAL_BYTES: u64 = RECORD_HEADER as u64;
 /// Suffix of a file until it is complete.
 pub(crate) const TEMPORARY: &str = ".tmp";
 

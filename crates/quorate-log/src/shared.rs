@@ -436,7 +436,7 @@ impl<D: Directory> SharedLog<D> {
     /// Whether the disk has space for more entries. Append none while it has not: votes and purges would wait behind them.
     pub fn has_space(&self) -> bool {
         let state = self.log.shared.lock();
-        self.room(&state) > state.queued
+        self.free_for_entries(&state) > state.queued
     }
 
     /// Whether entries of this size fit if they use the space that [`has_space`](Self::has_space) keeps free. Some is still left for
@@ -453,7 +453,8 @@ impl<D: Directory> SharedLog<D> {
         // A snapshot that becomes the largest one also raises the space that is kept free for the next.
         let raised = bytes.saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed));
         let (state, grown) = (self.log.shared.lock(), bytes.saturating_sub(replaced));
-        grown == 0 || self.room(&state) > state.queued.saturating_add(grown).saturating_add(raised)
+        grown == 0
+            || self.free_for_entries(&state) > state.queued.saturating_add(grown).saturating_add(raised)
     }
 
     /// Key and index of an entry that cannot be copied because it is damaged. No segment from its own on is removed until the entry is
@@ -490,7 +491,7 @@ impl<D: Directory> SharedLog<D> {
     }
 
     /// Bytes that the disk has for entries, as last measured by the writer.
-    fn room(&self, state: &LogBuffer) -> u64 {
+    fn free_for_entries(&self, state: &LogBuffer) -> u64 {
         let reserved = state.record_max().saturating_mul(SEGMENTS_RESERVED);
         self.log
             .available_bytes_max()
@@ -541,7 +542,7 @@ impl GroupTable {
         self.groups.get_mut(&key).ok_or(LogError::NoGroup { key })
     }
 
-    /// Notes that a group has lost entries. The collector names the group again if it still holds too many.
+    /// Records that a group has lost entries. The collector names the group again if it still holds too many.
     fn shrunk(&mut self, key: u64) {
         self.pinning.remove(&key);
         self.deletions = self.deletions.saturating_add(1);

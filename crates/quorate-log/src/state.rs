@@ -10,7 +10,7 @@ use crate::format::{
     ALIGN, FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind, SegmentHeader, record_size, take_u32,
 };
 use crate::index::EntryIndex;
-use crate::segment::SEAL_ROOM;
+use crate::segment::SEAL_BYTES;
 use crate::tail::{Piece, Tail};
 
 /// Called once with the outcome of a write, on the thread that steps the writer, while no lock is held.
@@ -190,7 +190,7 @@ impl LogBuffer {
 
     /// Space left for records in the current segment, in bytes.
     pub(crate) fn left(&self) -> u64 {
-        self.header.file_len.saturating_sub(self.position).saturating_sub(SEAL_ROOM)
+        self.header.file_len.saturating_sub(self.position).saturating_sub(SEAL_BYTES)
     }
 
     /// Last entry before the oldest segment that begins within the last `bytes` of the log; `None` if there is none.
@@ -207,7 +207,7 @@ impl LogBuffer {
     /// Largest record that fits in an empty segment, after the purge and commit records at its start.
     pub(crate) fn record_max(&self) -> u64 {
         let marks = record_size(MARK_MAX).saturating_mul(2);
-        self.segment_bytes.saturating_sub(FILE_HEADER as u64).saturating_sub(marks).saturating_sub(SEAL_ROOM)
+        self.segment_bytes.saturating_sub(FILE_HEADER as u64).saturating_sub(marks).saturating_sub(SEAL_BYTES)
     }
 
     pub(crate) fn stage(
@@ -219,7 +219,7 @@ impl LogBuffer {
         payload_crc: u32,
     ) {
         let size = record_size(payload.len());
-        if self.position.saturating_add(size).saturating_add(SEAL_ROOM) > self.header.file_len {
+        if self.position.saturating_add(size).saturating_add(SEAL_BYTES) > self.header.file_len {
             self.roll();
         }
         let record = RecordHeader {

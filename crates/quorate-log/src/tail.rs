@@ -88,19 +88,19 @@ impl Tail {
         piece.bytes.get(start..start.checked_add(len)?).map(|bytes| piece.bytes.slice_ref(bytes))
     }
 
-    /// Adds the payloads of `from..to` to `out` until `room` bytes are used up; at least one.
-    pub(crate) fn read(&self, from: u64, to: u64, room: &mut u64, out: &mut Vec<Bytes>) {
+    /// Adds the payloads of `from..to` to `out` until `bytes_left` bytes are used up; at least one.
+    pub(crate) fn read(&self, from: u64, to: u64, bytes_left: &mut u64, out: &mut Vec<Bytes>) {
         let at = self.pieces.partition_point(|piece| piece.last().is_some_and(|last| last < from));
         for piece in self.pieces.range(at..) {
             let skip = usize::try_from(from.saturating_sub(piece.first)).unwrap_or(usize::MAX);
             let take = usize::try_from(to.saturating_sub(piece.first)).unwrap_or(usize::MAX);
             for (start, len) in piece.payloads.iter().take(take).skip(skip) {
                 let (start, len) = (*start as usize, *len as usize);
-                if *room < len as u64 && !out.is_empty() {
-                    *room = 0;
+                if *bytes_left < len as u64 && !out.is_empty() {
+                    *bytes_left = 0;
                     return;
                 }
-                *room = room.saturating_sub(len as u64);
+                *bytes_left = bytes_left.saturating_sub(len as u64);
                 out.push(piece.bytes.slice(start..start.saturating_add(len)));
             }
             if piece.last().is_some_and(|last| last.saturating_add(1) >= to) {
@@ -120,9 +120,9 @@ mod tests {
         Piece { first, payloads, bytes: text.into(), end: first + count }
     }
 
-    fn read(tail: &Tail, from: u64, to: u64, mut room: u64) -> Vec<u8> {
+    fn read(tail: &Tail, from: u64, to: u64, mut bytes_left: u64) -> Vec<u8> {
         let mut out = Vec::new();
-        tail.read(from, to, &mut room, &mut out);
+        tail.read(from, to, &mut bytes_left, &mut out);
         out.iter().map(|payload| payload[0]).collect()
     }
 

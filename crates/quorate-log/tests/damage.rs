@@ -1,4 +1,4 @@
-//! Every kind of damage is told from a crash and reported with its place.
+//! Every kind of damage is distinguished from a crash and reported with its place.
 
 use std::sync::{Arc, Mutex};
 
@@ -354,18 +354,18 @@ fn a_failed_sync_is_final() {
     let Opened { log, mut writer, .. } = open(&disk).unwrap();
     append(&log, &mut writer, 0..5, 100);
     disk.fault_at(disk.changes(), Fault::FailSync);
-    let told = Arc::new(Mutex::new(Vec::new()));
+    let reported = Arc::new(Mutex::new(Vec::new()));
     for index in 5..7 {
         let mut batch = EntryBatch::new();
         batch.push(index, 1, b"x");
-        let told = Arc::clone(&told);
-        log.append(&batch, Box::new(move |outcome| told.lock().unwrap().push(outcome))).unwrap();
+        let reported = Arc::clone(&reported);
+        log.append(&batch, Box::new(move |outcome| reported.lock().unwrap().push(outcome))).unwrap();
     }
     let failed = writer.step().unwrap_err();
     assert!(
         matches!(&failed, LogError::Failed { cause } if matches!(**cause, LogError::Io { operation: "syncing", .. }))
     );
-    assert_eq!(*told.lock().unwrap(), [Err(failed.clone()), Err(failed.clone())]);
+    assert_eq!(*reported.lock().unwrap(), [Err(failed.clone()), Err(failed.clone())]);
     let syncs = disk.syncs();
     assert_eq!(writer.step(), Err(failed.clone()));
     assert_eq!(writer.idle(), Err(failed.clone()));
@@ -420,8 +420,8 @@ fn limits_are_typed_and_leave_the_log_as_it_was() {
     batch.push(1, 1, b"");
     assert!(matches!(log.append(&batch, ignore()), Err(LogError::QueueFull { max: 10_000, .. })));
     let ready = Arc::new(Mutex::new(false));
-    let told = Arc::clone(&ready);
-    log.when_ready(Box::new(move |_| *told.lock().unwrap() = true));
+    let reported = Arc::clone(&ready);
+    log.when_ready(Box::new(move |_| *reported.lock().unwrap() = true));
     assert!(!*ready.lock().unwrap());
     writer.step().unwrap();
     assert!(*ready.lock().unwrap());
@@ -564,7 +564,7 @@ fn a_mending_that_fails_half_way_leaves_what_the_next_one_needs() {
 }
 
 #[test]
-fn notes_of_an_idle_log_that_are_torn_are_no_damage() {
+fn marks_of_an_idle_log_that_are_torn_are_no_damage() {
     // The end of a sector divides the mark or record at every possible place.
     for len in (0..64).map(|words| 100 + 8 * words) {
         let disk = SimDisk::new(9);
@@ -575,9 +575,9 @@ fn notes_of_an_idle_log_that_are_torn_are_no_damage() {
             writer.idle().unwrap();
             disk.contents(FIRST).unwrap()
         };
-        let notes = [note(), note(), note(), note()];
-        for (sector, before) in (HEADER as usize + 512..HEADER as usize + 1536).step_by(512).zip(&notes) {
-            for (old, new) in [(before, &notes[3]), (&notes[3], before), (&notes[1], &notes[2])] {
+        let versions = [note(), note(), note(), note()];
+        for (sector, before) in (HEADER as usize + 512..HEADER as usize + 1536).step_by(512).zip(&versions) {
+            for (old, new) in [(before, &versions[3]), (&versions[3], before), (&versions[1], &versions[2])] {
                 let torn = SimDisk::new(9);
                 ["vote.0", "vote.1"].iter().for_each(|name| copy(&disk, name, &torn, name));
                 replace(&torn, FIRST, &[&old[..sector], &new[sector..]].concat());

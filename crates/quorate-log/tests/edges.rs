@@ -128,18 +128,18 @@ fn a_vote_that_an_opening_found_in_memory_is_durable_in_both_copies() {
 }
 
 #[test]
-fn a_writer_that_waits_for_room_learns_at_once_if_there_is_some_or_never_will_be() {
+fn a_writer_that_waits_for_capacity_learns_at_once_if_there_is_some_or_never_will_be() {
     let disk = SimDisk::new(1);
     let Opened { log, writer, .. } = open(&disk).unwrap();
-    let told = Arc::new(Mutex::new(Vec::new()));
+    let reported = Arc::new(Mutex::new(Vec::new()));
     let tell = || {
-        let told = Arc::clone(&told);
-        Box::new(move |outcome| told.lock().unwrap().push(outcome)) as quorate_log::Completion
+        let reported = Arc::clone(&reported);
+        Box::new(move |outcome| reported.lock().unwrap().push(outcome)) as quorate_log::Completion
     };
     log.when_ready(tell());
     log.close();
     log.when_ready(tell());
-    assert_eq!(*told.lock().unwrap(), [Ok(()), Err(LogError::Closed)]);
+    assert_eq!(*reported.lock().unwrap(), [Ok(()), Err(LogError::Closed)]);
     writer.finish().unwrap();
 }
 
@@ -188,7 +188,7 @@ fn a_panic_in_a_callback_is_reported_when_the_log_is_closed() {
 }
 
 #[tokio::test]
-async fn an_append_waits_for_room_and_fails_without_a_writer() {
+async fn an_append_waits_for_capacity_and_fails_without_a_writer() {
     let options = Options { queue_bytes: 1000, ..small() };
     let (mut store, mut writer) = LogStore::<Types, Postcard, _>::stepped(SimDisk::new(1), options).unwrap();
     store.append([entry(0, 2000)], IOFlushed::noop()).await.unwrap();

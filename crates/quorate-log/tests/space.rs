@@ -31,11 +31,11 @@ fn append(log: &Log<SimDisk>, index: u64, done: Completion) {
     log.append(&batch, done).unwrap();
 }
 
-fn counted(told: &Arc<AtomicU64>) -> Completion {
-    let told = Arc::clone(told);
+fn counted(reported: &Arc<AtomicU64>) -> Completion {
+    let reported = Arc::clone(reported);
     Box::new(move |outcome| {
         outcome.unwrap();
-        told.fetch_add(1, Ordering::Relaxed);
+        reported.fetch_add(1, Ordering::Relaxed);
     })
 }
 
@@ -47,19 +47,19 @@ fn what_finds_no_space_waits_in_memory_and_is_written_when_there_is_some() {
     writer.step().unwrap();
     let fits = log.available_bytes() / 2100;
     assert!((25..32).contains(&fits), "only whole segments count: {fits}");
-    let told = Arc::new(AtomicU64::new(0));
+    let reported = Arc::new(AtomicU64::new(0));
     for index in 0..fits + 10 {
-        append(&log, index, counted(&told));
+        append(&log, index, counted(&reported));
         writer.step().unwrap();
-        assert!(index >= fits || told.load(Ordering::Relaxed) == index + 1, "entry {index} has a place");
+        assert!(index >= fits || reported.load(Ordering::Relaxed) == index + 1, "entry {index} has a place");
     }
     assert!(writer.is_waiting() && !writer.step().unwrap());
-    assert!(told.load(Ordering::Relaxed) < fits + 5);
+    assert!(reported.load(Ordering::Relaxed) < fits + 5);
     assert_eq!(Contents::of(&log).unwrap().next(), fits + 10, "all can be read");
 
     disk.set_capacity(None);
     while writer.step().unwrap() {}
-    assert_eq!(told.load(Ordering::Relaxed), fits + 10);
+    assert_eq!(reported.load(Ordering::Relaxed), fits + 10);
     assert!(!writer.is_waiting());
     drop((log, writer));
     disk.restart(PowerCut::LoseAll);
@@ -102,15 +102,15 @@ fn full() -> (SimDisk, Log<SimDisk>, Writer<SimDisk>) {
 fn a_log_that_is_compacted_goes_on_without_free_space() {
     let (disk, log, mut writer) = full();
     let before = used(&disk);
-    let told = Arc::new(AtomicU64::new(0));
+    let reported = Arc::new(AtomicU64::new(0));
     for index in 40..1000 {
         if index % 10 == 0 {
             let upto = index - 5;
             log.purge(upto, format!("id {upto}").as_bytes(), ignore()).unwrap();
         }
-        append(&log, index, counted(&told));
+        append(&log, index, counted(&reported));
         writer.step().unwrap();
-        assert_eq!(told.load(Ordering::Relaxed), index - 39, "entry {index} has a place");
+        assert_eq!(reported.load(Ordering::Relaxed), index - 39, "entry {index} has a place");
     }
     assert!(used(&disk) <= before);
     drop((log, writer));
@@ -191,7 +191,7 @@ fn older_snapshots_make_way_for_a_new_one_and_the_newest_never_does() {
 }
 
 #[test]
-fn what_must_be_purged_to_keep_so_much_is_told_in_whole_segments() {
+fn what_must_be_purged_to_keep_so_much_is_reported_in_whole_segments() {
     let disk = SimDisk::new(1);
     let Opened { log, mut writer, .. } = open(&disk).unwrap();
     assert_eq!(log.last_before(0).unwrap(), None);

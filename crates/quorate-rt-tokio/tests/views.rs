@@ -36,7 +36,7 @@ async fn a_view_knows_whether_it_was_seen_before() {
     assert!(!rx.borrow_watched().has_changed());
     drop(rx);
     assert_eq!(tx.send(Number(3)), Err(SendError(Number(3))));
-    assert_eq!(*tx.borrow_watched(), Number(2), "what nobody would receive is not kept");
+    assert_eq!(*tx.borrow_watched(), Number(2), "a value without receivers is not kept");
     assert_eq!(*tx.subscribe().borrow_watched(), Number(2));
 }
 

@@ -15,13 +15,13 @@ pub trait Mpsc: Sized {
     /// A sender that does not keep the queue open.
     type WeakSender<T: OptionalSend>: MpscWeakSender<Self, T>;
 
-    /// Creates a queue with room for `buffer` items.
+    /// Creates a queue with capacity for `buffer` items.
     fn channel<T: OptionalSend>(buffer: usize) -> (Self::Sender<T>, Self::Receiver<T>);
 }
 
 /// Sends items to a queue.
 pub trait MpscSender<MU: Mpsc, T: OptionalSend>: OptionalSend + OptionalSync + Clone {
-    /// Waits for room, then sends `item`. Returns an error with the item if the receiver is gone.
+    /// Waits for capacity, then sends `item`. Returns an error with the item if the receiver is gone.
     ///
     /// If the future is dropped before it completes, the item is not sent.
     fn send(&self, item: T) -> impl Future<Output = Result<(), SendError<T>>> + OptionalSend;

@@ -31,13 +31,13 @@ pub trait Mutex<T: OptionalSend + 'static>: OptionalSend + OptionalSync + 'stati
 }
 
 /// Holds the lock until it is dropped, and keeps the mutex alive.
-pub struct OwnedGuard<M, T>(Held<M, T>)
+pub struct OwnedGuard<M, T>(LockedMutex<M, T>)
 where
     M: Mutex<T>,
     T: OptionalSend + 'static;
 
 #[self_referencing]
-struct Held<M, T>
+struct LockedMutex<M, T>
 where
     M: Mutex<T>,
     T: OptionalSend + 'static,
@@ -56,15 +56,21 @@ where
 {
     #[cfg(not(feature = "single-threaded"))]
     async fn new(mutex: Arc<M>) -> Self {
-        let guard =
-            HeldAsyncSendBuilder { value: PhantomData, mutex, guard_builder: |mutex| Box::pin(mutex.lock()) };
+        let guard = LockedMutexAsyncSendBuilder {
+            value: PhantomData,
+            mutex,
+            guard_builder: |mutex| Box::pin(mutex.lock()),
+        };
         Self(guard.build().await)
     }
 
     #[cfg(feature = "single-threaded")]
     async fn new(mutex: Arc<M>) -> Self {
-        let guard =
-            HeldAsyncBuilder { value: PhantomData, mutex, guard_builder: |mutex| Box::pin(mutex.lock()) };
+        let guard = LockedMutexAsyncBuilder {
+            value: PhantomData,
+            mutex,
+            guard_builder: |mutex| Box::pin(mutex.lock()),
+        };
         Self(guard.build().await)
     }
 }

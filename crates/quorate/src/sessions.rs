@@ -449,7 +449,7 @@ impl Request<'_> {
         self.id
     }
 
-    /// Notes that the request may have been proposed, but was not answered.
+    /// Records that the request may have been proposed, but was not answered.
     pub fn unanswered(&mut self) {
         self.is_in_doubt = true;
     }

@@ -118,10 +118,10 @@ fn closures_and_responders_that_stay_on_their_thread() {
         assert_eq!((answer.log_id, answer.data.0.get()), (log_id, 5));
 
         let seen = Rc::new(RefCell::new(Vec::new()));
-        let notes = seen.clone();
+        let recorded = seen.clone();
         let sum = leader.with_state_machine(move |machine| {
-            notes.borrow_mut().push(machine.sum());
-            Box::pin(async move { Rc::new(notes.borrow().len()) })
+            recorded.borrow_mut().push(machine.sum());
+            Box::pin(async move { Rc::new(recorded.borrow().len()) })
         });
         assert_eq!(*soon(sum).await.unwrap(), 1);
         assert_eq!(*seen.borrow(), [5]);

@@ -33,8 +33,8 @@ impl Cluster {
             cluster.start(id).await?;
             members.insert(id, BasicNode::new(format!("node-{id}")));
         }
-        let founder = cluster.nodes.get(&1).ok_or("a cluster has a node")?;
-        founder.initialize(members).await?;
+        let first_node = cluster.nodes.get(&1).ok_or("a cluster has a node")?;
+        first_node.initialize(members).await?;
         for node in cluster.nodes.values() {
             node.wait(WAIT_MAX).applied_index_at_least(Some(1), "founded").await?;
         }

@@ -112,9 +112,9 @@ impl DiskStateMachine for Database {
         let mut db = self.db();
         let tx = db.transaction()?;
         self.is_guarded.store(true, Ordering::Relaxed);
-        let notes = batch.run(|_index, sql| execute(&tx, &sql));
+        let metadata = batch.run(|_index, sql| execute(&tx, &sql));
         self.is_guarded.store(false, Ordering::Relaxed);
-        for (key, value) in notes? {
+        for (key, value) in metadata? {
             match value {
                 Some(value) => tx.execute("INSERT OR REPLACE INTO note VALUES(?1, ?2)", (key, value))?,
                 None => tx.execute("DELETE FROM note WHERE key = ?1", (key,))?,
@@ -125,9 +125,9 @@ impl DiskStateMachine for Database {
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
         let db = self.db();
-        let mut notes = db.prepare("SELECT key, value FROM note")?;
-        let notes = notes.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        Ok(notes.collect::<Result<_, Error>>()?)
+        let mut metadata = db.prepare("SELECT key, value FROM note")?;
+        let metadata = metadata.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        Ok(metadata.collect::<Result<_, Error>>()?)
     }
 
     fn sync(&self) -> Result<(), Failed> {

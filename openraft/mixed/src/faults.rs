@@ -101,8 +101,8 @@ fn cut(world: &World, victim: u64) {
 async fn change_members(cluster: &mut Cluster, leader: Running) {
     let world = cluster.world.clone();
     let view = leader.member.view();
-    let stranger = world.pick(MACHINES.into_iter().filter(|id| !view.nodes.contains(id)));
-    if let Some(id) = stranger.filter(|_| view.nodes.len() < 3 || world.percent(50)) {
+    let non_member = world.pick(MACHINES.into_iter().filter(|id| !view.nodes.contains(id)));
+    if let Some(id) = non_member.filter(|_| view.nodes.len() < 3 || world.percent(50)) {
         return cluster.order(leader, Order::AddLearner(id), "learners added");
     }
     let learner = world.pick(view.nodes.iter().filter(|id| !view.voters.iter().any(|set| set.contains(id))));

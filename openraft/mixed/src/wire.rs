@@ -67,10 +67,10 @@ impl Link {
         let (world, broken) = (self.from.world.clone(), Arc::<AtomicBool>::default());
         let format = world.settings.format;
         let requests = requests.map(move |request| format.encode(&request)).boxed();
-        let requests = pipe(self.from.clone(), target.process.clone(), requests, broken.clone());
+        let requests = relay(self.from.clone(), target.process.clone(), requests, broken.clone());
         let route = format!("{:?} to {:?}: Append in a stream", self.from.library, target.process.library);
         let answers =
-            pipe(target.process, self.from.clone(), target.member.serve_stream(requests), broken.clone());
+            relay(target.process, self.from.clone(), target.member.serve_stream(requests), broken.clone());
         let answers = answers.map(move |answer| {
             world.count(&route);
             Ok(format.decode(&answer))
@@ -112,7 +112,7 @@ async fn travel(world: &World, from: u64, to: u64) -> bool {
 }
 
 /// One direction of a stream, with several messages in flight.
-fn pipe(
+fn relay(
     from: Arc<Process>,
     to: Arc<Process>,
     input: BoxStream<'static, Vec<u8>>,

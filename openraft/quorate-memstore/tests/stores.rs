@@ -84,7 +84,7 @@ async fn what_is_committed_is_kept_or_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn steps_take_as_long_as_they_are_told() {
+async fn steps_take_as_long_as_configured() {
     let block = BlockConfig::default();
     let mut log = Arc::new(MemLogStore::new(block.clone()));
     let mut machine = Arc::new(MemStateMachine::new(block.clone()));

@@ -222,7 +222,7 @@ fn one_answer_altered_is_found() {
         loop {
             let place = rng.below(200) as usize;
             if let Operation { ended: Some(_), what: What::Get(Some(value)), .. } = &mut history[place] {
-                // A value from another moment, or one that nobody wrote.
+                // A value from another moment, or one that no client wrote.
                 *value = rng.below(200) + 1;
                 break;
             }

@@ -179,8 +179,8 @@ impl Talk {
     }
 
     fn post(&mut self, messages: Vec<Message>) {
-        let room = MESSAGES_MAX.saturating_sub(self.net.len());
-        self.net.extend(messages.into_iter().filter(|message| (1..=3).contains(&message.to)).take(room));
+        let capacity = MESSAGES_MAX.saturating_sub(self.net.len());
+        self.net.extend(messages.into_iter().filter(|message| (1..=3).contains(&message.to)).take(capacity));
     }
 
     fn work(&mut self, at: usize) {

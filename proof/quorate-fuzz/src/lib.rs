@@ -72,7 +72,7 @@ pub const TARGETS: &[Target] = &[
     target("family_forms", family::forms, MIB, 1000),
     target("family_chunk", family::chunk, MIB, 2000),
     target("conversation", conversation::run, 8 * MIB, 300),
-    target("raft_doors", raft::doors, 16 * MIB, 30),
+    target("raft_handlers", raft::handlers, 16 * MIB, 30),
 ];
 
 /// The target with this name.

@@ -13,7 +13,7 @@ const CHANGES_MAX: usize = 16;
 const FILE_BYTES_MAX: usize = 512 * 1024;
 /// Free space on the disk besides the files. A segment whose header claims a greater length is extended to it, and this
 /// disk is in memory.
-const ROOM_BYTES: u64 = 1024 * 1024;
+const FREE_BYTES: u64 = 1024 * 1024;
 
 /// The files of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Files {
         }
         disk.sync().unwrap();
         let used: usize = self.0.values().map(Vec::len).sum();
-        disk.set_capacity(Some(used as u64 + ROOM_BYTES));
+        disk.set_capacity(Some(used as u64 + FREE_BYTES));
         disk
     }
 

@@ -39,7 +39,7 @@ thread_local! {
 }
 
 /// Runs what the input describes. Its first part determines the responses of peers, the rest their requests.
-pub fn doors(data: &[u8]) {
+pub fn handlers(data: &[u8]) {
     RUNTIME.with(|runtime| runtime.block_on(play(data)));
 }
 

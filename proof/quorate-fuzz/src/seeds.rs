@@ -68,7 +68,7 @@ pub fn seeds() -> Vec<Seed> {
     add("family_forms", forms());
     add("family_chunk", chunks());
     add("conversation", plays(12));
-    add("raft_doors", plays(12));
+    add("raft_handlers", plays(12));
     seeds
 }
 
@@ -104,7 +104,7 @@ fn messages() -> Vec<Vec<u8>> {
     let value = |kind, value: Bytes| tagged(kind, value);
     let last = Some(log_id(2, 3, 700));
     let ask = VoteRequest::<Types> { vote: vote(4, 2), last_log_id: last, leadership_transfer: true };
-    let told = TransferLeaderError::<Types>::LogNotFlushed { expected: last, actual: None };
+    let refusal = TransferLeaderError::<Types>::LogNotFlushed { expected: last, actual: None };
     let parted: quorate::raft::StreamAppendResult<Types> = Err(StreamAppendError::Conflict(log_id(1, 1, 5)));
     let refused = TransportError::Handshake(HandshakeError::NoCluster { node_id: "7".into() });
     let busy = TransportError::Refused(CallRefusal::NotPermitted { message: "no".into() });
@@ -116,7 +116,7 @@ fn messages() -> Vec<Vec<u8>> {
         value(2, testing::write_value(&AppendEntriesResponse::<Types>::HigherVote(vote(9, 9))).unwrap()),
         value(3, testing::write_value(&parted).unwrap()),
         value(4, testing::write_value(&TransferLeaderRequest::<Types>::new(vote(4, 2), 3, last)).unwrap()),
-        value(5, testing::write_value(&Err::<(), _>(told)).unwrap()),
+        value(5, testing::write_value(&Err::<(), _>(refusal)).unwrap()),
         value(6, testing::write_value(&SnapshotResponse::<Types>::new(vote(4, 2))).unwrap()),
         value(7, testing::write_failure(&refused)),
         value(7, testing::write_failure(&busy)),

@@ -40,7 +40,7 @@ pub fn append(data: &[u8]) {
     assert_same(&request.entries, &entries);
 }
 
-/// The frames of a shortcut. A connection that ends early delivers the same first messages.
+/// The frames of a raw connection. A connection that ends early delivers the same first messages.
 pub fn frames(data: &[u8]) {
     let (messages, error) = testing::read_frames(data, PART_BYTES);
     let _ = error.to_string();
@@ -155,16 +155,16 @@ async fn shake_hands(kind: u8, bytes: &[u8]) {
     let roster = Arc::new(Known { cluster, is_member: kind & 2 == 2 });
     let identity =
         Identity { node_id: "2".to_owned(), uid: 2, incarnation: 1, address: "host-2:1".to_owned() };
-    let door = HandshakeAcceptor::new(identity, roster, MESSAGE_SIZE_MAX);
+    let acceptor = HandshakeAcceptor::new(identity, roster, MESSAGE_SIZE_MAX);
     let expected = NodeTag { node_id: "1".to_owned(), uid: Some(1) };
     for _ in 0..2 {
         let stream = tokio::io::join(Cursor::new(bytes.to_vec()), tokio::io::sink());
         let connection = Connection::unsecured(stream);
         let met = if kind & 4 == 4 {
             let carries_raft = kind & 8 == 8;
-            door.dial(connection, Some(&expected).filter(|_| kind & 16 == 16), carries_raft).await
+            acceptor.dial(connection, Some(&expected).filter(|_| kind & 16 == 16), carries_raft).await
         } else {
-            door.accept(connection).await
+            acceptor.accept(connection).await
         };
         if let Ok(peer) = met {
             assert_ne!(peer.uid, 2, "no peer has this node's uid");

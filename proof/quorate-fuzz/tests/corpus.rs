@@ -71,7 +71,7 @@ targets! {
     wire_append wire_message wire_snapshot wire_hello wire_handshake wire_frames wire_call
     log_codec log_directory log_votes
     log_shared snapshot_file snapshot_content node_identity node_call node_groups node_entries server_config
-    server_request family_forms family_chunk conversation raft_doors
+    server_request family_forms family_chunk conversation raft_handlers
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The invariants that must hold through every fault: one file for each, all checked by one observer.
 //!
-//! Each invariant is a value that survives crashes of the simulated nodes. It is told each event as it happens, and
+//! Each invariant is a value that survives crashes of the simulated nodes. It receives each event as it happens, and
 //! panics with its number on a violation. Invariants know nodes, votes, log ids and fingerprints of payloads, so that
 //! they do not depend on a layer. The simulation of the library has an observer of its own (`library::observer`).
 //!
@@ -179,7 +179,7 @@ impl<L: Ids> Oracle<L> {
         }
     }
 
-    /// I13, I14: a client was told that its write at `id` is done. Later reads must see it, and it must survive.
+    /// I13, I14: a client was notified that its write at `id` is done. Later reads must see it, and it must survive.
     ///
     /// `holds` tells whether a node's disk has the entry or a snapshot that covers it.
     pub fn acknowledged(&mut self, id: &Id<L>, holds: impl Fn(u64) -> bool) {

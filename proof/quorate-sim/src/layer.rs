@@ -99,7 +99,7 @@ impl Checker for Layer {
                 ("writes acknowledged", 50_000),
                 ("reads by a quorum", 5_000),
                 ("reads by the lease", 5_000),
-                ("handovers to a preferred voter", 500),
+                ("transfers to a preferred voter", 500),
                 ("changes that waited for a voter", 200),
                 ("trials of the only possible leader", 200),
                 ("fault: leaders that reach too few voters", 200),

@@ -202,14 +202,14 @@ fn one(role: Role, name: &str, block: u64, bad: Bad) -> Option<End> {
 fn replace(cluster: &mut Cluster<Std>, lost: u64, what: &str) {
     let leader = cluster.leader(&cluster.ids().into_iter().collect()).unwrap();
     let raft = cluster.raft(leader).unwrap();
-    let (told, heard) = std::sync::mpsc::channel();
+    let (notify, heard) = std::sync::mpsc::channel();
     world::spawn_on(leader, async move {
         let done = async {
             raft.add_learner(SPARE, cluster::member(SPARE), true).await?;
             raft.change_membership(ChangeMembers::AddVoterIds([SPARE].into()), false).await?;
             raft.change_membership(ChangeMembers::RemoveVoters([lost].into()), false).await
         };
-        told.send(done.await.map(|_| ()).map_err(|error| error.to_string())).unwrap();
+        notify.send(done.await.map(|_| ()).map_err(|error| error.to_string())).unwrap();
     });
     cluster.run_for(2_000 * MS);
     assert_eq!(heard.try_recv(), Ok(Ok(())), "{what}: {lost} is replaced");

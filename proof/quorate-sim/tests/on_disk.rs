@@ -147,7 +147,7 @@ fn run(disk: &SimDisk, promised: &mut Promised) -> io::Result<()> {
 }
 
 #[test]
-fn whatever_write_the_power_fails_at_the_state_is_whole_and_holds_what_was_purged() {
+fn after_a_power_failure_at_any_write_the_state_is_whole_and_holds_what_was_purged() {
     world::install(World::new(1, false));
     let whole = SimDisk::new(0);
     run(&whole, &mut Promised::default()).unwrap();

@@ -456,7 +456,7 @@ impl Roster for TestRoster {
 }
 
 /// Answers kind 1 with the body, 2 with the caller, 3 never, 4 with more than fits into a message, 5 with a refusal.
-/// Accepts pipes of kind 1.
+/// Accepts frame streams of kind 1.
 pub struct Echo(mpsc::UnboundedSender<(Caller, Lane, FrameStream)>);
 
 impl CallHandler for Echo {
@@ -478,12 +478,12 @@ impl CallHandler for Echo {
         caller: Caller,
         kind: u32,
         lane: Lane,
-        pipe: FrameStream,
+        frame_stream: FrameStream,
     ) -> Result<(), CallRefusal> {
         if kind != 1 {
-            return quorate_grpc::NoCalls.accept_frame_stream(caller, kind, lane, pipe);
+            return quorate_grpc::NoCalls.accept_frame_stream(caller, kind, lane, frame_stream);
         }
-        self.0.send((caller, lane, pipe)).unwrap();
+        self.0.send((caller, lane, frame_stream)).unwrap();
         Ok(())
     }
 }
@@ -496,7 +496,7 @@ pub struct Node {
     pub snapshots: Arc<TestSnapshots>,
     pub roster: Arc<TestRoster>,
     pub seen: mpsc::UnboundedReceiver<Seen>,
-    pub pipes: mpsc::UnboundedReceiver<(Caller, Lane, FrameStream)>,
+    pub frame_streams: mpsc::UnboundedReceiver<(Caller, Lane, FrameStream)>,
     shutdown: Option<oneshot::Sender<()>>,
     serving: JoinHandle<io::Result<()>>,
 }
@@ -605,7 +605,7 @@ impl Node {
         let (raft, seen) = FakeRaft::new();
         let snapshots = Arc::new(TestSnapshots::default());
         let (shutdown, ended) = oneshot::channel::<()>();
-        let (accepted, pipes) = mpsc::unbounded_channel();
+        let (accepted, frame_streams) = mpsc::unbounded_channel();
         let serving = {
             let (transport, raft, snapshots) = (transport.clone(), Arc::clone(&raft), Arc::clone(&snapshots));
             tokio::spawn(async move {
@@ -624,7 +624,7 @@ impl Node {
             snapshots,
             roster,
             seen,
-            pipes,
+            frame_streams,
             shutdown: Some(shutdown),
             serving,
         }
@@ -696,5 +696,5 @@ impl<'a> Appends<'a> {
     }
 }
 
-/// Number of requests after which a stream has taken its shortcut.
+/// Number of requests after which a stream has taken its raw connection.
 pub const BUSY: usize = 50;

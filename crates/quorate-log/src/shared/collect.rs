@@ -144,7 +144,7 @@ impl<D: Directory> Collector<D> {
             if budget == 0 || self.plan.is_empty() {
                 break;
             }
-            budget = budget.min(self.room_for_copies());
+            budget = budget.min(self.copy_budget());
             if budget == 0 {
                 // Purges may leave less to copy, so plan again in the next step.
                 (self.plan, self.surveyed) = (Vec::new(), None);
@@ -162,8 +162,8 @@ impl<D: Directory> Collector<D> {
         let log = self.log.clone();
         let mut table = log.table();
         let state = log.log.shared.open_state()?;
-        let (room, newest) = (log.room(&state), state.header.sequence);
-        let is_short = room < state.record_max().saturating_mul(2);
+        let (free_bytes, newest) = (log.free_for_entries(&state), state.header.sequence);
+        let is_short = free_bytes < state.record_max().saturating_mul(2);
         let is_same = self.surveyed.replace((newest, is_short)) == Some((newest, is_short));
         // A survey visits every group, so with many groups it waits for several deletions, or until the log is idle.
         if is_same && table.deletions <= table.groups.len() / GROUPS_PER_DELETION {
@@ -177,7 +177,7 @@ impl<D: Directory> Collector<D> {
         let mut layout = Layout { starts, newest, end: state.end() };
         drop(state);
 
-        let limit = self.limit.min(layout.bytes().saturating_add(room));
+        let limit = self.limit.min(layout.bytes().saturating_add(free_bytes));
         let Survey { mut live, mut pinning } = survey(&table, &layout, limit, is_short);
         let unused = live.iter().take(live.len().saturating_sub(1)).take_while(|bytes| **bytes == 0).count();
         if unused > 0 {
@@ -238,16 +238,16 @@ impl<D: Directory> Collector<D> {
         self.plan.sort_unstable_by_key(|item| std::cmp::Reverse(item.place));
     }
 
-    /// Maximum bytes to copy now; zero unless the disk has room for the rest of the plan. Copies must never wait for space, because
+    /// Maximum bytes to copy now; zero unless the disk has space for the rest of the plan. Copies must never wait for space, because
     /// the votes would wait behind them.
-    fn room_for_copies(&self) -> u64 {
+    fn copy_budget(&self) -> u64 {
         let sizes = self.plan.iter().map(|item| item.size);
-        // A record that does not fit leaves the rest of its segment unused. Votes need some room too.
+        // A record that does not fit leaves the rest of its segment unused. Votes need some space too.
         let needed = sizes.clone().sum::<u64>() + sizes.max().unwrap_or(0) + self.segment_bytes / STEPS;
-        // What is queued may begin a segment, which the writer still counts as room.
+        // What is queued may begin a segment, which the writer still counts as free.
         let queued = self.log.queued_bytes();
         let taken = if queued == 0 { 0 } else { queued.saturating_add(self.segment_bytes) };
-        let fits = |room: u64| room.saturating_sub(taken) >= needed;
+        let fits = |free_bytes: u64| free_bytes.saturating_sub(taken) >= needed;
         if fits(self.log.log.available_bytes()) {
             return u64::MAX;
         }

@@ -233,7 +233,7 @@ impl<D: Directory> NewLog<D> {
     /// Writes all records. Unlike an open log, it does not wait for disk space or file descriptors.
     fn write(mut self) -> Result<Self, LogError> {
         self.writer.step().map_err(cause_of)?;
-        self.writer.held_by().map_or(Ok(self), Err)
+        self.writer.deferred_by().map_or(Ok(self), Err)
     }
 
     fn finish(self, owner: Owner) -> Result<(), LogError> {

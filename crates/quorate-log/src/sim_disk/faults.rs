@@ -235,10 +235,10 @@ impl SimDiskState {
         let other = inodes.get(self.roll(inodes.len())).copied().unwrap_or(inode);
         let target = if self.roll(2) == 0 { inode } else { other };
         let Some(len) = self.files.get(&target).map(|file| file.durable.len()) else { return };
-        let Some(room) = len.checked_sub(bytes.len()) else { return };
+        let Some(start_max) = len.checked_sub(bytes.len()) else { return };
         // Often near the intended place, since that is where data is.
         let near = usize::try_from(offset).unwrap_or(usize::MAX);
-        let reach = if self.roll(2) == 0 { room } else { room.min(near) };
+        let reach = if self.roll(2) == 0 { start_max } else { start_max.min(near) };
         let at = self.roll(reach.saturating_add(1)) & !7;
         self.note_fault(Some(Fault::Misdirect), target);
         if let Some(file) = self.files.get_mut(&target) {

@@ -85,9 +85,9 @@ impl SimDiskState {
             let (mut at, mut rest) = (*offset, bytes.as_slice());
             while !rest.is_empty() {
                 let number = at.checked_div(sector).unwrap_or(0);
-                let room = number.saturating_add(1).saturating_mul(sector).saturating_sub(at);
+                let sector_rest = number.saturating_add(1).saturating_mul(sector).saturating_sub(at);
                 let (here, after) =
-                    rest.split_at(rest.len().min(usize::try_from(room).unwrap_or(usize::MAX)));
+                    rest.split_at(rest.len().min(usize::try_from(sector_rest).unwrap_or(usize::MAX)));
                 pieces.entry(number).or_default().push((at, here));
                 at = at.saturating_add(here.len() as u64);
                 rest = after;

@@ -70,7 +70,7 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         assert_eq!(tx.send(1).await, Err(SendError(1)));
     }
 
-    /// Sending to a full queue waits for room.
+    /// Sending to a full queue waits for capacity.
     pub async fn test_mpsc_backpressure() {
         let (tx, mut rx) = Rt::Mpsc::channel::<usize>(BUFFER);
         let mut sent = 0;
@@ -78,13 +78,13 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
             sent += 1;
             assert!(sent <= BUFFER + SLACK, "a full queue makes wait");
         }
-        assert!(sent >= BUFFER, "there is as much room as was asked for");
+        assert!(sent >= BUFFER, "there is as much capacity as was asked for");
         let late = tx.clone();
         let sender = Rt::spawn(async move { late.send(sent).await });
         for item in 0..=sent {
-            assert_eq!(rx.recv().await, Some(item), "a wait for room that was given up sends nothing");
+            assert_eq!(rx.recv().await, Some(item), "a wait for capacity that was given up sends nothing");
         }
-        assert_eq!(join::<Rt, _>(sender).await, Ok(()), "room wakes who waits for it");
+        assert_eq!(join::<Rt, _>(sender).await, Ok(()), "free capacity wakes a waiting sender");
     }
 
     /// A weak sender can be upgraded while the queue is open.

@@ -160,17 +160,17 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
 
     /// Destructors inside the future see the value, and run as soon as the future completes.
     pub async fn test_task_local_on_completion_drop() {
-        struct Notes(Arc<AtomicBool>);
-        impl Drop for Notes {
+        struct DropFlag(Arc<AtomicBool>);
+        impl Drop for DropFlag {
             fn drop(&mut self) {
                 self.0.store(NUMBER.try_get() == Ok(1), Ordering::SeqCst);
             }
         }
         let seen = Arc::new(AtomicBool::new(false));
-        let notes = Notes(seen.clone());
+        let drop_flag = DropFlag(seen.clone());
         let mut scoped = pin!(NUMBER.scope(1, async move {
             Rt::sleep(BRIEF).await;
-            drop(notes);
+            drop(drop_flag);
         }));
         scoped.as_mut().await;
         assert!(seen.load(Ordering::SeqCst), "the value is seen in a destructor");

@@ -37,7 +37,7 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
     pub async fn test_watch_send_if_modified() {
         let (tx, mut rx) = Rt::Watch::channel(1_u64);
         assert!(!tx.send_if_modified(|_| false), "it returns what the closure does");
-        assert!(waits(rx.changed()).await, "nobody is told of what was not changed");
+        assert!(waits(rx.changed()).await, "no notification without a change");
         let modified = tx.send_if_modified(|value| {
             *value += 1;
             true
@@ -103,7 +103,7 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         let (tx, mut rx) = Rt::Watch::channel(1_u64);
         assert_eq!(tx.send(2), Ok(()));
         assert_eq!(rx.changed().await, Ok(()));
-        assert!(waits(rx.changed()).await, "a change is told once");
+        assert!(waits(rx.changed()).await, "a change is reported once");
         let other = tx.clone();
         drop(tx);
         assert!(waits(rx.changed()).await, "one sender is enough");
@@ -138,8 +138,8 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         let (tx, mut rx) = Rt::Watch::channel(1_u64);
         assert_eq!(tx.send(2), Ok(()));
         assert_eq!((seen::<Rt>(&rx), seen::<Rt>(&rx)), (2, 2));
-        assert!(!waits(rx.changed()).await, "the value is still to be told");
-        assert!(waits(rx.changed()).await, "a change is told once");
+        assert!(!waits(rx.changed()).await, "the value is still to be reported");
+        assert!(waits(rx.changed()).await, "a change is reported once");
     }
 
     /// Each receiver is notified of each change. A clone has seen what the original had.

@@ -67,7 +67,7 @@ where
     pub(crate) reader: LR,
     pub(crate) commands: MpscReceiverOf<C, StateMachineCall<SM>>,
     /// The next command, while it waits for entries.
-    pub(crate) held: Option<StateMachineCall<SM>>,
+    pub(crate) deferred: Option<StateMachineCall<SM>>,
     pub(crate) incoming: Incoming<C, SM>,
 }
 
@@ -155,12 +155,12 @@ where
     /// now.
     async fn run_commands(&mut self) -> bool {
         for _ in 0..COMMANDS_TOGETHER_MAX {
-            let Some(command) = self.held.take().or_else(|| self.commands.try_recv().ok()) else {
+            let Some(command) = self.deferred.take().or_else(|| self.commands.try_recv().ok()) else {
                 return false;
             };
             // If the node stopped in the middle of a batch, the state machine must not be read.
             if self.applied().is_none_or(|applied| command.after > applied) {
-                self.held = Some(command);
+                self.deferred = Some(command);
                 return false;
             }
             // A panic affects only the caller, which receives no result.

@@ -111,7 +111,7 @@ impl<C: RaftTypeConfig> Taken<C> {
 }
 
 /// How long the clients of a former leader wait without any entry being applied, in units of `election_timeout_max`.
-const PATIENCE_TIMEOUTS: u32 = 10;
+const STALL_TIMEOUTS: u32 = 10;
 
 /// Runs until the node stops.
 pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
@@ -123,7 +123,7 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
 /// Usually the next leader decides about the entries of the last one, and tells it. That never happens if the node was
 /// removed without its knowledge, if it is cut off, or if its disk hangs.
 async fn answer_forsaken<C: RaftTypeConfig>(engine: &Engine<C>) {
-    let patience = Duration::from_millis(engine.config.election_timeout_max) * PATIENCE_TIMEOUTS;
+    let timeout = Duration::from_millis(engine.config.election_timeout_max) * STALL_TIMEOUTS;
     // While clients wait for another leader: the end of the applied entries.
     let waits = |state: &EngineState<C>| {
         let waits = state.replica.leading().is_none() && state.clients.len() > 0;
@@ -132,7 +132,7 @@ async fn answer_forsaken<C: RaftTypeConfig>(engine: &Engine<C>) {
     loop {
         engine.deposed.wait().await;
         while let Some(applied) = engine.look(waits) {
-            C::sleep(patience).await;
+            C::sleep(timeout).await;
             let (forsaken, forward) = engine.take(|state| {
                 let is_stuck = waits(state) == Some(applied);
                 let forsaken = if is_stuck { state.clients.take_from(0) } else { Vec::new() };

@@ -18,7 +18,7 @@ const TIMEOUT_SPACING_MIN: Duration = Duration::from_millis(1);
 /// Runs until the node stops.
 pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
     let mut earliest = Time::ZERO;
-    let mut rounds_told: u64 = 0;
+    let mut rounds_reported: u64 = 0;
     while let Some(deadline) = engine.arm_clock() {
         let Some(deadline) = deadline else {
             engine.clock_work.wait().await;
@@ -42,10 +42,10 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
                 (now, state.replica.heartbeat_rounds())
             });
             earliest = now + TIMEOUT_SPACING_MIN;
-            for _ in rounds_told..rounds {
+            for _ in rounds_reported..rounds {
                 engine.recording.tell(|recorder| recorder.increment_heartbeat());
             }
-            rounds_told = rounds;
+            rounds_reported = rounds;
         }
     }
 }

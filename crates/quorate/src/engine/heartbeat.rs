@@ -61,20 +61,20 @@ where
     NF: RaftNetworkFactory<C>,
 {
     let mut client = factory.lock().await.new_heartbeat_client(peer.id.clone(), &peer.node).await;
-    let mut patience = engine.config.append_timeout();
+    let mut timeout = engine.config.append_timeout();
     while let Some(heartbeat) = next(&engine, &peer).await {
-        let beats = Arc::new(HeartbeatStream::new(peer.heartbeat.open(), heartbeat.ticket));
+        let heartbeats = Arc::new(HeartbeatStream::new(peer.heartbeat.open(), heartbeat.ticket));
         // Boxed, so that the idle loop is small.
         let has_worked =
-            Box::pin(stream(&engine, &peer, &mut client, &beats, heartbeat, &mut patience)).await;
+            Box::pin(stream(&engine, &peer, &mut client, &heartbeats, heartbeat, &mut timeout)).await;
         if !has_worked {
             // The network may be slower than before, or the next attempt may work. Try both.
-            let (least, most) = (engine.config.append_timeout(), patience_max(&engine));
-            patience = if patience < most { most } else { least };
+            let (least, most) = (engine.config.append_timeout(), timeout_max(&engine));
+            timeout = if timeout < most { most } else { least };
         }
         peer.heartbeat.close();
         // The connection may have broken since the heartbeat before. Then another one follows at once.
-        let again = has_worked && !beats.lock().is_empty();
+        let again = has_worked && !heartbeats.lock().is_empty();
         engine.step(|state, _| state.replica.heartbeats_lost(&peer.id, again));
     }
 }
@@ -94,39 +94,39 @@ async fn next<C: RaftTypeConfig>(
 }
 
 /// A response that took longer than the lease is of no use.
-fn patience_max<C: RaftTypeConfig>(engine: &Engine<C>) -> Duration {
+fn timeout_max<C: RaftTypeConfig>(engine: &Engine<C>) -> Duration {
     engine.config.append_timeout().max(Duration::from_millis(engine.config.election_timeout_max))
 }
 
 /// Sends a heartbeat and the following ones over one stream, until it fails or a response is overdue. Returns whether any
 /// heartbeat succeeded.
 ///
-/// `patience` is how long to wait for a response: longer, if the previous one took long.
+/// `timeout` is how long to wait for a response: longer, if the previous one took long.
 async fn stream<C, N>(
     engine: &Arc<Engine<C>>,
     peer: &Arc<PeerHandle<C>>,
     client: &mut N,
-    beats: &Arc<HeartbeatStream<C>>,
+    heartbeats: &Arc<HeartbeatStream<C>>,
     first: SendHeartbeat<C::LeaderId>,
-    patience: &mut Duration,
+    timeout: &mut Duration,
 ) -> bool
 where
     C: RaftTypeConfig,
     N: NetStreamAppend<C>,
 {
-    let input = Box::pin(requests(engine.clone(), peer.clone(), beats.clone(), first));
-    let opening = client.stream_append(input, RPCOption::new(*patience));
+    let input = Box::pin(requests(engine.clone(), peer.clone(), heartbeats.clone(), first));
+    let opening = client.stream_append(input, RPCOption::new(*timeout));
     let mut answers = pin!(opening.try_flatten_stream());
     let (mut has_worked, mut taken) = (false, 0);
     // Runs while a heartbeat is due or in flight.
-    let mut alarm = Some(Box::pin(C::sleep(*patience)));
+    let mut alarm = Some(Box::pin(C::sleep(*timeout)));
     loop {
         let answer = poll_fn(|cx| {
             if let Poll::Ready(answer) = answers.poll_next_unpin(cx) {
                 return Poll::Ready(Some(answer));
             }
             if alarm.is_none() && peer.heartbeat_due.poll(cx).is_ready() {
-                alarm = Some(Box::pin(C::sleep(*patience)));
+                alarm = Some(Box::pin(C::sleep(*timeout)));
             }
             alarm.as_mut().map_or(Poll::Pending, |alarm| alarm.as_mut().poll(cx).map(|()| None))
         });
@@ -134,9 +134,9 @@ where
             Some(Some(Ok(answer))) => answer,
             Some(_) => return has_worked,
             None => {
-                let before = replace(&mut taken, beats.taken.load(Ordering::Relaxed));
+                let before = replace(&mut taken, heartbeats.taken.load(Ordering::Relaxed));
                 let is_due = || engine.look(|state| state.replica.peer_ready(&peer.id).heartbeat);
-                alarm = match beats.oldest().map(|sent| sent + *patience) {
+                alarm = match heartbeats.oldest().map(|sent| sent + *timeout) {
                     Some(deadline) if deadline > C::now() => Some(Box::pin(C::sleep_until(deadline))),
                     // No response in time, or the network takes no more requests.
                     Some(_) => return false,
@@ -147,9 +147,9 @@ where
             }
         };
         // Without a request for this response, the network is out of step.
-        let Some((ticket, sent)) = beats.lock().pop_front() else { return false };
+        let Some((ticket, sent)) = heartbeats.lock().pop_front() else { return false };
         let time = C::now().saturating_duration_since(sent);
-        *patience = (engine.config.append_timeout() + time).min(patience_max(engine));
+        *timeout = (engine.config.append_timeout() + time).min(timeout_max(engine));
         let reply = reply_of::<C>(answer);
         engine.counting.notification(match &reply {
             AppendReply::HigherVote(_) => NotificationName::HigherVote,
@@ -166,32 +166,32 @@ where
 fn requests<C: RaftTypeConfig>(
     engine: Arc<Engine<C>>,
     peer: Arc<PeerHandle<C>>,
-    beats: Arc<HeartbeatStream<C>>,
+    heartbeats: Arc<HeartbeatStream<C>>,
     first: SendHeartbeat<C::LeaderId>,
 ) -> impl Stream<Item = AppendEntriesRequest<C>> {
-    stream::unfold((engine, peer, beats, Some(first)), |(engine, peer, beats, first)| async move {
+    stream::unfold((engine, peer, heartbeats, Some(first)), |(engine, peer, heartbeats, first)| async move {
         if let Some(first) = first {
-            return Some((request_of(&engine, first), (engine, peer, beats, None)));
+            return Some((request_of(&engine, first), (engine, peer, heartbeats, None)));
         }
         let heartbeat = loop {
-            if beats.outlet.has_ended() {
+            if heartbeats.outlet.has_ended() {
                 return None;
             }
-            let has_room = beats.lock().len() < IN_FLIGHT_MAX;
+            let has_capacity = heartbeats.lock().len() < IN_FLIGHT_MAX;
             let due = || engine.take(|state| state.replica.next_heartbeat(engine.now(), &peer.id));
-            match has_room.then(due).flatten() {
+            match has_capacity.then(due).flatten() {
                 Some(heartbeat) => break heartbeat,
-                None => beats.outlet.more.wait().await,
+                None => heartbeats.outlet.more.wait().await,
             }
         };
-        beats.taken.fetch_add(1, Ordering::Relaxed);
-        beats.lock().push_back((heartbeat.ticket, C::now()));
-        if beats.outlet.has_ended() {
+        heartbeats.taken.fetch_add(1, Ordering::Relaxed);
+        heartbeats.lock().push_back((heartbeat.ticket, C::now()));
+        if heartbeats.outlet.has_ended() {
             // The network still polls a stream that is over.
             engine.step(|state, _| state.replica.heartbeats_lost(&peer.id, true));
             return None;
         }
-        Some((request_of(&engine, heartbeat), (engine, peer, beats, None)))
+        Some((request_of(&engine, heartbeat), (engine, peer, heartbeats, None)))
     })
 }
 

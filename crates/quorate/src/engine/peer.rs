@@ -1,4 +1,4 @@
-//! One other node, as shared by the host and the peer's loops.
+//! One other node, as shared by the engine and the peer's loops.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -254,7 +254,7 @@ impl<C: RaftTypeConfig> Engine<C> {
     }
 
     /// Runs `f` on the state under the lock, for changes that create no work, except for the caller. Wakes no task. Writes
-    /// that wait for the room that this makes are admitted by the next [`step`](Self::step).
+    /// that wait for the capacity that this frees are admitted by the next [`step`](Self::step).
     pub(crate) fn take<T>(&self, f: impl FnOnce(&mut EngineState<C>) -> T) -> T {
         f(&mut self.lock())
     }
@@ -331,7 +331,7 @@ impl<C: RaftTypeConfig> Engine<C> {
         .await;
     }
 
-    /// Waits while this node [is about to lead](State::is_about_to_lead).
+    /// Waits while this node [is about to lead](EngineState::is_about_to_lead).
     pub(crate) async fn elected(&self) {
         self.park(0, |state| &mut state.election_waiters, |state| (!state.is_about_to_lead()).then_some(()))
             .await;
@@ -431,7 +431,7 @@ impl<C: RaftTypeConfig> Engine<C> {
         self.counting.stepped(began, &state.replica, &events);
         let eventful = !events.is_empty();
         let mut left = eventful.then(|| state.handle(events));
-        state.keep_born();
+        state.keep_internal_entries();
         self.flushed_seq.store(state.replica.flushed_seq(), Ordering::Release);
         if state.inbox_is_open && state.replica.role_refusal().is_some() {
             // Refuse these writes now. The log loop may wait for its store for a long time.
@@ -642,8 +642,8 @@ impl<C: RaftTypeConfig> EngineState<C> {
         }
     }
 
-    /// Number of further proposals that there is room for.
-    pub(crate) fn room(&self) -> usize {
+    /// Number of further proposals that there is capacity for.
+    pub(crate) fn capacity(&self) -> usize {
         self.proposals_max.saturating_sub(self.clients.len().max(self.pending.len()))
     }
 
@@ -722,7 +722,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
     ///
     /// Entries that the replica created itself are queued first, so both queues always have the order of the log.
     pub(crate) fn queues(&mut self) -> (&mut Clients<C>, &mut VecDeque<Pending<C>>) {
-        self.keep_born();
+        self.keep_internal_entries();
         (&mut self.clients, &mut self.pending)
     }
 
@@ -737,9 +737,9 @@ impl<C: RaftTypeConfig> EngineState<C> {
     }
 
     /// Queues entries that the replica created itself.
-    fn keep_born(&mut self) {
-        for born in self.replica.take_internal_entries() {
-            match born {
+    fn keep_internal_entries(&mut self) {
+        for internal in self.replica.take_internal_entries() {
+            match internal {
                 InternalEntry::Blank(log_id) => self.pending.push_back(Pending::Blank(log_id)),
                 InternalEntry::Membership(log_id, ids) => {
                     let membership = self.with_nodes(&ids);

@@ -46,13 +46,13 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         age_max: Option<Duration>,
         waiter: Waiter<C>,
     ) -> bool {
-        let has_room = self.by_round.len().saturating_add(self.by_age.len()) < READS_MAX;
+        let has_capacity = self.by_round.len().saturating_add(self.by_age.len()) < READS_MAX;
         match age_max {
-            _ if !has_room => {}
+            _ if !has_capacity => {}
             Some(Duration::ZERO) => self.by_round.push_back((read, waiter)),
             age_max => self.by_age.push((read, waiter, age_max)),
         }
-        has_room
+        has_capacity
     }
 
     /// Removes a read whose caller gave up.

@@ -1,9 +1,9 @@
-//! Client writes on their way into the log, and those that wait for room in it.
+//! Client writes on their way into the log, and those that wait for capacity in it.
 //!
-//! While this node leads and its log has room, a call only puts its writes into the inbox. The log loop adds all of
+//! While this node leads and its log has capacity, a call only puts its writes into the inbox. The log loop adds all of
 //! them to the log in one step, so clients do not wait for each other, nor for the lock of the replica.
 //!
-//! A call that must wait for room hands its writes over. The next step that makes room adds them to the log, in the order of the
+//! A call that must wait for capacity hands its writes over. The next step that frees capacity adds them to the log, in the order of the
 //! calls, and wakes one task per call. If the waiting tasks added their writes themselves, one that is not polled would
 //! block all later ones.
 
@@ -60,32 +60,32 @@ pub(crate) struct WriteInbox<C: RaftTypeConfig>(Mutex<InboxState<C>>);
 
 struct InboxState<C: RaftTypeConfig> {
     writes: Vec<Write<C>>,
-    /// How many more writes the log has room for. 0 if this node accepts none, or if others wait for room.
-    room: usize,
+    /// How many more writes the log has capacity for. 0 if this node accepts none, or if others wait for capacity.
+    capacity: usize,
 }
 
 impl<C: RaftTypeConfig> Default for WriteInbox<C> {
     fn default() -> Self {
-        Self(Mutex::new(InboxState { writes: Vec::new(), room: 0 }))
+        Self(Mutex::new(InboxState { writes: Vec::new(), capacity: 0 }))
     }
 }
 
 impl<C: RaftTypeConfig> WriteInbox<C> {
-    /// Adds the writes. Returns the offer if there is no room, or if it has conditions.
+    /// Adds the writes. Returns the offer if there is no capacity, or if it has conditions.
     fn push(&self, mut offer: Submission<C>) -> Result<(), Submission<C>> {
         let mut slot = self.lock();
-        let room = slot.room.checked_sub(offer.writes.len()).filter(|_| offer.option.is_free());
-        let Some(room) = room else { return Err(offer) };
-        slot.room = room;
+        let capacity = slot.capacity.checked_sub(offer.writes.len()).filter(|_| offer.option.is_free());
+        let Some(capacity) = capacity else { return Err(offer) };
+        slot.capacity = capacity;
         slot.writes.extend(offer.writes.drain(..));
         Ok(())
     }
 
     /// Moves all writes to `taken`, which must be empty. Its memory is used for the next ones. Then accepts as many as fit
-    /// into `room` together with those taken.
-    pub(crate) fn take(&self, room: usize, taken: &mut Vec<Write<C>>) {
+    /// into `capacity` together with those taken.
+    pub(crate) fn take(&self, capacity: usize, taken: &mut Vec<Write<C>>) {
         let mut slot = self.lock();
-        slot.room = room.saturating_sub(slot.writes.len());
+        slot.capacity = capacity.saturating_sub(slot.writes.len());
         if !slot.writes.is_empty() {
             swap(&mut slot.writes, taken);
         }
@@ -96,13 +96,13 @@ impl<C: RaftTypeConfig> WriteInbox<C> {
     }
 }
 
-/// An offer that waits for room, and its caller. The caller of an offer from the inbox does not wait.
+/// An offer that waits for capacity, and its caller. The caller of an offer from the inbox does not wait.
 pub(crate) struct WaitingSubmission<C: RaftTypeConfig> {
     offer: Submission<C>,
     caller: Option<OneshotSenderOf<C, Result<(), Fatal<C>>>>,
 }
 
-/// Offers that wait for room in the log, in order of arrival.
+/// Offers that wait for capacity in the log, in order of arrival.
 pub(crate) struct WaitingWrites<C: RaftTypeConfig> {
     /// The number of the first offer. The others have the following ones.
     first: u64,
@@ -167,7 +167,7 @@ impl<C: RaftTypeConfig> AdmittedWrites<C> {
     }
 }
 
-/// Proposes one write without conditions, if the inbox has room. Otherwise returns the call of [`propose`] to wait for.
+/// Proposes one write without conditions, if the inbox has capacity. Otherwise returns the call of [`propose`] to wait for.
 ///
 /// That call is rare and large. In a box, it leaves the caller's future small.
 #[inline]
@@ -176,13 +176,13 @@ pub(crate) fn propose_one<C: RaftTypeConfig>(
     write: Write<C>,
 ) -> Option<BoxFuture<'_, Result<(), Fatal<C>>>> {
     let mut slot = engine.inbox.lock();
-    let Some(room) = slot.room.checked_sub(1) else {
+    let Some(capacity) = slot.capacity.checked_sub(1) else {
         drop(slot);
         let offer = Submission { writes: Writes::<C>::from_buf([write]), option: WriteOption::default() };
         return Some(Box::pin(propose(engine, offer)));
     };
     let is_first = slot.writes.is_empty();
-    slot.room = room;
+    slot.capacity = capacity;
     slot.writes.push(write);
     drop(slot);
     engine.counting.message(RaftMsgName::ClientWrite);
@@ -192,7 +192,7 @@ pub(crate) fn propose_one<C: RaftTypeConfig>(
     None
 }
 
-/// Proposes the writes, or tells their clients why this node does not accept them. Waits for room in the log.
+/// Proposes the writes, or tells their clients why this node does not accept them. Waits for capacity in the log.
 ///
 /// If the call is dropped while it waits, nothing is proposed, unless the writes were just added to the log.
 pub(crate) async fn propose<C: RaftTypeConfig>(
@@ -251,10 +251,10 @@ impl<C: RaftTypeConfig> Drop for SubmissionGuard<'_, C> {
 }
 
 impl<C: RaftTypeConfig> EngineState<C> {
-    /// Whether writes need not wait: there is room for them, or this node refuses them anyway. A sole voter refuses
+    /// Whether writes need not wait: there is capacity for them, or this node refuses them anyway. A sole voter refuses
     /// none during its election.
     fn can_answer_writes(&self, now: Time) -> bool {
-        !self.is_about_to_lead() && (self.room() > 0 || self.replica.refusal(now).is_some())
+        !self.is_about_to_lead() && (self.capacity() > 0 || self.replica.refusal(now).is_some())
     }
 
     /// Whether the next [`Engine::step`] handles waiting writes.
@@ -304,7 +304,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
             return;
         }
         let mut writes = take(&mut self.entering);
-        engine.inbox.take(if accepts { self.room() } else { 0 }, &mut writes);
+        engine.inbox.take(if accepts { self.capacity() } else { 0 }, &mut writes);
         let count = writes.len();
         if count > 0 {
             let began = C::now();
@@ -323,7 +323,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
         self.entering = writes;
     }
 
-    /// Handles waiting writes in order, as long as there is room.
+    /// Handles waiting writes in order, as long as there is capacity.
     pub(crate) fn admit_writes(&mut self, now: Time) -> Vec<AdmittedWrites<C>> {
         let mut admitted = Vec::new();
         while !self.waiting_writes.is_empty()

@@ -67,7 +67,7 @@ pub fn forward_metrics<C: RaftTypeConfig>(metrics: &RaftMetrics<C>, recorder: &d
     });
 }
 
-/// The application's recorder, if any. It is user code, so never call it under the host's lock.
+/// The application's recorder, if any. It is user code, so never call it under the engine's lock.
 #[derive(Default)]
 pub(crate) struct Recording {
     on: AtomicBool,

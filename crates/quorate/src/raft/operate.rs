@@ -66,7 +66,7 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
     /// Purges the log up to `upto`, as far as a snapshot covers it. Leaves the entries that a follower needs after the
     /// snapshot that it is receiving, or has received without having caught up since.
     ///
-    /// If many entries were written meanwhile, they stay too. Use [`purge_log`](Self::purge_log) if the disk is short of
+    /// If many entries were written in the meantime, they stay too. Use [`purge_log`](Self::purge_log) if the disk is short of
     /// space.
     pub async fn purge_unneeded_log(&self, upto: u64) -> Result<(), Fatal<C>> {
         self.step(ExternalCommandName::PurgeLog, |state, _| state.replica.purge_unneeded(upto))
@@ -195,19 +195,19 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         self.set(|options| options.pre_vote = enabled);
     }
 
-    /// Sets which nodes hold no state, and which ones should rather lead than others. All others have the default standing.
+    /// Sets which nodes hold no state, and which ones should rather lead than others. All others have the default attributes.
     ///
-    /// A log-only node must be told that it is one before it runs: create it with [`Raft::build`](crate::Raft::build), call this,
+    /// A log-only node must know that it is one before it runs: create it with [`Raft::build`](crate::Raft::build), call this,
     /// and then [`Raft::run`](crate::Raft::run). The others must know it before that node votes. Have at most one log-only voter.
-    pub fn voter_attributes(&self, standings: impl IntoIterator<Item = (C::NodeId, VoterAttributes)>) {
-        let standings: Vec<_> = standings.into_iter().collect();
-        self.engine.step(|state, _| state.replica.set_voter_attributes(standings));
+    pub fn voter_attributes(&self, attributes: impl IntoIterator<Item = (C::NodeId, VoterAttributes)>) {
+        let attributes: Vec<_> = attributes.into_iter().collect();
+        self.engine.step(|state, _| state.replica.set_voter_attributes(attributes));
     }
 
     /// Former name of [`voter_attributes`](Self::voter_attributes).
     #[deprecated(note = "renamed to `voter_attributes`")]
-    pub fn standings(&self, standings: impl IntoIterator<Item = (C::NodeId, VoterAttributes)>) {
-        self.voter_attributes(standings)
+    pub fn standings(&self, attributes: impl IntoIterator<Item = (C::NodeId, VoterAttributes)>) {
+        self.voter_attributes(attributes)
     }
 
     /// Whether the node's timers are on.

@@ -78,14 +78,14 @@ where
     }
 
     /// Lets a log-only voter purge entries that all voters with a state hold, as the leader said. No other node needs this.
-    pub fn set_purge_watermark(&self, held: &PurgeWatermark<C::LeaderId>) {
-        self.inner.engine.step(|state, _| state.replica.set_purge_watermark(held));
+    pub fn set_purge_watermark(&self, watermark: &PurgeWatermark<C::LeaderId>) {
+        self.inner.engine.step(|state, _| state.replica.set_purge_watermark(watermark));
     }
 
     /// Former name of [`set_purge_watermark`](Self::set_purge_watermark).
     #[deprecated(note = "renamed to `set_purge_watermark`")]
-    pub fn note_held(&self, held: &PurgeWatermark<C::LeaderId>) {
-        self.set_purge_watermark(held)
+    pub fn note_held(&self, watermark: &PurgeWatermark<C::LeaderId>) {
+        self.set_purge_watermark(watermark)
     }
 
     /// Handles a leader's stream of append requests. Each request is accepted as it arrives. The responses are in

@@ -364,11 +364,11 @@ where
         found: StoreContent<C>,
         clock: &Clock,
     ) -> Result<CallHistory<C>, String> {
-        let end = found.held.end();
+        let end = found.content.end();
         let mut history = CallHistory::since(found);
         for step in [StoreCall::Append(9, end, 1, 600), StoreCall::Settle, StoreCall::Vote(9, 1, true)] {
             let done = history.take(step, store, opener, clock).await;
-            done.map_err(|error| format!("opened anew, the store fails at {step:?}: {error}"))?;
+            done.map_err(|error| format!("after reopening, the store fails at {step:?}: {error}"))?;
         }
         Ok(history)
     }

@@ -192,7 +192,7 @@ where
         expect_ok("a vote", answer);
         let answers = stream_of(&mut client, requests::<C>(1, 0, 1)).await;
         let expected: Result<_, String> = Ok(Err(StreamAppendError::HigherVote(higher)));
-        assert_eq!(answers, [expected], "the leader of an old term is told the newer vote");
+        assert_eq!(answers, [expected], "the leader of an old term learns the newer vote");
     }
 
     /// A snapshot arrives completely, with its metadata.
@@ -229,7 +229,7 @@ where
         let mut client = client_to(builder, 2, free).await;
         let vote = VoteRequest::new(vote_of::<C>(2, 1, false), None);
         let answer = within::<C, _>("a vote on a closed port", client.vote(vote, brief())).await;
-        assert!(answer.is_err(), "nobody listens, but the answer was {:?}", answer.ok());
+        assert!(answer.is_err(), "no node listens, but the answer was {:?}", answer.ok());
     }
 
     /// If a peer accepts the connection and stays silent, the call fails or times out, and later calls reach the peer.
@@ -472,8 +472,8 @@ where
     B: NetworkBuilder<C, SM>,
 {
     let raft = builder.raft(C::NodeId::from(1)).await;
-    let nobody = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    let members = BTreeMap::from([(C::NodeId::from(1), builder.node(nobody))]);
+    let unreachable = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    let members = BTreeMap::from([(C::NodeId::from(1), builder.node(unreachable))]);
     expect_ok("a first membership", raft.initialize(members).await);
     let leads = raft.wait(Some(HANG)).state(ServerState::Leader, "a single node leads").await;
     assert!(leads.is_ok(), "{leads:?}");
@@ -506,7 +506,7 @@ where
     SM: RaftStateMachine<C>,
     B: NetworkBuilder<C, SM>,
 {
-    let written = within::<C, _>("a write through whoever leads", async {
+    let written = within::<C, _>("a write through the current leader", async {
         loop {
             for raft in nodes {
                 if let Ok(Ok(written)) = C::timeout(TTL * 2, raft.client_write(builder.app_data(100))).await {

@@ -182,9 +182,9 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, state: &Mutex<ProxyState>) -> 
         }
         let mut cut = false;
         if let Fault::CutAfter(limit) = fault {
-            let room = limit.saturating_sub(passed);
-            cut = room < count as u64;
-            bytes = bytes.get(..count.min(room as usize)).unwrap_or_default();
+            let bytes_left = limit.saturating_sub(passed);
+            cut = bytes_left < count as u64;
+            bytes = bytes.get(..count.min(bytes_left as usize)).unwrap_or_default();
         }
         to.write_all(bytes)?;
         passed = passed.saturating_add(bytes.len() as u64);

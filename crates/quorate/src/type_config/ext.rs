@@ -1,4 +1,4 @@
-//! Shortcuts for the runtime of a type config.
+//! Convenience methods for the runtime of a type config.
 
 use std::error::Error;
 use std::io;
@@ -18,7 +18,7 @@ use crate::runtime::{
     AsyncRuntime, Instant, Mpsc, MpscReceiver, Mutex, Oneshot, Select2, Select3, Select4, Watch,
 };
 
-/// Shortcuts for the runtime of a type config.
+/// Convenience methods for the runtime of a type config.
 pub trait TypeConfigExt: RaftTypeConfig {
     /// The current instant.
     fn now() -> InstantOf<Self> {

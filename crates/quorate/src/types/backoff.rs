@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use thiserror::Error as ThisError;
 
-/// Default maximum of the delays after the listed ones.
+/// Default maximum of the delays after the explicit ones.
 const DELAY_MAX_DEFAULT: Duration = Duration::from_secs(1);
 
-/// Listed delays, and how the series continues.
+/// Explicit delays, and how the series continues.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct BackoffSeries {
-    listed: Vec<Duration>,
+    explicit: Vec<Duration>,
     growth: DelayGrowth,
     max: Duration,
 }
 
-/// How a series continues after the listed delays.
+/// How a series continues after the explicit delays.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum DelayGrowth {
     Flat,
@@ -54,7 +54,7 @@ impl BackoffSeries {
     /// Parses durations separated by commas or blanks. The last item may be a maximum, which starts with `..` or `...`.
     pub(crate) fn parse(text: &str) -> Result<Self, ParseError> {
         let error = |reason| ParseError { text: text.to_string(), reason };
-        let mut listed = Vec::new();
+        let mut explicit = Vec::new();
         let mut max = None;
         for item in text.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty()) {
             if max.is_some() {
@@ -64,34 +64,34 @@ impl BackoffSeries {
             let duration = parse_duration(cap.unwrap_or(item)).ok_or_else(|| error(Reason::Duration))?;
             match cap {
                 Some(_) => max = Some(duration),
-                None => listed.push(duration),
+                None => explicit.push(duration),
             }
         }
-        let Some(last) = listed.last() else {
+        let Some(last) = explicit.last() else {
             return Err(error(if max.is_none() { Reason::Duration } else { Reason::Empty }));
         };
         let max = max.unwrap_or_else(|| DELAY_MAX_DEFAULT.max(*last));
-        let growth = DelayGrowth::of(&listed);
-        Ok(Self { listed, growth, max })
+        let growth = DelayGrowth::of(&explicit);
+        Ok(Self { explicit, growth, max })
     }
 
     /// The delays. The series is infinite.
     pub(crate) fn delays(self) -> impl Iterator<Item = Duration> {
-        let Self { listed, growth, max } = self;
-        let last = listed.last().copied().unwrap_or(DELAY_MAX_DEFAULT);
+        let Self { explicit, growth, max } = self;
+        let last = explicit.last().copied().unwrap_or(DELAY_MAX_DEFAULT);
         let next = move |delay: &Duration| Some(growth.after(*delay).min(max));
         let beyond = std::iter::successors(next(&last), next);
-        listed.into_iter().map(move |delay| delay.min(max)).chain(beyond)
+        explicit.into_iter().map(move |delay| delay.min(max)).chain(beyond)
     }
 }
 
 impl DelayGrowth {
-    /// Continues with the last step or the last factor, whichever fits `listed` better.
-    fn of(listed: &[Duration]) -> Self {
+    /// Continues with the last step or the last factor, whichever fits `explicit` better.
+    fn of(explicit: &[Duration]) -> Self {
         let factor = |a: Duration, b: Duration| {
             if a.is_zero() || b <= a { Self::Flat } else { Self::Times(b.as_secs_f64() / a.as_secs_f64()) }
         };
-        match *listed {
+        match *explicit {
             [] => Self::Flat,
             [_] => Self::Times(2.0),
             [a, b] => factor(a, b),

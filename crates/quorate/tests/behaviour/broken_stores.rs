@@ -155,7 +155,7 @@ async fn a_state_machine_that_leaves_entries_unapplied_stops_its_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_whose_answer_the_state_machine_drops_is_told_that_none_comes() {
+async fn a_client_whose_answer_the_state_machine_drops_is_notified_that_none_comes() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1]).await;
     cluster.disks[&1].machine.fail(|faults| faults.mute_at = Some(5));

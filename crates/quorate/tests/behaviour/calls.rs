@@ -10,7 +10,7 @@ use crate::network::{Failure, Kind, Purpose};
 use crate::stores::Add;
 
 #[tokio::test(start_paused = true)]
-async fn each_call_is_told_how_long_it_may_take() {
+async fn each_call_learns_how_long_it_may_take() {
     let (cluster, leader, [away, to]) = Cluster::of_three(by_hand()).await;
     cluster.router.isolate(away);
     soon(leader.client_write(Add(1))).await.unwrap();
@@ -20,7 +20,7 @@ async fn each_call_is_told_how_long_it_may_take() {
     leader.trigger().transfer_leader(to).await.unwrap();
     cluster.nodes[&to].wait(WAIT_MAX).metrics(|m| m.state.is_leader(), "leads").await.unwrap();
     cluster.router.isolate(to);
-    cluster.nodes[&away].wait(WAIT_MAX).metrics(|m| m.current_term > 2, "elected anew").await.unwrap();
+    cluster.nodes[&away].wait(WAIT_MAX).metrics(|m| m.current_term > 2, "elected again").await.unwrap();
     let ttl = |kind| cluster.router.option(kind).hard_ttl().as_millis();
     let config = Config::default();
     for kind in [Kind::Append, Kind::Heartbeat, Kind::Vote, Kind::PreVote, Kind::Transfer] {
@@ -205,9 +205,9 @@ async fn a_heartbeat_that_is_lost_while_its_peer_moves_does_not_silence_the_peer
     let (cluster, leader, [moved, _]) = Cluster::of_three(config()).await;
     cluster.router.delay(Duration::from_millis(20));
     elapse(Duration::from_secs(1)).await;
-    let (beats, before) = (|| cluster.router.count(moved, Kind::Heartbeat), term(&leader));
-    let sent = beats();
-    while beats() == sent {
+    let (heartbeats, before) = (|| cluster.router.count(moved, Kind::Heartbeat), term(&leader));
+    let sent = heartbeats();
+    while heartbeats() == sent {
         elapse(Duration::from_millis(1)).await;
     }
     cluster.router.cut(moved, *leader.node_id());
@@ -215,9 +215,9 @@ async fn a_heartbeat_that_is_lost_while_its_peer_moves_does_not_silence_the_peer
     soon(leader.change_membership(change, true)).await.unwrap();
     cluster.router.mend(moved, *leader.node_id());
     elapse(Duration::from_secs(1)).await;
-    let sent = beats();
+    let sent = heartbeats();
     elapse(Duration::from_secs(1)).await;
-    assert!(beats() - sent >= 10, "{} heartbeats in a second", beats() - sent);
+    assert!(heartbeats() - sent >= 10, "{} heartbeats in a second", heartbeats() - sent);
     assert_eq!(term(&leader), before);
 }
 

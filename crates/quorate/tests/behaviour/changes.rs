@@ -100,11 +100,11 @@ async fn a_leader_outvoted_in_the_middle_of_a_change_says_so_and_the_next_ends_i
     next.wait(WAIT_MAX).voter_ids(target, "ended").await.unwrap();
     cluster.router.restore(*old.node_id());
     let failed = soon(change).await.unwrap().unwrap_err();
-    let told = matches!(
+    let reported = matches!(
         &failed,
         RaftError::APIError(ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_))
     );
-    assert!(told, "{failed}");
+    assert!(reported, "{failed}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -179,9 +179,12 @@ async fn no_change_at_all_is_one_entry_and_keeps_everyone() {
     let same = leader.change_membership([1, 2, 3], false).await.unwrap();
     assert_eq!(same.log_id.index, end + 1);
     assert_eq!(same.membership.as_ref(), Some(before.membership()));
-    let nobody =
+    let empty_change =
         leader.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([77])), false).await.unwrap();
-    assert_eq!((nobody.log_id.index, nobody.membership.as_ref()), (end + 2, Some(before.membership())));
+    assert_eq!(
+        (empty_change.log_id.index, empty_change.membership.as_ref()),
+        (end + 2, Some(before.membership()))
+    );
     cluster.applied(end + 2).await;
 }
 

@@ -1,4 +1,4 @@
-//! Elections, whatever the network and the disks do.
+//! Elections under network and disk faults.
 
 use std::time::Duration;
 

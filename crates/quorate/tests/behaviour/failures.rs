@@ -91,7 +91,7 @@ async fn a_state_machine_that_fails_stops_its_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_state_machine_that_panics_stops_its_node_with_its_clients_told() {
+async fn a_state_machine_that_panics_stops_its_node_with_its_clients_notified() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1]).await;
     cluster.disks[&1].machine.fail(|faults| faults.panic_at = Some(13));
@@ -227,7 +227,7 @@ async fn a_node_whose_last_handle_is_dropped_stops_though_it_installs_a_snapshot
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_was_built_runs_when_told_and_only_once() {
+async fn a_node_that_was_built_runs_on_request_and_only_once() {
     let mut cluster = Cluster::new(config());
     let (router, config) = (cluster.router.clone(), cluster.config.clone());
     let disk = cluster.disks.entry(1).or_default().clone();
@@ -247,7 +247,7 @@ async fn a_node_that_was_built_runs_when_told_and_only_once() {
 // --- Backpressure.
 
 #[tokio::test(start_paused = true)]
-async fn clients_wait_for_room_and_memory_stays_bounded() {
+async fn clients_wait_for_capacity_and_memory_stays_bounded() {
     let mut cluster = Cluster::new(Config { api_channel_size: Some(10), ..config() });
     let leader = cluster.found([1]).await;
     let log = cluster.disks[&1].log.clone();
@@ -261,7 +261,7 @@ async fn clients_wait_for_room_and_memory_stays_bounded() {
         .collect();
     elapse(LONG).await;
     let taken = leader.with_state_machine(|_| Box::pin(async {})).await.map(|()| last_log(&leader).unwrap());
-    assert!(taken.as_ref().is_ok_and(|taken| *taken <= before + 10), "{taken:?} entries under way");
+    assert!(taken.as_ref().is_ok_and(|taken| *taken <= before + 10), "{taken:?} entries in flight");
     // Half of the waiting callers give up. The others must still get their turn.
     for write in writes.iter().skip(1).step_by(2) {
         write.abort();

@@ -158,7 +158,8 @@ async fn a_snapshot_leaves_the_entries_behind_it_and_purges_those_below() {
     let installed =
         soon(node.install_full_snapshot(Vote::new_committed(3, 9), snapshot(id(3, 6)))).await.unwrap();
     assert_eq!(installed.vote, Vote::new_committed(3, 9));
-    let metrics = node.wait(WAIT_MAX).purged(Some(id(3, 6)), "whatever is to be kept").await.unwrap();
+    let metrics =
+        node.wait(WAIT_MAX).purged(Some(id(3, 6)), "regardless of the entries to keep").await.unwrap();
     assert_eq!((metrics.snapshot, metrics.last_applied), (Some(id(3, 6)), Some(id(3, 6))));
     assert_eq!((metrics.local_committed, metrics.cluster_committed), (Some(id(3, 6)), Some(id(3, 6))));
     assert_eq!(metrics.membership_config.voter_ids().collect::<Vec<_>>(), [1, 9]);

@@ -47,7 +47,7 @@ async fn a_leader_renews_the_vote_of_its_followers() {
     elapse(Duration::from_millis(100)).await;
     let cut_off = modified().await;
     elapse(LONG).await;
-    assert_eq!(modified().await, cut_off, "with pre-votes, nobody else is voted for");
+    assert_eq!(modified().await, cut_off, "with pre-votes, no other node is voted for");
 }
 
 #[tokio::test(start_paused = true)]

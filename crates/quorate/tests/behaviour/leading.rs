@@ -26,10 +26,10 @@ async fn voters_and_learners_get_a_heartbeat_each_interval() {
     cluster.start(4).await;
     soon(leader.add_learner(4, quorate::BasicNode::new("node 4"), true)).await.unwrap();
     elapse(Duration::from_millis(200)).await;
-    let beats = || [one, other, 4].map(|id| cluster.router.count(id, Kind::Heartbeat));
-    let before = beats();
+    let heartbeats = || [one, other, 4].map(|id| cluster.router.count(id, Kind::Heartbeat));
+    let before = heartbeats();
     elapse(Duration::from_secs(1)).await;
-    for (before, after) in before.iter().zip(beats()) {
+    for (before, after) in before.iter().zip(heartbeats()) {
         assert!((19..=21).contains(&(after - before)), "{before} {after} in a second of 50 ms each");
     }
 }
@@ -40,8 +40,8 @@ async fn a_heartbeat_says_what_is_known_to_match_and_no_more() {
     soon(leader.client_write(Add(1))).await.unwrap();
     cluster.applied(2).await;
     cluster.disks[&one].log.append_gate.close();
-    let beats = Arc::new(Mutex::new(Vec::new()));
-    let heard = beats.clone();
+    let heartbeats = Arc::new(Mutex::new(Vec::new()));
+    let heard = heartbeats.clone();
     cluster.router.listen(move |_, to, rpc| {
         if rpc.entries.is_empty() {
             heard.lock().unwrap().push((to, rpc.prev_log_id.map(|prev| prev.index)));
@@ -50,7 +50,7 @@ async fn a_heartbeat_says_what_is_known_to_match_and_no_more() {
     soon(leader.client_write(Add(1))).await.unwrap();
     elapse(Duration::from_secs(1)).await;
     let prevs = |id| -> Vec<_> {
-        beats.lock().unwrap().iter().filter(|(to, _)| *to == id).map(|(_, p)| *p).collect()
+        heartbeats.lock().unwrap().iter().filter(|(to, _)| *to == id).map(|(_, p)| *p).collect()
     };
     assert!(prevs(one).len() > 5 && prevs(one).iter().all(|prev| *prev == Some(2)), "{:?}", prevs(one));
     assert_eq!(prevs(other).last(), Some(&Some(3)));
@@ -58,7 +58,7 @@ async fn a_heartbeat_says_what_is_known_to_match_and_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_hangs_has_one_heartbeat_under_way_at_a_time() {
+async fn a_peer_that_hangs_has_one_heartbeat_in_flight_at_a_time() {
     let (cluster, _leader, [one, _]) = Cluster::of_three(config()).await;
     cluster.router.hang_kind(one, Kind::Heartbeat);
     let before = cluster.router.count(one, Kind::Heartbeat);
@@ -132,8 +132,8 @@ async fn each_request_carries_all_entries_that_were_queued_during_the_last_one()
     let (cluster, leader, [one, _]) = Cluster::of_three(config()).await;
     cluster.router.delay(Duration::from_millis(10));
     let before = cluster.router.count(one, Kind::Append);
-    let under_way = Arc::new(Mutex::new((0_u64, 0_usize)));
-    let seen = under_way.clone();
+    let in_flight = Arc::new(Mutex::new((0_u64, 0_usize)));
+    let seen = in_flight.clone();
     cluster.router.listen(move |_, to, rpc| {
         if to == one && !rpc.entries.is_empty() {
             let mut seen = seen.lock().unwrap();
@@ -157,7 +157,7 @@ async fn each_request_carries_all_entries_that_were_queued_during_the_last_one()
     cluster.applied(301).await;
     let calls = cluster.router.count(one, Kind::Append) - before;
     assert!(calls <= 10, "{calls} calls for three rounds of a hundred entries");
-    assert!(under_way.lock().unwrap().1 >= 100);
+    assert!(in_flight.lock().unwrap().1 >= 100);
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,9 +233,9 @@ async fn while_leadership_is_handed_over_nothing_is_let_in_and_no_heartbeat_leav
     cluster.router.hang_kind(to, Kind::Transfer);
     cluster.router.hang_kind(other, Kind::Transfer);
     leader.trigger().transfer_leader(to).await.unwrap();
-    let beats = || [to, other].map(|id| cluster.router.count(id, Kind::Heartbeat)).iter().sum::<u64>();
+    let heartbeats = || [to, other].map(|id| cluster.router.count(id, Kind::Heartbeat)).iter().sum::<u64>();
     elapse(Duration::from_millis(60)).await;
-    let before = beats();
+    let before = heartbeats();
     let check = |forward: &quorate::errors::ForwardToLeader<_>| {
         assert_eq!((forward.leader_id, forward.reason), (Some(to), ForwardReason::LeadershipTransfer));
     };
@@ -245,8 +245,8 @@ async fn while_leadership_is_handed_over_nothing_is_let_in_and_no_heartbeat_leav
     check(leader.change_membership([1, 2], false).await.unwrap_err().forward_to_leader().unwrap());
     leader.trigger().heartbeat().await.unwrap();
     elapse(Duration::from_millis(200)).await;
-    assert_eq!(beats(), before);
-    assert_eq!(cluster.router.sent(*leader.node_id(), Kind::Transfer), 2, "all other voters are told");
+    assert_eq!(heartbeats(), before);
+    assert_eq!(cluster.router.sent(*leader.node_id(), Kind::Transfer), 2, "all other voters are notified");
 }
 
 /// In openraft, the leader waits until another leader is elected, possibly forever.
@@ -265,7 +265,7 @@ async fn a_transfer_without_a_successor_is_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_learner_that_is_told_to_lead_refuses_or_does_nothing() {
+async fn a_learner_that_is_asked_to_lead_refuses_or_does_nothing() {
     let (mut cluster, leader, _) = Cluster::of_three(config()).await;
     cluster.start(4).await;
     soon(leader.add_learner(4, quorate::BasicNode::new("node 4"), true)).await.unwrap();
@@ -309,7 +309,7 @@ async fn heartbeats_detect_a_follower_that_lost_its_data() {
     cluster.disks.remove(&wiped);
     let node = cluster.start(wiped).await;
     // There are no writes, so only heartbeats can show the loss.
-    node.wait(WAIT_MAX).applied_index(Some(21), "fed anew").await.unwrap();
+    node.wait(WAIT_MAX).applied_index(Some(21), "fed again").await.unwrap();
     assert_eq!(cluster.sum(wiped), 20);
     assert!(leader.is_leader() && leader.metrics().borrow_watched().running_state.is_ok());
 }

@@ -43,7 +43,7 @@ async fn a_leader_knows_its_leadership_and_the_others_point_to_it() {
     assert_eq!(forward.leader_node, Some(quorate::BasicNode::new(format!("node {}", leader.node_id()))));
 
     let (old, next) = cluster.depose(*leader.node_id()).await;
-    assert!(old.as_leader().is_ok(), "nobody told it yet");
+    assert!(old.as_leader().is_ok(), "it has not learned of the new leader yet");
     cluster.router.restore(*old.node_id());
     old.wait(WAIT_MAX).current_leader(*next.node_id(), "follows").await.unwrap();
     assert_eq!(leads.last_quorum_acked(), None, "this leadership is over");
@@ -180,8 +180,8 @@ async fn metrics_list_the_ids_of_all_entries() {
 async fn an_extension_belongs_to_all_handles_of_a_node() {
     let mut cluster = Cluster::new(config());
     let node = cluster.start(1).await;
-    let notes = node.extension::<Arc<Mutex<Vec<u64>>>>();
-    notes.lock().unwrap().push(7);
+    let recorded = node.extension::<Arc<Mutex<Vec<u64>>>>();
+    recorded.lock().unwrap().push(7);
     let other = node.clone();
     assert_eq!(*other.extension::<Arc<Mutex<Vec<u64>>>>().lock().unwrap(), [7]);
     assert!(other.extensions().contains::<Arc<Mutex<Vec<u64>>>>());

@@ -9,7 +9,6 @@ mod changes;
 mod cluster;
 mod compaction;
 mod conditions;
-mod doors;
 mod elections;
 mod everyday;
 mod failures;
@@ -26,6 +25,7 @@ mod reads;
 mod recorder;
 mod replication;
 mod restarts;
+mod rpc_handlers;
 mod rules;
 #[path = "../scenarios/mod.rs"]
 mod scenarios;

@@ -36,7 +36,7 @@ fn configs(node: &Node) -> Vec<BTreeSet<u64>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn adding_a_learner_returns_before_it_caught_up_unless_told_to_wait() {
+async fn adding_a_learner_returns_before_it_caught_up_unless_asked_to_wait() {
     let mut cluster = Cluster::new(Config { replication_lag_threshold: 0, ..config() });
     let leader = cluster.found([1]).await;
     for _ in 0..100 {
@@ -120,8 +120,8 @@ async fn what_makes_no_sense_is_refused() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     let before = last_log(&leader);
-    let nobody = leader.change_membership(ids(&[]), false).await.unwrap_err();
-    assert!(matches!(change_error(nobody), ChangeMembershipError::EmptyMembership(_)));
+    let empty_change = leader.change_membership(ids(&[]), false).await.unwrap_err();
+    assert!(matches!(change_error(empty_change), ChangeMembershipError::EmptyMembership(_)));
     let unknown = leader.change_membership([1, 2, 9, 8], false).await.unwrap_err();
     let ChangeMembershipError::LearnerNotFound(unknown) = change_error(unknown) else { panic!() };
     assert_eq!(unknown.node_id, 8);
@@ -232,8 +232,12 @@ async fn a_leader_that_is_removed_leads_on_if_it_never_steps_down() {
     elapse(LONG).await;
     assert!(leader.is_leader());
     soon(leader.client_write(Add(1))).await.unwrap();
-    let told = cluster.nodes[&others[0]].client_write(Add(1)).await.unwrap_err();
-    assert_eq!(told.forward_to_leader().unwrap().leader_id, None, "nobody is sent to who is no member");
+    let reported = cluster.nodes[&others[0]].client_write(Add(1)).await.unwrap_err();
+    assert_eq!(
+        reported.forward_to_leader().unwrap().leader_id,
+        None,
+        "clients are not redirected to a non-member"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -356,8 +360,8 @@ async fn whether_a_change_makes_sense_comes_before_whether_a_quorum_is_heard() {
     let stale = Precondition::LastLogId { last_log_id: None };
     let refused = leader.change_membership_if(ids(&[]), false, [stale]).await.unwrap_err();
     assert!(matches!(refused, RaftError::APIError(ClientWriteError::PreconditionFailed(_))), "{refused}");
-    let nobody = leader.change_membership(ids(&[]), false).await.unwrap_err();
-    assert!(matches!(change_error(nobody), ChangeMembershipError::EmptyMembership(_)));
+    let empty_change = leader.change_membership(ids(&[]), false).await.unwrap_err();
+    assert!(matches!(change_error(empty_change), ChangeMembershipError::EmptyMembership(_)));
     let unheard = leader.change_membership([1, 2], false).await.unwrap_err();
     let forward = unheard.forward_to_leader().unwrap();
     assert_eq!((forward.leader_id, forward.reason), (None, ForwardReason::LeaseExpired));
@@ -365,7 +369,7 @@ async fn whether_a_change_makes_sense_comes_before_whether_a_quorum_is_heard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_under_way_comes_before_whether_a_change_makes_sense() {
+async fn what_is_in_flight_comes_before_whether_a_change_makes_sense() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     for id in cluster.others(&leader) {
@@ -374,10 +378,13 @@ async fn what_is_under_way_comes_before_whether_a_change_makes_sense() {
     let changer = leader.clone();
     let first = spawn(async move { changer.add_learner(4, node(4), false).await });
     let end = last_log(&leader).unwrap();
-    leader.wait(WAIT_MAX).log_index(Some(end + 1), "under way").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(end + 1), "in flight").await.unwrap();
     elapse(std::time::Duration::from_millis(700)).await;
-    let nobody = leader.change_membership(ids(&[]), false).await.unwrap_err();
-    assert!(matches!(change_error(nobody), ChangeMembershipError::InProgress(_)), "also without a quorum");
+    let empty_change = leader.change_membership(ids(&[]), false).await.unwrap_err();
+    assert!(
+        matches!(change_error(empty_change), ChangeMembershipError::InProgress(_)),
+        "also without a quorum"
+    );
     for id in cluster.others(&leader) {
         cluster.router.restore(id);
     }

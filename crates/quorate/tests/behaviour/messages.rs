@@ -106,7 +106,7 @@ async fn a_broken_invariant_stops_the_node_and_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_leaders_commit_covers_no_entry_that_it_has_not_vouched_for() {
+async fn a_new_leaders_commit_covers_no_entry_that_it_has_not_confirmed() {
     let mut cluster = Cluster::new(config());
     let node = cluster.start(1).await;
     node.append_entries(request(None, 0..10)).await.unwrap();
@@ -192,7 +192,7 @@ async fn invalid_memberships_in_messages_stop_no_node() {
     let odd = [
         Membership::default(),
         Membership::from(BTreeMap::new()),
-        Membership::from(BTreeMap::from([(77, BasicNode::new("nobody"))])),
+        Membership::from(BTreeMap::from([(77, BasicNode::new("unknown"))])),
         Membership::new_with_defaults(vec![BTreeSet::from([1]), BTreeSet::new()], []),
         Membership::new_with_defaults(
             vec![BTreeSet::from([1]), BTreeSet::from([9]), BTreeSet::from([1, 9])],

@@ -77,19 +77,19 @@ async fn server_metrics_do_not_move_with_data_and_data_metrics_do() {
 #[tokio::test(start_paused = true)]
 async fn heartbeat_times_move_with_answers_alone_and_the_quorums_with_a_majority_alone() {
     let (cluster, leader, [one, other]) = found().await;
-    let beat = |id: u64| shown(&leader).heartbeat.unwrap()[&id].map(|at| at.into_inner());
+    let heartbeat = |id: u64| shown(&leader).heartbeat.unwrap()[&id].map(|at| at.into_inner());
     let quorum = || shown(&leader).last_quorum_acked.map(|at| at.into_inner());
     cluster.router.isolate(one);
     elapse(Duration::from_millis(100)).await;
-    let (of_one, of_other, of_both) = (beat(one), beat(other), quorum());
+    let (of_one, of_other, of_both) = (heartbeat(one), heartbeat(other), quorum());
     elapse(Duration::from_millis(200)).await;
-    assert_eq!(beat(one), of_one, "it does not answer");
-    assert!(beat(other) > of_other && quorum() > of_both, "two of three are a quorum");
+    assert_eq!(heartbeat(one), of_one, "it does not answer");
+    assert!(heartbeat(other) > of_other && quorum() > of_both, "two of three are a quorum");
     cluster.router.isolate(other);
     elapse(Duration::from_millis(100)).await;
-    let (of_other, of_both) = (beat(other), quorum());
+    let (of_other, of_both) = (heartbeat(other), quorum());
     elapse(Duration::from_millis(200)).await;
-    assert_eq!((beat(other), quorum()), (of_other, of_both), "one of three is none");
+    assert_eq!((heartbeat(other), quorum()), (of_other, of_both), "one of three is none");
     assert!(leader.is_leader());
 }
 
@@ -110,7 +110,7 @@ async fn term_and_leader_show_before_the_vote_is_durable() {
     let before = shown(&leader).vote;
     cluster.disks[&one].log.vote_gate.close();
     let greater = quorate::Vote::new_committed(50, 77);
-    let beat = quorate::raft::AppendEntriesRequest {
+    let heartbeat = quorate::raft::AppendEntriesRequest {
         vote: greater,
         prev_log_id: None,
         entries: Vec::new(),
@@ -118,7 +118,7 @@ async fn term_and_leader_show_before_the_vote_is_durable() {
     };
     let node = cluster.nodes[&one].clone();
     let receiver = node.clone();
-    let answer = spawn(async move { receiver.append_entries(beat).await });
+    let answer = spawn(async move { receiver.append_entries(heartbeat).await });
     let metrics = node.wait(WAIT_MAX).metrics(|m| m.current_term == 50, "in memory").await.unwrap();
     assert_eq!((metrics.current_leader, metrics.vote), (Some(77), before));
     assert!(!answer.is_finished());

@@ -97,11 +97,15 @@ async fn recorded(node: &Node) -> Arc<Book> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leaders_recorder_is_told_of_batches_and_positions() {
+async fn a_leaders_recorder_is_notified_of_batches_and_positions() {
     let mut cluster = Cluster::new(Config { max_in_snapshot_log_to_keep: 0, ..config() });
     let leader = cluster.found([1, 2, 3]).await;
     let book = recorded(&leader).await;
-    assert_eq!((book.last("state"), book.last("term")), (Some(3), Some(1)), "what there is, is told at once");
+    assert_eq!(
+        (book.last("state"), book.last("term")),
+        (Some(3), Some(1)),
+        "the current values are reported at once"
+    );
     assert_eq!(book.last("snapshot"), None, "what there is not, is not");
     let results = leader.client_write_many((0..100).map(|_| Add(1))).await.unwrap();
     assert_eq!(soon(results.count()).await, 100);
@@ -127,8 +131,8 @@ async fn heartbeats_appends_and_votes_are_counted_where_they_happen() {
     let before = book.sum("heartbeats");
     elapse(LONG).await;
     let expected = LONG.as_millis() as u64 / leader.config().heartbeat_interval;
-    let told = book.sum("heartbeats") - before;
-    assert!((expected - 1..=expected + 1).contains(&told), "{told} of {expected}");
+    let reported = book.sum("heartbeats") - before;
+    assert!((expected - 1..=expected + 1).contains(&reported), "{reported} of {expected}");
     assert!(other.sum("appends") >= expected - 1);
     assert_eq!((book.sum("appends"), other.sum("heartbeats")), (0, 0));
     leader.runtime_config().heartbeat(false);
@@ -146,7 +150,7 @@ async fn heartbeats_appends_and_votes_are_counted_where_they_happen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recorder_may_be_taken_away_and_is_told_of_the_end() {
+async fn a_recorder_may_be_taken_away_and_is_notified_of_the_end() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1]).await;
     let (first, second) = (recorded(&leader).await, recorded(&leader).await);

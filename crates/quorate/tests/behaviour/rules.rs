@@ -47,7 +47,7 @@ async fn two_copies_commit_a_write_and_four_of_five_voters_elect_a_leader() {
     cluster.stop(gone).await;
     others[1..3].iter().for_each(|id| cluster.router.restore(*id));
     elapse(LONG).await;
-    assert!(others.iter().all(|id| !cluster.nodes[id].is_leader()), "three of five elect nobody");
+    assert!(others.iter().all(|id| !cluster.nodes[id].is_leader()), "three of five elect no node");
     cluster.router.restore(others[3]);
     let next = cluster.leader().await;
     assert_eq!(*next.node_id(), heir);

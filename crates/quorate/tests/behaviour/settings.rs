@@ -57,7 +57,7 @@ async fn few_entries_are_not_worth_a_purge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn so_many_closures_wait_for_the_state_machine_and_further_callers_wait_for_room() {
+async fn so_many_closures_wait_for_the_state_machine_and_further_callers_wait_for_capacity() {
     let mut cluster = Cluster::new(Config { state_machine_channel_size: Some(2), ..config() });
     let leader = cluster.found([1]).await;
     let gate = cluster.disks[&1].machine.apply_gate.clone();
@@ -94,7 +94,7 @@ async fn given_up(reset: Option<bool>) -> (Cluster, Node, u64) {
     elapse(Duration::from_millis(100)).await;
     cluster.router.restore(away);
     elapse(Duration::from_millis(100)).await;
-    assert!(cluster.sum(away) < 5, "nobody tries it yet");
+    assert!(cluster.sum(away) < 5, "no node tries it yet");
     (cluster, leader, away)
 }
 
@@ -275,7 +275,7 @@ async fn pre_votes_may_be_switched_off_and_on() {
     let away = cluster.nodes[&cluster.others(&leader)[0]].clone();
     cluster.router.isolate(*away.node_id());
     elapse(LONG).await;
-    assert_eq!(term(&away), 1, "it asks first, and nobody answers");
+    assert_eq!(term(&away), 1, "it asks first, and no node answers");
     away.runtime_config().pre_vote(false);
     elapse(LONG).await;
     let later = term(&away);

@@ -78,7 +78,7 @@ async fn every_membership_takes_exactly_one_entry() {
         let written = append(&leader, wanted.clone()).await.unwrap();
         assert_eq!((written.log_id.index, written.membership), (at, Some(wanted)));
         elapse(LONG).await;
-        assert_eq!(last_log(&leader), Some(at), "nobody ends a joint membership for the caller");
+        assert_eq!(last_log(&leader), Some(at), "the leader does not end a joint membership for the caller");
         assert_eq!(reads(&leader), configs.iter().map(|config| config.to_vec()).collect::<Vec<_>>());
     }
     cluster.applied(end + 4).await;
@@ -172,7 +172,7 @@ async fn one_membership_follows_another_when_it_is_committed() {
     let first = leader.clone();
     let first = spawn(async move { append(&first, members(&[&[1, 2, 3, 4]], 4)).await });
     let end = last_log(&leader).unwrap();
-    leader.wait(WAIT_MAX).log_index(Some(end + 1), "under way").await.unwrap();
+    leader.wait(WAIT_MAX).log_index(Some(end + 1), "in flight").await.unwrap();
     let refused = append(&leader, Membership::default()).await.unwrap_err();
     let ChangeMembershipError::InProgress(refused) = change_error(refused) else { panic!() };
     assert_eq!(refused.membership_log_id.map(|log_id| log_id.index), Some(end + 1));

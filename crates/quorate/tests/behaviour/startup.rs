@@ -250,13 +250,13 @@ async fn without_ticks_neither_elections_nor_heartbeats_begin() {
     }
     cluster.nodes[&1].initialize(members([1, 2, 3])).await.unwrap();
     let leader = cluster.leader().await;
-    let beats = || {
+    let heartbeats = || {
         cluster.others(&leader).into_iter().map(|id| cluster.router.count(id, Kind::Heartbeat)).sum::<u64>()
     };
     elapse(LONG).await;
-    let before = beats();
+    let before = heartbeats();
     elapse(LONG).await;
-    assert_eq!(beats(), before);
+    assert_eq!(heartbeats(), before);
     let (_, before) = (cluster.router.isolate(*leader.node_id()), term(&leader));
     elapse(LONG).await;
     for node in cluster.nodes.values() {

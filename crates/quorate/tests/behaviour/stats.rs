@@ -30,8 +30,8 @@ async fn a_leader_counts_its_work_and_every_entry_once_a_stage() {
     assert_eq!(message(RaftMsgName::ClientWrite), 10);
     assert_eq!(message(RaftMsgName::ExternalCommand(ExternalCommandName::Heartbeat)), 1);
     assert_eq!(message(RaftMsgName::AppendEntries), 0, "a leader is sent no entries");
-    let told = |name: NotificationName| after.notification_counts[name.index()];
-    assert!(told(NotificationName::ReplicationProgress) >= 20);
+    let reported = |name: NotificationName| after.notification_counts[name.index()];
+    assert!(reported(NotificationName::ReplicationProgress) >= 20);
 
     assert_eq!(after.write_batch.total() - before.write_batch.total(), 10);
     assert_eq!(after.apply_batch.total() - before.apply_batch.total(), 10);

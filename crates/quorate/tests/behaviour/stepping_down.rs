@@ -12,50 +12,50 @@ use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term}
 use crate::network::{Kind, Node};
 use crate::stores::{Add, Types};
 
-type Told = Arc<Mutex<Vec<&'static str>>>;
+type Reported = Arc<Mutex<Vec<&'static str>>>;
 
 /// Records the calls of `on_leader_change`.
-fn tell_leadership(node: &Node) -> (Told, WatchChangeHandle<Types>) {
-    let told = Told::default();
+fn tell_leadership(node: &Node) -> (Reported, WatchChangeHandle<Types>) {
+    let reported = Reported::default();
     let tell = |what| {
-        let told = told.clone();
+        let reported = reported.clone();
         move |_| {
-            told.lock().unwrap().push(what);
+            reported.lock().unwrap().push(what);
             async {}
         }
     };
     let handle = node.on_leader_change(tell("start"), tell("stop"));
-    (told, handle)
+    (reported, handle)
 }
 
 /// Checks that the application of `node` knows that this node does not lead.
-fn leads_no_more(node: &Node, told: &Told) {
-    assert_eq!(*told.lock().unwrap(), ["start", "stop"]);
+fn leads_no_more(node: &Node, reported: &Reported) {
+    assert_eq!(*reported.lock().unwrap(), ["start", "stop"]);
     assert!(!node.is_leader());
     let forward = node.as_leader().unwrap_err();
     assert_ne!(forward.leader_id, Some(*node.node_id()));
 }
 
-/// A removed leader keeps its durable vote, which nobody replaces.
+/// A removed leader keeps its durable vote, which no node replaces.
 #[tokio::test(start_paused = true)]
 async fn a_removed_leader_stops_the_jobs_of_the_leader() {
     let (_cluster, leader, others) = Cluster::of_three(config()).await;
-    let (told, _handle) = tell_leadership(&leader);
+    let (reported, _handle) = tell_leadership(&leader);
     soon(leader.change_membership(others, false)).await.unwrap();
     leader.wait(WAIT_MAX).state(ServerState::Learner, "removed").await.unwrap();
     elapse(LONG).await;
-    leads_no_more(&leader, &told);
+    leads_no_more(&leader, &reported);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_hangs_stops_the_jobs_of_the_leader() {
     let (cluster, leader, _) = Cluster::of_three(config()).await;
-    let (told, _handle) = tell_leadership(&leader);
+    let (reported, _handle) = tell_leadership(&leader);
     cluster.disks[leader.node_id()].log.append_gate.close();
     leader.client_write_ff(Add(1), None).await.unwrap();
     leader.wait(WAIT_MAX).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
     elapse(LONG).await;
-    leads_no_more(&leader, &told);
+    leads_no_more(&leader, &reported);
 }
 
 #[tokio::test(start_paused = true)]

@@ -263,8 +263,8 @@ impl RaftLogReader<Types> for MemLog {
         let lie = self.lock().faults.lie_to_machine;
         let entries = match read {
             Ok(entries) => {
-                let told = lie.map_or_else(|| entries.clone(), |lie| lie.tell(entries.clone()));
-                told.into_iter().map(Ok).collect()
+                let reported = lie.map_or_else(|| entries.clone(), |lie| lie.tell(entries.clone()));
+                reported.into_iter().map(Ok).collect()
             }
             Err(error) => vec![Err(error)],
         };
@@ -272,7 +272,7 @@ impl RaftLogReader<Types> for MemLog {
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<Id>) -> Result<Vec<Id>, io::Error> {
-        let told = self.lock().faults.key_ids.clone();
+        let reported = self.lock().faults.key_ids.clone();
         let (first, last) = range.into_inner();
         let entries = self.try_get_log_entries(first.index..=last.index).await?;
         let mut ends: Vec<Id> = Vec::new();
@@ -282,7 +282,7 @@ impl RaftLogReader<Types> for MemLog {
             }
             ends.push(entry.log_id);
         }
-        Ok(told.unwrap_or(ends))
+        Ok(reported.unwrap_or(ends))
     }
 
     async fn read_vote(&mut self) -> Result<Option<VoteOf<Types>>, io::Error> {

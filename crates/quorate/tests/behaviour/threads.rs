@@ -44,13 +44,13 @@ async fn many_clients_are_answered_and_all_nodes_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_panic_of_the_state_machine_is_told_to_every_client() {
+async fn a_panic_of_the_state_machine_is_reported_to_every_client() {
     for _ in 0..10 {
         let mut cluster = Cluster::new(steady());
         let leader = cluster.found([1]).await;
         cluster.disks[&1].machine.fail(|faults| faults.panic_at = Some(20));
-        let told = load(&leader, 16, 50).await;
-        assert_eq!(told, vec![Some(Fatal::Panicked); 16]);
+        let reported = load(&leader, 16, 50).await;
+        assert_eq!(reported, vec![Some(Fatal::Panicked); 16]);
         leader.wait(WAIT_MAX).metrics(|m| m.running_state == Err(Fatal::Panicked), "stopped").await.unwrap();
     }
 }
@@ -64,8 +64,9 @@ async fn shutdown_under_load_leaves_no_client_waiting() {
         let clients = spawn(async move { load(&writer, 16, u64::MAX).await });
         leader.wait(WAIT_MAX).applied_index_at_least(Some(200), "under load").await.unwrap();
         soon(victim.shutdown()).await.unwrap();
-        let told = tokio::time::timeout(Duration::from_secs(20), clients).await.expect("it hangs").unwrap();
-        assert_eq!(told, vec![Some(Fatal::Stopped); 16]);
+        let reported =
+            tokio::time::timeout(Duration::from_secs(20), clients).await.expect("it hangs").unwrap();
+        assert_eq!(reported, vec![Some(Fatal::Stopped); 16]);
     }
 }
 
@@ -75,7 +76,7 @@ fn a_state_machine_that_blocks_its_thread_delays_no_heartbeat() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let mut cluster = Cluster::new(steady());
     let leader = runtime.block_on(cluster.found([1, 2]));
-    let (commits, told) = std::sync::mpsc::channel();
+    let (commits, reported) = std::sync::mpsc::channel();
     cluster.router.listen(move |_, _, request| {
         let _ = commits.send(request.leader_commit.map(|commit| commit.index));
     });
@@ -83,7 +84,7 @@ fn a_state_machine_that_blocks_its_thread_delays_no_heartbeat() {
     let index = last_log(&leader).map(|last| last + 1);
     let blocks = cluster.disks[leader.node_id()].machine.thread_gate.lock().unwrap();
     let write = runtime.spawn(async move { leader.client_write(Add(1)).await });
-    let requests = std::iter::repeat_with(|| told.recv_timeout(WAIT_MAX.unwrap()).expect("a heartbeat"));
+    let requests = std::iter::repeat_with(|| reported.recv_timeout(WAIT_MAX.unwrap()).expect("a heartbeat"));
     assert_eq!(requests.filter(|commit| *commit == index).take(4).count(), 4);
     assert!(!write.is_finished());
     drop(blocks);

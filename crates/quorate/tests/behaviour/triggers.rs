@@ -29,7 +29,7 @@ async fn a_heartbeat_by_hand_goes_out_though_the_clock_sends_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_may_be_told_that_a_peer_lost_its_log() {
+async fn a_leader_may_be_notified_that_a_peer_lost_its_log() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     let peer = cluster.others(&leader)[0];
@@ -96,7 +96,7 @@ async fn a_removed_leader_steps_down_when_triggered() {
     leader.trigger().refresh_server_state(Some(vote), stale).await.unwrap();
     leader.trigger().refresh_server_state(None, stale).await.unwrap();
     elapse(LONG).await;
-    assert!(leader.is_leader(), "told about another state than its own");
+    assert!(leader.is_leader(), "notified about another state than its own");
     leader.trigger().refresh_server_state(Some(vote), membership).await.unwrap();
     leader.wait(WAIT_MAX).state(ServerState::Learner, "it goes").await.unwrap();
     assert_eq!(term(&leader), metrics.current_term);
@@ -109,7 +109,7 @@ async fn a_removed_leader_steps_down_when_triggered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removed_leader_may_be_told_without_conditions() {
+async fn a_removed_leader_may_be_asked_without_conditions() {
     let (_cluster, leader) = removed().await;
     leader.trigger().refresh_server_state(None, None).await.unwrap();
     leader.wait(WAIT_MAX).state(ServerState::Learner, "it goes").await.unwrap();

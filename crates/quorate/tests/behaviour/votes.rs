@@ -48,8 +48,8 @@ async fn a_voter_that_knows_of_a_transfer_votes_for_the_target_at_once() {
     let wrong = TransferLeaderRequest::new(Vote::new_committed(0, 9), heir, last);
     assert_eq!(node.handle_transfer_leader(wrong).await.unwrap(), Ok(()));
     assert!(!node.vote(asked.clone()).await.unwrap().vote_granted, "that was another leader's wish");
-    let told = TransferLeaderRequest::new(from, heir, last);
-    assert_eq!(node.handle_transfer_leader(told).await.unwrap(), Ok(()));
+    let transfer = TransferLeaderRequest::new(from, heir, last);
+    assert_eq!(node.handle_transfer_leader(transfer).await.unwrap(), Ok(()));
     assert!(node.vote(asked).await.unwrap().vote_granted);
 }
 
@@ -168,7 +168,7 @@ async fn a_node_that_knows_of_a_greater_log_campaigns_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_told_to_campaign_beats_a_leader_whose_lease_has_passed() {
+async fn a_follower_asked_to_campaign_defeats_a_leader_whose_lease_has_passed() {
     let (cluster, leader, [heir, _]) = Cluster::of_three(Config { enable_heartbeat: false, ..plain() }).await;
     let before = term(&leader);
     // Within the lease, the others refuse their votes.
@@ -270,9 +270,9 @@ async fn a_follower_that_hears_its_leader_does_not_campaign_if_it_reaches_no_one
 async fn a_message_of_a_greater_leader_ends_a_candidacy_and_a_leadership() {
     let (cluster, leader, others) = Cluster::of_three(plain()).await;
     let greater = Vote::new_committed(50, 77);
-    let beat =
+    let heartbeat =
         AppendEntriesRequest { vote: greater, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    assert!(leader.append_entries(beat.clone()).await.unwrap().is_success());
+    assert!(leader.append_entries(heartbeat.clone()).await.unwrap().is_success());
     let metrics = leader.wait(WAIT_MAX).vote(greater, "follows").await.unwrap();
     assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, Some(77)));
     assert_eq!(cluster.disks[leader.node_id()].log.vote(), Some(greater));
@@ -283,7 +283,9 @@ async fn a_message_of_a_greater_leader_ends_a_candidacy_and_a_leadership() {
     }
     node.wait(WAIT_MAX).state(ServerState::Candidate, "campaigns").await.unwrap();
     let greater = Vote::new_committed(500, 77);
-    assert!(node.append_entries(AppendEntriesRequest { vote: greater, ..beat }).await.unwrap().is_success());
+    assert!(
+        node.append_entries(AppendEntriesRequest { vote: greater, ..heartbeat }).await.unwrap().is_success()
+    );
     let metrics = node.wait(WAIT_MAX).vote(greater, "follows").await.unwrap();
     assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, Some(77)));
 }

@@ -17,9 +17,9 @@ type Leading = LeaderId<u64, u64>;
 
 /// The arguments of all callbacks, in order.
 #[derive(Clone)]
-struct Told<T>(Arc<Mutex<Vec<T>>>);
+struct Reported<T>(Arc<Mutex<Vec<T>>>);
 
-impl<T: Clone> Told<T> {
+impl<T: Clone> Reported<T> {
     fn new() -> Self {
         Self(Arc::default())
     }
@@ -35,21 +35,21 @@ impl<T: Clone> Told<T> {
 
 type Change = (Option<(Leading, bool)>, (Leading, bool));
 
-fn tell_changes(node: &Node) -> (Told<Change>, WatchChangeHandle<Types>) {
-    let told = Told::new();
-    let teller = told.clone();
+fn tell_changes(node: &Node) -> (Reported<Change>, WatchChangeHandle<Types>) {
+    let reported = Reported::new();
+    let teller = reported.clone();
     let handle = node.on_cluster_leader_change(move |old, new| {
         let teller = teller.clone();
         async move { teller.tell((old, new)) }
     });
-    (told, handle)
+    (reported, handle)
 }
 
 /// Records `("start" | "stop", leader)`. Each callback takes some time.
-fn tell_leadership(node: &Node) -> (Told<(&'static str, Leading)>, WatchChangeHandle<Types>) {
-    let told = Told::new();
+fn tell_leadership(node: &Node) -> (Reported<(&'static str, Leading)>, WatchChangeHandle<Types>) {
+    let reported = Reported::new();
     let tell = |what: &'static str| {
-        let teller = told.clone();
+        let teller = reported.clone();
         move |leader| {
             let teller = teller.clone();
             async move {
@@ -59,7 +59,7 @@ fn tell_leadership(node: &Node) -> (Told<(&'static str, Leading)>, WatchChangeHa
         }
     };
     let handle = node.on_leader_change(tell("start"), tell("stop"));
-    (told, handle)
+    (reported, handle)
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,21 +175,21 @@ async fn progress_ends_with_its_node_and_its_last_value_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_new_leader_is_told_once_and_the_first_one_too() {
+async fn every_new_leader_is_reported_once_and_the_first_one_too() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     let first = Leading::new(term(&leader), *leader.node_id());
-    let (told, mut handle) = tell_changes(&leader);
+    let (reported, mut handle) = tell_changes(&leader);
     elapse(LONG).await;
-    assert_eq!(told.all(), [(None, (first, true))]);
+    assert_eq!(reported.all(), [(None, (first, true))]);
     let (old, next) = cluster.depose(*leader.node_id()).await;
     elapse(LONG).await;
-    assert_eq!(told.all().len(), 1, "a leader that is cut off knows of no other");
+    assert_eq!(reported.all().len(), 1, "a leader that is cut off knows of no other");
     cluster.router.restore(*old.node_id());
     let leads = Leading::new(term(&next), *next.node_id());
     old.wait(WAIT_MAX).vote(Vote::new_committed(leads.term, leads.node_id), "follows").await.unwrap();
     elapse(LONG).await;
-    let all = told.all();
+    let all = reported.all();
     assert_eq!(all[1].0, Some((first, true)));
     assert_eq!(all.last().unwrap().1.0, leads);
     for pair in all.windows(2) {
@@ -201,24 +201,24 @@ async fn every_new_leader_is_told_once_and_the_first_one_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_candidate_that_is_granted_its_vote_is_told_once() {
+async fn a_candidate_that_is_granted_its_vote_is_reported_once() {
     let mut cluster = Cluster::new(config());
     let node = cluster.start(1).await;
-    let (told, _handle) = tell_changes(&node);
+    let (reported, _handle) = tell_changes(&node);
     node.initialize(std::collections::BTreeMap::from([(1, quorate::BasicNode::new("a"))])).await.unwrap();
     cluster.leader().await;
     elapse(LONG).await;
-    let told = told.all();
-    assert_eq!(told[0].0, None);
-    let leaders: Vec<u64> = told.iter().map(|(_, (leader, _))| leader.term).collect();
-    assert_eq!(leaders.iter().filter(|term| **term == 1).count(), 1, "{told:?}");
+    let reported = reported.all();
+    assert_eq!(reported[0].0, None);
+    let leaders: Vec<u64> = reported.iter().map(|(_, (leader, _))| leader.term).collect();
+    assert_eq!(leaders.iter().filter(|term| **term == 1).count(), 1, "{reported:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_callback_is_awaited_and_a_closed_one_called_no_more() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
-    let (gate, begun, ended) = (Gate::default(), Told::new(), Told::new());
+    let (gate, begun, ended) = (Gate::default(), Reported::new(), Reported::new());
     gate.close();
     let (passes, begins, ends) = (gate.clone(), begun.clone(), ended.clone());
     let mut handle = leader.on_cluster_leader_change(move |_, (new, _)| {
@@ -235,7 +235,7 @@ async fn a_slow_callback_is_awaited_and_a_closed_one_called_no_more() {
     assert_eq!((begun.all().len(), ended.all().len()), (1, 0), "one call at a time");
     gate.open();
     elapse(LONG).await;
-    assert!(begun.all().len() > 1, "what came meanwhile is told after it");
+    assert!(begun.all().len() > 1, "changes during the call are reported after it");
     assert_eq!(begun.all(), ended.all());
 
     gate.close();
@@ -246,7 +246,7 @@ async fn a_slow_callback_is_awaited_and_a_closed_one_called_no_more() {
     {
         let closed = handle.close();
         tokio::pin!(closed);
-        assert!(tokio::time::timeout(LONG, &mut closed).await.is_err(), "it waits for the call under way");
+        assert!(tokio::time::timeout(LONG, &mut closed).await.is_err(), "it waits for the call in flight");
         gate.open();
         soon(closed).await;
     }
@@ -259,7 +259,7 @@ async fn a_slow_callback_is_awaited_and_a_closed_one_called_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leadership_is_told_to_start_and_stop_in_turns() {
+async fn leadership_is_reported_to_start_and_stop_in_turns() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     let handles: Vec<_> =
@@ -274,29 +274,29 @@ async fn leadership_is_told_to_start_and_stop_in_turns() {
     }
     let last = cluster.leader().await;
     let mut started = 0;
-    for (id, (told, _)) in &handles {
-        let told = told.all();
-        for (at, (what, leading)) in told.iter().enumerate() {
-            assert_eq!(*what, if at % 2 == 0 { "start" } else { "stop" }, "{told:?}");
+    for (id, (reported, _)) in &handles {
+        let reported = reported.all();
+        for (at, (what, leading)) in reported.iter().enumerate() {
+            assert_eq!(*what, if at % 2 == 0 { "start" } else { "stop" }, "{reported:?}");
             assert_eq!(leading.node_id, *id);
             if at % 2 == 1 {
-                assert_eq!(*leading, told[at - 1].1, "it stops what it started");
+                assert_eq!(*leading, reported[at - 1].1, "it stops what it started");
             }
         }
-        assert_eq!(told.len() % 2 == 1, id == last.node_id(), "only one leads: {told:?}");
-        started += told.len().div_ceil(2);
+        assert_eq!(reported.len() % 2 == 1, id == last.node_id(), "only one leads: {reported:?}");
+        started += reported.len().div_ceil(2);
     }
     assert_eq!(started, 5, "the first leader and those it was handed to");
-    assert!(handles.iter().any(|(id, (told, _))| id == leader.node_id() && told.all().len() >= 2));
+    assert!(handles.iter().any(|(id, (reported, _))| id == leader.node_id() && reported.all().len() >= 2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_lost_and_won_while_it_was_told_stops_before_it_starts_again() {
+async fn a_leader_that_lost_and_won_while_it_was_notified_stops_before_it_starts_again() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
-    let (told, gate) = (Told::new(), Gate::default());
+    let (reported, gate) = (Reported::new(), Gate::default());
     let tell = |what: &'static str| {
-        let (teller, gate) = (told.clone(), gate.clone());
+        let (teller, gate) = (reported.clone(), gate.clone());
         move |leading: Leading| {
             let (teller, gate) = (teller.clone(), gate.clone());
             async move {
@@ -316,10 +316,10 @@ async fn a_leader_that_lost_and_won_while_it_was_told_stops_before_it_starts_aga
         now.trigger().transfer_leader(to).await.unwrap();
         cluster.nodes[&to].wait(WAIT_MAX).state(quorate::ServerState::Leader, "leads").await.unwrap();
     }
-    assert_eq!(told.all(), [("start", first)]);
+    assert_eq!(reported.all(), [("start", first)]);
     gate.open();
     elapse(LONG).await;
-    assert_eq!(told.all(), [("start", first), ("stop", first), ("start", term(&leader))]);
+    assert_eq!(reported.all(), [("start", first), ("stop", first), ("start", term(&leader))]);
 }
 
 #[tokio::test(start_paused = true)]

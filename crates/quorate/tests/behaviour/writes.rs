@@ -123,7 +123,7 @@ async fn many_writes_that_another_leader_replaces_are_discarded_each() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_writes_wait_for_room_and_then_go_as_one() {
+async fn many_writes_wait_for_capacity_and_then_go_as_one() {
     let mut cluster = Cluster::new(Config { api_channel_size: Some(10), ..config() });
     let leader = cluster.found([1]).await;
     let log = cluster.disks[&1].log.clone();
@@ -133,7 +133,7 @@ async fn many_writes_wait_for_room_and_then_go_as_one() {
     let writer = leader.clone();
     let waiting = spawn(async move { writer.client_write_many(adds(25)).await });
     elapse(LONG).await;
-    assert!(!waiting.is_finished(), "there is no room for any before the first are done");
+    assert!(!waiting.is_finished(), "there is no capacity for any before the first are done");
     leader.wait(WAIT_MAX).log_index(Some(before + 25), "only one call's").await.unwrap();
     log.append_gate.open();
     assert!(collected(first).await.iter().all(Result::is_ok));
@@ -170,7 +170,7 @@ async fn writes_enter_the_log_in_the_order_of_their_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_for_one_write_wakes_one_caller() {
+async fn capacity_for_one_write_wakes_one_caller() {
     const WRITES: u64 = 200;
     let (cluster, leader, busy) = full().await;
     let polls = Arc::new(AtomicU64::new(0));
@@ -200,7 +200,7 @@ async fn room_for_one_write_wakes_one_caller() {
 
 /// These writes were never proposed, so they can be sent to another node.
 #[tokio::test(start_paused = true)]
-async fn writes_that_wait_for_room_are_refused_when_the_lease_expires() {
+async fn writes_that_wait_for_capacity_are_refused_when_the_lease_expires() {
     let (mut cluster, leader, others) =
         Cluster::of_three(Config { api_channel_size: Some(1), ..config() }).await;
     for other in others {
@@ -277,7 +277,7 @@ async fn a_write_that_returned_comes_before_a_later_membership_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_responder_of_a_node_that_stops_is_dropped_untold() {
+async fn a_responder_of_a_node_that_stops_is_dropped_without_a_result() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1]).await;
     cluster.disks[&1].log.append_gate.close();

@@ -58,14 +58,14 @@ async fn shows_itself<C: Kind>(leader: &Node<C>, index: u64) {
     for mut entries in [leader.watch_commit_progress(), leader.watch_apply_progress()] {
         assert_eq!(soon(entries.next()).await.unwrap(), log.last_log_id);
     }
-    let (started, told) = tokio::sync::oneshot::channel();
+    let (started, reported) = tokio::sync::oneshot::channel();
     let started = std::sync::Mutex::new(Some(started));
     let start = move |leader_id| {
         let sent = started.lock().unwrap().take().map(|started| started.send(leader_id).is_ok());
         async move { assert_eq!(sent, Some(true), "it starts once") }
     };
     let mut handle = leader.on_leader_change(start, |_| async { panic!("it leads on") });
-    assert_eq!(soon(told).await.unwrap(), *leads.leader_id());
+    assert_eq!(soon(reported).await.unwrap(), *leads.leader_id());
     soon(handle.close()).await;
     soon(leader.wait_for_recovery(None)).await.unwrap();
 }

@@ -6,7 +6,7 @@
 mod life;
 mod names;
 mod own;
-mod seats;
+mod ranked_ids;
 mod seeds;
 mod thin;
 mod wakes;

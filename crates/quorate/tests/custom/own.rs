@@ -19,7 +19,7 @@ use quorate_kit::{Cluster, Kind, Node, WAIT_MAX, soon};
 
 use crate::life::{config, live};
 use crate::names::{Answer, Place, Unique};
-use crate::seats::{Chair, Epoch, Reign, Seat};
+use crate::ranked_ids::{Chair, Epoch, RankedId, Reign};
 use crate::thin::Thin;
 
 /// A vote with one variant for each of its two states.
@@ -87,7 +87,7 @@ impl Drop for Call {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Cargo {
     number: Option<Unique>,
-    members: Option<Membership<Seat, Place>>,
+    members: Option<Membership<RankedId, Place>>,
     _dropped: Call,
 }
 
@@ -99,7 +99,7 @@ impl fmt::Display for Cargo {
 
 impl RaftPayload for Cargo {
     type D = Unique;
-    type NodeId = Seat;
+    type NodeId = RankedId;
     type Node = Place;
 
     fn blank() -> Self {
@@ -110,11 +110,11 @@ impl RaftPayload for Cargo {
         Self { number: Some(data), ..self }
     }
 
-    fn with_membership(self, membership: Membership<Seat, Place>) -> Self {
+    fn with_membership(self, membership: Membership<RankedId, Place>) -> Self {
         Self { members: Some(membership), ..self }
     }
 
-    fn get_membership(&self) -> Option<Membership<Seat, Place>> {
+    fn get_membership(&self) -> Option<Membership<RankedId, Place>> {
         self.members.clone()
     }
 }
@@ -151,7 +151,7 @@ impl RaftEntry for Record {
         (self.by, self.at) = (log_id.leader_id, log_id.index);
     }
 
-    fn get_membership(&self) -> Option<Membership<Seat, Place>> {
+    fn get_membership(&self) -> Option<Membership<RankedId, Place>> {
         self.cargo.get_membership()
     }
 }
@@ -179,20 +179,20 @@ impl ErrorSource for Cause {
     }
 }
 
-type Told<T> = Arc<Mutex<(Option<LogIdOf<ByHand>>, Option<T>)>>;
+type Reported<T> = Arc<Mutex<(Option<LogIdOf<ByHand>>, Option<T>)>>;
 
 /// A responder that records the results.
 pub struct Note<T> {
-    told: Told<T>,
+    reported: Reported<T>,
 }
 
 impl<T: OptionalSend + 'static> Responder<ByHand, T> for Note<T> {
     fn on_commit(&mut self, log_id: LogIdOf<ByHand>) {
-        self.told.lock().unwrap().0 = Some(log_id);
+        self.reported.lock().unwrap().0 = Some(log_id);
     }
 
     fn on_complete(self, result: T) {
-        self.told.lock().unwrap().1 = Some(result);
+        self.reported.lock().unwrap().1 = Some(result);
     }
 }
 
@@ -202,7 +202,7 @@ pub struct ByHand;
 impl RaftTypeConfig for ByHand {
     type D = Unique;
     type R = Answer;
-    type NodeId = Seat;
+    type NodeId = RankedId;
     type Node = Place;
     type Term = Epoch;
     type LeaderId = Chair;
@@ -224,8 +224,8 @@ impl RaftTypeConfig for ByHand {
 impl Kind for ByHand {
     type Image = Box<u64>;
 
-    fn id(number: u64) -> Seat {
-        Seat::of(number)
+    fn id(number: u64) -> RankedId {
+        RankedId::of(number)
     }
 
     fn node(number: u64) -> Place {
@@ -277,11 +277,11 @@ async fn data_travels_with_a_membership() {
     let leader = cluster.found([1]).await;
     for number in [2, 3] {
         cluster.start(number).await;
-        soon(leader.add_learner(Seat::of(number), Place::of(number), true))
+        soon(leader.add_learner(RankedId::of(number), Place::of(number), true))
             .await
             .unwrap_or_else(|e| panic!("{e}"));
     }
-    let request = ChangeMembershipRequest::new([1, 2, 3].map(Seat::of), false)
+    let request = ChangeMembershipRequest::new([1, 2, 3].map(RankedId::of), false)
         .with_payload(Cargo::normal(Unique(10)), Cargo::normal(Unique(100)));
     let changed =
         soon(leader.change_membership_with_payload(request)).await.unwrap_or_else(|e| panic!("{e}"));
@@ -291,7 +291,7 @@ async fn data_travels_with_a_membership() {
     cluster.applied(changed.uniform.log_id.index).await;
     assert_eq!(cluster.sums(), [110; 3]);
     // A change that needs a single entry uses the payload for the uniform membership.
-    let request = ChangeMembershipRequest::new([1, 2, 3].map(Seat::of), false)
+    let request = ChangeMembershipRequest::new([1, 2, 3].map(RankedId::of), false)
         .with_payload(Cargo::normal(Unique(1)), Cargo::normal(Unique(2)));
     let changed =
         soon(leader.change_membership_with_payload(request)).await.unwrap_or_else(|e| panic!("{e}"));
@@ -300,13 +300,13 @@ async fn data_travels_with_a_membership() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_responder_of_ones_own_is_told_of_commit_and_outcome() {
+async fn a_responder_of_ones_own_is_notified_of_commit_and_outcome() {
     let mut cluster = Cluster::<ByHand>::new(config());
     let leader = cluster.found([1, 2, 3]).await;
-    let told: Told<ClientWriteResult<ByHand>> = Arc::default();
-    leader.client_write_ff(Unique(7), Some(Note { told: told.clone() })).await.unwrap();
+    let reported: Reported<ClientWriteResult<ByHand>> = Arc::default();
+    leader.client_write_ff(Unique(7), Some(Note { reported: reported.clone() })).await.unwrap();
     let written = soon(leader.client_write(Unique(1))).await.unwrap_or_else(|e| panic!("{e}"));
-    let (committed, answer) = std::mem::take(&mut *told.lock().unwrap());
+    let (committed, answer) = std::mem::take(&mut *reported.lock().unwrap());
     let answer = answer.unwrap().unwrap_or_else(|e| panic!("{e}"));
     assert_eq!((answer.data.0, written.data.0), (7, 8));
     assert_eq!(committed, Some(answer.log_id));
@@ -319,7 +319,7 @@ async fn an_entry_may_call_its_node_when_it_is_read_or_dropped() {
     let mut cluster = Cluster::<ByHand>::new(config());
     let node = cluster.start(1).await;
     CALLED.set(Some(node.clone()));
-    let leader = Chair::new(Epoch::default().next(), Seat::of(9));
+    let leader = Chair::new(Epoch::default().next(), RankedId::of(9));
     // In the second request, the node has the first five entries already.
     for count in [5, 8] {
         let ids = (0..count).map(|index| LogId::new(leader.to_committed(), index));
@@ -333,10 +333,10 @@ async fn an_entry_may_call_its_node_when_it_is_read_or_dropped() {
         assert!(answer.is_success(), "{answer}");
     }
     // These payloads are never written.
-    let request = ChangeMembershipRequest::new([Seat::of(1)], false)
+    let request = ChangeMembershipRequest::new([RankedId::of(1)], false)
         .with_payload(Cargo::normal(Unique(1)), Cargo::normal(Unique(2)));
     assert!(soon(node.change_membership_with_payload(request)).await.is_err());
-    let alone = Membership::from(BTreeMap::from([(Seat::of(1), Place::of(1))]));
+    let alone = Membership::from(BTreeMap::from([(RankedId::of(1), Place::of(1))]));
     assert!(soon(node.append_membership(alone, Cargo::normal(Unique(3)), [])).await.is_err());
     assert!(soon(node.client_write(Unique(4))).await.is_err());
     CALLED.take();
@@ -358,7 +358,7 @@ async fn an_error_source_of_ones_own_tells_the_cause() {
 #[tokio::test(start_paused = true)]
 async fn a_runtime_of_ones_own_provides_the_rng() {
     let mut cluster = Cluster::<ByHand>::new(config());
-    let members: BTreeMap<_, _> = [1, 2, 3].map(|number| (Seat::of(number), Place::of(number))).into();
+    let members: BTreeMap<_, _> = [1, 2, 3].map(|number| (RankedId::of(number), Place::of(number))).into();
     for number in [1, 2, 3] {
         cluster.start(number).await;
     }
@@ -366,7 +366,7 @@ async fn a_runtime_of_ones_own_provides_the_rng() {
     assert!(started >= 6, "its tasks are started by this runtime: {started}");
     cluster.nodes[&1].initialize(members).await.unwrap();
     let leader = cluster.leader().await;
-    assert_eq!(leader.metrics().borrow_watched().id, Seat::of(1));
+    assert_eq!(leader.metrics().borrow_watched().id, RankedId::of(1));
 }
 
 quorate::declare_raft_types!(
@@ -380,7 +380,7 @@ quorate::declare_raft_types!(
         LeaderId = Chair,
         Term = Epoch,
         Node = Place,
-        NodeId = Seat,
+        NodeId = RankedId,
         R = Answer,
         D = Unique,
 );
@@ -392,7 +392,7 @@ fn the_macro_takes_any_type_in_any_order() {
         C: RaftTypeConfig<
                 D = Unique,
                 R = Answer,
-                NodeId = Seat,
+                NodeId = RankedId,
                 Node = Place,
                 Term = Epoch,
                 LeaderId = Chair,

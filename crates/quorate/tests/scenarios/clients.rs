@@ -9,7 +9,7 @@ use crate::network::Kind;
 use crate::stores::Add;
 
 /// A client's entry is truncated on the leader where the client waits. Later, another node that has the entry commits
-/// it. So the client must not be told that retrying is safe.
+/// it. So the client must not be notified that retrying is safe.
 #[tokio::test(start_paused = true)]
 async fn scenario_39_a_write_that_is_truncated_and_revived_is_not_called_safe_to_retry() {
     let mut cluster = Cluster::new(Config { enable_elect: false, ..config() });
@@ -32,7 +32,7 @@ async fn scenario_39_a_write_that_is_truncated_and_revived_is_not_called_safe_to
     c.wait(WAIT_MAX).state(ServerState::Leader, "leads").await.unwrap();
     assert!(!write.is_finished(), "nothing is decided");
     cluster.router.restore(1);
-    let told = soon(write).await.unwrap().unwrap_err();
+    let reported = soon(write).await.unwrap().unwrap_err();
     // Nodes 3 and 1 are isolated. Node 2 leads, with the votes of 4 and 5, and commits its entries.
     cluster.router.isolate(1);
     cluster.router.isolate(3);
@@ -52,8 +52,8 @@ async fn scenario_39_a_write_that_is_truncated_and_revived_is_not_called_safe_to
     for id in 1..=5 {
         assert_eq!(cluster.disks[&id].machine.seen(), [7], "revived, and applied once");
     }
-    assert!(matches!(told, RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))), "{told}");
-    assert!(told.to_string().contains("commit status unknown"), "{told}");
+    assert!(matches!(reported, RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))), "{reported}");
+    assert!(reported.to_string().contains("commit status unknown"), "{reported}");
 }
 
 /// The state machine panics while callers of every kind wait for it. Each of them gets an error.

@@ -19,7 +19,7 @@ async fn write(leader: &Node, numbers: std::ops::RangeInclusive<u64>) -> u64 {
 /// The state machine is applying an entry when a snapshot arrives that covers it, then a newer one, then the first
 /// again. The snapshots wait for the entry and are installed in turn, and the state never goes back.
 #[tokio::test(start_paused = true)]
-async fn scenario_34_snapshots_wait_for_the_entry_under_way_take_turns_and_never_go_back() {
+async fn scenario_34_snapshots_wait_for_the_entry_in_flight_take_turns_and_never_go_back() {
     let mut cluster = Cluster::new(by_hand());
     let leader = cluster.found([1, 2, 3]).await;
     let away = cluster.others(&leader)[0];
@@ -45,7 +45,7 @@ async fn scenario_34_snapshots_wait_for_the_entry_under_way_take_turns_and_never
         })
         .collect();
     elapse(LONG / 10).await;
-    assert_eq!(machine.sum(), 0, "the entry under way comes first");
+    assert_eq!(machine.sum(), 0, "the entry in flight comes first");
     machine.apply_gate.open();
     elapse(LONG / 10).await;
     assert!(machine.sum() <= 6, "no entry is applied behind the back of a snapshot");
@@ -65,7 +65,7 @@ async fn scenario_34_snapshots_wait_for_the_entry_under_way_take_turns_and_never
 /// A write outlives its leader: the next leader commits and compacts it, and it reaches the old leader only as part of
 /// a snapshot, while its client still waits there. The client learns that the outcome is unknown. Nothing panics.
 #[tokio::test(start_paused = true)]
-async fn scenario_36_a_client_whose_entry_is_purged_before_it_is_answered_is_told() {
+async fn scenario_36_a_client_whose_entry_is_purged_before_it_is_answered_is_notified() {
     let mut cluster = Cluster::new(by_hand());
     let leader = cluster.found([1, 2, 3]).await;
     let old = *leader.node_id();

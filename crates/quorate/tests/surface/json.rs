@@ -189,8 +189,8 @@ async fn points_in_time_are_nanoseconds_since_1970() {
     assert!(apart < Duration::from_secs(60));
     // The extreme values must not cause a panic.
     for nanos in [0, u64::MAX] {
-        let told: SerdeInstant<quorate::TokioInstant> = serde_json::from_str(&nanos.to_string()).unwrap();
-        serde_json::to_string(&told).expect("whenever it was, it can be told");
+        let parsed: SerdeInstant<quorate::TokioInstant> = serde_json::from_str(&nanos.to_string()).unwrap();
+        serde_json::to_string(&parsed).expect("whenever it was, it can be reported");
     }
 }
 

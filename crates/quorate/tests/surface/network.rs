@@ -116,7 +116,7 @@ async fn a_stream_ends_at_the_first_that_is_not_taken_whole() {
 }
 
 #[tokio::test]
-async fn unless_told_otherwise() {
+async fn defaults_of_optional_methods() {
     let mut network = Scripts.new_heartbeat_client(1, &node("a")).await;
     let request = VoteRequest::new(vote(3, 1), Some(log_id(1, 2, 3)));
     let granted = NetVote::pre_vote(&mut network, request.clone(), option()).await.unwrap();

@@ -61,7 +61,7 @@ async fn queues() {
     let (tx, mut rx) = Adv::mpsc::<u64>(1);
     assert_eq!(rx.try_recv(), Err(TryRecvError::Empty));
     tx.send(1).await.unwrap();
-    assert!(Adv::timeout(SECOND, tx.send(2)).await.is_err(), "there is room for one");
+    assert!(Adv::timeout(SECOND, tx.send(2)).await.is_err(), "there is capacity for one");
     assert_eq!(rx.recv().await, Some(1));
     let deadline = Adv::now() + SECOND;
     assert_eq!(TokioRuntime::mpsc_recv_deadline(&mut rx, deadline).await, Err(TryRecvError::Empty));

@@ -176,7 +176,7 @@ async fn a_wrong_number_of_responses_stops_the_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_is_told_why_the_store_failed() {
+async fn a_client_learns_why_the_store_failed() {
     for method in ["append_to_log", "apply_to_state_machine"] {
         let error = write_with(Fault::Error(method)).await;
         assert!(error.contains(&format!("no space for {method}")), "{error}");

@@ -163,11 +163,11 @@ async fn log_readers_do_not_wait_for_the_state_machine() {
     let applying =
         TypeConfig::spawn(async move { machine.apply(stream::iter([Ok((put(1, 0), None))])).await });
     TypeConfig::yield_now().await;
-    let patience = Duration::from_secs(1);
-    TypeConfig::timeout(patience, log.get_log_state()).await.expect_err("one call of the store at a time");
-    let vote = TypeConfig::timeout(patience, reader.read_vote()).await.expect("the vote is known").unwrap();
+    let wait_max = Duration::from_secs(1);
+    TypeConfig::timeout(wait_max, log.get_log_state()).await.expect_err("one call of the store at a time");
+    let vote = TypeConfig::timeout(wait_max, reader.read_vote()).await.expect("the vote is known").unwrap();
     assert_eq!(vote, Some(Vote::new_committed(1, 1)));
-    let entries = TypeConfig::timeout(patience, reader.try_get_log_entries(..)).await.unwrap().unwrap();
+    let entries = TypeConfig::timeout(wait_max, reader.try_get_log_entries(..)).await.unwrap().unwrap();
     assert_eq!(entries, [put(1, 0)]);
 
     drop(busy);

@@ -1,4 +1,4 @@
-//! Hides the type of a state machine, which `Raft<C>` does not name, and notes what the engine does not know of it.
+//! Hides the type of a state machine, which `Raft<C>` does not name, and records what the engine does not know of it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -84,7 +84,7 @@ impl Client {
         Request::Transaction(Transaction { expect, value, puts, deletes: Vec::new() })
     }
 
-    /// Notes a response. Returns an error if a read shows a part of a transaction. That needs no history.
+    /// Records a response. Returns an error if a read shows a part of a transaction. That needs no history.
     pub fn hear(&mut self, operation: &Operation) -> Result<(), String> {
         match (&operation.request, &operation.response) {
             (_, Response::Found { pairs, .. }) => {

@@ -406,7 +406,7 @@ fn levels<'a>(history: &[&'a Operation], revisions: &[Option<u64>]) -> Result<Ve
     Ok(levels)
 }
 
-/// Notes the changes of a watch at their levels.
+/// Records the changes of a watch at their levels.
 fn cover(
     levels: &mut BTreeMap<u64, Level<'_>>,
     after: u64,

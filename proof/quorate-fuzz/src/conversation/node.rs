@@ -105,7 +105,7 @@ impl Node {
         if self.is_stopped() {
             return out;
         }
-        self.note_born();
+        self.record_internal_entries();
         self.write(now);
         while let Some(apply) = self.replica.next_apply() {
             self.replica.applied_to(apply.last);
@@ -125,7 +125,7 @@ impl Node {
         for peer in lies::NODES.into_iter().filter(|peer| *peer != from) {
             self.send(now, peer, &mut out);
         }
-        self.note_born();
+        self.record_internal_entries();
         drop(self.replica.take_events());
         let flushed = self.replica.flushed_seq();
         let (free, wait) =
@@ -136,9 +136,9 @@ impl Node {
         out
     }
 
-    fn note_born(&mut self) {
-        for born in self.replica.take_internal_entries() {
-            if let InternalEntry::Membership(id, members) = born {
+    fn record_internal_entries(&mut self) {
+        for internal in self.replica.take_internal_entries() {
+            if let InternalEntry::Membership(id, members) = internal {
                 self.memberships.insert(id.index, (id, (*members).clone()));
             }
         }

@@ -229,7 +229,7 @@ impl<L: Ids> Cluster<L> {
         self.tell(id, || format!("{id} builds a snapshot up to {}", Opt(last.as_ref())));
         self.settle(id);
         let node = self.node(id);
-        if node.sends.is_empty() && !node.standing.log_only && before.as_ref() != node.replica.snapshot() {
+        if node.sends.is_empty() && !node.attributes.log_only && before.as_ref() != node.replica.snapshot() {
             i19_resources::check_log(&node.replica, &self.options, node.timed_out);
             i19_resources::check_kept(&node.replica, &self.options, node.clock.at(self.now_us), first);
         }
@@ -269,11 +269,11 @@ impl<L: Ids> Cluster<L> {
         let Some(send) = send else { return false };
         let body = Body::Heartbeat { vote: send.vote, prev: send.prev, commit: send.commit };
         self.request(id, peer, Context::Heartbeat(send.ticket), body);
-        if self.node(peer).standing.log_only
-            && let Some(held) = self.replica(id).purge_watermark()
+        if self.node(peer).attributes.log_only
+            && let Some(watermark) = self.replica(id).purge_watermark()
         {
-            self.check_held(id, &held);
-            self.post(Envelope { from: id, to: peer, req: 0, body: Body::Held(held) });
+            self.check_watermark(id, &watermark);
+            self.post(Envelope { from: id, to: peer, req: 0, body: Body::Watermark(watermark) });
         }
         self.settle(id);
         true
@@ -397,7 +397,7 @@ impl<L: Ids> Cluster<L> {
         node.timed_out = now;
         node.replica.timeout(now, rng);
         if let Some(to) = heir(&node.replica).filter(|_| before.is_none() && stays) {
-            self.check_handover(id, to);
+            self.check_transfer(id, to);
         }
         if self.node(id).commit_paused_until.is_some_and(|until| now >= until) {
             self.check_commits(id);

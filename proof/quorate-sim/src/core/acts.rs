@@ -260,18 +260,18 @@ impl<L: Ids> Chaos<L> {
         });
     }
 
-    /// I18: without pre-votes, a node hears nobody for a while and campaigns in vain. When its links are back, it rejects
+    /// I18: without pre-votes, a node hears no node for a while and campaigns in vain. When its links are back, it rejects
     /// the leader that all others follow. Clients must be able to go on writing.
     fn deaf_node(&mut self) {
         let Some(leader) = self.any_leader() else { return };
         let Some(deaf) = self.heir(leader) else { return };
         let options = self.cluster.options.clone();
         // With preferred leaders, this one may hand over at any time, and clients wait for that.
-        if options.pre_vote || self.faults.wild_clocks || self.faults.standings {
+        if options.pre_vote || self.faults.wild_clocks || self.faults.attributes {
             return;
         }
         self.cluster.calm();
-        self.cluster.tell(deaf, || format!("{deaf} hears nobody"));
+        self.cluster.tell(deaf, || format!("{deaf} hears no node"));
         self.cluster.tally.cuts += 1;
         let ids = self.cluster.ids();
         self.cluster.cut.extend(ids.into_iter().map(|from| (from, deaf)));
@@ -291,7 +291,7 @@ impl<L: Ids> Chaos<L> {
         let most = options.election_timeout_min;
         assert!(
             u128::from(silence_us) < most.as_micros(),
-            "I18: nobody could write for {silence_us} us, because {deaf} had heard nobody"
+            "I18: no client could write for {silence_us} us, because {deaf} had heard no node"
         );
     }
 
@@ -317,7 +317,7 @@ impl<L: Ids> Chaos<L> {
         longest
     }
 
-    /// I18: a leader whose disk hangs forever loses leadership within its bound; otherwise nobody could write. Half of
+    /// I18: a leader whose disk hangs forever loses leadership within its bound; otherwise no client could write. Half of
     /// the time clients keep writing through it, which must not extend the bound.
     fn stuck_leader(&mut self) {
         let options = self.cluster.options.clone();

@@ -45,7 +45,7 @@ pub fn draw(rest: &[&str]) -> Vec<String> {
             lines.push(format!("   {}┘ {position} is reached", "─".repeat(*position as usize)))
         }
         Some(None) => lines.push("nothing is reached".to_string()),
-        None => lines.push("there is nobody to ask".to_string()),
+        None => lines.push("there is no node to ask".to_string()),
     }
     lines
 }

@@ -29,7 +29,7 @@ impl<L: Ids> Cluster<L> {
 
     /// I14: a node that serves clients, or sends a snapshot, holds a state.
     pub(crate) fn check_serves(&self, id: u64) {
-        assert!(!self.node(id).standing.log_only, "I14: {id} serves others without a state");
+        assert!(!self.node(id).attributes.log_only, "I14: {id} serves others without a state");
     }
 
     /// I7, I8.
@@ -133,7 +133,7 @@ impl<L: Ids> Cluster<L> {
             last: u64::MAX,
         };
         order.check(id);
-        if !self.node(id).standing.log_only {
+        if !self.node(id).attributes.log_only {
             return;
         }
         // `set_voter_attributes` advises against several log-only voters, as snapshots for them may leave an entry on too few disks.

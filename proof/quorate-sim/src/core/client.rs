@@ -128,8 +128,8 @@ impl<L: Ids> Cluster<L> {
             .collect();
         for (asker, req) in waiting {
             let answered = self.net.iter().any(|envelope| envelope.req == req && envelope.to == asker);
-            let under_way = self.net.iter().any(|envelope| envelope.req == req && envelope.to == id);
-            if !answered && !under_way {
+            let in_flight = self.net.iter().any(|envelope| envelope.req == req && envelope.to == id);
+            if !answered && !in_flight {
                 self.net.push(Envelope { from: id, to: asker, req, body: Body::Lost });
             }
         }
@@ -150,7 +150,7 @@ impl<L: Ids> Cluster<L> {
         }
         let (now, rng, options) = (self.now_us, self.rng.next_u64(), self.options.clone());
         self.node_mut(id).restart(options, now, rng);
-        self.tell_standings();
+        self.send_attributes();
         self.check_restarted(id);
         self.settle(id);
     }
@@ -186,8 +186,8 @@ impl<L: Ids> Cluster<L> {
             for id in self.ids() {
                 did |= self.work(id);
             }
-            let under_way = self.net.len();
-            for _ in 0..under_way {
+            let in_flight = self.net.len();
+            for _ in 0..in_flight {
                 did |= self.deliver(0);
             }
             if !did {

@@ -70,7 +70,7 @@ impl<L: Ids> Cluster<L> {
         let id = self.nodes.len() as u64 + 1;
         let rng = self.rng.next_u64();
         self.nodes.insert(id, Node::new(id, self.options.clone(), clock, self.now_us, rng));
-        self.tell_standings();
+        self.send_attributes();
         id
     }
 
@@ -101,19 +101,19 @@ impl<L: Ids> Cluster<L> {
     }
 
     /// Sets what is expected of a node that was never a member.
-    pub fn set_standing(&mut self, id: u64, standing: VoterAttributes) {
-        self.node_mut(id).standing = standing;
-        if standing.log_only {
+    pub fn set_attributes(&mut self, id: u64, attributes: VoterAttributes) {
+        self.node_mut(id).attributes = attributes;
+        if attributes.log_only {
             self.oracle.log_only.insert(id);
         }
-        self.tell_standings();
+        self.send_attributes();
     }
 
     /// Tells all nodes what is expected of each.
-    pub(crate) fn tell_standings(&mut self) {
-        let standings: Vec<_> = self.nodes.values().map(|node| (node.id, node.standing)).collect();
+    pub(crate) fn send_attributes(&mut self) {
+        let attributes: Vec<_> = self.nodes.values().map(|node| (node.id, node.attributes)).collect();
         for node in self.nodes.values_mut() {
-            node.replica.set_voter_attributes(standings.clone());
+            node.replica.set_voter_attributes(attributes.clone());
         }
     }
 
@@ -183,8 +183,8 @@ impl<L: Ids> Cluster<L> {
     }
 
     fn take_internal_entries(&mut self, id: u64) {
-        for born in self.replica(id).take_internal_entries() {
-            let entry = match born {
+        for internal in self.replica(id).take_internal_entries() {
+            let entry = match internal {
                 InternalEntry::Blank(log_id) => Entry { id: log_id, payload: Payload::Blank },
                 InternalEntry::Membership(log_id, membership) => {
                     self.tell(id, || format!("{id} proposes {}", Members(&membership)));

@@ -70,7 +70,7 @@ impl<L: Ids> Cluster<L> {
                 }
                 (0, Body::Lost)
             }
-            Body::Held(held) => return node.replica.set_purge_watermark(&held),
+            Body::Watermark(watermark) => return node.replica.set_purge_watermark(&watermark),
             Body::Append { vote, prev, entries, commit } => self.append(to, vote, prev, entries, commit),
             Body::Heartbeat { vote, prev, commit } => self.append(to, vote, prev, Vec::new(), commit),
             Body::Snapshot { vote, image } => {

@@ -10,7 +10,7 @@ use crate::core::cluster::Cluster;
 use crate::core::wire::Ids;
 use crate::invariants::quorum::commits;
 
-/// Election timeouts between the first two handovers of a node. Each further pause is at least twice as long, up to `DOUBLINGS_MAX`.
+/// Election timeouts between the first two transfers of a node. Each further pause is at least twice as long, up to `DOUBLINGS_MAX`.
 const PAUSE_TIMEOUTS: u32 = 8;
 const DOUBLINGS_MAX: u32 = 5;
 
@@ -73,18 +73,18 @@ impl<L: Ids> Cluster<L> {
     }
 
     /// I13: the entries that log-only voters may purge are on the disk of each voter with a state.
-    pub(crate) fn check_held(&self, id: u64, held: &PurgeWatermark<L>) {
+    pub(crate) fn check_watermark(&self, id: u64, watermark: &PurgeWatermark<L>) {
         let replica = &self.node(id).replica;
-        let Some(last) = replica.log().before(held.end) else { return };
+        let Some(last) = replica.log().before(watermark.end) else { return };
         for voter in replica.effective_membership().membership.voters() {
-            let holds = self.node(voter).standing.log_only || self.node(voter).keeps(&last);
+            let holds = self.node(voter).attributes.log_only || self.node(voter).keeps(&last);
             assert!(holds, "I13: {id} says that all hold {last}, which is not on the disk of {voter}");
         }
     }
 
-    /// I18: writes stop during a handover to a preferred voter. So that voter has caught up, and handovers become rarer. None
+    /// I18: writes stop during a transfer to a preferred voter. So that voter has caught up, and transfers become rarer. None
     /// interrupts a membership change, whose end only this leader knows.
-    pub(crate) fn check_handover(&mut self, id: u64, to: u64) {
+    pub(crate) fn check_transfer(&mut self, id: u64, to: u64) {
         let node = self.node(id);
         let log = node.replica.log();
         let near = log.before(log.next_index().saturating_sub(self.options.payload_entries_max));
@@ -92,18 +92,18 @@ impl<L: Ids> Cluster<L> {
             near.is_none_or(|near| self.node(to).keeps(&near)),
             "I18: {id} hands over to {to}, which lags"
         );
-        if node.standing.log_only {
+        if node.attributes.log_only {
             return;
         }
         assert!(!node.replica.is_changing(), "I12: {id} hands over during a membership change");
         let now = node.clock.at(self.now_us);
         let pause =
             |times: u32| self.options.election_timeout_max * (PAUSE_TIMEOUTS << times.min(DOUBLINGS_MAX));
-        let recent = node.handed_over.filter(|(at, _)| now < *at + pause(DOUBLINGS_MAX) * 2);
+        let recent = node.last_transfer.filter(|(at, _)| now < *at + pause(DOUBLINGS_MAX) * 2);
         if let Some((at, times)) = recent {
             assert!(now >= at + pause(times), "I18: {id} hands over again after {:?}", now.since(at));
         }
-        self.tally.handovers += 1;
-        self.node_mut(id).handed_over = Some((now, recent.map_or(0, |(_, times)| times + 1)));
+        self.tally.preferred_transfers += 1;
+        self.node_mut(id).last_transfer = Some((now, recent.map_or(0, |(_, times)| times + 1)));
     }
 }

@@ -10,7 +10,7 @@ use crate::core::{Ids, settings};
 use crate::invariants::quorum::serves;
 
 /// Maximum messages held back at a time.
-const HELD_MAX: usize = 4;
+const DELAYED_MAX: usize = 4;
 /// Maximum nodes of a run, because the membership checks try all sets of nodes.
 const NODES_MAX: usize = 12;
 /// Maximum effects of a node between its start and its next crash.
@@ -20,7 +20,7 @@ const SHORTEST_US: u64 = 100_000;
 const DOUBLINGS: u64 = 8;
 
 /// A message that is held back.
-pub(crate) struct Held<L: Ids> {
+pub(crate) struct Delayed<L: Ids> {
     pub(crate) envelope: Envelope<L>,
     /// The message continues at this time, or when a node other than `leader` leads.
     until_us: u64,
@@ -230,7 +230,7 @@ impl<L: Ids> Chaos<L> {
             }
             // A leader and one other node lose each other; the others hear both.
             2 | 3 => self.cluster.cut.extend([(leader, one), (one, leader)]),
-            // A leader hears nobody, or nobody hears the leader.
+            // A leader hears no node, or no node hears the leader.
             4 if self.rng.chance(1, 2) => self.cluster.cut.extend(ids.iter().map(|from| (*from, leader))),
             4 => self.cluster.cut.extend(ids.iter().map(|to| (leader, *to))),
             // Two halves connected only by one node.
@@ -276,7 +276,7 @@ impl<L: Ids> Chaos<L> {
     /// Holds back a message, preferably an append. Its sender may give up waiting.
     fn hold(&mut self) {
         let net = &self.cluster.net;
-        if self.held.len() >= HELD_MAX || net.is_empty() {
+        if self.delayed.len() >= DELAYED_MAX || net.is_empty() {
             return;
         }
         let append = net.iter().position(|envelope| matches!(&envelope.body, Body::Append { .. }));
@@ -289,7 +289,7 @@ impl<L: Ids> Chaos<L> {
     pub(crate) fn hold_for(&mut self, to: u64) {
         while let Some(at) = self.cluster.net.iter().position(|envelope| envelope.to == to) {
             let envelope = self.cluster.net.remove(at);
-            self.held.push(Held { envelope, until_us: u64::MAX, leader: None });
+            self.delayed.push(Delayed { envelope, until_us: u64::MAX, leader: None });
         }
     }
 
@@ -299,7 +299,7 @@ impl<L: Ids> Chaos<L> {
         }
         let mut envelope = self.cluster.net.remove(at);
         self.cluster.say(|| format!("{}->{} {} is held back", envelope.from, envelope.to, envelope.body));
-        self.cluster.tally.held += 1;
+        self.cluster.tally.delayed += 1;
         if envelope.body.is_request() && self.rng.chance(2, 3) {
             let lost = Envelope { from: envelope.to, to: envelope.from, req: envelope.req, body: Body::Lost };
             self.cluster.net.push(lost);
@@ -307,25 +307,25 @@ impl<L: Ids> Chaos<L> {
         }
         let until_us = self.cluster.now_us + self.while_us();
         let leader = self.cluster.leader().filter(|_| self.rng.chance(1, 2));
-        self.held.push(Held { envelope, until_us, leader });
+        self.delayed.push(Delayed { envelope, until_us, leader });
     }
 
-    pub(crate) fn release_held(&mut self) {
-        if self.held.is_empty() {
+    pub(crate) fn release_delayed(&mut self) {
+        if self.delayed.is_empty() {
             return;
         }
         let (now, leader) = (self.cluster.now_us, self.cluster.leader());
-        let due = |held: &Held<L>| {
-            now >= held.until_us || held.leader.is_some() && leader.is_some() && leader != held.leader
+        let due = |late: &Delayed<L>| {
+            now >= late.until_us || late.leader.is_some() && leader.is_some() && leader != late.leader
         };
-        let (free, held): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held).into_iter().partition(due);
-        self.held = held;
-        self.cluster.net.extend(free.into_iter().map(|held| held.envelope));
+        let (free, delayed): (Vec<_>, Vec<_>) = std::mem::take(&mut self.delayed).into_iter().partition(due);
+        self.delayed = delayed;
+        self.cluster.net.extend(free.into_iter().map(|delayed| delayed.envelope));
     }
 
     /// Releases all messages that are held back.
     pub(crate) fn release_all(&mut self) {
-        self.cluster.net.extend(self.held.drain(..).map(|held| held.envelope));
+        self.cluster.net.extend(self.delayed.drain(..).map(|delayed| delayed.envelope));
     }
 
     /// Delivers the response to a vote request twice.

@@ -11,7 +11,7 @@ impl<L: Ids> Chaos<L> {
         match self.rng.below(10) {
             0 | 1 => self.late_answers(),
             2 => self.comeback(),
-            3 => self.handover(),
+            3 => self.late_transfer(),
             4 | 5 => self.late_news(),
             6 => self.two_heirs(),
             7 => self.late_wish(),
@@ -52,8 +52,8 @@ impl<L: Ids> Chaos<L> {
             return self.second_office(old);
         }
         self.read_at(old);
-        while let Some(held) = self.held.pop() {
-            self.cluster.net.push(held.envelope);
+        while let Some(delayed) = self.delayed.pop() {
+            self.cluster.net.push(delayed.envelope);
             self.cluster.deliver(self.cluster.net.len() - 1);
         }
         self.read_at(old);
@@ -100,7 +100,7 @@ impl<L: Ids> Chaos<L> {
 
     /// A leader transfers leadership, perhaps to two nodes in turn, while some of the transfer and vote requests are
     /// late. The leader may crash and resume leadership, or lose contact with a node.
-    fn handover(&mut self) {
+    fn late_transfer(&mut self) {
         let ids = self.cluster.ids();
         let Some(old) = self.any_leader() else { return };
         let late = |body: &Body<L>| matches!(body, Body::Transfer(_) | Body::Vote(_));
@@ -155,7 +155,7 @@ impl<L: Ids> Chaos<L> {
     /// Delivers messages that were taken off the network.
     fn give(&mut self, late: Vec<Envelope<L>>) {
         for envelope in late {
-            self.cluster.tally.held += 1;
+            self.cluster.tally.delayed += 1;
             self.cluster.net.push(envelope);
             self.cluster.deliver(self.cluster.net.len() - 1);
         }
@@ -241,7 +241,7 @@ impl<L: Ids> Chaos<L> {
                 break;
             }
         }
-        // The new leader hears nobody from now on, but all voters that it has heard from have made it a promise.
+        // The new leader hears no node from now on, but all voters that it has heard from have made it a promise.
         self.cut_off(other);
         self.give(late);
         self.swiftly(20, |_| false);

@@ -52,7 +52,7 @@ pub struct Node<L: Ids> {
     pub starved_until: u64,
     pub replica: Replica<L>,
     /// What memberships say about this node.
-    pub standing: VoterAttributes,
+    pub attributes: VoterAttributes,
     pub clock: Clock,
     /// The log store as readers see it, and as a crash would leave it.
     pub view: Disk<L>,
@@ -92,7 +92,7 @@ pub struct Node<L: Ids> {
     /// The end of its last pause for a membership change.
     pub commit_paused_until: Option<Time>,
     /// When it last handed over to a preferred voter, and how often it had done so shortly before.
-    pub handed_over: Option<(Time, u32)>,
+    pub last_transfer: Option<(Time, u32)>,
 }
 
 /// A new replica. For every other one, all commits count as quick, so that it defers peers as a leader.
@@ -113,7 +113,7 @@ impl<L: Ids> Node<L> {
             paused_until: 0,
             starved_until: 0,
             replica: replica(id, options, Stored::default(), clock.at(now_us), rng),
-            standing: VoterAttributes::default(),
+            attributes: VoterAttributes::default(),
             clock,
             view: Disk::empty(),
             durable: Disk::empty(),
@@ -139,7 +139,7 @@ impl<L: Ids> Node<L> {
             elected: Time::ZERO,
             timed_out: Time::ZERO,
             commit_paused_until: None,
-            handed_over: None,
+            last_transfer: None,
         }
     }
 
@@ -166,7 +166,7 @@ impl<L: Ids> Node<L> {
         self.reads.clear();
         self.takeovers.clear();
         self.clients.clear();
-        self.handed_over = None;
+        self.last_transfer = None;
     }
 
     /// Rebuilds the replica from durable data, as the library does. The state machine starts from its own state or the
@@ -250,7 +250,7 @@ impl<L: Ids> Node<L> {
 
     /// Whether this node could bring another one up to date with this entry. A snapshot of a log-only voter has no state.
     pub fn supplies(&self, id: &Id<L>) -> bool {
-        match self.standing.log_only {
+        match self.attributes.log_only {
             true => self.durable.get(id.index).is_some_and(|entry| entry.id == *id),
             false => self.keeps(id),
         }

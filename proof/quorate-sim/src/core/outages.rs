@@ -11,7 +11,7 @@ use crate::core::wire::Body;
 use crate::core::{Cluster, Ids, settings};
 use crate::invariants::quorum::{commits, elects};
 
-/// What happens to a leader that nobody can replace.
+/// What happens to a leader that no node can replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trial {
     StrayVote,
@@ -45,8 +45,8 @@ impl<L: Ids> Chaos<L> {
         let new = self.cluster.add_node(clock);
         self.cluster
             .tell(new, || format!("{new} is log-only, and should replace {out} while {away} is away"));
-        self.cluster.set_standing(new, VoterAttributes { log_only: true, priority: 0 });
-        self.faults.standings = true;
+        self.cluster.set_attributes(new, VoterAttributes { log_only: true, priority: 0 });
+        self.faults.attributes = true;
         let is_early = self.rng.chance(1, 3);
         if is_early {
             // It has all entries, and falls silent just before the change.
@@ -96,7 +96,7 @@ impl<L: Ids> Chaos<L> {
         }
         self.cluster.tell(leader, || format!("{leader} loses its quorum, and {core:?} reach each other"));
         self.cluster.tally.bridges += 1;
-        if self.faults.standings && self.rng.chance(1, 2) {
+        if self.faults.attributes && self.rng.chance(1, 2) {
             // Those that reach it will hand over to it in vain.
             self.prefer(leader);
         }
@@ -110,7 +110,7 @@ impl<L: Ids> Chaos<L> {
             let kinds = if self.cluster.oracle.log_only.contains(id) { 2 } else { 4 };
             let whole = match self.rng.below(kinds) {
                 0 | 1 if !is_quorum => vec![to, from],
-                // Without pre-votes, a former leader that is heard but hears nobody takes the votes of the others forever.
+                // Without pre-votes, a former leader that is heard but hears no node takes the votes of the others forever.
                 0..3 if self.cluster.options.pre_vote => vec![to],
                 _ => vec![from],
             };
@@ -122,7 +122,7 @@ impl<L: Ids> Chaos<L> {
         self.cluster.heal();
     }
 
-    /// I18: a preferred voter never takes over, because the requests are lost. Each handover stops the writes, so the leader must
+    /// I18: a preferred voter never takes over, because the requests are lost. Each transfer stops the writes, so the leader must
     /// wait longer each time.
     pub(crate) fn handovers_in_vain(&mut self) {
         let Some((leader, _)) = self.settled() else { return };
@@ -148,10 +148,10 @@ impl<L: Ids> Chaos<L> {
 
     /// Gives a voter a greater priority than all others.
     fn prefer(&mut self, id: u64) {
-        let priority = self.cluster.nodes.values().map(|node| node.standing.priority + 1).max().unwrap_or(1);
+        let priority = self.cluster.nodes.values().map(|n| n.attributes.priority + 1).max().unwrap_or(1);
         self.cluster.tell(id, || format!("{id} is preferred"));
-        self.cluster.set_standing(id, VoterAttributes { priority, ..self.cluster.node(id).standing });
-        self.faults.standings = true;
+        self.cluster.set_attributes(id, VoterAttributes { priority, ..self.cluster.node(id).attributes });
+        self.faults.attributes = true;
     }
 
     /// I18: so many voters are lost that the others still commit entries, but could elect no leader. Clients must be able to write
@@ -166,7 +166,7 @@ impl<L: Ids> Chaos<L> {
         // In these trials the leader falls silent. Without pre-votes, the others would then leave its term.
         let is_silent = matches!(trial, Trial::HangingDisk | Trial::SecondTransfer)
             || self.cluster.options.quorum_loss_probe_interval.is_some();
-        let has_state = |id: &u64| !self.cluster.node(*id).standing.log_only;
+        let has_state = |id: &u64| !self.cluster.node(*id).attributes.log_only;
         if is_silent && !self.cluster.options.pre_vote || !has_state(&leader) {
             return;
         }
@@ -185,7 +185,7 @@ impl<L: Ids> Chaos<L> {
             return;
         }
         self.cluster.tell(leader, || {
-            format!("only {left:?} are left, which commit entries and elect nobody: {trial:?}")
+            format!("only {left:?} are left, which commit entries and elect no node: {trial:?}")
         });
         lost.iter().for_each(|id| self.crash_one(*id));
         if let (Trial::SecondTransfer, Some(first)) = (trial, lost.first()) {
@@ -203,7 +203,7 @@ impl<L: Ids> Chaos<L> {
             self.put_on_trial(trial, (leader, other), &left);
             assert!(
                 self.writes_again(),
-                "I18: {leader} was the only possible leader, and nobody can write after {trial:?}"
+                "I18: {leader} was the only possible leader, and no client can write after {trial:?}"
             );
         }
         lost.into_iter().for_each(|id| self.cluster.restart(id));
@@ -225,7 +225,7 @@ impl<L: Ids> Chaos<L> {
         let membership = self.cluster.node(leader).replica.effective_membership().membership.clone();
         match trial {
             Trial::StrayVote => {
-                // Without pre-votes, a node that hears nobody campaigns. With a shorter log, it wins over no other voter.
+                // Without pre-votes, a node that hears no node campaigns. With a shorter log, it wins over no other voter.
                 self.cluster.cut.extend(left.iter().map(|from| (*from, other)));
                 let _ = self.cluster.propose(leader, 1);
                 self.pass_swiftly(2 * timeout_us);

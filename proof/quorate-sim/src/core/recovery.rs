@@ -19,7 +19,7 @@ const SETTLE_TIMEOUTS: u64 = 5;
 /// How often a recovery may start over because a node with a flapping link won an election.
 const DESERTED_MAX: u64 = 20;
 /// How often a leader may hand over to a preferred voter with a flapping link in a stable period.
-const HAND_OVERS_MAX: usize = 10;
+const TRANSFERS_MAX: usize = 10;
 /// Requests allowed in a stable period without a reason of their own, for remaining catch-up.
 const REQUESTS_SPARE: u64 = 1000;
 
@@ -84,7 +84,7 @@ impl<L: Ids> Chaos<L> {
         let mut others: Vec<u64> = self.cluster.ids();
         others.retain(|id| !self.cluster.node(*id).gone);
         let mut sides = Sides { core: BTreeSet::new(), flapping: Vec::new(), lost: 0, deserted: 0 };
-        // An uncommitted membership may be known only to its founder.
+        // An uncommitted membership may be known only to the node that bootstrapped it.
         let founded = self.cluster.oracle.committed_log.end() > 0;
         if self.rng.chance(1, 2) || !founded {
             sides.core.extend(others);
@@ -158,7 +158,7 @@ impl<L: Ids> Chaos<L> {
         sides.lost += 1;
     }
 
-    /// Whether the cluster can recover while this node is heard but hears nobody. Without pre-votes, such a node would
+    /// Whether the cluster can recover while this node is heard but hears no node. Without pre-votes, such a node would
     /// take the others' votes forever. A leader (or a candidate, which may become one with the next response) would
     /// keep them from voting, unless it falls silent for longer than they wait.
     fn may_be_deaf(&self, id: u64) -> bool {
@@ -172,7 +172,7 @@ impl<L: Ids> Chaos<L> {
         let options = &self.cluster.options;
         let wait = options.lease + options.election_timeout_max + 2 * options.heartbeat_interval;
         let is_long =
-            |silence| options.clock_drift_ppm <= 10_000 && wait <= silence && !self.faults.standings;
+            |silence| options.clock_drift_ppm <= 10_000 && wait <= silence && !self.faults.attributes;
         !self.faults.wild_clocks
             && options.quorum_loss_probe_interval.map_or(options.clock_drift_ppm <= 50_000, is_long)
     }
@@ -183,7 +183,7 @@ impl<L: Ids> Chaos<L> {
         let slowest = self.cluster.nodes.values().map(|node| node.clock.drift_ppm).min().unwrap_or(0);
         let rate = 1_000_000_u64.saturating_add_signed(slowest).max(1);
         // A log-only voter waits for two more timeouts, and may be the only one that can win.
-        let timeouts = if self.faults.standings { 3 } else { 1 };
+        let timeouts = if self.faults.attributes { 3 } else { 1 };
         let waits = options.lease + options.election_timeout_max * timeouts;
         waits.as_micros() as u64 * 1_000_000 / rate
     }
@@ -258,7 +258,7 @@ impl<L: Ids> Chaos<L> {
         };
         // A leader hands over to a preferred voter, and again each time when that one comes back.
         let hand_overs_max =
-            if self.faults.standings { 1 + HAND_OVERS_MAX * sides.flapping.len() } else { 0 };
+            if self.faults.attributes { 1 + TRANSFERS_MAX * sides.flapping.len() } else { 0 };
         let changes_max = (sides.flapping.len() + hand_overs_max) as u64;
         let mut calm = Calm::new(self.cluster.now_us, timeout_us, leader, changes_max);
         let (began_us, sent_before) = (self.cluster.now_us, self.cluster.requests);

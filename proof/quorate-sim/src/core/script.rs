@@ -4,7 +4,7 @@
 //! [keep=0] …`. In the other commands, `1` stands for any node and `1->2` for any link:
 //!
 //! - Rules: `(1,2,3)` stands for a majority of these voters, `2of(1,2*3,1of(4,5))` for other quorums.
-//! - Members: `standing 3 log-only`, `standing 1 priority=2`, before they are in a membership.
+//! - Members: `attributes 3 log-only`, `attributes 1 priority=2`, before they are in a membership.
 //! - Clients: `init 1 (1,2,3)`, `propose 1 3`, `read 1`, `lease-read 1`.
 //! - Operators: `campaign 1 [pre]`, `change 1 (1,2)(2,3) learners=(4) [finish]`, `transfer 1 3`, `snapshot 1`, `purge 1
 //!   8`.
@@ -194,9 +194,9 @@ impl<L: Ids> Cluster<L> {
     fn demand(&mut self, name: &str, rest: &[&str]) -> bool {
         let id = number(rest, 0, 0);
         match name {
-            "standing" => {
+            "attributes" => {
                 let priority = named(rest, "priority").map_or(0, |priority| priority.parse().unwrap());
-                self.set_standing(id, VoterAttributes { log_only: rest.contains(&"log-only"), priority });
+                self.set_attributes(id, VoterAttributes { log_only: rest.contains(&"log-only"), priority });
             }
             "init" => assert!(self.initialize_with(id, rules::parse(rest[1]).remove(0)), "it is pristine"),
             "propose" => {
@@ -235,7 +235,7 @@ impl<L: Ids> Cluster<L> {
     fn message(&mut self, name: &str, rest: &[&str]) -> bool {
         if name == "net" {
             for envelope in &self.net {
-                self.say(|| format!("under way: {}->{} {}", envelope.from, envelope.to, envelope.body));
+                self.say(|| format!("in flight: {}->{} {}", envelope.from, envelope.to, envelope.body));
             }
             return true;
         }

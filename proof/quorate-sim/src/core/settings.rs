@@ -66,7 +66,7 @@ pub(crate) struct Faults {
     pub(crate) stuck_leader: u64,
     /// A leader fails after it has sent its first entry only to a node that another leader was adding as a voter.
     pub(crate) stranded: u64,
-    /// A node hears nobody for a while, and then rejects its leader.
+    /// A node hears no node for a while, and then rejects its leader.
     pub(crate) deaf: u64,
     /// A log-only node takes the place of a voter while another one is away.
     pub(crate) stand_in: u64,
@@ -79,7 +79,7 @@ pub(crate) struct Faults {
     /// Memberships have rules for quorums, and operators change them.
     pub(crate) rules: bool,
     /// Some voters hold no state, and some should rather lead than others.
-    pub(crate) standings: bool,
+    pub(crate) attributes: bool,
     /// How many in 10 client requests are writes.
     pub(crate) writes: u64,
     /// How many times in 10 a node does all its work at once instead of one effect.
@@ -146,7 +146,7 @@ pub(crate) fn faults(rng: &mut SeededRng) -> Faults {
         bridge,
         in_vain,
         rules: !hasty && rng.chance(1, 2),
-        standings: rng.chance(1, 2),
+        attributes: rng.chance(1, 2),
         // Without writes, even a node that was away for long has a log that can win elections.
         writes: if rng.chance(1, 3) { rng.below(2) } else { 6 },
         eager: rng.below(10),
@@ -199,7 +199,7 @@ pub(crate) fn options(rng: &mut SeededRng) -> Options {
 }
 
 /// What memberships say about a node. Node 1 always holds a state, because it may be the only voter.
-pub(crate) fn standing(rng: &mut SeededRng, id: u64) -> VoterAttributes {
+pub(crate) fn attributes(rng: &mut SeededRng, id: u64) -> VoterAttributes {
     VoterAttributes { log_only: rng.chance(1, 3) && id > 1, priority: rng.below(3) as u32 }
 }
 

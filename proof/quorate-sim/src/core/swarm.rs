@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::{ChangeRefusal, Membership, Rule, VoterAttributes};
 
-use crate::core::faults::Held;
+use crate::core::faults::Delayed;
 use crate::core::settings::Faults;
 use crate::core::wire::{Body, Envelope};
 use crate::core::{Cluster, Ids, rules, settings};
@@ -37,7 +37,7 @@ pub(crate) struct Chaos<L: Ids> {
     pub(crate) rng: SeededRng,
     pub(crate) faults: Faults,
     /// Messages held back.
-    pub(crate) held: Vec<Held<L>>,
+    pub(crate) delayed: Vec<Delayed<L>>,
     /// Whether faults happen now. Between these storms the cluster makes progress.
     pub(crate) storm: bool,
     /// An operator must end some joint membership.
@@ -60,14 +60,14 @@ impl<L: Ids> Chaos<L> {
         cluster.sends_state = faults.durable_state && rng.chance(1, 2);
         let members: BTreeSet<u64> = (1..=voters).collect();
         let rule = if faults.rules { rules::draw(&mut rng, members) } else { Rule::Majority(members) };
-        if faults.standings {
+        if faults.attributes {
             let drawn: Vec<_> =
-                cluster.ids().into_iter().map(|id| (id, settings::standing(&mut rng, id))).collect();
-            let log_only = |voter| drawn.iter().any(|(id, standing)| *id == voter && standing.log_only);
+                cluster.ids().into_iter().map(|id| (id, settings::attributes(&mut rng, id))).collect();
+            let log_only = |voter| drawn.iter().any(|(id, attributes)| *id == voter && attributes.log_only);
             // A leader refuses a change after which log-only voters alone could commit.
             let may_be = !commits(&Membership::with_rules([rule.clone()], []), log_only);
             for (id, VoterAttributes { log_only, priority }) in drawn {
-                cluster.set_standing(id, VoterAttributes { log_only: log_only && may_be, priority });
+                cluster.set_attributes(id, VoterAttributes { log_only: log_only && may_be, priority });
             }
         }
         cluster.initialize_with(1, rule.clone());
@@ -83,7 +83,7 @@ impl<L: Ids> Chaos<L> {
             acts: 0,
             rng,
             faults,
-            held: Vec::new(),
+            delayed: Vec::new(),
             storm: false,
             by_hand: false,
         }
@@ -189,7 +189,7 @@ impl<L: Ids> Chaos<L> {
         }
         let is_request = self.cluster.net[at].body.is_request();
         if is_request && self.strikes(self.faults.duplicate) {
-            // The copy arrives later, and nobody waits for its response.
+            // The copy arrives later, and no caller waits for its response.
             let copy = Envelope { req: 0, ..self.cluster.net[at].clone() };
             self.cluster.tally.duplicated += 1;
             self.cluster.net.push(copy);
@@ -320,7 +320,7 @@ impl<L: Ids> Chaos<L> {
     }
 
     fn fault(&mut self) {
-        self.release_held();
+        self.release_delayed();
         self.acts();
         self.next_part();
         if self.rng.chance(15, 1000) {

@@ -154,7 +154,7 @@ impl<L: Ids> Image<L> {
     }
 }
 
-/// A message in flight. `req` is the number of the request that it is or answers; 0 if nobody waits for a response.
+/// A message in flight. `req` is the number of the request that it is or answers; 0 if no caller waits for a response.
 #[derive(Clone, Debug)]
 pub struct Envelope<L: Ids> {
     pub from: u64,
@@ -184,7 +184,7 @@ pub enum Body<L: Ids> {
         image: Image<L>,
     },
     /// What log-only voters may purge. There is no response.
-    Held(PurgeWatermark<L>),
+    Watermark(PurgeWatermark<L>),
     VoteReply(VoteReply<L>),
     AppendReply(AppendReply<L>),
     SnapshotReply(Vote<L>),
@@ -283,7 +283,7 @@ impl<L: Ids> fmt::Display for Body<L> {
             Body::Snapshot { vote, image } => {
                 write!(f, "snapshot {} {}", vote.leader_id, Opt(image.last.as_ref()))
             }
-            Body::Held(held) => write!(f, "held {} below {}", held.vote.leader_id, held.end),
+            Body::Watermark(mark) => write!(f, "watermark {} below {}", mark.vote.leader_id, mark.end),
             Body::VoteReply(reply) => {
                 let word = if reply.granted { "granted" } else { "refused" };
                 write!(f, "{word} {} last={}", reply.vote, Opt(reply.last.as_ref()))

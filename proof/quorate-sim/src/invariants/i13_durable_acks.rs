@@ -6,14 +6,14 @@ use quorate_core::Membership;
 
 use crate::invariants::quorum;
 
-/// The entries whose clients were told that they are done.
+/// The entries whose clients were notified that they are done.
 #[derive(Debug, Default)]
 pub struct DurableAcks {
     acked: BTreeSet<u64>,
 }
 
 impl DurableAcks {
-    /// A client was told that the entry at `index` is done.
+    /// A client was notified that the entry at `index` is done.
     pub fn acknowledged(&mut self, index: u64) {
         self.acked.insert(index);
     }

@@ -17,7 +17,7 @@ pub fn within(node: u64, what: &str, have: u64, most: u64) {
 pub fn check<L: Ids>(replica: &Replica<L>, options: &Options, entry_bytes: u64) {
     let id = *replica.id();
     let Some(leader) = replica.leading() else { return };
-    // A request is sent while there is room, so the last one may exceed the limit.
+    // A request is sent while there is capacity, so the last one may exceed the limit.
     let payload = options.payload_entries_max.max(1);
     for (_, progress) in leader.peers() {
         let most = options.inflight_entries_max.max(1) - 1 + payload;

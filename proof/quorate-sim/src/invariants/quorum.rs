@@ -53,7 +53,7 @@ fn reads(rule: &Rule<u64>, has: &dyn Fn(u64) -> bool) -> bool {
     }
 }
 
-/// Whether whatever one of the memberships commits is found by the other, checked for all sets of nodes.
+/// Whether all that one of the memberships commits is found by the other, checked for all sets of nodes.
 pub fn intersect(a: &Membership<u64>, b: &Membership<u64>) -> bool {
     let nodes: Vec<u64> = a.voters().union(&b.voters()).copied().collect();
     (0_u32..1 << nodes.len()).all(|set| {

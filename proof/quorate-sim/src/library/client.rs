@@ -227,7 +227,7 @@ impl History {
         self.with(|record| record.quiet = true);
     }
 
-    /// I16: the first value read that nobody wrote.
+    /// I16: the first value read that no client wrote.
     pub fn wrong(&self) -> Option<String> {
         self.with(|record| record.wrong.clone())
     }
@@ -382,7 +382,7 @@ impl<C: Types> Client<C> {
             None => None,
             Some((Some(value), _)) => Some(value),
             Some((None, bytes)) => {
-                let text = format!("I16: key {key} holds {bytes:?}, which nobody wrote");
+                let text = format!("I16: key {key} holds {bytes:?}, which no client wrote");
                 self.history.with(|record| record.wrong.get_or_insert(text).clone());
                 return false;
             }
@@ -430,7 +430,7 @@ impl<C: Types> Client<C> {
                 Ok(Answer::Unknown) => return Ended::Open,
                 Ok(answer) => return Ended::With(answer),
                 Err(Broken::Refused) => {
-                    // Nobody received the request, so it cannot have been done.
+                    // No node received the request, so it cannot have been done.
                     self.leader = None;
                     if only.is_some() {
                         return Ended::NotDone;
@@ -459,7 +459,7 @@ fn bytes_of(value: u64, bytes_max: u64) -> Bytes {
     bytes.into()
 }
 
-/// The number of a value, or `None` if nobody wrote these bytes.
+/// The number of a value, or `None` if no client wrote these bytes.
 fn value_of(bytes: &Bytes, bytes_max: u64) -> Option<u64> {
     let value = u64::from_le_bytes(*bytes.first_chunk::<8>()?);
     (bytes_of(value, bytes_max) == *bytes).then_some(value)

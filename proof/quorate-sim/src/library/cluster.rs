@@ -12,8 +12,8 @@ use quorate_rt::WatchReceiver;
 
 use crate::invariants::i11_order::Order;
 use crate::library::client::History;
-use crate::library::net::{Net, UNDER_WAY_MAX};
-use crate::library::node::{Boot, Booted, Outcome, Pace, UNTOLD};
+use crate::library::net::{IN_FLIGHT_MAX, Net};
+use crate::library::node::{Boot, Booted, Outcome, Pace, UNDETECTED};
 use crate::library::observer::Watch;
 use crate::library::server::Power;
 use crate::library::settings::Keeps;
@@ -22,13 +22,13 @@ use crate::library::{node, world};
 use crate::trace::{Look, Trace, TraceLine};
 
 /// A start error must contain one of these texts, so that an operator knows what is damaged.
-const NAMES: [&str; 5] = [".seg", "vote.", ".snap", "the simulated disk", UNTOLD];
+const NAMES: [&str; 5] = [".seg", "vote.", ".snap", "the simulated disk", UNDETECTED];
 
 /// The start error of a node whose application saves its own state, if that is ahead of the log and of all snapshots, and
-/// the disk has no room for a new snapshot.
-const NO_ROOM: &str = "the newest snapshot ends with";
+/// the disk has no space for a new snapshot.
+const NO_SNAPSHOT_SPACE: &str = "the newest snapshot ends with";
 
-/// The start error of a node that has no room to create its log.
+/// The start error of a node that has no space to create its log.
 const NO_SPACE: &str = "no space left";
 
 /// Maximum polls without time passing; more indicate an endless loop (I18).
@@ -86,7 +86,7 @@ pub struct Cluster<C: Types> {
     /// Nodes that detected and reported damage on their disk.
     pub refused: u64,
     /// Nodes whose disk lost data undetectably.
-    pub untold: u64,
+    pub undetected: u64,
 }
 
 /// The member data of a node.
@@ -124,7 +124,7 @@ impl<C: Types> Cluster<C> {
             stops: 0,
             retired: 0,
             refused: 0,
-            untold: 0,
+            undetected: 0,
         }
     }
 
@@ -332,8 +332,8 @@ impl<C: Types> Cluster<C> {
             panic!("{wrong}");
         }
         self.check_order();
-        let most = self.net.under_way_most();
-        assert!(most <= UNDER_WAY_MAX, "I19: {most} messages in flight");
+        let most = self.net.in_flight_peak();
+        assert!(most <= IN_FLIGHT_MAX, "I19: {most} messages in flight");
         for id in self.ids() {
             let Some(running) = self.machine(id).running.clone() else { continue };
             let ended = match &*running.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -355,7 +355,7 @@ impl<C: Types> Cluster<C> {
             assert!(!is_bug, "I20: node {id} {what}: {why}");
             let machine = self.machine(id);
             let is_full = machine.is_new && why.contains(NO_SPACE);
-            let is_excused = machine.failing || is_full || why.contains(NO_ROOM);
+            let is_excused = machine.failing || is_full || why.contains(NO_SNAPSHOT_SPACE);
             if machine.damage == Damage::None {
                 assert!(is_excused, "I20: node {id} {what}: {why}");
                 self.crash(id, PowerCut::KeepAll);
@@ -364,8 +364,8 @@ impl<C: Types> Cluster<C> {
             // The error must tell an operator what is damaged.
             let names = NAMES.iter().any(|name| why.contains(name)) || is_excused;
             assert!(names, "I16: node {id} {what} without naming the damaged file: {why}");
-            self.untold += u64::from(why.starts_with(UNTOLD));
-            self.refused += u64::from(!why.starts_with(UNTOLD));
+            self.undetected += u64::from(why.starts_with(UNDETECTED));
+            self.refused += u64::from(!why.starts_with(UNDETECTED));
             self.retire(id);
         }
     }

@@ -19,7 +19,7 @@ use quorate_check::rng::SeededRng;
 
 /// Maximum replacements of damaged machines in one run.
 const REPLACEMENTS_MAX: u64 = 4;
-/// One in this many steps replaces a damaged machine even if nobody noticed the damage.
+/// One in this many steps replaces a damaged machine even if no node noticed the damage.
 const SUSPECTED_ONE_IN: u64 = 60;
 /// How many in 10 steps try to replace a lost machine.
 const REPLACED: u64 = 3;
@@ -30,7 +30,7 @@ impl<C: Types> Swarm<C> {
     /// Whether the others still form a quorum, and every quorum of them has all committed entries, without this
     /// machine.
     fn may_lose(&self, id: u64) -> bool {
-        // Nodes that have voted for the founder refuse to bootstrap, and until a commit only it may have the first entry.
+        // Nodes that have voted for the initial voter refuse to bootstrap, and until a commit only it may have the first entry.
         if id == 1 && self.cluster.watch.committed_end() == 0 {
             return false;
         }

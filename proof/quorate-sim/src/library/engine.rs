@@ -28,7 +28,7 @@ pub struct Engine {
 struct Commit {
     number: u64,
     state: KeyValue,
-    notes: BTreeMap<Vec<u8>, Vec<u8>>,
+    metadata: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Engine {
@@ -41,8 +41,8 @@ impl Engine {
         let mut last = Commit::default();
         for number in numbers.into_iter().rev().filter(|number| *number > 0) {
             let name = format!("{folder}-{number}");
-            if let Some((state, notes)) = read(disk, &name) {
-                last = Commit { number, state: copy(&state)?, notes };
+            if let Some((state, metadata)) = read(disk, &name) {
+                last = Commit { number, state: copy(&state)?, metadata };
                 break;
             }
             // The power failure tore it.
@@ -66,7 +66,7 @@ impl Engine {
     }
 
     fn commit(&self, last: &mut Commit, next: Commit) -> Result<(), Failed> {
-        let content = encode(&(written(&next.state)?, &next.notes))?;
+        let content = encode(&(written(&next.state)?, &next.metadata))?;
         let sealed = [&crc32c::crc32c(&content).to_le_bytes()[..], &content].concat();
         self.disk.create(&format!("{}-{}", self.folder, next.number))?.write_at(&sealed, 0)?;
         *last = next;
@@ -117,20 +117,20 @@ impl DiskStateMachine for Engine {
         let mut next = Commit {
             number: last.number + 1,
             state: copy(&written(&last.state)?)?,
-            notes: last.notes.clone(),
+            metadata: last.metadata.clone(),
         };
-        let notes = batch.run(|index, command| Ok(next.state.apply(index, command)))?;
-        for (key, value) in notes {
+        let metadata = batch.run(|index, command| Ok(next.state.apply(index, command)))?;
+        for (key, value) in metadata {
             match value {
-                Some(value) => next.notes.insert(key, value),
-                None => next.notes.remove(&key),
+                Some(value) => next.metadata.insert(key, value),
+                None => next.metadata.remove(&key),
             };
         }
         self.commit(&mut last, next)
     }
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
-        Ok(self.last().notes.clone().into_iter().collect())
+        Ok(self.last().metadata.clone().into_iter().collect())
     }
 
     fn sync(&self) -> Result<(), Failed> {
@@ -157,7 +157,7 @@ impl DiskStateMachine for Engine {
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
         let state = KeyValue::default().read_snapshot(input)?;
         let mut last = self.last();
-        let next = Commit { number: last.number + 1, state, notes: BTreeMap::new() };
+        let next = Commit { number: last.number + 1, state, metadata: BTreeMap::new() };
         self.commit(&mut last, next)
     }
 

@@ -19,7 +19,7 @@ pub enum Kind {
     Client = 6,
     Answer = 7,
     /// A log-only node asks what it may purge.
-    Held = 8,
+    Watermark = 8,
 }
 
 const KINDS: [Kind; 8] = [
@@ -30,7 +30,7 @@ const KINDS: [Kind; 8] = [
     Kind::Snapshot,
     Kind::Client,
     Kind::Answer,
-    Kind::Held,
+    Kind::Watermark,
 ];
 
 /// Builds a frame.

@@ -17,7 +17,7 @@ use crate::library::types::Types;
 use crate::library::{frames, server, world};
 
 /// Maximum frames in flight at a time, in both directions and for all nodes together; more are a storm (I19).
-pub const UNDER_WAY_MAX: u64 = 20_000;
+pub const IN_FLIGHT_MAX: u64 = 20_000;
 /// First address of clients.
 pub const ADDRESSES: u64 = 1_000;
 /// Maximum time until one end of a connection learns that the other end has silently died.
@@ -83,11 +83,11 @@ struct State<C: Types> {
     cut: BTreeSet<(u64, u64)>,
     slow: BTreeSet<(u64, u64)>,
     servers: BTreeMap<u64, Arc<Server<C>>>,
-    pipes: Vec<Weak<Pipe>>,
+    channels: Vec<Weak<Channel>>,
     tally: NetTally,
-    under_way: u64,
+    in_flight: u64,
     /// Maximum frames in flight at a time so far.
-    under_way_most: u64,
+    in_flight_peak: u64,
     /// Maximum message size of an append request.
     parts_bytes: usize,
 }
@@ -112,10 +112,10 @@ impl<C: Types> Net<C> {
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
             servers: BTreeMap::new(),
-            pipes: Vec::new(),
+            channels: Vec::new(),
             tally: NetTally::default(),
-            under_way: 0,
-            under_way_most: 0,
+            in_flight: 0,
+            in_flight_peak: 0,
             parts_bytes: 64 * 1024,
         })))
     }
@@ -129,22 +129,22 @@ impl<C: Types> Net<C> {
         self.lock().servers.insert(id, Arc::new(server));
     }
 
-    /// Lets nobody answer for the node any more. The other ends of its connections learn of it soon or much later.
+    /// Stops responding for the node. The other ends of its connections learn of it soon or much later.
     pub fn disconnect(&self, id: u64) {
-        let (server, pipes) = {
+        let (server, channels) = {
             let mut state = self.lock();
-            let mut pipes: Vec<Arc<Pipe>> = state.pipes.iter().filter_map(Weak::upgrade).collect();
-            state.pipes.retain(|pipe| pipe.strong_count() > 0);
-            pipes.retain(|pipe| pipe.from == id || pipe.to == id);
-            (state.servers.remove(&id), pipes)
+            let mut channels: Vec<Arc<Channel>> = state.channels.iter().filter_map(Weak::upgrade).collect();
+            state.channels.retain(|channel| channel.strong_count() > 0);
+            channels.retain(|channel| channel.from == id || channel.to == id);
+            (state.servers.remove(&id), channels)
         };
         drop(server);
-        for pipe in pipes {
+        for channel in channels {
             let quiet = world::chance(1, 2);
             self.lock().tally.half_open += u64::from(quiet);
             let after = if quiet { world::below(KEEPALIVE_NS_MAX) } else { world::below(2_000_000) };
-            pipe.silence();
-            world::call_after(after, move || pipe.end(Broken::Reset));
+            channel.silence();
+            world::call_after(after, move || channel.end(Broken::Reset));
         }
     }
 
@@ -185,8 +185,8 @@ impl<C: Types> Net<C> {
     }
 
     /// Maximum frames in flight at a time so far.
-    pub fn under_way_most(&self) -> u64 {
-        self.lock().under_way_most
+    pub fn in_flight_peak(&self) -> u64 {
+        self.lock().in_flight_peak
     }
 
     fn is_cut(&self, from: u64, to: u64) -> bool {
@@ -234,8 +234,8 @@ impl<C: Types> Net<C> {
         } else {
             frame
         };
-        state.under_way += 1;
-        state.under_way_most = state.under_way_most.max(state.under_way);
+        state.in_flight += 1;
+        state.in_flight_peak = state.in_flight_peak.max(state.in_flight);
         Some(Fate { after_ns, carry_ns, frame, copy_after_ns })
     }
 
@@ -248,7 +248,7 @@ impl<C: Types> Net<C> {
 
     fn arrived(&self) {
         let mut state = self.lock();
-        state.under_way = state.under_way.saturating_sub(1);
+        state.in_flight = state.in_flight.saturating_sub(1);
     }
 
     /// Sends a request and returns its response, or an error after `ttl` at the latest. With a hang fault, never
@@ -288,7 +288,7 @@ impl<C: Types> Net<C> {
         });
     }
 
-    /// Sends a copy of a request much later. Nobody waits for its response.
+    /// Sends a copy of a request much later. No caller waits for its response.
     pub fn ask_again(&self, from: u64, to: u64, frame: Bytes, after_ns: u64) {
         self.lock().tally.duplicated += 1;
         let net = self.clone();
@@ -324,15 +324,15 @@ impl<C: Types> Net<C> {
 
     /// Opens a connection. Returns the end to send on, and the end to receive from. The first frame tells the other
     /// side the purpose.
-    pub fn open(&self, from: u64, to: u64) -> (Arc<Pipe>, PipeReceiver) {
+    pub fn open(&self, from: u64, to: u64) -> (Arc<Channel>, FrameRx) {
         let (up_tx, up_rx) = mpsc::unbounded_channel();
         let (down_tx, down_rx) = mpsc::unbounded_channel();
-        let up = Arc::new(Pipe::new(from, to, up_tx));
-        let down = Arc::new(Pipe::new(to, from, down_tx));
+        let up = Arc::new(Channel::new(from, to, up_tx));
+        let down = Arc::new(Channel::new(to, from, down_tx));
         {
             let mut state = self.lock();
-            state.pipes.retain(|pipe| pipe.strong_count() > 0);
-            state.pipes.extend([Arc::downgrade(&up), Arc::downgrade(&down)]);
+            state.channels.retain(|channel| channel.strong_count() > 0);
+            state.channels.extend([Arc::downgrade(&up), Arc::downgrade(&down)]);
         }
         let latency = self.lock().faults.latency_ns;
         let net = self.clone();
@@ -353,15 +353,15 @@ impl<C: Types> Net<C> {
     }
 
     /// Sends a frame on a connection. Frames arrive in order; after one is lost, none arrives.
-    pub fn send(&self, pipe: &Arc<Pipe>, frame: Bytes) {
-        if pipe.is_silent() {
+    pub fn send(&self, channel: &Arc<Channel>, frame: Bytes) {
+        if channel.is_silent() {
             return;
         }
-        let Some(fate) = self.fate(pipe.from, pipe.to, frame.clone()) else {
-            pipe.silence();
+        let Some(fate) = self.fate(channel.from, channel.to, frame.clone()) else {
+            channel.silence();
             if world::chance(1, 2) {
-                let pipe = pipe.clone();
-                world::call_after(world::below(1_000_000_000), move || pipe.end(Broken::Reset));
+                let channel = channel.clone();
+                world::call_after(world::below(1_000_000_000), move || channel.end(Broken::Reset));
             }
             return;
         };
@@ -369,44 +369,44 @@ impl<C: Types> Net<C> {
             && frames::open(&frame).is_some_and(|(kind, _)| kind == frames::Kind::Append)
         {
             // As if the sender had retried with a call, and the first attempt had arrived after all.
-            self.ask_again(pipe.from, pipe.to, frame, copy_after_ns);
+            self.ask_again(channel.from, channel.to, frame, copy_after_ns);
         }
-        let (net, pipe) = (self.clone(), pipe.clone());
-        let after_ns = pipe.in_order(fate.after_ns, fate.carry_ns);
+        let (net, channel) = (self.clone(), channel.clone());
+        let after_ns = channel.in_order(fate.after_ns, fate.carry_ns);
         world::call_after(after_ns, move || {
             net.arrived();
-            if net.is_cut(pipe.from, pipe.to) {
-                pipe.silence();
+            if net.is_cut(channel.from, channel.to) {
+                channel.silence();
             }
-            pipe.push(fate.frame);
+            channel.push(fate.frame);
         });
     }
 }
 
-/// The receiving end of a [`Pipe`].
-pub type PipeReceiver = mpsc::UnboundedReceiver<Result<Bytes, Broken>>;
+/// The receiving end of a [`Channel`].
+pub type FrameRx = mpsc::UnboundedReceiver<Result<Bytes, Broken>>;
 
 /// One direction of a connection.
-pub struct Pipe {
+pub struct Channel {
     pub from: u64,
     pub to: u64,
-    state: Mutex<PipeState>,
+    state: Mutex<ChannelState>,
 }
 
-struct PipeState {
+struct ChannelState {
     tx: Option<mpsc::UnboundedSender<Result<Bytes, Broken>>>,
     /// When the last frame arrives.
     last_ns: u64,
-    /// No frame arrives any more, and the other end has not been told.
+    /// No frame arrives any more, and the other end has not been notified.
     silent: bool,
 }
 
-impl Pipe {
+impl Channel {
     fn new(from: u64, to: u64, tx: mpsc::UnboundedSender<Result<Bytes, Broken>>) -> Self {
-        Self { from, to, state: Mutex::new(PipeState { tx: Some(tx), last_ns: 0, silent: false }) }
+        Self { from, to, state: Mutex::new(ChannelState { tx: Some(tx), last_ns: 0, silent: false }) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, PipeState> {
+    fn lock(&self) -> MutexGuard<'_, ChannelState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -449,9 +449,9 @@ impl Pipe {
     /// Closes this end. The other end still receives everything sent earlier.
     pub fn close(self: &Arc<Self>) {
         let after_ns = self.in_order(0, 0);
-        let pipe = self.clone();
+        let channel = self.clone();
         world::call_after(after_ns, move || {
-            let tx = pipe.lock().tx.take();
+            let tx = channel.lock().tx.take();
             drop(tx);
         });
     }

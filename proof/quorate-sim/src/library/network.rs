@@ -25,7 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::library::frames::Kind;
-use crate::library::net::{Broken, Net, Pipe, PipeReceiver};
+use crate::library::net::{Broken, Channel, FrameRx, Net};
 use crate::library::observer::{Watch, hash_of};
 use crate::library::runtime::SimRuntime;
 use crate::library::types::{SnapshotFile, Snapshots, Types, Vote};
@@ -99,7 +99,7 @@ impl<C: Types> Client<C> {
             Kind::Vote | Kind::PreVote => RPCTypes::Vote,
             Kind::Snapshot => RPCTypes::InstallSnapshot,
             Kind::Transfer => RPCTypes::TransferLeader,
-            Kind::Append | Kind::Client | Kind::Answer | Kind::Held => RPCTypes::AppendEntries,
+            Kind::Append | Kind::Client | Kind::Answer | Kind::Watermark => RPCTypes::AppendEntries,
         };
         match broken {
             Broken::Refused => Unreachable::from_string("connection refused").into(),
@@ -195,7 +195,7 @@ impl<C: Types> Client<C> {
         vote: &Vote<C>,
         snapshot: &SnapshotOf<C, SnapshotFile<C>>,
         up: &Open,
-        mut down: PipeReceiver,
+        mut down: FrameRx,
         piece_bytes: usize,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         let read = |error: std::io::Error| -> StreamingError<C> { NetworkError::new(&error).into() };
@@ -237,7 +237,7 @@ impl<C: Types> Client<C> {
 }
 
 /// One end of a connection, closed on drop.
-struct Open(Arc<Pipe>);
+struct Open(Arc<Channel>);
 
 impl Drop for Open {
     fn drop(&mut self) {
@@ -245,7 +245,7 @@ impl Drop for Open {
     }
 }
 
-/// The responses to a stream of append requests. Requests are sent while the window has room.
+/// The responses to a stream of append requests. Requests are sent while the window has capacity.
 struct Answers<'s, C: Types, S> {
     client: &'s Client<C>,
     ttl: Duration,
@@ -255,7 +255,7 @@ struct Answers<'s, C: Types, S> {
     /// Parts that were sent but not answered.
     sent: VecDeque<AppendPart<C>>,
     up: Open,
-    down: PipeReceiver,
+    down: FrameRx,
     is_over: bool,
 }
 
@@ -266,7 +266,7 @@ where
     C: Types,
     S: Stream<Item = AppendEntriesRequest<C>> + Unpin,
 {
-    /// Sends requests while the window has room.
+    /// Sends requests while the window has capacity.
     fn feed(&mut self, cx: &mut Context<'_>) -> Result<(), RPCError<C>> {
         while self.sent.len() < WINDOW_MAX {
             if let Some(mut part) = self.parts.pop_front() {

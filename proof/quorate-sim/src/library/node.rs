@@ -41,7 +41,7 @@ pub struct Pace(Arc<AtomicU64>);
 
 /// Marks the error of a node whose disk lost data undetectably. No log can detect this on its own, but the node would
 /// break its promises. The observer, which knows what was lost, switches it off.
-pub const UNTOLD: &str = "forgotten without a trace";
+pub const UNDETECTED: &str = "forgotten without a trace";
 
 /// The pace of a disk that hangs.
 const HANGS: u64 = u64::MAX;
@@ -89,7 +89,7 @@ impl Pace {
 }
 
 /// Interval at which a log-only node asks what it may purge.
-const HELD_INTERVAL: Duration = Duration::from_millis(200);
+const WATERMARK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The result of a start.
 pub enum Booted<C: Types> {
@@ -125,13 +125,13 @@ pub type Outcome<C> = Arc<Mutex<Booted<C>>>;
 /// Starts a node in a task of its own.
 pub fn start<C: Types>(boot: Boot<C>) -> Outcome<C> {
     let outcome: Outcome<C> = Arc::new(Mutex::new(Booted::Starting));
-    let told = outcome.clone();
+    let reported = outcome.clone();
     world::spawn_on(boot.id, async move {
         let booted = match open(boot).await {
             Ok(raft) => Booted::Up(raft),
             Err(why) => Booted::Refused(why),
         };
-        *told.lock().unwrap_or_else(PoisonError::into_inner) = booted;
+        *reported.lock().unwrap_or_else(PoisonError::into_inner) = booted;
     });
     outcome
 }
@@ -190,10 +190,10 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
     let store = WatchedLog { node: id, log, saves_commit, watch: watch.clone(), pending: Arc::default() };
     let factory = Factory { id, net: net.clone(), snapshots: snapshots.clone(), watch: watch.clone() };
     let raft = quorate::Raft::build(id, config, factory, store, machine).await.map_err(|e| e.to_string())?;
-    raft.runtime_config().voter_attributes(keeps.standings());
+    raft.runtime_config().voter_attributes(keeps.attributes());
     raft.run();
     if is_log_only {
-        world::spawn(ask_what_is_held(id, raft.clone(), net.clone()));
+        world::spawn(poll_watermark(id, raft.clone(), net.clone()));
     }
     let server = Server { id, raft: raft.clone(), read, shared, state, is_log_only, snapshots, watch, power };
     net.connect(id, server);
@@ -201,13 +201,13 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
 }
 
 /// Asks the leader now and then which entries all voters with a state hold.
-async fn ask_what_is_held<C: Types>(id: u64, raft: Raft<C>, net: Net<C>) {
+async fn poll_watermark<C: Types>(id: u64, raft: Raft<C>, net: Net<C>) {
     loop {
-        SimRuntime::sleep(HELD_INTERVAL).await;
+        SimRuntime::sleep(WATERMARK_INTERVAL).await;
         let leader = raft.metrics().borrow_watched().current_leader.filter(|leader| *leader != id);
         let Some(leader) = leader else { continue };
-        let question = frames::seal(Kind::Held, &[]);
-        let Ok(answer) = net.call(id, leader, question, HELD_INTERVAL).await else { continue };
+        let question = frames::seal(Kind::Watermark, &[]);
+        let Ok(answer) = net.call(id, leader, question, WATERMARK_INTERVAL).await else { continue };
         let Some((Kind::Answer, message)) = frames::open(&answer) else { continue };
         if let Ok(Some((vote, end))) = codec::read_value(&message) {
             raft.set_purge_watermark(&PurgeWatermark { vote, end });
@@ -261,8 +261,8 @@ async fn check<C: Types>(
     let has: BTreeMap<_, _> =
         entries.into_iter().map(|entry| (entry.log_id.index, entry.log_id.clone())).collect();
     match watch.started(id, vote.as_ref(), &has, purged) {
-        Some(lost) if lost.is_untold(damage) => {
-            Err(std::io::Error::other(format!("{UNTOLD}: {}", lost.text)))
+        Some(lost) if lost.is_undetectable(damage) => {
+            Err(std::io::Error::other(format!("{UNDETECTED}: {}", lost.text)))
         }
         Some(lost) => {
             watch.violated(lost.text);

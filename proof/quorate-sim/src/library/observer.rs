@@ -147,7 +147,7 @@ pub struct Lost {
 impl Lost {
     /// Whether a disk with such damage may lose this data undetectably. That is the latest data, or, if the disk lost
     /// or misdirected writes, any data.
-    pub fn is_untold(&self, damage: Damage) -> bool {
+    pub fn is_undetectable(&self, damage: Damage) -> bool {
         match damage {
             Damage::None => false,
             Damage::Rotten => self.is_tail,
@@ -214,12 +214,12 @@ impl<C: Types> Observer<C> {
         self.committed_log.insert(log_id.index, Committed { log_id, hash, command, by });
     }
 
-    /// I13: a write that a client was told is not made must never be applied.
+    /// I13: a write that was reported as not made must never be applied.
     fn tells(&mut self, command: u64, news: impl FnOnce(&mut Asked)) {
         let asked = self.commands.entry(command).or_default();
         news(asked);
         if !asked.is_sound() {
-            self.note(|| "I13: a client was told that a write was not made, but it was".to_owned());
+            self.note(|| "I13: a client was notified that a write was not made, but it was".to_owned());
         }
     }
 
@@ -434,8 +434,8 @@ impl<C: Types> Watch<C> {
         observer.added.purges(node, upto);
         let snapshot = observer.snapshots.get(&node).copied().unwrap_or_default();
         // A log that ended before the application's state starts over after that state.
-        let begins_anew = observer.restored.get(&node) == Some(&(upto + 1));
-        if upto >= snapshot && !begins_anew {
+        let restarts = observer.restored.get(&node) == Some(&(upto + 1));
+        if upto >= snapshot && !restarts {
             let text =
                 format!("I11: node {node} purges up to {upto}, but its snapshot ends before {snapshot}");
             observer.note(|| text);
@@ -486,7 +486,7 @@ impl<C: Types> Watch<C> {
         *covered = last.index.max(*covered);
         observer.snapshots.insert(node, last.index + 1);
         if observer.committed_log.get(&last.index).is_none_or(|committed_log| committed_log.log_id != *last) {
-            let text = format!("I17: node {node} installs a snapshot of {last}, which nobody applied");
+            let text = format!("I17: node {node} installs a snapshot of {last}, which no node applied");
             observer.violation.get_or_insert(text);
         }
     }
@@ -599,11 +599,11 @@ impl<C: Types> Watch<C> {
         {
             None => {
                 observer
-                    .note(|| format!("I13: a client is told that {log_id} is done, but nobody applied it"));
+                    .note(|| format!("I13: {log_id} is acknowledged to a client, but no node applied it"));
             }
             Some(committed_log) if committed_log.command != Some(command) => {
                 observer
-                    .note(|| format!("I13: a client is told that {log_id} is done, but it is not its write"));
+                    .note(|| format!("I13: {log_id} is acknowledged to a client, but it is not its write"));
             }
             Some(_) => {}
         }
@@ -616,7 +616,7 @@ impl<C: Types> Watch<C> {
         self.lock().seen
     }
 
-    /// I14: a read that began with `floor` will wait for the entries below `end`. Nobody has seen those yet: the reads
+    /// I14: a read that began with `floor` will wait for the entries below `end`. No client has seen those yet: the reads
     /// of a new leader wait for an entry of its own, which may never be committed.
     pub fn awaits(&self, node: u64, floor: u64, end: u64) {
         if end < floor {

@@ -148,12 +148,12 @@ impl<C: Types> Swarm<C> {
         // Longer than a write takes, but not much: the client may ask a node whose disk hangs.
         client.habits.timeout = Duration::from_millis(4 * self.cluster.config.election_timeout_max);
         client.nodes = nodes.into_iter().collect();
-        let (told, heard) = mpsc::channel();
+        let (notify, heard) = mpsc::channel();
         world::spawn(async move {
             while !client.write(0).await {
                 SimRuntime::sleep(Duration::from_millis(20)).await;
             }
-            let _ = told.send(());
+            let _ = notify.send(());
         });
         heard
     }
@@ -233,7 +233,7 @@ impl<C: Types> Swarm<C> {
             return;
         }
         let before = self.cluster.history.calls().done;
-        let (told, heard) = mpsc::channel();
+        let (notify, heard) = mpsc::channel();
         let mut client = self.client(JUDGE + 1);
         world::spawn(async move {
             let counter = loop {
@@ -242,7 +242,7 @@ impl<C: Types> Swarm<C> {
                     None => SimRuntime::sleep(Duration::from_millis(20)).await,
                 }
             };
-            let _ = told.send(counter.unwrap_or(0));
+            let _ = notify.send(counter.unwrap_or(0));
         });
         let mut counter = None;
         for _ in 0..COUNTER_WAITS_MAX {
@@ -252,7 +252,7 @@ impl<C: Types> Swarm<C> {
                 break;
             }
         }
-        let Some(counter) = counter else { panic!("I18: nobody answers a read after the faults ended") };
+        let Some(counter) = counter else { panic!("I18: no node answers a read after the faults ended") };
         let Calls { done, open } = self.cluster.history.calls();
         let is_exact = (before..=done + open).contains(&counter);
         assert!(is_exact, "I21: the counter is {counter} after {done} calls, and {open} of unknown outcome");

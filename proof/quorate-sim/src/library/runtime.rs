@@ -415,7 +415,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a deadlock")]
-    fn a_deadlock_is_told() {
+    fn a_deadlock_is_reported() {
         SimRuntime::new(1).block_on(std::future::pending::<()>());
     }
 }

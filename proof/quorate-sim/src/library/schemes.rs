@@ -19,7 +19,7 @@ pub(super) struct Stranded {
     /// The number of committed entries when it was cut off.
     committed: u64,
     steps: u64,
-    /// The index up to which the others were told to purge their logs, so that the leader will need a snapshot.
+    /// The index up to which the others were asked to purge their logs, so that the leader will need a snapshot.
     compacted: Option<u64>,
 }
 
@@ -34,7 +34,7 @@ impl<C: Types> Swarm<C> {
             self.estrange(id, &others);
         }
         let deaf_ns = self.rng.below(DEAF_NS_MAX);
-        self.cluster.say(Some(id), || format!("{id} hears nobody, and is cut off in {deaf_ns} ns"));
+        self.cluster.say(Some(id), || format!("{id} hears no node, and is cut off in {deaf_ns} ns"));
         others.iter().for_each(|other| self.cluster.net.cut(*other, id));
         self.cluster.run_for(deaf_ns);
         others.iter().for_each(|other| self.cluster.net.cut(id, *other));

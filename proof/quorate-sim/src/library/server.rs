@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use crate::library::frames::Kind;
-use crate::library::net::{Broken, Net, Pipe, PipeReceiver};
+use crate::library::net::{Broken, Channel, FrameRx, Net};
 use crate::library::observer::Watch;
 use crate::library::types::{Raft, Shared, Snapshots, Types};
 use crate::library::watched::WatchedState;
@@ -130,14 +130,14 @@ impl<C: Types> Server<C> {
                 written(&raft.handle_transfer_leader(request).await.map_err(|_| Broken::Reset)?)
             }
             Kind::Client => client::answer(self, message).await,
-            Kind::Held => written(&raft.purge_watermark().map(|held| (held.vote, held.end))),
+            Kind::Watermark => written(&raft.purge_watermark().map(|mark| (mark.vote, mark.end))),
             Kind::Snapshot | Kind::Answer => Err(Broken::Reset),
         }
     }
 }
 
 /// Serves one connection; its first frame determines the purpose.
-pub async fn serve<C: Types>(net: Net<C>, server: Arc<Server<C>>, mut up: PipeReceiver, down: Arc<Pipe>) {
+pub async fn serve<C: Types>(net: Net<C>, server: Arc<Server<C>>, mut up: FrameRx, down: Arc<Channel>) {
     let Some(Ok(first)) = up.recv().await else { return down.close() };
     let served = match frames::open(&first) {
         Some((Kind::Append, message)) => appends(&net, &server, message, up, &down).await,
@@ -155,8 +155,8 @@ async fn appends<C: Types>(
     net: &Net<C>,
     server: &Server<C>,
     first: Bytes,
-    up: PipeReceiver,
-    down: &Arc<Pipe>,
+    up: FrameRx,
+    down: &Arc<Channel>,
 ) -> Result<(), Broken> {
     let first = codec::read_append::<C>(&first).map_err(unreadable)?;
     let rest = stream::unfold(up, |mut up| async move {
@@ -178,8 +178,8 @@ async fn receive<C: Types>(
     net: &Net<C>,
     server: &Server<C>,
     head: &[u8],
-    mut up: PipeReceiver,
-    down: &Arc<Pipe>,
+    mut up: FrameRx,
+    down: &Arc<Channel>,
 ) -> Result<(), Broken> {
     let head = codec::read_snapshot_part::<C>(head).map_err(unreadable)?;
     let SnapshotPart::Head { vote, meta, length, checksum } = head else { return Err(Broken::Reset) };

@@ -88,7 +88,7 @@ impl Keeps {
     }
 
     /// What is expected of each node.
-    pub fn standings(&self) -> impl Iterator<Item = (u64, VoterAttributes)> {
+    pub fn attributes(&self) -> impl Iterator<Item = (u64, VoterAttributes)> {
         let priority = |node: u64| (self.preferred >> (node % 64) & 1) as u32;
         (1..64).map(move |node| {
             (node, VoterAttributes { log_only: self.is_log_only(node), priority: priority(node) })

@@ -269,11 +269,11 @@ impl<C: Types> Swarm<C> {
             }
         }
         if self.rng.chance(faults.disk_full, 1000) {
-            let (id, room) = (self.any(), self.rng.below(200_000));
+            let (id, space) = (self.any(), self.rng.below(200_000));
             if self.is_done(Act::DiskFull) {
                 self.full_disks += 1;
-                self.cluster.machine(id).disk.set_capacity(Some(room));
-                self.cluster.say(Some(id), || format!("{id} has a disk of {room} bytes"));
+                self.cluster.machine(id).disk.set_capacity(Some(space));
+                self.cluster.say(Some(id), || format!("{id} has a disk of {space} bytes"));
             }
         }
         if self.rng.chance(faults.disk_slow, 1000) {
@@ -477,10 +477,10 @@ impl<C: Types> Swarm<C> {
             && let Some(raft) = self.cluster.raft(leader)
         {
             self.cluster.say(Some(leader), || format!("{leader} is asked to change members: {change:?}"));
-            let under_way = self.changes.clone();
+            let in_flight = self.changes.clone();
             world::spawn_on(leader, async move {
                 let _ = raft.change_membership(change, retain).await;
-                drop(under_way);
+                drop(in_flight);
             });
         }
     }
@@ -504,7 +504,7 @@ impl<C: Types> Swarm<C> {
             return;
         }
         self.cluster.say(Some(leader), || format!("{leader} is asked for the voters {rule}"));
-        let under_way = self.changes.clone();
+        let in_flight = self.changes.clone();
         world::spawn_on(leader, async move {
             if directly {
                 // In a single entry. Refused, unless the quorums of both memberships intersect.
@@ -517,7 +517,7 @@ impl<C: Types> Swarm<C> {
                 let request = ChangeMembershipRequest::new(ChangeMembers::AddNodes(nodes), retain);
                 let _ = raft.change_membership_with_payload(request.with_rule(rule)).await;
             }
-            drop(under_way);
+            drop(in_flight);
         });
     }
 
@@ -558,7 +558,7 @@ impl<C: Types> Swarm<C> {
             damages: self.damages,
             wiped: self.cluster.retired,
             refused: self.cluster.refused,
-            untold: self.cluster.untold,
+            undetected: self.cluster.undetected,
             probes: seen.probes,
             keys: self.keys,
             undecided: self.undecided,

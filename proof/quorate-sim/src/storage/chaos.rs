@@ -386,8 +386,8 @@ impl Chaos {
 
     /// Commits more entries, and applies them as read from the log.
     fn apply(&mut self) -> io::Result<()> {
-        let room = self.model.safe_next().saturating_sub(self.commit);
-        let upto = self.commit + self.rng.below(room + 1);
+        let uncommitted = self.model.safe_next().saturating_sub(self.commit);
+        let upto = self.commit + self.rng.below(uncommitted + 1);
         self.commit_to(upto);
         if self.rng.chance(2, 3) {
             self.mark(upto)?;

@@ -72,8 +72,8 @@ impl Chaos {
                 self.tally.full_disks += 1;
                 self.say(|| "the capacity of the disk changes".to_owned());
                 let used: usize = self.files().into_iter().map(|(_, len)| len as usize).sum();
-                let room = self.rng.below(70_000);
-                self.disk.set_capacity(self.rng.chance(2, 3).then_some(used as u64 + room));
+                let space = self.rng.below(70_000);
+                self.disk.set_capacity(self.rng.chance(2, 3).then_some(used as u64 + space));
             }
             Class::Rotten if self.rng.chance(1, 4) => self.damage(),
             Class::Rotten => {}

@@ -62,7 +62,7 @@ impl Ledger {
         }
     }
 
-    /// Notes that the writes up to a position are durable. Returns the number of new ones.
+    /// Records that the writes up to a position are durable. Returns the number of new ones.
     pub fn durable(&mut self, position: Position) -> u64 {
         let count = self.staged.iter().take_while(|(staged, _)| *staged <= position).count();
         self.staged.drain(..count).for_each(|(_, write)| self.durable.apply(&write));
@@ -81,7 +81,7 @@ impl Ledger {
         self.commits.values_mut().for_each(|commits| _ = commits.drain(..commits.len() - 1));
     }
 
-    /// Notes a snapshot. If its save has failed, the one before may still be there.
+    /// Records a snapshot. If its save has failed, the one before may still be there.
     pub fn saved(&mut self, key: u64, snapshot: Bytes, is_durable: bool) {
         let snapshots = self.snapshots.entry(key).or_insert_with(|| vec![None]);
         if is_durable {

@@ -161,12 +161,12 @@ impl History<'_> {
             Answer::Response(_) => {
                 assert!(
                     wish.applied.is_some(),
-                    "I21: a client is told that a request is done, but it was not applied"
+                    "I21: a client is notified that a request is done, but it was not applied"
                 );
                 (wish.request, wish.is_answered) = (None, true);
             }
             Answer::Expired(index) => {
-                assert!(self.is_small, "I21: a request expired although the table had room");
+                assert!(self.is_small, "I21: a request expired although the table had capacity");
                 if request.expired(index) {
                     assert_eq!(
                         wish.applied, None,

@@ -2,7 +2,7 @@
 //!
 //! After a damaged header, the scan searches for the next record. That is safe, because the checksum of a header covers the id of the
 //! log and the offset of the record. The changes of all groups are numbered consecutively, as entries of the underlying log. So a jump
-//! of that number shows each loss before the last readable change, also that of whole segments. A loss after it is told from a torn
+//! of that number shows each loss before the last readable change, even of whole segments. A loss after it is distinguished from a torn
 //! write by the rules of [`crate::recover`].
 
 use super::groups::SalvagedGroups;

@@ -298,9 +298,9 @@ fn tear(content: &mut Vec<u8>, changes: &[DataChange], sector: usize, rng: &mut 
                 let (mut at, mut rest) = (*at, &**bytes);
                 while !rest.is_empty() {
                     let number = at.checked_div(sector).unwrap_or(0);
-                    let room = number.saturating_add(1).saturating_mul(sector).saturating_sub(at);
+                    let sector_rest = number.saturating_add(1).saturating_mul(sector).saturating_sub(at);
                     let (piece, after) =
-                        rest.split_at(rest.len().min(usize::try_from(room).unwrap_or(rest.len())));
+                        rest.split_at(rest.len().min(usize::try_from(sector_rest).unwrap_or(rest.len())));
                     let stop = stopped.entry(number).or_insert(false);
                     *stop = *stop || mood == 0 || (mood > 1 && rng.below(2) == 0);
                     if !*stop {

@@ -45,7 +45,7 @@ struct SimulatedFile {
 
 impl std::fmt::Debug for SimulatedFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OnDisk").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("SimulatedFile").field("node", &self.node).finish_non_exhaustive()
     }
 }
 

@@ -122,7 +122,7 @@ impl<C: RaftTypeConfig> LogContent<C> {
 pub(super) struct StoreContent<C: RaftTypeConfig> {
     vote: Option<VoteOf<C>>,
     committed: Option<LogIdOf<C>>,
-    pub(super) held: LogContent<C>,
+    pub(super) content: LogContent<C>,
 }
 
 impl<C: RaftTypeConfig> StoreContent<C> {
@@ -137,19 +137,19 @@ impl<C: RaftTypeConfig> StoreContent<C> {
         let committed = store.read_committed().await.map_err(failed("what is committed"))?;
         let state = store.get_log_state().await.map_err(failed("the state of the log"))?;
         let entries = reader.try_get_log_entries(..).await.map_err(failed("the entries"))?;
-        let held = LogContent { purged: state.last_purged_log_id, entries: texts::<C>(&entries) };
-        let first = held.purged.next_index();
-        for ((id, _), index) in held.entries.iter().zip(first..) {
+        let content = LogContent { purged: state.last_purged_log_id, entries: texts::<C>(&entries) };
+        let first = content.purged.next_index();
+        for ((id, _), index) in content.entries.iter().zip(first..) {
             if id.index != index {
                 return Err(format!("there is a hole: index {index} is due in the log, and there is {id}"));
             }
         }
-        let last = held.entries.last().map(|(id, _)| id.clone()).or(held.purged.clone());
+        let last = content.entries.last().map(|(id, _)| id.clone()).or(content.purged.clone());
         if last != state.last_log_id {
             let (says, is) = (shown(&state.last_log_id), shown(&last));
             return Err(format!("the log says that it ends with {says}, and it ends with {is}"));
         }
-        Ok(Self { vote, committed, held })
+        Ok(Self { vote, committed, content })
     }
 
     /// Errors unless this still contains what was `read` before. The committed log id may be lost, and purged entries may
@@ -158,13 +158,13 @@ impl<C: RaftTypeConfig> StoreContent<C> {
         if self.vote != read.vote {
             return Err(format!("the vote was {}, and is now {}", shown(&read.vote), shown(&self.vote)));
         }
-        let first = self.held.purged.next_index().max(read.held.purged.next_index());
-        let since = |held: &LogContent<C>| {
-            let entries = held.entries.iter().filter(|(id, _)| id.index >= first);
+        let first = self.content.purged.next_index().max(read.content.purged.next_index());
+        let since = |content: &LogContent<C>| {
+            let entries = content.entries.iter().filter(|(id, _)| id.index >= first);
             entries.cloned().collect::<Vec<_>>()
         };
-        if since(&self.held) != since(&read.held) {
-            return Err(format!("the log had {}, and has now {}", read.held.show(), self.held.show()));
+        if since(&self.content) != since(&read.content) {
+            return Err(format!("the log had {}, and has now {}", read.content.show(), self.content.show()));
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl<C: RaftTypeConfig> WrittenEntries<C> {
     }
 
     /// The content of the log when every purge is durable.
-    fn held(&self) -> LogContent<C> {
+    fn content(&self) -> LogContent<C> {
         let purged = self.purges.last().or(self.floor.as_ref()).cloned();
         self.purged_to(&purged).unwrap_or(LogContent { purged, entries: Vec::new() })
     }
@@ -274,7 +274,7 @@ where
         Self::since(StoreContent {
             vote: None,
             committed: None,
-            held: LogContent { purged: None, entries: Vec::new() },
+            content: LogContent { purged: None, entries: Vec::new() },
         })
     }
 
@@ -284,9 +284,9 @@ where
             votes: Versions::new(found.vote),
             committed: Versions::new(found.committed),
             logs: Versions::new(WrittenEntries {
-                floor: found.held.purged,
+                floor: found.content.purged,
                 purges: Vec::new(),
-                entries: found.held.entries,
+                entries: found.content.entries,
             }),
             appends: Vec::new(),
         }
@@ -390,20 +390,21 @@ where
             return Err(format!("what is committed: {} was never saved", shown(&found.committed)));
         }
         let logs = self.logs.possible(now);
-        let purged = &found.held.purged;
-        let held: Vec<_> = logs.iter().map(|version| version.value.purged_to(purged)).collect();
-        let is_there = held.iter().flatten().any(|held| *held == found.held);
+        let purged = &found.content.purged;
+        let content: Vec<_> = logs.iter().map(|version| version.value.purged_to(purged)).collect();
+        let is_there = content.iter().flatten().any(|content| *content == found.content);
         let is_between =
             |(before, after): (&Option<LogContent<C>>, &Option<LogContent<C>>)| match (before, after) {
-                (Some(before), Some(after)) => found.held.is_between(before, after),
+                (Some(before), Some(after)) => found.content.is_between(before, after),
                 _ => false,
             };
-        if is_there || held.iter().zip(held.iter().skip(1)).any(is_between) {
+        if is_there || content.iter().zip(content.iter().skip(1)).any(is_between) {
             return Ok(());
         }
-        let asked = logs.iter().map(|version| version.value.held().show()).collect::<Vec<_>>().join(", or ");
+        let asked =
+            logs.iter().map(|version| version.value.content().show()).collect::<Vec<_>>().join(", or ");
         let longest = logs.iter().map(|version| &version.value.entries).max_by_key(|entries| entries.len());
-        Err(format!("the log: {asked} is due, the store has {}", found.held.show_beside(longest)))
+        Err(format!("the log: {asked} is due, the store has {}", found.content.show_beside(longest)))
     }
 }
 

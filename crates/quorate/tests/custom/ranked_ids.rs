@@ -14,18 +14,18 @@ use crate::thin::Thin;
 /// A node id with a rank: nodes with a higher rank are preferred as leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Seat {
+pub struct RankedId {
     pub number: u64,
     pub rank: u8,
 }
 
-impl Seat {
+impl RankedId {
     pub fn of(number: u64) -> Self {
         Self { number, rank: u8::from(number.is_multiple_of(2)) }
     }
 }
 
-impl fmt::Display for Seat {
+impl fmt::Display for RankedId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.number, self.rank)
     }
@@ -68,7 +68,7 @@ impl RaftTerm for Epoch {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Chair {
     epoch: Epoch,
-    seat: Seat,
+    node: RankedId,
 }
 
 /// The part of the leader id in a log id. It is unique for each epoch and rank.
@@ -81,7 +81,7 @@ pub struct Reign {
 
 impl fmt::Display for Chair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.seat, self.epoch)
+        write!(f, "{}@{}", self.node, self.epoch)
     }
 }
 
@@ -94,7 +94,7 @@ impl fmt::Display for Reign {
 impl PartialOrd for Chair {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         match self.to_committed().cmp(&other.to_committed()) {
-            Ordering::Equal if self.seat != other.seat => None,
+            Ordering::Equal if self.node != other.node => None,
             order => Some(order),
         }
     }
@@ -114,35 +114,35 @@ impl PartialOrd<Reign> for Chair {
 
 impl RaftLeaderId for Chair {
     type Term = Epoch;
-    type NodeId = Seat;
+    type NodeId = RankedId;
     type Committed = Reign;
 
-    fn new(term: Epoch, node_id: Seat) -> Self {
-        Self { epoch: term, seat: node_id }
+    fn new(term: Epoch, node_id: RankedId) -> Self {
+        Self { epoch: term, node: node_id }
     }
 
     fn term(&self) -> Epoch {
         self.epoch
     }
 
-    fn node_id(&self) -> &Seat {
-        &self.seat
+    fn node_id(&self) -> &RankedId {
+        &self.node
     }
 
     fn to_committed(&self) -> Reign {
-        Reign { epoch: self.epoch, rank: self.seat.rank }
+        Reign { epoch: self.epoch, rank: self.node.rank }
     }
 }
 
 quorate::declare_raft_types!(
-    pub Seated: D = u64, R = u64, NodeId = Seat, Node = (), Term = Epoch, LeaderId = Chair, AsyncRuntime = Thin
+    pub Ranked: D = u64, R = u64, NodeId = RankedId, Node = (), Term = Epoch, LeaderId = Chair, AsyncRuntime = Thin
 );
 
-impl Kind for Seated {
+impl Kind for Ranked {
     type Image = u64;
 
-    fn id(number: u64) -> Seat {
-        Seat::of(number)
+    fn id(number: u64) -> RankedId {
+        RankedId::of(number)
     }
 
     fn node(_number: u64) {}
@@ -181,13 +181,13 @@ impl Kind for Seated {
 
 #[tokio::test(start_paused = true)]
 async fn leaders_by_epoch_and_rank() {
-    live::<Seated>().await;
+    live::<Ranked>().await;
 }
 
-/// Nodes of both ranks lead in turn over several ages, so that every order of epoch, rank and seat occurs.
+/// Nodes of both ranks lead in turn over several ages, so that every order of epoch, rank and node id occurs.
 #[tokio::test(start_paused = true)]
 async fn leaders_by_epoch_and_rank_take_turns() {
-    let mut cluster = Cluster::<Seated>::new(config());
+    let mut cluster = Cluster::<Ranked>::new(config());
     let mut leader = cluster.found([1, 2, 3, 4, 5]).await;
     let mut sum = 0;
     for number in [2, 3, 4, 5, 1, 2, 4] {
@@ -195,7 +195,7 @@ async fn leaders_by_epoch_and_rank_take_turns() {
         leader.client_write(1).await.unwrap();
         let before = leader.metrics().borrow_watched().current_term;
         if cluster.number_of(&leader) != number {
-            leader.trigger().transfer_leader(Seat::of(number)).await.unwrap();
+            leader.trigger().transfer_leader(RankedId::of(number)).await.unwrap();
             let heir = cluster.nodes[&number].wait(quorate_kit::WAIT_MAX);
             heir.state(quorate::ServerState::Leader, "leads").await.unwrap();
         }

@@ -113,7 +113,7 @@ async fn a_stream_is_answered_in_order_each_when_durable_and_ends_at_the_first_e
     let mut answers = Box::pin(node.stream_append(stream::iter(requests)));
     let early = tokio::time::timeout(LONG, answers.next()).await;
     assert!(early.is_err(), "nothing is durable yet");
-    assert!(last_log(&node) >= Some(5), "but it is under way");
+    assert!(last_log(&node) >= Some(5), "but it is in flight");
     log.release();
     assert_eq!(soon(answers.next()).await.unwrap().unwrap(), Ok(Some(id(3, 9, 2))));
     assert_eq!(soon(answers.next()).await.unwrap().unwrap(), Ok(Some(id(3, 9, 5))));
