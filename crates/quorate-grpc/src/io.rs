@@ -86,10 +86,9 @@ pub trait Connector: Send + Sync + 'static {
     /// [`InvalidData`](io::ErrorKind::InvalidData), as described at [`Connection`].
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>>;
 
-    /// Whether the connections are simulated. Then they must not depend on the real clock.
-    #[doc(hidden)]
-    fn is_simulated(&self) -> bool {
-        false
+    /// How long HTTP/2 ignores late frames of a stream that this end has reset. `None` is the default of `h2`.
+    fn reset_stream_duration(&self) -> Option<Duration> {
+        None
     }
 }
 
@@ -131,14 +130,14 @@ where
     let mut attempts = FuturesUnordered::new();
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     loop {
-        let patience = match addresses.next() {
+        let wait_max = match addresses.next() {
             Some(address) => {
                 attempts.push(connect(address));
                 NEXT_ADDRESS_AFTER
             }
             None => Duration::MAX,
         };
-        match timeout(patience, attempts.next()).await {
+        match timeout(wait_max, attempts.next()).await {
             Ok(Some(Ok(connected))) => return Ok(connected),
             Ok(Some(Err(error))) => failure = error,
             Ok(None) => return Err(failure),

@@ -32,7 +32,7 @@ use crate::wire;
 /// Maximum unread data in flight on a stream, in bytes.
 pub(crate) const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
 /// Maximum unread data in flight on a connection, in bytes. Several times that of a stream, so that a stream that is
-/// not read leaves room for others.
+/// not read leaves capacity for others.
 pub(crate) const CONNECTION_WINDOW: u32 = WINDOW_MAX as u32;
 
 /// How long after the sender's timeout the receiver drops a request.
@@ -408,9 +408,8 @@ pub(crate) async fn connect_channel(
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
-    if inner.connector.is_simulated() {
-        // `h2` measures this on the real clock, and answers a late response differently afterwards.
-        endpoint = endpoint.http2_reset_stream_duration(Duration::MAX);
+    if let Some(duration) = inner.connector.reset_stream_duration() {
+        endpoint = endpoint.http2_reset_stream_duration(duration);
     }
     let made = endpoint.connect_with_connector(Once(Some(connection))).await;
     let channel = made.map_err(|error| failed(error.to_string()))?;

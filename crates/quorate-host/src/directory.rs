@@ -1,4 +1,4 @@
-//! A folder of a site, for a log or for snapshots.
+//! A folder of a host, for a log or for snapshots.
 
 use std::io;
 use std::path::Path;
@@ -14,7 +14,7 @@ use super::locked::FileLock;
 /// Locks the whole folder. It has the same name in a [`DiskDirectory`].
 const LOCK_FILE: &str = "LOCK";
 
-/// A folder of a site, with the files of a log or with snapshots.
+/// A folder of a host, with the files of a log or with snapshots.
 #[derive(Debug, Clone)]
 pub struct HostDirectory {
     host: Host,
@@ -34,7 +34,7 @@ impl HostDirectory {
             fs::sync_parent(path)?;
         }
         let host = Host::default();
-        let real = (!host.is_simulated()).then(|| DiskDirectory::open(path)).transpose()?;
+        let real = host.native_path(path).map(DiskDirectory::open).transpose()?;
         Ok(Self { host, path: path.into(), handle: File::open(path)?, real })
     }
 
@@ -134,7 +134,7 @@ mod tests {
             let Opened { log, mut writer, .. } =
                 quorate_log::open(HostDirectory::open("/log").unwrap(), options).unwrap();
             let mut index = 0;
-            let mut room_after = |mib, bytes| {
+            let mut available_after = |mib, bytes| {
                 set_mib(mib);
                 let mut batch = EntryBatch::new();
                 index += 1;
@@ -143,11 +143,11 @@ mod tests {
                 writer.step().unwrap();
                 log.available_bytes() >> 20
             };
-            assert!(room_after(500, 100) > 500);
-            assert!(room_after(500, 128 * 1024) < 500);
+            assert!(available_after(500, 100) > 500);
+            assert!(available_after(500, 128 * 1024) < 500);
             World::pass(Duration::from_millis(120)).await;
-            assert!(room_after(50, 100) < 50);
-            assert!(room_after(5, 100) < 5);
+            assert!(available_after(50, 100) < 50);
+            assert!(available_after(5, 100) < 5);
         });
     }
 }

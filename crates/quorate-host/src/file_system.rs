@@ -33,7 +33,7 @@ pub fn warn_of(dir: &Path) {
     }
 }
 
-/// Makes btrfs write the files of a data directory in place, so that the node can use the room that it reserves in them when
+/// Makes btrfs write the files of a data directory in place, so that the node can use the space that it reserves in them when
 /// the disk is full. Later files and folders inherit this.
 #[cfg(target_os = "linux")]
 pub fn write_in_place(dir: &Path) {
@@ -64,9 +64,7 @@ fn switch_off_copying(dir: &Path) -> rustix::io::Result<()> {
 /// The type of the file system of a directory, as a magic number of `statfs(2)`. A simulated disk has none.
 #[cfg(target_os = "linux")]
 fn kind(dir: &Path) -> Option<u32> {
-    if Host::default().is_simulated() {
-        return None;
-    }
+    let dir = Host::default().native_path(dir)?;
     // The type of the number differs between architectures, but the lower 32 bits do not.
     rustix::fs::statfs(dir).ok().map(|found| found.f_type as u32)
 }

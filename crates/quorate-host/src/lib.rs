@@ -1,9 +1,13 @@
-//! What a machine gives to a node: disk, network, calendar, random numbers and threads.
+//! The host of a node: files, network, clocks, random numbers and threads, real or simulated.
 //!
-//! All of it comes from the machine on which the calling code runs, as the time comes from the calling runtime. That is
-//! this machine, except in a process of a simulated world.
+//! [`Host::default`] is the host on which the calling code runs, as the time is that of the calling runtime. That is this machine,
+//! except in a process of a simulated world.
+//!
+//! Code cannot ask whether its host is simulated, because a simulation proves only the code that it runs. A host may lack two things,
+//! though: [threads](Host::has_threads), and [files that other libraries can open](Host::native_path).
 #![forbid(unsafe_code)]
 
+mod clients;
 pub mod clock;
 mod directory;
 pub mod file_system;
@@ -16,11 +20,13 @@ pub mod simulated;
 mod system;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
 use futures_util::stream::BoxStream;
+use hyper::Uri;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 pub use quorate_grpc::Duplex;
@@ -28,6 +34,7 @@ use quorate_grpc::{Connector, Incoming};
 pub use quorate_log::StoredFile;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+pub use self::clients::Connecting;
 use self::clock::ClockReading;
 pub use self::directory::HostDirectory;
 pub use self::real::lacks_descriptors;
@@ -56,7 +63,7 @@ impl Default for Host {
 }
 
 impl Host {
-    /// The time of the calendar. It may jump; measure durations with Tokio's clock.
+    /// The wall clock. It may jump; measure durations with Tokio's clock.
     pub fn now(&self) -> SystemTime {
         self.0.now()
     }
@@ -100,12 +107,22 @@ impl Host {
         TokioRuntime::spawn_blocking(work).await
     }
 
-    /// Whether this is a simulated machine, whose processes have one thread.
-    pub fn is_simulated(&self) -> bool {
-        self.0.is_simulated()
+    /// Whether [`thread`](Self::thread) can start threads. Otherwise, do background work in place.
+    pub fn has_threads(&self) -> bool {
+        self.0.has_threads()
     }
 
-    /// Fails if the calling code runs on another site, whose files [`fs`] would reach.
+    /// The path by which code that calls the operating system itself reaches a file of this host. `None` if only [`fs`] reaches it.
+    pub fn native_path<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        self.0.native_path(path)
+    }
+
+    /// Whether standard error is a terminal.
+    pub fn has_terminal(&self) -> bool {
+        self.0.has_terminal()
+    }
+
+    /// Fails if the calling code runs on another host, whose files [`fs`] would reach.
     pub fn ensure_current(&self) -> io::Result<()> {
         if Arc::ptr_eq(&self.0, &Self::default().0) {
             Ok(())
@@ -114,20 +131,30 @@ impl Host {
         }
     }
 
-    /// Starts a thread. Fails on a simulated machine.
+    /// Starts a thread. Fails on a host without threads.
     pub fn thread(&self, name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        if self.is_simulated() {
+        if !self.has_threads() {
             return Err(io::Error::other("a simulated process has no threads"));
         }
         std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
     }
 
-    /// Listens on `host:port`.
+    /// Listens for members on `host:port`.
     pub async fn listen(&self, addr: &str) -> io::Result<Listener> {
         self.0.listen(addr.to_owned()).await
     }
 
-    /// Makes connections, without TLS.
+    /// Listens for clients on `host:port`.
+    pub async fn listen_for_clients(&self, addr: &str) -> io::Result<Listener> {
+        self.0.listen_for_clients(addr.to_owned()).await
+    }
+
+    /// Connects a client to a server, without TLS.
+    pub fn connect_to_server(&self, server: Uri, timeout: Duration) -> Connecting {
+        self.0.connect_to_server(server, timeout)
+    }
+
+    /// Connects to members, without TLS.
     pub fn connector(&self) -> Arc<dyn Connector> {
         self.0.connector()
     }
@@ -135,7 +162,7 @@ impl Host {
 
 impl fmt::Debug for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Site").field("is_simulated", &self.is_simulated()).finish()
+        f.debug_struct("Host").finish_non_exhaustive()
     }
 }
 

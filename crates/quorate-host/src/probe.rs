@@ -38,7 +38,7 @@ pub struct ProbedFolder {
     pub is_for_votes: bool,
 }
 
-/// The probe of one folder. Its site calls [`begin`](Self::begin) and [`sync`](Self::sync) after each [`INTERVAL`].
+/// The probe of one folder. Its host calls [`begin`](Self::begin) and [`sync`](Self::sync) after each [`INTERVAL`].
 pub(super) struct DiskProbe {
     host: Host,
     file: File,
@@ -48,7 +48,7 @@ pub(super) struct DiskProbe {
 /// The latest syncs of a probe.
 #[derive(Debug, Default)]
 struct RecentSyncs {
-    /// The uptime of the site at the begin of the running sync.
+    /// The uptime of the host at the begin of the running sync.
     running_since: Option<Duration>,
     last: Duration,
 }
@@ -95,7 +95,7 @@ fn open(folder: &Path) -> Option<File> {
 }
 
 impl DiskProbe {
-    /// Notes that a sync begins. Returns `false` if the probes have stopped.
+    /// Records that a sync begins. Returns `false` if the probes have stopped.
     pub(super) fn begin(&self) -> bool {
         self.syncs.upgrade().inspect(|syncs| lock(syncs).running_since = Some(self.host.0.uptime())).is_some()
     }

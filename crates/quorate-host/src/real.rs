@@ -1,7 +1,7 @@
-//! This machine as a site.
+//! This machine as a host.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal as _, Read, Write};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use hyper::Uri;
 use quorate_grpc::{Connector, TcpConnector, tcp_incoming};
 use quorate_log::Writer;
 use rustix::fs::{FlockOperation, flock, fstatvfs};
@@ -19,7 +20,7 @@ use tokio::net::TcpListener;
 use super::fs::{DirEntry, Metadata, OpenOptions};
 use super::probe::{self, DiskProbe};
 use super::system::{Handle, System};
-use super::{Host, HostDirectory, Listener};
+use super::{Connecting, Host, HostDirectory, Listener, clients};
 
 struct Real {
     since: Instant,
@@ -45,8 +46,16 @@ pub(super) fn host() -> Arc<dyn System> {
 }
 
 impl System for Real {
-    fn is_simulated(&self) -> bool {
-        false
+    fn has_threads(&self) -> bool {
+        true
+    }
+
+    fn has_terminal(&self) -> bool {
+        io::stderr().is_terminal()
+    }
+
+    fn native_path<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        Some(path)
     }
 
     fn now(&self) -> SystemTime {
@@ -76,6 +85,14 @@ impl System for Real {
             let listener = TcpListener::bind(addr).await?;
             Ok(Listener { address: listener.local_addr()?, incoming: tcp_incoming(listener).boxed() })
         })
+    }
+
+    fn listen_for_clients(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
+        Box::pin(async move { TcpListener::bind(addr).await.map(Listener::for_clients) })
+    }
+
+    fn connect_to_server(&self, server: Uri, timeout: Duration) -> Connecting {
+        clients::connect(server, timeout)
     }
 
     fn connector(&self) -> Arc<dyn Connector> {

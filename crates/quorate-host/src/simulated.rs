@@ -4,7 +4,7 @@
 //! it stops its timers. The world advances in rounds: each process runs until the end of the round, and then the network delivers
 //! what is due. A round takes a millisecond while packets move, and longer while nothing happens.
 //!
-//! The seed decides delays, the order of blocking work, what a power failure leaves, and the random numbers of the site and of
+//! The seed decides delays, the order of blocking work, what a power failure leaves, and the random numbers of the host and of
 //! `TokioRuntime`. So a seed repeats a run of nodes. Code that runs here must avoid what draws from the operating system: `select!`
 //! without `biased`, Tokio's own watch channel (use `quorate::watch`), the order of hash maps, and the `rand` crate.
 //!

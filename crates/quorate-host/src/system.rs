@@ -1,4 +1,4 @@
-//! The system calls of a site. This machine answers them, or a simulated one.
+//! The system calls of a host. This machine answers them, or a simulated one.
 
 use std::io;
 use std::panic::RefUnwindSafe;
@@ -7,16 +7,19 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use hyper::Uri;
 use quorate_grpc::Connector;
 use quorate_log::{StoredFile, Writer};
 
 use super::fs::{DirEntry, Metadata, OpenOptions};
 use super::probe::DiskProbe;
-use super::{HostDirectory, Listener};
+use super::{Connecting, HostDirectory, Listener};
 
 /// An operating system. Methods without a description are those of [`Host`](super::Host) and [`fs`](super::fs).
 pub(super) trait System: Send + Sync + RefUnwindSafe {
-    fn is_simulated(&self) -> bool;
+    fn has_threads(&self) -> bool;
+    fn has_terminal(&self) -> bool;
+    fn native_path<'a>(&self, path: &'a Path) -> Option<&'a Path>;
     fn now(&self) -> SystemTime;
     /// Time since a fixed moment. It never goes back, and is the same on all threads.
     fn uptime(&self) -> Duration;
@@ -31,6 +34,8 @@ pub(super) trait System: Send + Sync + RefUnwindSafe {
     fn charge_step(&self) {}
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
+    fn listen_for_clients(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
+    fn connect_to_server(&self, server: Uri, timeout: Duration) -> Connecting;
     fn connector(&self) -> Arc<dyn Connector>;
 
     fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<Arc<dyn Handle>>;

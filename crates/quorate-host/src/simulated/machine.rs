@@ -125,7 +125,7 @@ impl Machine {
         self.hardware(|hardware| hardware.step_time = time);
     }
 
-    /// Sets how far the calendar is ahead of that of the world, in milliseconds.
+    /// Sets how far the wall clock is ahead of that of the world, in milliseconds.
     pub fn set_wall_clock_offset(&self, offset_ms: i64) {
         self.hardware(|hardware| hardware.clocks.wall_offset_ms = offset_ms);
     }

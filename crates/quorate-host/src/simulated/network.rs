@@ -239,7 +239,7 @@ fn wait<T>(waker: &mut Option<Waker>, context: &Context<'_>) -> Poll<T> {
     Poll::Pending
 }
 
-fn parse(addr: &str) -> io::Result<SocketAddr> {
+pub(super) fn parse(addr: &str) -> io::Result<SocketAddr> {
     addr.parse().map_err(|_| io::Error::new(ErrorKind::NotFound, "the simulated network has no names"))
 }
 
@@ -284,8 +284,9 @@ impl Drop for Listening {
 }
 
 impl Connector for Kernel {
-    fn is_simulated(&self) -> bool {
-        true
+    fn reset_stream_duration(&self) -> Option<Duration> {
+        // `h2` measures this on the real clock, and answers a late response differently afterwards. A run would not repeat.
+        Some(Duration::MAX)
     }
 
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>> {
@@ -335,7 +336,7 @@ impl AsyncRead for Socket {
                 wait(&mut end.reader, context)
             };
         }
-        let room = buffer.remaining();
+        let available = buffer.remaining();
         while buffer.remaining() > 0
             && let Some(mut bytes) = end.inbox.pop_front()
         {
@@ -345,7 +346,7 @@ impl AsyncRead for Socket {
             }
         }
         if let Ok(other) = network.end(self.1 ^ 1) {
-            other.unread -= room - buffer.remaining();
+            other.unread -= available - buffer.remaining();
             wake(&mut other.writer);
         }
         Poll::Ready(Ok(()))

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, future, io, panic};
 
 use futures_util::future::BoxFuture;
+use hyper::Uri;
 use quorate::impls::TokioRuntime;
 use quorate_grpc::Connector;
 use quorate_log::Writer;
@@ -24,7 +25,7 @@ use super::{ROUND_MIN, SharedWorld, WorldState, network};
 use crate::fs::{DirEntry, Metadata, OpenOptions};
 use crate::probe::{self, DiskProbe};
 use crate::system::{Handle, System};
-use crate::{HostDirectory, Listener};
+use crate::{Connecting, HostDirectory, Listener};
 
 /// Interval between checks whether a disk still hangs.
 const HANG_INTERVAL: Duration = Duration::from_millis(50);
@@ -126,7 +127,7 @@ impl Process {
         self.is_alive() && !self.is_halted.load(Ordering::Relaxed)
     }
 
-    /// Runs a function at once, with the site and the clock of this process.
+    /// Runs a function at once, with the host and the clock of this process.
     pub fn with<T>(&self, work: impl FnOnce() -> T) -> T {
         let _runtime = self.runtime.enter();
         self.kernel.enter(work)
@@ -328,8 +329,16 @@ fn spawn_blocking(work: Work) -> JoinHandle<Box<dyn Any + Send>> {
 }
 
 impl System for Kernel {
-    fn is_simulated(&self) -> bool {
-        true
+    fn has_threads(&self) -> bool {
+        false
+    }
+
+    fn has_terminal(&self) -> bool {
+        false
+    }
+
+    fn native_path<'a>(&self, _: &'a Path) -> Option<&'a Path> {
+        None
     }
 
     fn now(&self) -> SystemTime {
@@ -367,6 +376,16 @@ impl System for Kernel {
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
         Box::pin(future::ready(network::listen(self, &addr)))
+    }
+
+    fn listen_for_clients(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
+        self.listen(addr)
+    }
+
+    fn connect_to_server(&self, server: Uri, timeout: Duration) -> Connecting {
+        let address = server.authority().map(ToString::to_string).unwrap_or_default();
+        let (peer, connecting) = (network::parse(&address), self.connect(address));
+        Box::pin(async move { Ok((tokio::time::timeout(timeout, connecting).await??.stream, peer?.ip())) })
     }
 
     fn connector(&self) -> Arc<dyn Connector> {
@@ -456,9 +475,9 @@ struct WriterTask {
 }
 
 async fn step_writer(kernel: Kernel, folder: PathBuf, writer: SharedWriter, work: Arc<Notify>) {
-    let mut patience = WRITER_IDLE_AFTER;
+    let mut idle_after = WRITER_IDLE_AFTER;
     loop {
-        let is_idle = timeout(patience, work.notified()).await.is_err();
+        let is_idle = timeout(idle_after, work.notified()).await.is_err();
         kernel.pause().await;
         kernel.wait_for_sync(&folder).await;
         let mut held = writer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -466,7 +485,7 @@ async fn step_writer(kernel: Kernel, folder: PathBuf, writer: SharedWriter, work
         let idled = if is_idle { writer.idle() } else { Ok(()) };
         // All waiting callers got the error.
         let Ok(has_worked) = idled.and_then(|()| writer.step()) else { return };
-        patience = match is_idle && !has_worked {
+        idle_after = match is_idle && !has_worked {
             false => WRITER_IDLE_AFTER,
             true if writer.is_waiting() => WRITER_LOOK_AFTER,
             true => Duration::MAX,

@@ -1,7 +1,7 @@
 //! What this node remembers of itself and of other members. It is in memory only.
 //!
 //! Clients talk to the leader, and only the leader hears from all members. So its records matter most, and they must outlive it: it
-//! attaches them to the questions about fitness that it sends anyway. A node that starts asks the others once, so the history also
+//! attaches them to the health checks that it sends anyway. A node that starts asks the others once, so the history also
 //! outlives a restart of all members one by one.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -82,15 +82,15 @@ impl Records {
 
     /// The last `span`, as all members remember it that respond in time.
     pub(crate) async fn gather(&self, span: Duration, within: Duration) -> History {
-        let told = self.ask_members(span, within).await;
+        let received = self.ask_members(span, within).await;
         let mut history = self.tell(span);
-        told.into_iter().for_each(|told| history.merge(told));
+        received.into_iter().for_each(|received| history.merge(received));
         history
     }
 
     /// Takes over what the other members remember.
     pub(crate) async fn inherit(&self, within: Duration) {
-        self.ask_members(Duration::MAX, within).await.into_iter().for_each(|told| self.learn(told));
+        self.ask_members(Duration::MAX, within).await.into_iter().for_each(|received| self.learn(received));
     }
 
     /// The answer to a member. Its question is a span in milliseconds.
@@ -118,11 +118,11 @@ impl Records {
         }
     }
 
-    fn learn(&self, mut told: History) {
+    fn learn(&self, mut received: History) {
         let mut kept = self.kept();
-        told.runs.retain(|run| (run.node, run.incarnation) != (kept.own.node, kept.own.incarnation));
-        told.resources.clear();
-        kept.others.merge(told);
+        received.runs.retain(|run| (run.node, run.incarnation) != (kept.own.node, kept.own.incarnation));
+        received.resources.clear();
+        kept.others.merge(received);
     }
 
     /// What this node remembers of the last `span`.
@@ -140,14 +140,14 @@ impl Records {
         let (membership, question) = (self.local.metrics().membership_config, millis(span).to_string());
         let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
         let answers = join_all(others.map(async |(id, member)| {
-            let told =
+            let received =
                 self.peers.ask_with((*id, member), Topic::History, question.clone().into(), within).await;
-            told.ok().map(|told: History| (told, Instant::now()))
+            received.ok().map(|received: History| (received, Instant::now()))
         }));
         // An answer gets older while another member is silent.
-        let aged = |(told, at): (History, Instant)| History {
-            now_ms: told.now_ms.saturating_add(millis(at.elapsed())),
-            ..told
+        let aged = |(received, at): (History, Instant)| History {
+            now_ms: received.now_ms.saturating_add(millis(at.elapsed())),
+            ..received
         };
         answers.await.into_iter().flatten().map(aged).collect()
     }
@@ -157,7 +157,7 @@ impl Records {
         Resources {
             data_bytes: usage.data(),
             free_bytes: Some(usage.least_free()).filter(|free| *free < u64::MAX),
-            memory_bytes: if Host::default().is_simulated() { None } else { resident_bytes() },
+            memory_bytes: resident_bytes(),
             backup_age_ms: self.kept().backup_age().map(millis),
         }
     }

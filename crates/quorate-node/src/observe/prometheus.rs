@@ -1,4 +1,6 @@
 //! The state of a node in the text format of Prometheus.
+//!
+//! `prometheus-client` does not fit: it writes OpenMetrics, whose `# TYPE` lines for counters differ from those of our releases.
 
 use std::fmt::{Display, Write as _};
 

@@ -1,7 +1,7 @@
 //! A view of a state on disk as the bytes of a snapshot, without a file. For a disk that has no space for one.
 //!
 //! Receivers need the length and the checksum first, so the view is written once only to count. Then a thread writes it again, as fast
-//! as it is read. The engine keeps the data of the view until the stream is dropped or closed.
+//! as it is read. The storage engine keeps the data of the view until the stream is dropped or closed.
 
 use std::collections::VecDeque;
 use std::io::{self, BufWriter, Write};
@@ -59,7 +59,7 @@ impl ViewStream {
             Ok(())
         })?;
         let host = Host::default();
-        let requests = if host.is_simulated() { in_place(write) } else { on_thread(&host, write)? };
+        let requests = if host.has_threads() { on_thread(&host, write)? } else { in_place(write) };
         let (pass, idle) = Default::default();
         Ok(Self { length, checksum, requests: Mutex::new(Some(requests)), pass, idle })
     }
@@ -109,7 +109,7 @@ impl ViewStream {
         Ok(Pass { ahead, behind: VecDeque::new(), end: 0 })
     }
 
-    /// Notes that time has passed, and returns the time since the last read.
+    /// Records that time has passed, and returns the time since the last read.
     pub(crate) fn age(&self, passed: Duration) -> Duration {
         let mut idle = lock(&self.idle);
         *idle = idle.saturating_add(passed);
@@ -142,7 +142,7 @@ fn on_thread(host: &Host, mut write: WriteSnapshot) -> io::Result<Request> {
     }))
 }
 
-/// Writes a whole view to memory, for a site without threads.
+/// Writes a whole view to memory, for a host without threads.
 fn in_place(mut write: WriteSnapshot) -> Request {
     Box::new(move || {
         let (pieces, ahead) = channel();
@@ -152,7 +152,7 @@ fn in_place(mut write: WriteSnapshot) -> Request {
 }
 
 fn send_pieces(write: &mut WriteSnapshot, send: impl Fn(Piece) -> Result<(), SendError<Piece>>) {
-    let send = |piece| send(piece).map_err(|_| io::Error::other("nobody reads the view"));
+    let send = |piece| send(piece).map_err(|_| io::Error::other("the view has no reader"));
     if let Err(error) = write_pieces(write, |piece| send(Ok(piece.to_vec()))) {
         drop(send(Err(error)));
     }

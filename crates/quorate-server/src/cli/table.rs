@@ -1,4 +1,6 @@
 //! Tables as spreadsheets save them (RFC 4180), with commas, semicolons or tabs between the cells.
+//!
+//! The crate `csv` does not fit: a stray quote would swallow the following rows, and a value is the rest of its row as it is written.
 
 use std::borrow::Cow;
 

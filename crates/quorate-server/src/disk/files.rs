@@ -35,8 +35,8 @@ pub(super) struct Files {
     current_bytes: Mutex<u64>,
     /// Shared while files are written, and exclusive while those of a failed change are removed.
     changing: RwLock<()>,
-    /// The files that the tree has listed. It deletes them itself, when no moment needs them.
-    listed: Mutex<HashSet<PathBuf>>,
+    /// The files that the tree has referenced. It deletes them itself, when no moment needs them.
+    referenced: Mutex<HashSet<PathBuf>>,
 }
 
 /// The folder of a tree.
@@ -63,8 +63,8 @@ pub(super) type Adding<'a> = MutexGuard<'a, u64>;
 
 impl Files {
     pub(super) fn new(tree: AnyTree, folder: Arc<TreeFolder>, changes: SequenceNumberCounter) -> Self {
-        let (merged, moments, current_bytes, changing, listed) = Default::default();
-        Self { tree, merged, folder, changes, moments, current_bytes, changing, listed }
+        let (merged, moments, current_bytes, changing, referenced) = Default::default();
+        Self { tree, merged, folder, changes, moments, current_bytes, changing, referenced }
     }
 
     /// The first change that is not visible now. The files of this moment stay until the result is dropped.
@@ -124,9 +124,9 @@ impl Files {
         let before = self.tree.current_version();
         let result = self.change(|| merge(self.oldest()));
         let (after, moment) = (self.tree.current_version(), self.changes.get());
-        let listed: HashSet<_> = after.iter_tables().map(|table| table.id()).collect();
+        let referenced: HashSet<_> = after.iter_tables().map(|table| table.id()).collect();
         let mut merged = lock(&self.merged);
-        for table in before.iter_tables().filter(|table| !listed.contains(&table.id())) {
+        for table in before.iter_tables().filter(|table| !referenced.contains(&table.id())) {
             merged.push_back((moment, Box::new(table.clone())));
         }
         for file in before.blob_files.iter().filter(|file| !after.blob_files.contains_key(file.id())) {
@@ -157,41 +157,41 @@ impl Files {
     /// Those of `change`. After a [lack of space](is_lack_of_space) or damage, the files are as before.
     fn change(&self, change: impl FnOnce() -> Result<(), Error>) -> io::Result<()> {
         let changing = self.changing.read().unwrap_or_else(PoisonError::into_inner);
-        self.note_listed();
+        self.record_referenced();
         let changed = guard(change);
-        self.note_listed();
+        self.record_referenced();
         drop(changing);
         if changed
             .as_ref()
             .is_err_and(|error| is_lack_of_space(error) || error.kind() == io::ErrorKind::InvalidData)
         {
-            self.remove_unlisted()?;
+            self.remove_unreferenced()?;
         }
         changed
     }
 
-    fn note_listed(&self) {
-        let (version, mut listed) = (self.tree.current_version(), lock(&self.listed));
-        if listed.len() > 2 * (version.table_count() + version.blob_file_count()) {
-            listed.retain(|file| !matches!(file.try_exists(), Ok(false)));
+    fn record_referenced(&self) {
+        let (version, mut referenced) = (self.tree.current_version(), lock(&self.referenced));
+        if referenced.len() > 2 * (version.table_count() + version.blob_file_count()) {
+            referenced.retain(|file| !matches!(file.try_exists(), Ok(false)));
         }
-        listed.extend(version.iter_tables().map(|table| table.path.to_path_buf()));
-        listed.extend(version.blob_files.iter().map(|file| file.path().to_owned()));
+        referenced.extend(version.iter_tables().map(|table| table.path.to_path_buf()));
+        referenced.extend(version.blob_files.iter().map(|file| file.path().to_owned()));
     }
 
     /// Removes what a failed change has written. The tree would do that only when it is opened.
-    fn remove_unlisted(&self) -> io::Result<()> {
+    fn remove_unreferenced(&self) -> io::Result<()> {
         let _alone = self.changing.write().unwrap_or_else(PoisonError::into_inner);
         let current = fs::read(self.folder.path.join(CURRENT_VERSION_FILE))?;
         if !current.starts_with(&self.tree.current_version().id().to_le_bytes()) {
             // Only the last sync failed, so the next start may need the new files.
             return Err(io::Error::other("the list of files cannot be synced"));
         }
-        let listed = lock(&self.listed);
+        let referenced = lock(&self.referenced);
         for folder in [TABLES_FOLDER, BLOBS_FOLDER] {
             for file in fs::read_dir(self.folder.path.join(folder))? {
                 let file = file?.path();
-                if !listed.contains(&file) {
+                if !referenced.contains(&file) {
                     // The tree may still have it open, which would keep its space.
                     File::options().write(true).open(&file)?.set_len(0)?;
                     fs::remove_file(&file)?;

@@ -1,7 +1,7 @@
 //! Spans without keys, which ranges skip.
 //!
 //! A deleted key stays in the recent changes and in the files until a merge removes it. The reader of a queue would walk all
-//! keys that it has deleted, for each page. So a range notes where it needed long to find the next key.
+//! keys that it has deleted, for each page. So a range records where it needed long to find the next key.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use imbl::OrdMap;
 /// Time to find the next key from which a gap is noted. It takes several hundred deleted keys, and far longer than a seek.
 pub(super) const STEP_SLOW: Duration = Duration::from_micros(200);
 
-/// Maximum number of gaps. The oldest one makes room.
+/// Maximum number of gaps. The oldest one is evicted.
 const GAPS_MAX: usize = 256;
 
 /// Gaps that do not overlap, by their first key. A clone is cheap, and stays as it is.
@@ -71,7 +71,7 @@ impl Gaps {
         })
     }
 
-    /// Notes that a span has no keys, and joins it with the gaps that it touches.
+    /// Records that a span has no keys, and joins it with the gaps that it touches.
     pub(super) fn add(&mut self, KeySpan { mut first, mut end }: KeySpan) {
         let reached = SpanEnd::Before(first.clone());
         if let Some((before, _)) = self.gaps.get_prev(&first).filter(|(_, gap)| gap.end >= reached) {
@@ -87,7 +87,7 @@ impl Gaps {
         self.insert(first, Gap { end, number: self.added, part: GapRemainder::Whole });
     }
 
-    /// Notes that a key exists now.
+    /// Records that a key exists now.
     pub(super) fn fill(&mut self, key: &Arc<str>) {
         let Some((first, gap)) = self.around(key) else { return };
         let (first, gap) = (first.clone(), gap.clone());
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_gap_makes_room() {
+    fn the_oldest_gap_is_evicted() {
         let mut gaps = Gaps::default();
         (0..=GAPS_MAX).rev().for_each(|key| gaps.add(span(&format!("{key:03}a"), &format!("{key:03}b"))));
         assert_eq!(gaps.gaps.len(), GAPS_MAX);

@@ -156,23 +156,23 @@ impl KeyCache {
         Some(CachedKey { hash, revision: revision as u32, era_and_size: (place as u32) << SIZE_BITS | size })
     }
 
-    /// Notes that all keys were added, so others do not exist.
+    /// Records that all keys were added, so others do not exist.
     pub(super) fn set_all(&mut self) {
         self.has_all = true;
     }
 
-    /// Whether there was not enough room for all keys.
+    /// Whether there was not enough space for all keys.
     pub(super) fn has_lost(&self) -> bool {
         self.has_lost
     }
 
-    /// Notes that keys were loaded from a file, which may lack some. No change is newer than the tree then, so none is lost.
+    /// Records that keys were loaded from a file, which may lack some. No change is newer than the tree then, so none is lost.
     pub(super) fn loaded(&mut self, has_all: bool) {
         (self.has_all, self.has_lost) = (has_all && !self.has_lost, false);
     }
 
     /// Whether this many keys are likely to fit. The first groups are full when the average one has two thirds.
-    pub(super) fn has_room_for(&self, keys: u64) -> bool {
+    pub(super) fn has_capacity_for(&self, keys: u64) -> bool {
         keys <= (self.groups.len() * GROUP_MAX * 2 / 3) as u64
     }
 

@@ -96,13 +96,13 @@ impl Merger<'_> {
         // While somebody reads old files, removing outdated data would only take more space.
         let is_released = self.release()?;
         let usual = self.merge_levels();
-        let has_room = match &usual {
+        let has_space = match &usual {
             Ok(false) => true,
             Err(error) if is_lack_of_space(error) => false,
             _ => return usual,
         };
         let (current, excess) = self.excess();
-        if !is_released || (has_room && !self.is_removal_due(current, excess)?) {
+        if !is_released || (has_space && !self.is_removal_due(current, excess)?) {
             return usual;
         }
         self.remove_outdated(current)?;
@@ -115,8 +115,8 @@ impl Merger<'_> {
     /// Merges the level that is too large, if there is one. Returns whether there was.
     pub(super) fn merge_levels(&self) -> io::Result<bool> {
         let [least, most] = OVERLAPPING;
-        let room = self.files.tree.disk_space().max(self.files.folder.free()?);
-        let overlapping = (least + room / OVERLAPPING_STEP_BYTES).min(most);
+        let available = self.files.tree.disk_space().max(self.files.folder.free()?);
+        let overlapping = (least + available / OVERLAPPING_STEP_BYTES).min(most);
         self.close_gaps()?;
         self.step(self.leveled(overlapping as u8), Keys::new())
     }
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn deletions_make_room_on_a_disk_that_has_only_what_is_kept_free() {
+    fn deletions_free_space_on_a_disk_that_has_only_what_is_kept_free() {
         // The sizes of the state and of its values, whether they were written in any order, and each how many keys one is deleted.
         for (bytes, size, is_shuffled, each) in [(64 * MIB, 1000, false, 10), (64 * MIB, 50_000, true, 2)] {
             let (mut state, keys) = filled(bytes, size, is_shuffled);

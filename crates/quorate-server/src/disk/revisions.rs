@@ -131,7 +131,7 @@ impl RevisionsFile {
         let Some(folder) = self.folder.as_ref().filter(|_| self.file.is_some() || keys >= KEYS_MIN) else {
             return Ok(false);
         };
-        let Some(room) = folder.free()?.checked_sub(need.saturating_add(FREE_MIN)) else {
+        let Some(available) = folder.free()?.checked_sub(need.saturating_add(FREE_MIN)) else {
             self.list = None;
             return self
                 .file
@@ -144,7 +144,7 @@ impl RevisionsFile {
                 *changed_bytes > (bytes.saturating_sub(*changed_bytes) / CHANGED_PARTS).max(CHANGED_BYTES_MIN)
             }
             (None, Some(_)) => true,
-            (None, None) => room / 2 > keys.min(KeyCache::KEYS_MAX) * FACT_BYTES as u64,
+            (None, None) => available / 2 > keys.min(KeyCache::KEYS_MAX) * FACT_BYTES as u64,
         })
     }
 
@@ -243,7 +243,7 @@ fn load(mut input: impl Read, state: Stamp) -> Option<(ValidRecords, KeyCache)> 
         |record: &RevisionRecord| (size_of::<u32>() + record.0.len() + size_of::<u64>()) as u64;
     let mut list = ValidRecords { places, bytes: stored_bytes(&record), changed_bytes: 0, checksum };
     let (mut known, mut has_all) = (KeyCache::of(places), None);
-    // Deleted keys then take no room.
+    // Deleted keys then take no space.
     known.set_all();
     while let Some(checksum) = record.read(&mut input, list.checksum)
         && let Some((kind, stamp, facts)) = record.fields()

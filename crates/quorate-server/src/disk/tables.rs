@@ -35,7 +35,7 @@ const LEASE: &[u8] = b"l\x00";
 /// A key that expires follows.
 const EXPIRY: &[u8] = b"l\x01";
 /// The key of a note follows, which the node stores with the data.
-const NOTE: u8 = b'n';
+const RAFT_METADATA: u8 = b'n';
 /// The [format](FORMAT), the newest revision, the number of keys, and the size of the pairs.
 const NUMBERS: &[u8] = b"s";
 /// All access tokens, as in a snapshot.
@@ -63,7 +63,7 @@ pub(super) trait Store: Any + Send + Sync {
     /// Stores the first rows. `read` passes them to its argument, in order, and returns their size.
     fn fill(&self, read: &mut dyn FnMut(Put<'_>) -> io::Result<u64>) -> io::Result<()>;
 
-    /// Notes the size of all rows, after the files were opened.
+    /// Records the size of all rows, after the files were opened.
     fn set_size(&self, _size: u64) {}
 
     /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`StoredPairs`] that are kept.
@@ -124,11 +124,11 @@ pub(super) struct StateSummary {
     pub(super) tokens: Tokens,
 }
 
-/// The keys and notes that changed, each with its newest change.
+/// The keys and Raft metadata that changed, each with its newest change.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RowChanges {
     pub(super) pairs: OrdMap<Arc<str>, Change>,
-    pub(super) notes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    pub(super) raft_metadata: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     pub(super) has_new_tokens: bool,
     /// The state after them.
     pub(super) summary: StateSummary,
@@ -142,7 +142,7 @@ impl Tables {
     /// [`InvalidData`](io::ErrorKind::InvalidData) if they are damaged, and errors of the disk.
     pub(super) fn open(path: &Path) -> io::Result<(Self, StateSummary)> {
         #[cfg(feature = "testing")]
-        if quorate_host::Host::default().is_simulated() {
+        if quorate_host::Host::default().native_path(path).is_none() {
             return Self::of(crate::disk::flat::Flat::open(path)?, path);
         }
         Self::of(Tree::open(path)?, path)
@@ -161,11 +161,12 @@ impl Tables {
         Arc::new(StoredPairs(self.store.rows()))
     }
 
-    pub(super) fn notes(&self) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    pub(super) fn raft_metadata(&self) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let pairs = self.pairs();
-        let notes =
-            pairs.rows(NOTE, &[], None).map(|row| row.map(|row| (row.key().to_vec(), row.value.to_vec())));
-        notes.collect()
+        let raft_metadata = pairs
+            .rows(RAFT_METADATA, &[], None)
+            .map(|row| row.map(|row| (row.key().to_vec(), row.value.to_vec())));
+        raft_metadata.collect()
     }
 
     /// Stores changes. They are durable afterwards.
@@ -174,7 +175,7 @@ impl Tables {
     ///
     /// After a [lack of space](crate::disk::files::is_lack_of_space), nothing has changed. All other errors are final.
     pub(super) fn write(&self, changes: &RowChanges) -> io::Result<()> {
-        let RowChanges { pairs, notes, has_new_tokens, summary } = changes;
+        let RowChanges { pairs, raft_metadata, has_new_tokens, summary } = changes;
         let pairs = pairs.iter().map(|(key, Change { revision, value, .. })| {
             (name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)))
         });
@@ -187,11 +188,12 @@ impl Tables {
         let lease_bytes: u64 = leases()
             .map(|(name, value)| (name.len() + value.map_or(0, |value| value.len())) as u64 + PAIR_BYTES)
             .sum();
-        let notes = notes.iter().map(|(key, value)| (name(NOTE, key), value.clone()));
+        let raft_metadata =
+            raft_metadata.iter().map(|(key, value)| (name(RAFT_METADATA, key), value.clone()));
         let numbers = (NUMBERS.into(), Some(summary.numbers()));
         let tokens = has_new_tokens.then(|| summary.written_tokens()).transpose()?;
         let tokens = tokens.map(|tokens| (TOKENS.into(), Some(tokens)));
-        let mut rows = pairs.chain(leases()).chain(notes).chain([numbers]).chain(tokens);
+        let mut rows = pairs.chain(leases()).chain(raft_metadata).chain([numbers]).chain(tokens);
         self.store.add(
             &mut rows,
             changes.stored_bytes().saturating_add(lease_bytes),
@@ -240,14 +242,15 @@ impl RowChanges {
             .pairs
             .iter()
             .map(|(key, change)| pair_bytes(key, change.value.as_deref().unwrap_or_default()));
-        let notes = self.notes.values().map(|value| value.as_ref().map_or(0, Vec::len) as u64);
-        pairs.chain(notes).map(|bytes| bytes.saturating_add(PAIR_BYTES)).sum()
+        let raft_metadata =
+            self.raft_metadata.values().map(|value| value.as_ref().map_or(0, Vec::len) as u64);
+        pairs.chain(raft_metadata).map(|bytes| bytes.saturating_add(PAIR_BYTES)).sum()
     }
 
     /// Adds changes that came later.
     pub(super) fn append(&mut self, later: Self) {
         self.pairs.extend(later.pairs);
-        self.notes.extend(later.notes);
+        self.raft_metadata.extend(later.raft_metadata);
         self.has_new_tokens |= later.has_new_tokens;
         self.summary = later.summary;
     }
@@ -299,7 +302,7 @@ impl StoredPairs {
         self.0.range(name(kind, first)..end)
     }
 
-    /// The format of the rows, and what they hold beside pairs and notes.
+    /// The format of the rows, and what they hold beside pairs and Raft metadata.
     fn summary(&self, path: &Path) -> io::Result<(u64, StateSummary)> {
         let Some(numbers) = self.0.get(NUMBERS)? else { return Ok((FORMAT, StateSummary::default())) };
         let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_le_bytes(*number));
@@ -440,7 +443,7 @@ mod tests {
         assert_eq!(stored, *b"\x02\x01\0\0\0\0\0\0value");
         assert_eq!(decode(&stored).unwrap(), (258, &b"value"[..]));
         assert!(decode(b"short").is_err());
-        assert_eq!((name(PAIR, b"key"), name(NOTE, b"key")), (b"kkey".to_vec(), b"nkey".to_vec()));
+        assert_eq!((name(PAIR, b"key"), name(RAFT_METADATA, b"key")), (b"kkey".to_vec(), b"nkey".to_vec()));
         assert_eq!([LEASES, NUMBERS, TOKENS], [b"l", b"s", b"t"]);
         let mut summary = summary;
         let (before, now) = (summary.leases.clone(), Default::default());

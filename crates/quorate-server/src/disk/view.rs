@@ -103,7 +103,7 @@ impl DiskView {
     }
 }
 
-/// The part of a span between two of its pairs, if there is room for a key.
+/// The part of a span between two of its pairs, if there is space for a key.
 fn between(span: &KeySpan, last: Option<&[u8]>, next: Option<&ViewPair<'_>>) -> Option<KeySpan> {
     let first = match last {
         Some(last) => after(str::from_utf8(last).ok()?),

@@ -29,7 +29,7 @@ use crate::disk::tables::{RowChanges, StateSummary, StoredPairs, Tables, pair_by
 use crate::disk::view::{self, DiskView};
 use crate::watch::Change;
 
-/// Maximum size of the changes that wait for the files, in bytes. Further ones, and so commands, wait until there is room.
+/// Maximum size of the changes that wait for the files, in bytes. Further ones, and so commands, wait until there is space.
 ///
 /// This does not hold while the disk is full, or a node could neither start nor stop. The node limits the commands then.
 const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -115,7 +115,7 @@ struct WriteBufferState {
 pub(super) struct AppliedBatch {
     /// In the order of the commands.
     pub(super) changes: Vec<Change>,
-    pub(super) notes: RaftMetadataChanges,
+    pub(super) raft_metadata: RaftMetadataChanges,
     pub(super) lease_changes: usize,
     pub(super) has_new_tokens: bool,
     /// The state after them.
@@ -135,7 +135,7 @@ impl WriteBuffer {
     pub(super) fn new(tables: Tables, summary: StateSummary) -> io::Result<Self> {
         let (revisions, known) = RevisionsFile::open(tables.store.folder(), &summary);
         let can_learn_all =
-            |known: &KeyCache| known.has_room_for(summary.keys) && summary.bytes < READ_BYTES_MAX;
+            |known: &KeyCache| known.has_capacity_for(summary.keys) && summary.bytes < READ_BYTES_MAX;
         let is_unread = known.as_ref().is_none_or(|known| !known.is_complete() && can_learn_all(known));
         let state = WriteBufferState {
             stored: tables.pairs(),
@@ -160,7 +160,7 @@ impl WriteBuffer {
             changed: Condvar::new(),
             revisions: Mutex::new(revisions),
             tables,
-            has_threads: !Host::default().is_simulated(),
+            has_threads: Host::default().has_threads(),
             damage: OnceLock::new(),
         });
         let mut recent = Self { shared, threads: Vec::new() };
@@ -198,7 +198,7 @@ impl WriteBuffer {
         }
     }
 
-    /// Notes spans in which a view has no keys, unless there may be some by now.
+    /// Records spans in which a view has no keys, unless there may be some by now.
     pub(super) fn note_gaps(&self, view: &DiskView, spans: Vec<KeySpan>) {
         for span in spans {
             let mut state = self.shared.lock();
@@ -261,14 +261,14 @@ impl WriteBuffer {
     /// The first error of the files.
     pub(super) fn add(&self, applied: AppliedBatch) -> io::Result<()> {
         let bytes = applied.size();
-        let has_room = |state: &WriteBufferState| {
+        let has_space = |state: &WriteBufferState| {
             let waiting = state.writing_bytes.saturating_add(state.waiting_bytes);
-            // The writer makes no room before its part is there.
+            // The writer frees no space before its part is there.
             let is_little = waiting < waiting_bytes_max() / WRITTEN_PARTS;
             state.is_full || is_little || waiting.saturating_add(bytes) <= waiting_bytes_max()
         };
-        let mut state = self.shared.wait_until(has_room)?;
-        let AppliedBatch { changes, notes, has_new_tokens, summary, .. } = applied;
+        let mut state = self.shared.wait_until(has_space)?;
+        let AppliedBatch { changes, raft_metadata, has_new_tokens, summary, .. } = applied;
         for change in changes {
             state.known.set(&change.key, ExistingKey::of(&change.key, change.current()));
             if change.value.is_some() {
@@ -276,7 +276,7 @@ impl WriteBuffer {
             }
             state.waiting.pairs.insert(change.key.clone(), change);
         }
-        state.waiting.notes.extend(notes);
+        state.waiting.raft_metadata.extend(raft_metadata);
         state.waiting.has_new_tokens |= has_new_tokens;
         state.waiting.summary = summary;
         state.waiting_bytes = state.waiting_bytes.saturating_add(bytes);
@@ -329,7 +329,7 @@ impl WriteBuffer {
         if state.written >= added { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 
-    /// Notes an error of a read, if it says that the files are damaged.
+    /// Records an error of a read, if it says that the files are damaged.
     pub(super) fn note(&self, error: &io::Error) {
         self.shared.note(error);
     }
@@ -529,7 +529,7 @@ impl WriteBufferInner {
         Ok(())
     }
 
-    /// Notes what there is of each key, until there is no more room.
+    /// Records what there is of each key, until there is no more space.
     fn read_keys(&self) -> io::Result<()> {
         let (mut first, mut bytes) = (String::new(), 0_u64);
         while bytes < READ_BYTES_MAX {
@@ -630,11 +630,13 @@ impl AppliedBatch {
             let value = change.value.as_ref().map_or(0, Bytes::len);
             change.key.len().saturating_add(value).saturating_add(CHANGE_BYTES)
         });
-        let notes = self.notes.iter().map(|(key, value)| {
+        let raft_metadata = self.raft_metadata.iter().map(|(key, value)| {
             let value = value.as_ref().map_or(0, Vec::len);
             key.len().saturating_add(value)
         });
-        changes.chain(notes).fold(self.lease_changes.saturating_mul(CHANGE_BYTES), usize::saturating_add)
+        changes
+            .chain(raft_metadata)
+            .fold(self.lease_changes.saturating_mul(CHANGE_BYTES), usize::saturating_add)
     }
 }
 
@@ -691,7 +693,7 @@ mod tests {
         pairs.into_iter().collect()
     }
 
-    /// The keys from `first` on, as a range finds them that notes every gap.
+    /// The keys from `first` on, as a range finds them that records every gap.
     fn walk(recent: &WriteBuffer, view: &DiskView, first: &str) -> Vec<String> {
         let mut gaps = Vec::new();
         let pairs = view.walk(KeySpan::from(first), Duration::ZERO, |gap| gaps.push(gap));
@@ -800,7 +802,7 @@ mod tests {
         while recent.shared.lock().known.get("absent").is_none() {
             thread::yield_now();
         }
-        // It has room for 128 keys.
+        // It has space for 128 keys.
         recent.shared.lock().known = KeyCache::new(1);
         put(199, 2);
         recent.shared.read_keys().unwrap();

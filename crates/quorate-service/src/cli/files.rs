@@ -72,9 +72,8 @@ struct Unnamed {
 impl FileTarget {
     /// Looks up a name. Blocks until someone reads, if it is a named pipe.
     pub fn of(name: &Path) -> io::Result<Self> {
-        if Host::default().is_simulated() {
-            return Ok(Self::Regular(name.to_owned()));
-        }
+        // Only the operating system has links, pipes and devices.
+        let Some(name) = Host::default().native_path(name) else { return Ok(Self::Regular(name.to_owned())) };
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         if name == Path::new(STDOUT) {
             return Ok(Self::Stream { file: stdout, is_stdout: true });

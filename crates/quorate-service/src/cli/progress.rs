@@ -1,6 +1,8 @@
 //! The progress of a long command: one line on a terminal, which is overwritten, and erased at the end.
+//!
+//! `indicatif` draws with escape sequences. These commands print none, so a test can tell that none comes from the text of a user.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, Write as _};
 use std::time::Duration;
 
 use quorate_host::Host;
@@ -28,7 +30,7 @@ pub struct ProgressLine {
 
 impl ProgressLine {
     pub fn new(global: &Global) -> Self {
-        let is_shown = !global.json && !Host::default().is_simulated() && io::stderr().is_terminal();
+        let is_shown = !global.json && Host::default().has_terminal();
         Self { is_shown, width: 0, step: Instant::now(), counted: None }
     }
 

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use hyper::Uri;
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use quorate_host::{Duplex, Host};
 use quorate_node::tls::ClientTls;
@@ -23,7 +23,6 @@ const READABLE: &str = "others could read the access token on the way; connect o
 /// Connects to the server in a URI. The URIs always say `http`: whether to use TLS depends on the client alone.
 #[derive(Debug, Clone)]
 pub(super) struct Connect {
-    tcp: HttpConnector,
     tls: Option<ClientTls>,
     /// Whether requests have an access token. Without TLS, it goes only to servers on this machine.
     has_token: bool,
@@ -34,10 +33,7 @@ pub(super) struct ClientStream(Box<dyn Duplex>);
 
 impl Connect {
     pub(super) fn new(tls: Option<ClientTls>, has_token: bool) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_nodelay(true);
-        Self { tcp, tls, has_token }
+        Self { tls, has_token }
     }
 }
 
@@ -46,28 +42,21 @@ impl Service<Uri> for Connect {
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.tcp.poll_ready(context).map_err(io::Error::other)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let site = Host::default();
-        if site.is_simulated() {
-            let connecting =
-                site.connector().connect(uri.authority().map(ToString::to_string).unwrap_or_default());
-            return Box::pin(async {
-                Ok(TokioIo::new(ClientStream(timeout(CONNECT_TIMEOUT, connecting).await??.stream)))
-            });
-        }
         let host = uri.host().unwrap_or_default().to_owned();
-        let (connecting, tls, has_token) = (self.tcp.call(uri), self.tls.clone(), self.has_token);
+        let connecting = Host::default().connect_to_server(uri, CONNECT_TIMEOUT);
+        let (tls, has_token) = (self.tls.clone(), self.has_token);
         Box::pin(async move {
-            let tcp = connecting.await.map_err(io::Error::other)?.into_inner();
+            let (tcp, peer) = connecting.await?;
             let Some(tls) = tls else {
-                if has_token && is_exposed(tcp.peer_addr()?.ip()) {
+                if has_token && is_exposed(peer) {
                     return Err(io::Error::other(READABLE));
                 }
-                return Ok(TokioIo::new(ClientStream(Box::new(tcp))));
+                return Ok(TokioIo::new(ClientStream(tcp)));
             };
             let stream = timeout(CONNECT_TIMEOUT, tls.connect(&host, tcp)).await??;
             Ok(TokioIo::new(ClientStream(Box::new(stream))))

@@ -18,10 +18,11 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use quorate_host::{Duplex, Host, Listener};
+use quorate_host::{Duplex, Listener};
 use quorate_node::tls::ServerTls;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, ReadBuf,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep, timeout};
@@ -37,11 +38,6 @@ use crate::descriptors::Connections;
 
 /// Maximum time for a connection beyond the limit to send its request.
 const REFUSAL_IDLE_MAX: Duration = Duration::from_secs(1);
-
-/// Maximum number of bytes that wait in the system to be sent. Without a limit, a slow reader holds megabytes there, which count
-/// against the memory of a container.
-#[cfg(target_os = "linux")]
-const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 
 /// Maximum time for the head of a request, from its first byte.
 const HEAD_MAX: Duration = Duration::from_secs(30);
@@ -101,52 +97,18 @@ impl ConnectionLimits {
     }
 }
 
-/// Where clients connect.
-pub enum ClientPort {
-    Tcp(TcpListener),
-    /// On a simulated machine. Its connections have no TLS.
-    Host(Listener),
-}
-
-enum Accepted {
-    /// Not yet known to a runtime: that of its first task will watch it.
-    Tcp(std::net::TcpStream),
-    Host(Box<dyn Duplex>),
-}
-
-impl ClientPort {
-    pub(crate) async fn bind(address: &str) -> io::Result<Self> {
-        match Host::default() {
-            host if host.is_simulated() => host.listen(address).await.map(Self::Host),
-            _ => TcpListener::bind(address).await.map(Self::Tcp),
-        }
-    }
-
-    pub(crate) fn address(&self) -> io::Result<SocketAddr> {
-        match self {
-            Self::Tcp(listener) => listener.local_addr(),
-            Self::Host(listener) => Ok(listener.address),
-        }
-    }
-
-    async fn accept(&mut self) -> io::Result<(Accepted, IpAddr)> {
-        match self {
-            Self::Tcp(listener) => {
-                let (tcp, client) = listener.accept().await?;
-                Ok((Accepted::Tcp(tcp.into_std()?), client.ip()))
-            }
-            Self::Host(listener) => {
-                let incoming = listener.incoming.next().await.ok_or(io::ErrorKind::NotConnected)??;
-                let client: SocketAddr = incoming.address.parse().map_err(io::Error::other)?;
-                Ok((Accepted::Host(incoming.connection.await?.stream), client.ip()))
-            }
-        }
-    }
+/// The next connection, and the address of its client.
+async fn accept(
+    port: &mut Listener,
+) -> io::Result<(impl Future<Output = io::Result<Box<dyn Duplex>>> + use<>, IpAddr)> {
+    let incoming = port.incoming.next().await.ok_or(io::ErrorKind::NotConnected)??;
+    let client: SocketAddr = incoming.address.parse().map_err(io::Error::other)?;
+    Ok((async move { Ok(incoming.connection.await?.stream) }, client.ip()))
 }
 
 /// Serves connections until `closing` is true, then waits for the requests in progress.
 pub(super) async fn serve(
-    mut port: ClientPort,
+    mut port: Listener,
     tls: Option<ServerTls>,
     routes: Arc<Routes>,
     limits: ConnectionLimits,
@@ -163,7 +125,7 @@ pub(super) async fn serve(
         // Further connections wait in the queue of the operating system, where they use no descriptor of this process.
         let accepted = async {
             let refusal = refusals.clone().acquire_owned().await.ok();
-            (refusal, port.accept().await)
+            (refusal, accept(&mut port).await)
         };
         let (refusal, accepted) = tokio::select! {
             biased;
@@ -183,12 +145,9 @@ pub(super) async fn serve(
                 let (tls, routes, closing) = (tls.clone(), routes.clone(), closing.clone());
                 let thread = routes.thread.get().cloned();
                 let connection = async move {
-                    let secured = match accepted {
-                        Accepted::Tcp(tcp) => {
-                            secure(tcp, tls.as_ref(), routes, limits.handshake_max, closing.clone()).await
-                        }
-                        Accepted::Host(stream) => Some((stream, routes)),
-                    };
+                    let secured =
+                        secure(accepted.await, tls.as_ref(), routes, limits.handshake_max, closing.clone())
+                            .await;
                     if let Some((stream, routes)) = secured {
                         let connection = ClientConnection::new(stream, client, &limits, pace, url_advice);
                         converse(connection, routes, &limits, is_served, closing).await;
@@ -214,27 +173,19 @@ pub(super) async fn serve(
 
 /// Completes the TLS handshake, if the server uses TLS. A client without TLS is told to use it.
 async fn secure(
-    tcp: std::net::TcpStream,
+    tcp: io::Result<Box<dyn Duplex>>,
     tls: Option<&ServerTls>,
     routes: Arc<Routes>,
     handshake_max: Duration,
     closing: watch::Receiver<bool>,
 ) -> Option<(Box<dyn Duplex>, Arc<Routes>)> {
-    let tcp = TcpStream::from_std(tcp)
-        .inspect_err(|error| tracing::debug!(%error, "cannot serve a connection"))
-        .ok()?;
-    if let Err(error) = tcp.set_nodelay(true) {
-        tracing::debug!(%error, "cannot set TCP_NODELAY; responses on this connection may be delayed");
-    }
-    #[cfg(target_os = "linux")]
-    if let Err(error) = socket2::SockRef::from(&tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
-        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT; this connection may use more memory");
-    }
-    let Some(tls) = tls else { return Some((Box::new(tcp), routes)) };
+    let tcp = tcp.inspect_err(|error| tracing::debug!(%error, "cannot serve a connection")).ok()?;
+    let Some(tls) = tls else { return Some((tcp, routes)) };
     let accept = async {
-        let mut first = [0];
-        tcp.peek(&mut first).await?;
-        let accepted: (Box<dyn Duplex>, _) = if first[0].is_ascii_uppercase() {
+        // Looks at the first byte. Later reads bypass so small a buffer.
+        let mut tcp = BufReader::with_capacity(1, tcp);
+        let is_plain_http = tcp.fill_buf().await?.first().is_some_and(u8::is_ascii_uppercase);
+        let accepted: (Box<dyn Duplex>, _) = if is_plain_http {
             (Box::new(tcp), Arc::new(Routes::refusing(ApiError::needs_https)))
         } else {
             (Box::new(tls.accept(tcp).await?), routes)
@@ -473,6 +424,7 @@ mod tests {
     use axum::response::IntoResponse as _;
     use bytes::Bytes;
     use quorate_node::tls::Authority;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::application::Profile;
@@ -508,7 +460,14 @@ mod tests {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
         let (closing, closed) = watch::channel(false);
-        tokio::spawn(serve(ClientPort::Tcp(tcp), tls, Arc::new(routes), limits, Memory::allowed(), closed));
+        tokio::spawn(serve(
+            Listener::for_clients(tcp),
+            tls,
+            Arc::new(routes),
+            limits,
+            Memory::allowed(),
+            closed,
+        ));
         (address, closing)
     }
 
