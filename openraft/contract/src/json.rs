@@ -111,6 +111,18 @@ impl Family {
         paths.filter(|path| !is_variant(path)).filter_map(|path| path.last()).map(String::as_str).collect()
     }
 
+    /// The old and the new name in each `#[deprecated] pub use New as Old` of a crate.
+    pub(crate) fn deprecated_reexports(&self, name: &str) -> impl Iterator<Item = (String, String)> {
+        let items = self.crates.get(name).and_then(|krate| krate.json["index"].as_object());
+        items.into_iter().flatten().filter(|(_, item)| !item["deprecation"].is_null()).filter_map(
+            |(_, item)| {
+                let import = &item["inner"]["use"];
+                let (old, new) = (import["name"].as_str()?, import["source"].as_str()?.rsplit("::").next()?);
+                (old != new).then(|| (old.to_owned(), new.to_owned()))
+            },
+        )
+    }
+
     fn walk(&self, name: &str, root: &str) -> Result<Walk<'_>, String> {
         let krate = self.crates.get(name).ok_or_else(|| format!("no JSON of `{name}`"))?;
         let mut walk =

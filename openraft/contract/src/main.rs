@@ -15,6 +15,7 @@ mod list;
 mod normal;
 mod parse;
 mod released;
+mod renames;
 mod surface;
 mod ty;
 mod v09;
@@ -63,6 +64,7 @@ impl Build {
                 "quorate",
                 "quorate-core",
                 "quorate-grpc",
+                "quorate-host",
                 "quorate-legacy",
                 "quorate-log",
                 "quorate-macros",
@@ -142,9 +144,10 @@ fn run(arguments: &[String]) -> Result<bool, String> {
     match arguments {
         [] => compare(""),
         [filter] if !filter.starts_with('-') => compare(filter),
+        [flag] if flag == "--record-release" => released::compare(&Workspace::read()?, true),
         [flag, json] if flag == "--list-0.9" => v09::write_list(Path::new(json)).map(|()| true),
         _ => {
-            Err("usage: cargo xtask contract [part of a list's title | --list-0.9 openraft.json]".to_owned())
+            Err("usage: cargo xtask contract [part of a list's title | --record-release | --list-0.9 openraft.json]".to_owned())
         }
     }
 }
@@ -187,7 +190,7 @@ fn compare(filter: &str) -> Result<bool, String> {
         total.add(v09::compare(&workspace, &mut deliberate)?);
     }
     let whole = filter.is_empty();
-    let is_kept = !whole || released::compare(&workspace)?;
+    let is_kept = !whole || released::compare(&workspace, false)?;
     let unneeded = if whole { deliberate.unneeded() } else { Vec::new() };
     print(&format!("\n== all lists together\n{}\n{}", total.counts(), deliberate.table()))?;
     for line in &unneeded {

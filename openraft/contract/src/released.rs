@@ -1,5 +1,5 @@
-//! Compares our crates with their releases. `released/` has a list of the public items of each crate. This command adds new
-//! items to it, and never changes a line.
+//! Compares our crates with their releases. `released/` has a list of the public items of each crate, as of the newest
+//! release. Later items may still change, until `--record-release` adds them.
 //!
 //! A line is the key of an item, two spaces, and its normal form with the attributes of serde. Cargo features are items too.
 
@@ -11,26 +11,33 @@ use crate::compare::Comparison;
 use crate::deliberate::Deliberate;
 use crate::json::Family;
 use crate::normal::{self, Form, Forms};
+use crate::renames::Renames;
 use crate::surface::Kind;
 
 /// The first line of each list.
-const HEAD: &str = "# Public items that programs rely on. `cargo xtask contract` adds new ones; the others stay as they are.\n";
+const HEAD: &str =
+    "# Public items at the newest release. Written by `cargo xtask contract --record-release`.\n";
 
 /// What to do about a difference.
 const ADVICE: &str = "\nPrograms that were written for a release must still compile: keep the old item, mark it as deprecated, and add \
      another.\nCONTRIBUTING.md tells how to extend an interface. If every such program accepts the change, edit the line in\n\
      openraft/contract/released.\n";
 
-/// Compares all published crates. Returns whether programs that were written for a release still compile.
-pub(crate) fn compare(workspace: &Workspace) -> Result<bool, String> {
+/// Compares all published crates. Returns whether programs that were written for a release still compile. If so, and with
+/// `records`, adds the new items to the lists.
+pub(crate) fn compare(workspace: &Workspace, records: bool) -> Result<bool, String> {
     let family = Family::of(workspace, Build::All)?;
     let aliases = crate::aliases(family.surfaces()?.iter());
     let mut total = Comparison::default();
+    let (mut renames, mut lists) = (Renames::default(), Vec::new());
     for name in Build::All.packages() {
         let package = workspace.package(name).ok_or_else(|| format!("the crate `{name}` is missing"))?;
         let mut today = items(&family, package, &aliases)?;
         let path = crate::folder().join("released").join(format!("{name}.txt"));
-        let released = if path.exists() { read(&crate::read(&path)?) } else { Forms::new() };
+        let list = if path.exists() { crate::read(&path)? } else { String::new() };
+        renames.0.extend(family.deprecated_reexports(&package.library));
+        renames.resolve_aliases(&read(&list), &mut today);
+        let released = read(&renames.apply(&list));
         // A type that has moved to another crate, and is re-exported, keeps its methods and traits.
         let moved = normal::forms(&family.reexported_surface(&package.library)?, &aliases);
         for (key, form) in moved.into_iter().filter(|(key, _)| released.contains_key(key)) {
@@ -39,16 +46,20 @@ pub(crate) fn compare(workspace: &Workspace) -> Result<bool, String> {
         let mut comparison = Comparison::of(&released, &today, &BTreeSet::new(), &mut Deliberate::default());
         comparison.lines = released.len();
         let new = today.keys().filter(|key| !released.contains_key(*key)).count();
-        crate::print(&format!("\n== {name}, as released; {new} new items\n{}", comparison.report(&total)))?;
-        if comparison.is_clean() && new > 0 {
-            let list = text(&today.into_iter().chain(released).collect());
-            std::fs::write(&path, list)
-                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        }
+        crate::print(&format!(
+            "\n== {name}, as released; {new} items are not released yet\n{}",
+            comparison.report(&total)
+        ))?;
+        lists.push((path, text(&today.into_iter().chain(released).collect())));
         total.add(comparison);
     }
     if !total.is_clean() {
         crate::print(ADVICE)?;
+    } else if records {
+        for (path, list) in lists {
+            std::fs::write(&path, list)
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        }
     }
     Ok(total.is_clean())
 }
