@@ -92,6 +92,9 @@ fn contract(arguments: &[String]) -> Result<bool, String> {
 fn sim(arguments: &[String]) -> Result<bool, String> {
     let has = |words: &[&str]| has_any(arguments, words);
     let mutants = has(&["--mutants", "--mutant"]);
+    if has(&["--debug"]) {
+        return build_and_run("quorate-sim", "debug", &["--workspace"], arguments);
+    }
     // The core alone builds in seconds, the whole library in minutes.
     let whole = has(&["library", "storage"]) || mutants && !has(&["core"]);
     let mut which = vec!["--profile", SEARCH, "--package", "quorate-sim"];
@@ -107,14 +110,18 @@ fn cluster(arguments: &[String]) -> Result<bool, String> {
         // With the features of the whole workspace, as for the tests, which have built most of this.
         false => ("debug", vec!["--workspace"]),
     };
-    options.push("--bin=quorate-cluster");
     // Both together, so that the server is next to the program that starts it.
     options.extend(has(&["--processes"]).then_some("--bin=quorate"));
-    let source = source(has(&["--mutant", "--mutants"]))?;
-    if !cargo("build", &source)?.args(options).status().is_ok_and(|status| status.success()) {
-        return Err("cannot build quorate-cluster".to_owned());
+    build_and_run("quorate-cluster", profile, &options, arguments)
+}
+
+/// Unlike `cargo run`, this can build with the features of other packages.
+fn build_and_run(name: &str, profile: &str, options: &[&str], arguments: &[String]) -> Result<bool, String> {
+    let source = source(has_any(arguments, &["--mutant", "--mutants"]))?;
+    if !cargo("build", &source)?.args(options).args(["--bin", name]).status().is_ok_and(|it| it.success()) {
+        return Err(format!("cannot build {name}"));
     }
-    run(process::Command::new(target()?.join(profile).join("quorate-cluster")).args(arguments))
+    run(process::Command::new(target()?.join(profile).join(name)).args(arguments))
 }
 
 /// Whether one of these words is an argument, or a part of one such as `--layer=library`.

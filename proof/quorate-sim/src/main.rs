@@ -19,12 +19,15 @@ struct Arguments {
     /// Play only the first seed, and print the last N lines of its trace
     #[arg(long, value_name = "N", conflicts_with_all = ["mutants", "seeds", "minutes", "shrink", "floor"])]
     trace: Option<usize>,
+    /// Use the build of the tests, which is slower and checks more invariants
+    #[arg(long)]
+    debug: bool,
     #[command(flatten)]
     options: Options,
 }
 
 fn main() -> ExitCode {
-    let Arguments { layer, trace, options } = Arguments::parse();
+    let Arguments { layer, trace, options, debug: _ } = Arguments::parse();
     if let Some(lines) = trace {
         return print_trace(layer.unwrap_or_default(), &options, lines);
     }
