@@ -21,7 +21,7 @@ use crate::api::member::{ClusterId, EntryId, Member, Uid};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
 use crate::api::time::Time;
-use crate::cluster::peers::{Objection, TimeBroadcast, TimeReply};
+use crate::cluster::peers::{BootstrapObjection, TimeBroadcast, TimeReply};
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
 use crate::state::command::{CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode};
 use crate::state::old_formats::StoredEntry;
@@ -130,7 +130,7 @@ fn requests() -> Vec<Value> {
         PeerRequest::Join { id: 4, member: member(4) },
         PeerRequest::ProposeMany(vec![command(Format::Json); 2]),
         PeerRequest::Bootstrap { id: 4 },
-        PeerRequest::HasRoom,
+        PeerRequest::HasSpace,
         PeerRequest::Clock,
     ];
     requests.extend(changes.into_iter().map(PeerRequest::Change));
@@ -154,19 +154,19 @@ fn members() -> Members {
 
 fn responses() -> Vec<Value> {
     let done = || Bytes::from_static(b"done");
-    let elsewhere = CommandOutcome::Elsewhere { leader: Some((2, member(2))), cause: text() };
+    let redirect = CommandOutcome::Redirect { leader: Some((2, member(2))), cause: text() };
     let responses = vec![
-        PeerResponse::Elsewhere { leader: None, cause: text() },
+        PeerResponse::Redirect { leader: None, cause: text() },
         PeerResponse::Proposed(Ok(done())),
         PeerResponse::ReadIndex(log_id(9)),
         PeerResponse::Members(members()),
         PeerResponse::Changed(Ok(())),
         PeerResponse::Joined(ClusterId(7)),
-        PeerResponse::Many(vec![elsewhere, CommandOutcome::Proposed(Ok(done()))]),
+        PeerResponse::Many(vec![redirect, CommandOutcome::Proposed(Ok(done()))]),
         PeerResponse::MayBootstrap(Ok(())),
-        PeerResponse::MayBootstrap(Err(Objection::Bootstrapping)),
-        PeerResponse::MayBootstrap(Err(Objection::Member(ClusterId(7)))),
-        PeerResponse::HasRoom(true),
+        PeerResponse::MayBootstrap(Err(BootstrapObjection::Bootstrapping)),
+        PeerResponse::MayBootstrap(Err(BootstrapObjection::Member(ClusterId(7)))),
+        PeerResponse::HasSpace(true),
         PeerResponse::Clock(Duration::from_millis(5)),
     ];
     numbered("response", responses)
@@ -252,7 +252,7 @@ fn entries_and_calls_are_written_as_their_golden_files() {
     check_written(&format!("call-{CALL_KIND}"), calls());
 }
 
-/// What only members of later versions than the first release read.
+/// Entries and calls for cluster settings, which the first release cannot read.
 fn settings() -> Vec<Value> {
     let attributes = Attributes { zone: "b".to_owned(), priority: 2, log_only: true };
     let settings =
@@ -274,34 +274,34 @@ fn settings_are_written_and_read_as_their_golden_files() {
     check_read("settings-128", settings());
 }
 
-/// A time and an annex.
+/// A cluster time and replicated metadata.
 pub(crate) fn used_extras() -> Extras {
     let metadata = ReplicatedMetadata { revision: 5, bytes: Bytes::from_static(b"annex") };
     Extras { time: Some(Time::from_millis(1_800_000_000_250)), metadata }
 }
 
-/// What only members read that know of time.
+/// Entries and calls for cluster time and replicated metadata.
 fn extras() -> Vec<Value> {
     let time = Time::from_millis(1_800_000_000_250);
     let entry = |mut command: LogCommand| {
         command.set_stamp(time);
         StoredEntry::new(log_id(7), EntryPayload::Normal(command))
     };
-    let told = Some(TimeBroadcast { term: 2, time });
+    let broadcast = Some(TimeBroadcast { term: 2, time });
     vec![
         value("stamped", entry(command(Format::Postcard).with_room_for_stamp())),
         value("wake", entry(LogCommand::wake(3))),
         value("annex", entry(LogCommand::set_metadata(5, b"annex"))),
         value(
             "tell-time",
-            PeerCall { within: Duration::from_millis(2500), request: PeerRequest::Time(told) },
+            PeerCall { within: Duration::from_millis(2500), request: PeerRequest::Time(broadcast) },
         ),
-        value("reading", PeerResponse::Time(TimeReply { wall_clock: time, running: told })),
+        value("reading", PeerResponse::Time(TimeReply { wall_clock: time, running: broadcast })),
     ]
 }
 
 #[test]
-fn stamps_and_the_annex_are_written_and_read_as_their_golden_files() {
+fn stamps_and_metadata_are_written_and_read_as_their_golden_files() {
     check_written("entry-4-to-6", extras());
     check_read("entry-4-to-6", extras());
 }

@@ -1,4 +1,7 @@
-//! The life of a node: the tasks that run until it stops, and why it stops.
+//! The stop signal of a node: a cancellation token with a [`StopReason`].
+//!
+//! Any component can stop the node. That cancels the background tasks, and the [main group](crate::main_group) then closes the library,
+//! the connections and the data directory.
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
@@ -28,7 +31,7 @@ impl Lifecycle {
         self.stopped.borrow().clone()
     }
 
-    /// Waits until the node is told to stop, and returns the reason.
+    /// Waits until the node begins to stop, and returns the reason.
     pub(crate) async fn stopping(&self) -> StopReason {
         stopping(&mut self.watch()).await
     }

@@ -1,5 +1,8 @@
-//! What is replicated. Each subject is one room, with its data, what callers ask of it, what the leader answers, and what runs
-//! in the background. A room gets only the rooms below it that it uses; this file builds them, and starts and ends their work.
+//! The main group: the node's own Raft group, which replicates the application's state, or the catalog of a fleet.
+//!
+//! It consists of one component for each subject of `cluster/`, `requests/` and `repair/`. A component has the caller's side, the
+//! leader's side and the background task of its subject, and its constructor names the components that it uses. This file builds them,
+//! starts their tasks, and shuts them down. [`raft_handler`] and [`call_handler`] serve the requests of other nodes.
 
 mod call_handler;
 mod raft_handler;
@@ -27,21 +30,21 @@ use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::history_store::Records;
 use crate::cluster::joining::Joining;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::leadership::transfer::HandOver;
+use crate::cluster::leadership::transfer::LeadershipTransfer;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::MembershipChanger;
 use crate::cluster::peers::Peers;
 use crate::cluster::purge_watermark::PurgeWatermarks;
-use crate::cluster::roster::Reports;
+use crate::cluster::roster::ForeignHandshakes;
 use crate::cluster::time::ClusterTime;
-use crate::cluster::time::drift::Clocks;
+use crate::cluster::time::drift::ClockDriftMonitor;
 use crate::cluster::time::timers::Timers;
 use crate::network::certificates::Certificates;
-use crate::repair::log_refill::Repairs;
-use crate::repair::quarantine::Repair;
+use crate::repair::log_refill::LogRepair;
+use crate::repair::quarantine::RepairMarker;
 use crate::repair::state_refill::StateRepair;
 use crate::requests::proposals::Proposals;
-use crate::requests::queries::Questions;
+use crate::requests::queries::ApplicationQueries;
 use crate::requests::reads::Reads;
 use crate::state::apply::LogReader;
 use crate::state::raft_types::NodeConfig;
@@ -50,28 +53,28 @@ use crate::storage::space::Space;
 use crate::storage::time_file::TimeRecord;
 use quorate_host::probe::Probes;
 
-/// What a start has opened for a group. The library does not run yet.
+/// The resources that [`start`](crate::node::start) has opened for the group. The library does not run yet.
 pub(crate) struct OpenedResources {
     pub(crate) local: LocalMember,
     pub(crate) log: LogReader,
     pub(crate) snapshots: Arc<NodeSnapshots>,
     pub(crate) space: Arc<Space>,
-    pub(crate) repair: Arc<Repair>,
+    pub(crate) repair: Arc<RepairMarker>,
     pub(crate) probes: Probes,
     pub(crate) transport: Transport,
-    pub(crate) reports: Arc<Reports>,
+    pub(crate) reports: Arc<ForeignHandshakes>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) clock: Option<TimeRecord>,
 }
 
-/// The rooms of one group.
+/// The components of the main group.
 pub(crate) struct MainGroup {
     pub(crate) local: Arc<LocalMember>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) leadership: Arc<Leadership>,
     pub(crate) foreign_nodes: Arc<ForeignNodes>,
     pub(crate) eligibility: Arc<Eligibility>,
-    pub(crate) hand_over: Arc<HandOver>,
+    pub(crate) transfer: Arc<LeadershipTransfer>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) time: Arc<ClusterTime>,
     pub(crate) proposals: Arc<Proposals>,
@@ -80,17 +83,17 @@ pub(crate) struct MainGroup {
     pub(crate) joining: Arc<Joining>,
     pub(crate) backups: Arc<BackupTaker>,
     pub(crate) space: SpaceKeeper,
-    pub(crate) copies: Arc<PurgeWatermarks>,
-    pub(crate) repair: Arc<Repairs>,
-    pub(crate) damage: Arc<StateRepair>,
-    pub(crate) clocks: Clocks,
-    pub(crate) questions: Questions,
+    pub(crate) watermarks: Arc<PurgeWatermarks>,
+    pub(crate) log_repair: Arc<LogRepair>,
+    pub(crate) state_repair: Arc<StateRepair>,
+    pub(crate) clock_drift: ClockDriftMonitor,
+    pub(crate) queries: ApplicationQueries,
     pub(crate) checks: Checks,
     pub(crate) records: Arc<Records>,
 }
 
 impl MainGroup {
-    /// Builds the rooms, and starts the library.
+    /// Builds the components, and starts the library.
     pub(crate) fn new(parts: OpenedResources, options: &Builder) -> Arc<Self> {
         let OpenedResources {
             local,
@@ -105,13 +108,13 @@ impl MainGroup {
             clock,
         } = parts;
         let (local, limits, dir) = (Arc::new(local), options.limits, &options.data_dir);
-        let given =
+        let seed_addrs =
             || options.members.iter().filter(|addr| **addr != local.member().peer_addr).cloned().collect();
 
         let peers = Arc::new(Peers::new(transport, local.timeouts().election_max));
         let leadership = Arc::new(Leadership::new(local.clone(), limits.learner_lag));
         let (me, leader, others) = (|| local.clone(), || leadership.clone(), || peers.clone());
-        let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), reports, given()));
+        let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), reports, seed_addrs()));
         let records = Arc::new(Records::new(me(), others(), space.clone()));
         let eligibility = Arc::new(Eligibility::new(
             me(),
@@ -123,7 +126,7 @@ impl MainGroup {
             certificates,
             records.clone(),
         ));
-        let hand_over = Arc::new(HandOver::new(me(), leader(), others(), eligibility.clone()));
+        let transfer = Arc::new(LeadershipTransfer::new(me(), leader(), others(), eligibility.clone()));
         let reads = Arc::new(Reads::new(me(), leader(), others()));
         let time = Arc::new(ClusterTime::new(me(), leader(), others(), reads.clone(), dir.clone(), clock));
         let proposals =
@@ -134,7 +137,7 @@ impl MainGroup {
             leader(),
             others(),
             eligibility.clone(),
-            hand_over.clone(),
+            transfer.clone(),
             reads.clone(),
         ));
         let joining = Joining::new(
@@ -144,23 +147,24 @@ impl MainGroup {
             members.clone(),
             foreign_nodes.clone(),
             dir.clone(),
-            given(),
+            seed_addrs(),
         );
         let backups =
             Arc::new(BackupTaker::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
-        let copies = Arc::new(PurgeWatermarks::new(me(), leader(), others()));
-        let damage = StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
+        let watermarks = Arc::new(PurgeWatermarks::new(me(), leader(), others()));
+        let state_repair =
+            StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
 
-        // The library must know before whether this node is log-only.
-        eligibility.tell_standings();
+        // The library must know whether this node is log-only before it runs.
+        eligibility.update_voter_attributes();
         local.raft().run();
         Arc::new(Self {
             joining: Arc::new(joining),
             space: SpaceKeeper::new(me(), others(), space, snapshots),
-            damage: Arc::new(damage),
-            clocks: Clocks::new(me(), others()),
-            questions: Questions::new(me(), leader(), others(), repair.clone()),
-            repair: Arc::new(Repairs::new(me(), leader(), members.clone(), copies.clone(), repair)),
+            state_repair: Arc::new(state_repair),
+            clock_drift: ClockDriftMonitor::new(me(), others()),
+            queries: ApplicationQueries::new(me(), leader(), others(), repair.clone()),
+            log_repair: Arc::new(LogRepair::new(me(), leader(), members.clone(), watermarks.clone(), repair)),
             timers: Timers::new(me(), leader(), time.clone(), proposals.clone()),
             checks: Checks::default(),
             local,
@@ -168,13 +172,13 @@ impl MainGroup {
             leadership,
             foreign_nodes,
             eligibility,
-            hand_over,
+            transfer,
             reads,
             time,
             proposals,
             members,
             backups,
-            copies,
+            watermarks,
             records,
         })
     }
@@ -191,8 +195,8 @@ impl MainGroup {
             self.local.clone(),
             self.leadership.clone(),
             self.eligibility.clone(),
-            self.repair.clone(),
-            self.damage.clone(),
+            self.log_repair.clone(),
+            self.state_repair.clone(),
             self.space.disk().clone(),
         ));
         let (transport, snapshots) = (self.peers.transport().clone(), self.backups.snapshots().clone());
@@ -222,22 +226,22 @@ impl MainGroup {
     pub(crate) fn start_work(self: &Arc<Self>) {
         self.spawn(|group| async move { group.space.keep_space().await });
         self.spawn(|group| async move { group.eligibility.certificates().keep_current().await });
-        self.spawn(|group| async move { group.clocks.compare().await });
+        self.spawn(|group| async move { group.clock_drift.compare().await });
         self.spawn(|group| async move { group.eligibility.keep_current().await });
-        self.spawn(|group| async move { group.hand_over.keep_leader_fit().await });
+        self.spawn(|group| async move { group.transfer.keep_leader_healthy().await });
         self.spawn(|group| async move { group.members.keep_rule().await });
-        self.spawn(|group| async move { group.copies.keep_current().await });
+        self.spawn(|group| async move { group.watermarks.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
         self.spawn(|group| async move { group.time.keep_stored().await });
         if self.local.state().application.wake_version().is_some() {
             self.spawn(|group| async move { group.time.keep_time().await });
             self.spawn(|group| async move { group.timers.wake_state().await });
         }
-        if self.repair.is_running() {
-            self.spawn(|group| async move { group.repair.finish().await });
+        if self.log_repair.is_running() {
+            self.spawn(|group| async move { group.log_repair.finish().await });
         }
         if self.local.state().on_disk.is_some() {
-            self.spawn(|group| async move { group.damage.keep_state_intact().await });
+            self.spawn(|group| async move { group.state_repair.keep_state_intact().await });
         }
     }
 
@@ -245,7 +249,7 @@ impl MainGroup {
     pub(crate) fn start_work_of_member(self: &Arc<Self>, attributes: AttributesChange) {
         self.spawn(|group| async move { group.joining.announce().await });
         self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });
-        self.spawn(|group| async move { group.repair.keep_voters().await });
+        self.spawn(|group| async move { group.log_repair.keep_voters().await });
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) {
@@ -260,7 +264,7 @@ impl MainGroup {
             reason = lifecycle.stopping() => reason,
             // Nothing is ever sent. The channel closes when the last handle is dropped.
             _ = handles.changed() => StopReason::Shutdown,
-            reason = self.local.death() => reason,
+            reason = self.local.until_library_stops() => reason,
             reason = self.foreign_nodes.until_left_behind() => reason,
             never = self.leadership.follow() => match never {},
         });

@@ -1,4 +1,7 @@
-//! The handle of a running node.
+//! [`Node`], the public handle of a running node, and the functions of [`Builder`] that start one.
+//!
+//! This layer knows the application's types: it encodes commands and decodes responses. The rest goes through [`untyped`] to the
+//! components of the [main group](crate::main_group).
 
 pub(crate) mod start;
 pub(crate) mod subscription;
@@ -282,8 +285,8 @@ impl<S: StateMachine> Node<S> {
         self.inner.time.estimate()
     }
 
-    /// The annex as it is applied here: a few bytes that all members hold beside the state, also in snapshots and backups. For
-    /// code that serves any application, which keeps its access tokens there.
+    /// The replicated metadata as applied on this node: a few bytes that all members hold beside the state, also in snapshots and
+    /// backups. Code that serves any application keeps its access tokens there.
     pub fn metadata(&self) -> ReplicatedMetadata {
         self.inner.local.state().metadata()
     }
@@ -296,7 +299,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Replaces the [`metadata`](Self::metadata) if it still has this revision. Returns whether it has this content then.
     ///
-    /// The first change fails unless all members respond and know of the annex: earlier versions do not.
+    /// The first change fails unless all members respond and support replicated metadata: earlier versions do not.
     ///
     /// # Errors
     ///
@@ -357,7 +360,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// `answer` must not block. It must not own a handle of this node, which would then never be dropped.
     pub fn answer_with(&self, answer: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
-        self.inner.questions.answer_with(Arc::new(answer));
+        self.inner.queries.answer_with(Arc::new(answer));
     }
 
     /// The index of the last log entry that is applied here.
@@ -603,7 +606,7 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Removes a voter or a learner permanently: its id can never be reused. Works on any node; the leader decides. A
-    /// leader can remove itself: it hands leadership over first. Idempotent.
+    /// leader can remove itself: it transfers leadership first. Idempotent.
     ///
     /// In a [fleet](crate::fleet), the node's replicas first move to other members, and this waits for as long as the moves make progress.
     ///
@@ -715,7 +718,7 @@ impl<S: StateMachine> Node<S> {
         self.inner.transfer_leader(to, self.request_timeout()).await
     }
 
-    /// Hands leadership to the best other voter, if this node has it. Returns whether this node is not the leader afterwards: it
+    /// Transfers leadership to the best other voter, if this node has it. Returns whether this node is not the leader afterwards: it
     /// stays the leader if no other voter can take over. A node with the greatest [priority](Builder::priority) gets it back later.
     pub async fn step_down(&self) -> bool {
         self.inner.step_down().await
@@ -768,15 +771,14 @@ impl<S: StateMachine> Node<S> {
         reason
     }
 
-    /// Stops the node in order: a leader first hands leadership to a voter that is fit for it, a preferred one first.
-    /// Takes about two election timeouts at most, plus the time to finish pending writes. Idempotent. Proposals in
-    /// flight end with an unknown outcome.
+    /// Stops the node gracefully: a leader first transfers leadership to an eligible voter, a preferred one first. Takes about two
+    /// election timeouts at most, plus the time to finish pending writes. Idempotent. Proposals in flight end with an unknown outcome.
     pub async fn shutdown(&self) {
         self.inner.prepare_stop().await;
         self.abort().await;
     }
 
-    /// Stops the node at once, as a crash would, without handing leadership over. Returns when its files and its port
+    /// Stops the node at once, as a crash would, without transferring leadership. Returns when its files and its port
     /// are released. Idempotent.
     pub async fn abort(&self) {
         self.inner.local.lifecycle().stop(StopReason::Shutdown);
@@ -828,16 +830,16 @@ impl Builder {
         Ok(Node::new(running, state))
     }
 
-    /// As [`start`](Self::start), for a state that the application keeps in an engine on disk.
+    /// As [`start`](Self::start), for a state that the application keeps in a storage engine on disk.
     ///
     /// `open` opens the state in a folder, or creates an empty one if the folder is empty. It is called at the start, and
     /// again when the node receives the whole state from another member. The folders are in the data directory, below
     /// `state`, and belong to the application alone.
     ///
     /// After a restart, only the commands are applied that the state lacks. The log is kept up to half the size of the state,
-    /// whatever [`snapshot_keep`](Self::snapshot_keep) says, so that members that were away receive only what they missed.
+    /// regardless of [`snapshot_keep`](Self::snapshot_keep), so that members that were away receive only what they missed.
     ///
-    /// Some engines, such as redb, open a file only once in a process. To start a stopped node again in the same process, drop
+    /// Some storage engines, such as redb, open a file only once in a process. To start a stopped node again in the same process, drop
     /// all handles of the old one first.
     ///
     /// A [log-only](Self::log_only) node calls `open` once, for an empty state to which nothing is applied.

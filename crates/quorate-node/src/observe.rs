@@ -1,4 +1,4 @@
-//! What a node tells its operator: status, alarms, metrics and history. All are plain functions of what the rooms report.
+//! What a node reports to its operator: status, alarms, metrics and history. All are derived from the components of the main group.
 
 pub(crate) mod alarms;
 pub(crate) mod explain;

@@ -1,4 +1,7 @@
-//! The way of an application's requests: admission, forwarding to the leader, and retries.
+//! The path of an application's requests, on any node.
+//!
+//! [`proposals`] forwards and retries writes, within the limits of [`admission`] and [`window`]. [`reads`] makes reads linearizable.
+//! [`queries`] lets a log-only node consult a member that has a state.
 
 pub(crate) mod admission;
 pub(crate) mod proposals;

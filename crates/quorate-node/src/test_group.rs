@@ -1,4 +1,5 @@
-//! Groups without a node, for the tests of rooms: on a simulated site, and with no work in the background but what a test runs.
+//! A main group on a simulated host, for unit tests of its components. It serves other nodes, but starts no background task. So a test
+//! can run one task, and show that this task causes an effect.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -37,7 +38,7 @@ pub(crate) async fn until(condition: impl Fn() -> bool) {
 }
 
 /// Checks that a condition does not hold after a while, and that it holds once this work has run.
-pub(crate) async fn brings(work: impl Future<Output = ()>, condition: impl Fn() -> bool) {
+pub(crate) async fn assert_causes(work: impl Future<Output = ()>, condition: impl Fn() -> bool) {
     World::pass(Duration::from_secs(5)).await;
     assert!(!condition(), "it holds without the work");
     tokio::select! {
@@ -145,11 +146,11 @@ impl DiskStateMachine for Sum {
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
         let (mut sum, mut stored) = self.stored.lock().unwrap().clone();
-        let notes = batch.run(|_, add| {
+        let metadata = batch.run(|_, add| {
             sum += add;
             Ok(sum)
         })?;
-        for (key, value) in notes {
+        for (key, value) in metadata {
             match value {
                 Some(value) => stored.insert(key, value),
                 None => stored.remove(&key),

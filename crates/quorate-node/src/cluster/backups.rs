@@ -1,4 +1,7 @@
-//! Snapshots and backups of this node, when its callers ask for them.
+//! Snapshots and backups on request, for `Node::snapshot` and `Node::backup`.
+//!
+//! A backup is a linearizable read of the whole state: the node catches up with the leader, and then uses a snapshot that covers its
+//! applied index. So a follower can take it. [`backup_file`](crate::storage::backup_file) has the format.
 
 use std::io;
 use std::path::PathBuf;
@@ -41,7 +44,7 @@ impl BackupTaker {
         Self { local, reads, time, snapshots, data_dir, has_groups: AtomicBool::new(false) }
     }
 
-    /// Refuses backups from now on. One of the catalog would pass for a backup of the groups' data.
+    /// Refuses backups from now on. In a fleet, this state is only the catalog, and its backup could be mistaken for one of the groups.
     pub(crate) fn leave_to_fleet(&self) {
         self.has_groups.store(true, Ordering::Relaxed);
     }

@@ -1,5 +1,7 @@
-//! Keeps disk space free: takes snapshots, purges the log, and finds out whether other voters have space. Also stops the node
-//! if its data directory is gone.
+//! Log compaction by disk usage: a background task takes snapshots and purges the log before the disk is full.
+//!
+//! The library compacts by the number of entries, and does not know their size. This task acts on the bytes that [`Space`] measures. On
+//! a leader, it also polls the voters for free space. It stops the node if the data directory has disappeared.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use quorate_host::Host;
 
 /// Interval between checks of the disk space.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of successive checks without room after which the disk counts as full. A snapshot and a purge take a moment.
+/// Number of successive checks without free space after which the disk counts as full. A snapshot and a purge take a moment.
 const CHECKS_UNTIL_FULL: u32 = 5;
 /// Pause after a snapshot that freed no space. It doubles with each such snapshot.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -38,7 +40,7 @@ struct CompactionAttempts {
     pause: Duration,
     /// Bytes of the log that the last one had to cover.
     grown: u64,
-    /// Number of successive checks that found no room.
+    /// Number of successive checks that found no free space.
     failed_checks: u32,
     quorum: VoterSpace,
 }
@@ -71,7 +73,7 @@ impl SpaceKeeper {
         Self { local, peers, space, snapshots }
     }
 
-    /// The space that there is.
+    /// The disk usage of this node.
     pub(crate) fn disk(&self) -> &Arc<Space> {
         &self.space
     }
@@ -113,7 +115,7 @@ impl SpaceKeeper {
         let must_retry = usage.is_of_engine && self.snapshots.failure().is_some();
         if !is_building && ((is_due && now >= attempts.next) || must_retry) {
             (attempts.next, attempts.grown) = (now + attempts.pause, usage.grown);
-            // A state on disk writes only what has changed. Deletions make room only after that.
+            // A state on disk writes only what has changed, and deletions free space only after that write. So do not back off.
             let pause_max = if usage.is_of_engine { PAUSE_MIN } else { PAUSE_MAX };
             attempts.pause = attempts.pause.saturating_mul(2).min(pause_max);
             space.ask_for_snapshot();
@@ -163,7 +165,7 @@ impl SpaceKeeper {
         if id == self.local.id() {
             return Some(self.space.has_room());
         }
-        self.peers.has_room((id, member), self.local.timeouts().election_max).await
+        self.peers.has_space((id, member), self.local.timeouts().election_max).await
     }
 }
 
@@ -171,7 +173,7 @@ impl SpaceKeeper {
 mod tests {
     use super::*;
     use crate::state::quorums::Rule;
-    use crate::test_group::{TestGroup, brings, dir, run};
+    use crate::test_group::{TestGroup, assert_causes, dir, run};
 
     #[test]
     fn a_full_disk_counts_if_the_others_that_respond_cannot_commit() {
@@ -184,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_counts_as_full_until_it_has_room_again() {
+    fn a_disk_counts_as_full_until_it_has_space_again() {
         run(async |machine| {
             let [only] = TestGroup::voters().await;
             machine.disk(dir(1)).set_capacity(Some(0));
-            brings(only.space.keep_space(), || only.space.disk().is_full()).await;
+            assert_causes(only.space.keep_space(), || only.space.disk().is_full()).await;
             machine.disk(dir(1)).set_capacity(None);
-            brings(only.space.keep_space(), || !only.space.disk().is_full()).await;
+            assert_causes(only.space.keep_space(), || !only.space.disk().is_full()).await;
         });
     }
 
@@ -199,9 +201,11 @@ mod tests {
         run(async |_| {
             let [only] = TestGroup::voters().await;
             quorate_host::fs::rename(dir(1), dir(9)).unwrap();
-            let is_told = |reason: StopReason| reason.to_string().contains("was removed or moved");
-            brings(only.space.keep_space(), || only.local.lifecycle().stop_reason().is_some_and(is_told))
-                .await;
+            let names_cause = |reason: StopReason| reason.to_string().contains("was removed or moved");
+            assert_causes(only.space.keep_space(), || {
+                only.local.lifecycle().stop_reason().is_some_and(names_cause)
+            })
+            .await;
         });
     }
 }

@@ -1,7 +1,8 @@
-//! Which members are fit to lead, and why the others are not.
+//! Eligibility to lead: the health conditions of this node, and on a leader those of the other members.
 //!
-//! Each node knows this of itself, and the leader asks the others. Handovers, priorities, membership changes, alarms,
-//! readiness and the status all read it here.
+//! Raft elects any voter with an up-to-date log, even one whose disk is full. So each node derives its own [`HealthConditions`], and
+//! the leader polls the others. Leadership transfers, election priorities, membership changes, alarms, readiness and the status read
+//! the result here.
 
 mod conditions;
 mod voter_attributes;
@@ -13,30 +14,30 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::conditions::{Grade, HealthCondition, HealthConditions};
+pub(crate) use self::conditions::{HealthCondition, HealthConditions, HealthGrade};
 use crate::api::member::NodeId;
 use crate::cluster::history_store::Records;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Miss, Peers, To, Topic};
+use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
 use crate::network::certificates::Certificates;
-use crate::repair::quarantine::Repair;
+use crate::repair::quarantine::RepairMarker;
 use crate::state::settings::ClusterSettings;
 use crate::storage::space::Space;
 use quorate_host::Host;
 use quorate_host::probe::Probes;
 
-/// Maximum interval at which a leader asks for the flaws of the others, and at which changes of attributes take effect.
+/// Maximum interval at which a leader polls the health of the others, and at which changes of attributes take effect.
 pub(crate) const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// The fitness of this node, and on a leader that of the other members.
+/// The health conditions of this node, and on a leader those of the other members.
 pub(crate) struct Eligibility {
     local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     probes: Probes,
     space: Arc<Space>,
-    repair: Arc<Repair>,
+    repair: Arc<RepairMarker>,
     certificates: Arc<Certificates>,
     records: Arc<Records>,
     marks: Mutex<HealthConditions>,
@@ -45,14 +46,14 @@ pub(crate) struct Eligibility {
 }
 
 impl Eligibility {
-    #[expect(clippy::too_many_arguments, reason = "a room names the rooms that it uses")]
+    #[expect(clippy::too_many_arguments, reason = "a component names the components that it uses")]
     pub(crate) fn new(
         local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
         probes: Probes,
         space: Arc<Space>,
-        repair: Arc<Repair>,
+        repair: Arc<RepairMarker>,
         certificates: Arc<Certificates>,
         records: Arc<Records>,
     ) -> Self {
@@ -74,17 +75,17 @@ impl Eligibility {
         &self.certificates
     }
 
-    /// What watches the disks of this node.
+    /// The probes that detect a hanging disk.
     pub(crate) fn probes(&self) -> &Probes {
         &self.probes
     }
 
-    /// Sets or clears a flaw of this node that is not derived here. A leader with a flaw soon hands over.
+    /// Sets or clears a health condition that is not derived here. An unhealthy leader soon transfers its leadership.
     pub(crate) fn mark(&self, condition: HealthCondition, is_present: bool) {
         lock(&self.marks).set(condition, is_present);
     }
 
-    /// The present flaws of this node.
+    /// The present health conditions of this node.
     pub(crate) fn own(&self) -> HealthConditions {
         let mut conditions = lock(&self.marks).clone();
         let hanging = self.probes.hanging();
@@ -105,8 +106,9 @@ impl Eligibility {
         conditions
     }
 
-    /// What this node tells the leader. Disks often fill up together, and one without room will soon count as full.
-    pub(crate) fn told(&self) -> HealthConditions {
+    /// The conditions that this node reports to the leader. A disk without free space is reported as full at once: disks often fill up
+    /// together, and a leader with a full disk would otherwise choose a successor that has the same problem a second later.
+    pub(crate) fn reported(&self) -> HealthConditions {
         let mut conditions = self.own();
         conditions.set(
             HealthCondition::DiskFull,
@@ -115,15 +117,15 @@ impl Eligibility {
         conditions
     }
 
-    /// The flaws that another member has told this leader; none until it has answered. Whether it is log-only must not
-    /// depend on who leads, so the settings decide that.
+    /// The conditions that another member has reported to this leader; none until it has answered. Whether it is log-only must not
+    /// depend on who leads, so the replicated settings decide that.
     fn of(&self, id: NodeId, settings: &ClusterSettings) -> HealthConditions {
         let mut conditions = lock(&self.others).get(&id).cloned().unwrap_or_default();
         conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
         conditions
     }
 
-    /// The flaws of this node, or those of another member as far as this leader knows them.
+    /// The health conditions of this node, or those of another member as far as this leader knows them.
     pub(crate) fn conditions_of(&self, id: NodeId) -> HealthConditions {
         match id == self.local.id() {
             true => self.own(),
@@ -131,29 +133,29 @@ impl Eligibility {
         }
     }
 
-    /// Keeps the flaws of the others current, and the library informed.
+    /// Background task: polls the other members, and passes the resulting voter attributes to the library.
     pub(crate) async fn keep_current(&self) {
-        // The library hands over to a preferred voter after some election timeouts. Its flaws must be known by then.
+        // The library transfers leadership to a preferred voter after some election timeouts. Its health must be known by then.
         let interval_max = Host::default().paced(ASK_INTERVAL_MAX);
         let interval = interval_max.min(self.local.timeouts().election_max);
         let asking = async {
             loop {
                 sleep(interval).await;
                 self.ask_members(self.local.timeouts().election_max).await;
-                self.tell_standings();
+                self.update_voter_attributes();
             }
         };
         // A member that is slow to answer must not delay new attributes.
         let telling = async {
             loop {
                 sleep(interval_max).await;
-                self.tell_standings();
+                self.update_voter_attributes();
             }
         };
         let ((), ()) = tokio::join!(asking, telling);
     }
 
-    /// Asks the members that respond to this leader how fit they are. Returns those that the question did not reach.
+    /// Polls the health of the members that respond to this leader. Returns those that the request certainly did not reach.
     pub(crate) async fn ask_members(&self, within: Duration) -> BTreeSet<NodeId> {
         let metrics = self.local.metrics();
         let (membership, silent) = (&metrics.membership_config, self.leadership.silent(&metrics));
@@ -163,7 +165,7 @@ impl Eligibility {
         let answers = join_all(asked.map(async |(id, member)| {
             // The transport would report a connection that is only slow as one that failed.
             let answer = timeout(within, self.ask((*id, member), within.saturating_mul(2))).await;
-            matches!(answer, Ok(Err(miss)) if !miss.is_in_doubt()).then_some(*id)
+            matches!(answer, Ok(Err(failure)) if !failure.is_in_doubt()).then_some(*id)
         }));
         answers.await.into_iter().flatten().collect()
     }
@@ -174,7 +176,7 @@ impl Eligibility {
         self.would_vote(membership.voter_ids().filter(|id| *id != self.local.id()).collect()).await
     }
 
-    /// The same among these members.
+    /// Those of `members` that answer this node, and would vote.
     pub(crate) async fn would_vote(&self, members: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let membership = self.local.metrics().membership_config;
         let answers = join_all(members.into_iter().map(async |id| {
@@ -185,12 +187,16 @@ impl Eligibility {
         answers.await.into_iter().flatten().collect()
     }
 
-    /// Asks a member for its flaws, and notes them. The question carries the newest records of this node.
-    pub(crate) async fn ask(&self, to: To<'_>, within: Duration) -> Result<HealthConditions, Miss> {
-        let conditions = match self.peers.ask_with(to, Topic::Fitness, self.records.news(), within).await {
+    /// Asks a member for its health conditions, and caches them. The request also carries the newest history of this node.
+    pub(crate) async fn ask(
+        &self,
+        to: Recipient<'_>,
+        within: Duration,
+    ) -> Result<HealthConditions, PeerCallError> {
+        let conditions = match self.peers.ask_with(to, Topic::Health, self.records.news(), within).await {
             // An earlier version tells at most whether its disk is full.
-            Err(Miss::Unknown(_)) => {
-                let is_full = self.peers.has_room(to, within).await == Some(false);
+            Err(PeerCallError::Unsupported(_)) => {
+                let is_full = self.peers.has_space(to, within).await == Some(false);
                 is_full.then_some(HealthCondition::DiskFull).into_iter().collect()
             }
             answer => answer?,
@@ -207,15 +213,15 @@ fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{TestGroup, brings, run};
+    use crate::test_group::{TestGroup, assert_causes, run};
 
     #[test]
-    fn a_leader_learns_the_flaws_of_the_others() {
+    fn a_leader_learns_the_health_of_the_others() {
         run(async |_| {
             let [leader, second] = TestGroup::voters().await;
             for is_full in [true, false] {
                 second.eligibility.mark(HealthCondition::DiskFull, is_full);
-                brings(leader.eligibility.keep_current(), || {
+                assert_causes(leader.eligibility.keep_current(), || {
                     leader.eligibility.conditions_of(2).has(HealthCondition::DiskFull) == is_full
                 })
                 .await;

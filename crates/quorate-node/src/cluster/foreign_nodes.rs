@@ -1,4 +1,8 @@
-//! Nodes of other clusters at the addresses of members. If they have most of them, the cluster has continued without this node.
+//! Detects that the cluster has continued without this node.
+//!
+//! A restore or a recovery creates a cluster with a new id, usually at the old addresses. A member of the old cluster that returns
+//! finds *foreign nodes* there: its handshakes fail with another cluster id, which the [roster](super::roster) records. If that happens
+//! at the addresses of most voters, the node stops, instead of serving stale reads indefinitely.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,29 +11,29 @@ use crate::api::error::StopReason;
 use crate::api::member::ClusterId;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
-use crate::cluster::roster::Reports;
+use crate::cluster::roster::ForeignHandshakes;
 
 /// Maximum time until a member connects to this node, in addition to an election: the longest pause of the transport before
 /// it reconnects.
 const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
-/// What nodes of other clusters mean for this one.
+/// Compares the addresses of foreign nodes with those of the voters.
 pub(crate) struct ForeignNodes {
     local: Arc<LocalMember>,
     peers: Arc<Peers>,
-    reports: Arc<Reports>,
+    reports: Arc<ForeignHandshakes>,
     /// The addresses of the other members that this node was started with.
-    given: Vec<String>,
+    seed_addrs: Vec<String>,
 }
 
 impl ForeignNodes {
     pub(crate) fn new(
         local: Arc<LocalMember>,
         peers: Arc<Peers>,
-        reports: Arc<Reports>,
-        given: Vec<String>,
+        reports: Arc<ForeignHandshakes>,
+        seed_addrs: Vec<String>,
     ) -> Self {
-        Self { local, peers, reports, given }
+        Self { local, peers, reports, seed_addrs }
     }
 
     /// When each member that knows this node has had time to connect to it.
@@ -54,10 +58,10 @@ impl ForeignNodes {
             Vec::new()
         } else {
             // A node that has not received the membership knows only the members that it was given.
-            self.given.clone()
+            self.seed_addrs.clone()
         };
-        let stranger = |addr: String| self.reports.cluster_at(&addr).map(|cluster| (addr, cluster));
-        addresses.into_iter().filter_map(stranger).collect()
+        let foreign_node = |addr: String| self.reports.cluster_at(&addr).map(|cluster| (addr, cluster));
+        addresses.into_iter().filter_map(foreign_node).collect()
     }
 
     /// Waits until this node is left behind, and returns the reason to stop.
@@ -70,15 +74,18 @@ impl ForeignNodes {
         }
     }
 
-    /// A single member may have lost its disk or moved. This node and the members that it is connected with are not gone,
-    /// wherever strangers answer. So a node that leads, or has a leader, is never left behind.
+    /// The reason to stop, if foreign nodes answer at the addresses of a majority of the voters.
+    ///
+    /// One foreign node proves nothing: a member may have lost its disk, or moved. This node and the voters that it is connected with
+    /// never count, even if a foreign node has their old address. The majority is a threshold of evidence, not a Raft quorum, so the
+    /// quorum rule does not apply.
     fn left_behind(&self) -> Option<StopReason> {
         // Members that moved need a moment to connect.
         if tokio::time::Instant::now() < self.all_connected_at() {
             return None;
         }
         let voters = self.local.state().members().membership.voter_ids().count();
-        let others = if voters == 0 { self.given.len() } else { voters };
+        let others = if voters == 0 { self.seed_addrs.len() } else { voters };
         let foreign_nodes = self.at_members();
         let (_, cluster) = foreign_nodes.first().filter(|_| foreign_nodes.len() > others / 2)?.clone();
         // The others may have continued without this node, or this node skips entries that they do not skip.

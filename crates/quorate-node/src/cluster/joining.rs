@@ -1,5 +1,14 @@
-//! How this node enters its cluster: it joins and becomes a voter, or it [bootstraps](bootstrap) one. It then
-//! [keeps](announce) its entry up to date.
+//! How this node enters its cluster: it joins one, or [bootstraps](bootstrap) one. It then [announces](announce) changes of its
+//! addresses.
+//!
+//! A join has two steps. The node asks the seed addresses (`Builder::join`) to add it as a learner, and stores the cluster id. It then
+//! requests its promotion until the leader finds that it has caught up. A file records the intent to vote, so a restart between the
+//! steps resumes the join, and does not promote a node that was meant to stay a learner.
+//!
+//! An empty directory never takes over the id of a member. Suppose that A and B have committed an entry that C lacks, and B loses its
+//! disk. If B came back empty as the same voter, it would vote for C, which would overwrite the entry. It could also vote twice in one
+//! term. So each directory has a random uid, and the members refuse a known id with another uid. The machine must join under a new id,
+//! as a learner.
 
 mod announce;
 mod bootstrap;
@@ -22,7 +31,7 @@ use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::MembershipChanger;
-use crate::cluster::peers::{Elsewhere, Joined, Miss, Peers};
+use crate::cluster::peers::{Joined, PeerCallError, Peers, Redirect};
 use crate::cluster::roster::{adopt, stop_reason};
 use crate::secret::HIDDEN;
 use crate::storage::join_file;
@@ -37,7 +46,7 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 /// Maximum time without progress in catching up before this node requests its promotion again.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
-/// The way of this node into its cluster.
+/// Joins or bootstraps a cluster for this node.
 pub(crate) struct Joining {
     local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
@@ -46,7 +55,7 @@ pub(crate) struct Joining {
     foreign_nodes: Arc<ForeignNodes>,
     data_dir: PathBuf,
     /// The addresses of the other members that this node was started with.
-    given: Vec<String>,
+    seed_addrs: Vec<String>,
     /// Why the leader does not promote this node.
     promotion_refusal: Mutex<Option<MembershipError>>,
     /// How long the start of a fleet waits for this node's promotion, if one is due.
@@ -64,7 +73,7 @@ impl Joining {
         members: Arc<MembershipChanger>,
         foreign_nodes: Arc<ForeignNodes>,
         data_dir: PathBuf,
-        given: Vec<String>,
+        seed_addrs: Vec<String>,
     ) -> Self {
         Self {
             local,
@@ -73,7 +82,7 @@ impl Joining {
             members,
             foreign_nodes,
             data_dir,
-            given,
+            seed_addrs,
             promotion_refusal: Mutex::default(),
             deferred_promotion: OnceLock::new(),
             bootstrapping: Mutex::default(),
@@ -118,16 +127,16 @@ impl Joining {
         let started = Instant::now();
         let deadline = started + within;
         let had_cluster = self.local.cluster_id().is_some();
-        let mut hopeless = Hopeless { members, errors: BTreeMap::new() };
+        let mut failed_seeds = FailedSeeds { members, errors: BTreeMap::new() };
         let mut pause = PAUSE_MIN;
         let mut turn = 0usize;
-        let (mut leader, mut told) = (None, String::new());
+        let (mut leader, mut logged) = (None, String::new());
         loop {
             if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(JoinError::Stopped(reason));
             }
             // The list may name this node in another way, which must not be reported as a member that is missing.
-            let others: Vec<&String> = members.iter().filter(|addr| !hopeless.is_own(addr)).collect();
+            let others: Vec<&String> = members.iter().filter(|addr| !failed_seeds.is_own(addr)).collect();
             let member = others.get(turn.checked_rem(others.len()).unwrap_or(0)).copied();
             let addr = leader.take().or_else(|| {
                 turn = turn.wrapping_add(1);
@@ -135,14 +144,15 @@ impl Joining {
             });
             let addr = addr.unwrap_or_default();
             if let Some(cluster) = self.local.cluster_id().filter(|_| !had_cluster && self.is_member()) {
-                // This node has bootstrapped a cluster since, or a member added it. The id of a cluster alone is not enough:
-                // the leader that told it may have died before the other members knew this node.
+                // This node has bootstrapped a cluster since, or a member added it. A cluster id alone is not enough: the node adopts
+                // it in the leader's first handshake, and that leader may die before the other members have the entry that adds this
+                // node. The next leader would then never contact it.
                 return Ok((addr, cluster));
             }
             let asked = Instant::now();
             let cause = match self.join_at(&addr, deadline.saturating_duration_since(asked)).await {
                 Ok(Ok(cluster_id)) => return Ok((addr, cluster_id)),
-                Err(Miss::Elsewhere(Elsewhere { leader: next, cause })) => {
+                Err(PeerCallError::Redirect(Redirect { leader: next, cause })) => {
                     // The named leader may be this node itself, if it led before it lost its disk.
                     let next = next.map(|next| next.1.peer_addr);
                     leader = next.filter(|addr| *addr != self.local.member().peer_addr);
@@ -156,17 +166,17 @@ impl Joining {
                     error.to_string()
                 }
                 Ok(Err(error)) => return Err(JoinError::Refused(error)),
-                Err(miss) => match self.final_refusal(&addr, &miss, asked.elapsed()) {
-                    Some(error) => hopeless.add(&addr, error)?,
-                    None => miss.to_string(),
+                Err(failure) => match self.final_refusal(&addr, &failure, asked.elapsed()) {
+                    Some(error) => failed_seeds.add(&addr, error)?,
+                    None => failure.to_string(),
                 },
             };
             if deadline <= Instant::now() {
                 return Err(JoinError::Unreachable { addr, waited: within, cause });
             }
-            if cause != told {
+            if cause != logged {
                 tracing::info!(%addr, %cause, "cannot join yet; trying again");
-                told = cause;
+                logged = cause;
             }
             tokio::select! {
                 biased;
@@ -184,14 +194,14 @@ impl Joining {
     }
 
     /// Sends one join request.
-    async fn join_at(&self, addr: &str, within: Duration) -> Result<Joined, Miss> {
+    async fn join_at(&self, addr: &str, within: Duration) -> Result<Joined, PeerCallError> {
         self.peers.join_at(addr, (self.local.id(), self.local.member()), within.min(ATTEMPT_MAX)).await
     }
 
     /// The error if the connection was refused and waiting does not help.
-    fn final_refusal(&self, addr: &str, miss: &Miss, waited: Duration) -> Option<JoinError> {
+    fn final_refusal(&self, addr: &str, failure: &PeerCallError, waited: Duration) -> Option<JoinError> {
         let addr = addr.to_owned();
-        let Miss::Refused(refusal, _) = miss else { return None };
+        let PeerCallError::Refused(refusal, _) = failure else { return None };
         match HandshakeError::clone(refusal) {
             HandshakeError::SelfConnection { .. } => Some(JoinError::SelfConnection { addr }),
             HandshakeError::WrongCluster { expected, found } => {
@@ -233,7 +243,7 @@ impl Joining {
             tokio::time::sleep(PAUSE_MIN).await;
         }
         while let Err(error) = self.members.change_when_ready(promote(), CATCH_UP_MAX, Duration::MAX).await {
-            match is_passing(&error) {
+            match is_transient(&error) {
                 true => tracing::debug!(%error, "this node does not vote yet"),
                 false => self.set_promotion_refusal(Some(error)),
             }
@@ -288,23 +298,23 @@ fn is_busy(error: &MembershipError) -> bool {
 }
 
 /// Whether a request of a node about itself will succeed later, without an operator.
-fn is_passing(error: &MembershipError) -> bool {
+fn is_transient(error: &MembershipError) -> bool {
     // A node that is unknown asks the leader to add it again.
     is_busy(error) || matches!(error, MembershipError::Stopped(_) | MembershipError::UnknownNode { .. })
 }
 
-/// Members that this node cannot join, whatever it waits for. Others may still accept it.
-struct Hopeless<'a> {
+/// The seed addresses that have failed permanently. The join fails only when all have, because another one may still accept this node.
+struct FailedSeeds<'a> {
     members: &'a [String],
     errors: BTreeMap<String, JoinError>,
 }
 
-impl Hopeless<'_> {
+impl FailedSeeds<'_> {
     fn is_own(&self, addr: &str) -> bool {
         matches!(self.errors.get(addr), Some(JoinError::SelfConnection { .. }))
     }
 
-    /// Notes the error of the node at an address, and returns its text.
+    /// Records the error of the node at an address, and returns its text.
     ///
     /// # Errors
     ///
@@ -335,17 +345,17 @@ mod tests {
     #[test]
     fn one_member_that_cannot_be_joined_does_not_decide_for_the_others() {
         let members = ["self:1", "web:80", "old:1"].map(str::to_owned);
-        let mut hopeless = Hopeless { members: &members, errors: BTreeMap::new() };
+        let mut failed_seeds = FailedSeeds { members: &members, errors: BTreeMap::new() };
         let [own, web, old] = members.clone();
         let wrong = JoinError::WrongCluster { addr: old.clone(), ours: ClusterId(1), theirs: ClusterId(2) };
         let http =
             JoinError::Unreachable { addr: web.clone(), waited: Duration::ZERO, cause: "HTTP".to_owned() };
-        assert!(hopeless.add(&own, JoinError::SelfConnection { addr: own.clone() }).is_ok());
-        assert!(hopeless.add(&old, wrong.clone()).is_ok());
-        assert!(hopeless.is_own(&own) && !hopeless.is_own(&old));
-        assert!(hopeless.add(&old, wrong.clone()).is_ok(), "the same one again");
-        assert_eq!(hopeless.add(&web, http), Err(wrong));
+        assert!(failed_seeds.add(&own, JoinError::SelfConnection { addr: own.clone() }).is_ok());
+        assert!(failed_seeds.add(&old, wrong.clone()).is_ok());
+        assert!(failed_seeds.is_own(&own) && !failed_seeds.is_own(&old));
+        assert!(failed_seeds.add(&old, wrong.clone()).is_ok(), "the same one again");
+        assert_eq!(failed_seeds.add(&web, http), Err(wrong));
         let removed = JoinError::Stopped(StopReason::Removed { index: 7 });
-        assert_eq!(hopeless.add(&own, removed.clone()), Err(removed));
+        assert_eq!(failed_seeds.add(&own, removed.clone()), Err(removed));
     }
 }

@@ -1,4 +1,8 @@
-//! Who leads, as far as this node knows and can confirm.
+//! Tracks the leader, for the routing of requests and for the status.
+//!
+//! The *known* leader is the last one that the library has reported; [`retry`] sends requests there. It is *confirmed* while this node
+//! has had [`contact`] with it within an election timeout. [`progress`] is a leader's view of its followers, and [`transfer`] gives
+//! leadership away.
 
 mod contact;
 mod progress;
@@ -24,7 +28,7 @@ use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::api::status::Role;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::Elsewhere;
+use crate::cluster::peers::Redirect;
 use crate::state::raft_types::{NodeConfig, StoredMembership, Vote};
 
 /// Why a leader rejects reads and membership changes while too few voters answer.
@@ -105,7 +109,7 @@ impl Leadership {
         self.leader.send_replace(None);
     }
 
-    /// Notes a request of the leader with this vote.
+    /// Records a request of the leader with this vote.
     pub(crate) fn heard(&self, vote: &Vote) {
         self.contact.heard(vote);
     }
@@ -116,12 +120,12 @@ impl Leadership {
 
     /// Waits until a wanted leader is known.
     pub(crate) async fn until(&self, is_wanted: impl Fn(&Leader) -> bool) {
-        // This room has the sender, so the channel stays open.
+        // `self` owns the sender, so the channel stays open.
         drop(self.watch().wait_for(|leader| leader.as_ref().is_some_and(&is_wanted)).await);
     }
 
     /// How long the known leader has been the same.
-    pub(crate) fn led(&self) -> Duration {
+    pub(crate) fn leader_age(&self) -> Duration {
         self.since.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
@@ -137,7 +141,7 @@ impl Leadership {
         let leader = metrics.current_leader?;
         let silence = if metrics.state.is_leader() {
             // A new leader has just been elected by a quorum.
-            Some(metrics.last_quorum_acked.map_or_else(|| self.led(), |acked| acked.elapsed()))
+            Some(metrics.last_quorum_acked.map_or_else(|| self.leader_age(), |acked| acked.elapsed()))
         } else {
             self.contact.last_request_of(metrics.current_term, leader).map(|heard| heard.elapsed())
         };
@@ -159,10 +163,10 @@ impl Leadership {
         }
     }
 
-    /// The answer to a request that this node does not handle.
-    pub(crate) fn elsewhere(&self, cause: impl Into<String>) -> Elsewhere {
+    /// Rejects a request for the leader, with a hint at the known leader if that is another node.
+    pub(crate) fn redirect(&self, cause: impl Into<String>) -> Redirect {
         let leader = self.known().filter(|(id, _)| *id != self.local.id());
-        Elsewhere { leader: leader.map(Box::new), cause: cause.into() }
+        Redirect { leader: leader.map(Box::new), cause: cause.into() }
     }
 
     /// Number of elections after the first one that this node knows of.
@@ -181,13 +185,13 @@ impl Leadership {
     }
 }
 
-/// The answer to a request that the library has passed on.
-pub(crate) fn forward_to(forward: ForwardToLeader<NodeConfig>) -> Elsewhere {
+/// Converts the library's rejection into a redirect.
+pub(crate) fn forward_to(forward: ForwardToLeader<NodeConfig>) -> Redirect {
     let cause = match forward.reason {
         ForwardReason::NotLeader => "it does not lead",
-        ForwardReason::LeadershipTransfer => "it is handing leadership over",
+        ForwardReason::LeadershipTransfer => "it is transferring leadership",
         ForwardReason::LeaseExpired => LOST_QUORUM,
     };
     let leader = forward.leader_id.zip(forward.leader_node).map(Box::new);
-    Elsewhere { leader, cause: cause.to_owned() }
+    Redirect { leader, cause: cause.to_owned() }
 }

@@ -1,4 +1,5 @@
-//! This node's part of a group, on which all other rooms stand: who it is, its Raft library, and its state.
+//! This node as a member of the main group: its identity, its `Raft` handle, its replicated state and its timeouts. The other
+//! components of the [main group](crate::main_group) share it.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::state::replicated::ReplicatedState;
 use crate::storage::identity::DirectoryIdentity;
 use quorate_host::Host;
 
-/// One member of a group, as it knows itself.
+/// The local member of the main group.
 pub(crate) struct LocalMember {
     member: Member,
     identity: Arc<DirectoryIdentity>,
@@ -109,8 +110,8 @@ impl LocalMember {
     }
 
     /// Waits until the library has stopped, and returns the reason.
-    pub(crate) async fn death(&self) -> StopReason {
-        // An error means the same.
+    pub(crate) async fn until_library_stops(&self) -> StopReason {
+        // An error also means that the library has stopped.
         drop(self.raft.server_metrics().wait_until(|server| server.state == ServerState::Shutdown).await);
         if let Some(reason) = self.state.failure() {
             return reason.clone();

@@ -1,4 +1,8 @@
-//! Changes of the members, their attributes and their quorum rule. This is the caller's side.
+//! Changes of the members, their attributes and their quorum rule.
+//!
+//! This file is the caller's side: it sends a change to the leader, and retries while a learner catches up or replicas move. The
+//! [`leader`] checks the change with [`plan`], lets [`drain`] move the replicas of a fleet, and calls the library. [`rule`] completes
+//! an interrupted change of the quorum rule.
 
 mod drain;
 pub(crate) mod fleet_hooks;
@@ -19,10 +23,10 @@ use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::cluster::eligibility::Eligibility;
-use crate::cluster::leadership::transfer::HandOver;
+use crate::cluster::leadership::transfer::LeadershipTransfer;
 use crate::cluster::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Changed, Miss, Peers};
+use crate::cluster::peers::{Changed, PeerCallError, Peers};
 use crate::requests::reads::Reads;
 
 /// Interval at which to check whether a learner has caught up.
@@ -32,7 +36,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const READY_ATTEMPT_MIN: Duration = Duration::from_millis(500);
 
 /// Maximum time that a new member needs to tell its zone.
-const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
+const ZONE_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Changes the members: asks the leader to, or does it as the leader.
 pub(crate) struct MembershipChanger {
@@ -40,7 +44,7 @@ pub(crate) struct MembershipChanger {
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     eligibility: Arc<Eligibility>,
-    hand_over: Arc<HandOver>,
+    transfer: Arc<LeadershipTransfer>,
     reads: Arc<Reads>,
     /// Held while this node bootstraps a cluster, or makes a change as the leader.
     turn: tokio::sync::Mutex<()>,
@@ -54,7 +58,7 @@ impl MembershipChanger {
         leadership: Arc<Leadership>,
         peers: Arc<Peers>,
         eligibility: Arc<Eligibility>,
-        hand_over: Arc<HandOver>,
+        transfer: Arc<LeadershipTransfer>,
         reads: Arc<Reads>,
     ) -> Self {
         Self {
@@ -62,7 +66,7 @@ impl MembershipChanger {
             leadership,
             peers,
             eligibility,
-            hand_over,
+            transfer,
             reads,
             turn: tokio::sync::Mutex::default(),
             rule_refusal: Mutex::default(),
@@ -70,7 +74,7 @@ impl MembershipChanger {
     }
 
     /// Waits until this node makes no change as the leader. It begins none until the result is dropped.
-    pub(crate) async fn take_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn lock_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.turn.lock().await
     }
 
@@ -79,7 +83,7 @@ impl MembershipChanger {
         let there = |id, member, within| async move { self.peers.members((id, &member), within).await };
         self.leadership
             .ask(
-                &mut RequestAttempts::new(RequestEffect::Question, within),
+                &mut RequestAttempts::new(RequestEffect::Query, within),
                 |within| self.list_here(within),
                 there,
             )
@@ -98,13 +102,13 @@ impl MembershipChanger {
             }
             match (self.peers.change((id, &member), change.clone(), within).await, change) {
                 // A leader of an earlier version cannot read a forced removal. It ignores the groups in an ordinary one.
-                (Err(Miss::Unknown(_)), &MembershipChange::ForceRemove { id: removed }) => {
+                (Err(PeerCallError::Unsupported(_)), &MembershipChange::ForceRemove { id: removed }) => {
                     self.peers.change((id, &member), MembershipChange::Remove { id: removed }, within).await
                 }
                 (changed, _) => changed,
             }
         };
-        after(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
+        with_total_wait(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
     }
 
     /// Lets the leader make a change once the replicas of a fleet have left the members that it removes. Fails if no group finishes its
@@ -130,12 +134,12 @@ impl MembershipChanger {
         }
     }
 
-    /// Lets the leader hand over to a voter.
+    /// Lets the leader transfer its leadership to a voter.
     pub(crate) async fn transfer_leader(&self, to: NodeId, within: Duration) -> Changed {
         let mut attempts = RequestAttempts::new(RequestEffect::Change, within);
-        let here = |within| self.hand_over.transfer_here(to, within);
+        let here = |within| self.transfer.transfer_here(to, within);
         let there = |id, member, within| async move { self.peers.transfer((id, &member), to, within).await };
-        after(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
+        with_total_wait(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
     }
 
     /// Replaces member `old` by `new` once `new` has caught up. If `member` is given, it is added as a learner first, unless
@@ -147,16 +151,22 @@ impl MembershipChanger {
         member: Option<Member>,
         within: Duration,
     ) -> Changed {
-        let patience = within.min(self.local.timeouts().request);
+        let progress_timeout = within.min(self.local.timeouts().request);
         if let Some(member) = member {
-            self.check_swap(old, new, &member, patience).await?;
-            self.change_when_ready(MembershipChange::AddLearner { id: new, member }, patience, within)
-                .await?;
+            self.check_swap(old, new, &member, progress_timeout).await?;
+            self.change_when_ready(
+                MembershipChange::AddLearner { id: new, member },
+                progress_timeout,
+                within,
+            )
+            .await?;
         }
-        self.change_when_ready(MembershipChange::Swap { old, new }, patience, within).await
+        self.change_when_ready(MembershipChange::Swap { old, new }, progress_timeout, within).await
     }
 
     /// Checks that `new` could replace `old` if it had caught up. Changes nothing.
+    ///
+    /// Without this dry run, a replacement of an unknown member would fail only after it has added `new`, and leave a learner behind.
     async fn check_swap(&self, old: NodeId, new: NodeId, member: &Member, within: Duration) -> Changed {
         if self.local.fleet().has_groups() && self.local.state().members().tombstones.contains_key(&old) {
             // It was removed by force, and only its replicas are left to move.
@@ -184,12 +194,12 @@ impl MembershipChanger {
         }
     }
 
-    /// Makes a change once its learner has caught up. Fails if the learner makes no progress for `patience`, or is not
+    /// Makes a change once its learner has caught up. Fails if the learner makes no progress for `progress_timeout`, or is not
     /// ready `within`.
     pub(crate) async fn change_when_ready(
         &self,
         change: MembershipChange,
-        patience: Duration,
+        progress_timeout: Duration,
         within: Duration,
     ) -> Changed {
         let mut least_lag = None;
@@ -197,7 +207,7 @@ impl MembershipChanger {
         let mut progressed = started;
         loop {
             let remaining = within.saturating_sub(started.elapsed());
-            let in_time = progressed.elapsed() < patience && remaining > READY_ATTEMPT_MIN;
+            let in_time = progressed.elapsed() < progress_timeout && remaining > READY_ATTEMPT_MIN;
             match self.change_when_drained(change.clone(), remaining).await {
                 Err(MembershipError::LearnerNotReady { lag, .. }) if in_time => {
                     if lag.is_some_and(|lag| least_lag.is_none_or(|least| lag < least)) {
@@ -210,7 +220,7 @@ impl MembershipChanger {
                     if in_time => {}
                 // A new member tells its zone a moment after it was added.
                 Err(MembershipError::RuleMismatch { .. })
-                    if in_time && started.elapsed() < ZONE_TOLD_WITHIN => {}
+                    if in_time && started.elapsed() < ZONE_REPORT_TIMEOUT => {}
                 result => return result,
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;
@@ -219,7 +229,7 @@ impl MembershipChanger {
 }
 
 /// Makes the duration in an error that of all attempts, instead of that of the last one.
-fn after(mut changed: Changed, attempts: &RequestAttempts) -> Changed {
+fn with_total_wait(mut changed: Changed, attempts: &RequestAttempts) -> Changed {
     match &mut changed {
         Err(MembershipError::NotAccepted(reason)) => reason.waited(attempts.elapsed()),
         Err(MembershipError::OutcomeUnknown(reason)) => reason.waited(attempts.elapsed()),

@@ -1,5 +1,8 @@
-//! Asks other nodes, beyond the requests of Raft. Each question is a function with a plain result; only this room and the
-//! [answers](crate::main_group::call_handler) know how they look on the [wire](super::wire).
+//! The client side of the RPCs between nodes, other than those of Raft: forwarding, read index, joining, health, clocks.
+//!
+//! Each RPC is a function with a typed result. Only this module and the [server side](crate::main_group::call_handler) know the [wire
+//! format](super::wire). The error of a failed request says whether the peer may have handled it. This module also opens and accepts
+//! the frame streams of a fleet.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,11 +36,11 @@ pub(crate) const BATCH_MAX: usize = 512;
 /// Size in bytes at which a request with several commands is full.
 pub(crate) const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Fraction of the caller's timeout that the leader gets.
-const ANSWERED_WITHIN: f64 = 0.8;
-/// Timeout for opening a pipe, including the connection.
-const PIPE_OPENS_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum pipes that are accepted, but not taken yet.
-const PIPES_WAITING_MAX: usize = 256;
+const LEADER_TIMEOUT_SHARE: f64 = 0.8;
+/// Timeout for opening a frame stream, including the connection.
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum frame streams that are accepted, but not taken yet.
+const STREAMS_WAITING_MAX: usize = 256;
 
 /// The result of a change of the members or of the leader.
 pub(crate) type Changed = Result<(), MembershipError>;
@@ -46,44 +49,44 @@ pub(crate) type Joined = Result<ClusterId, MembershipError>;
 /// The encoded response to a command.
 pub(crate) type Proposed = Result<Bytes, ProposeError>;
 /// The result of each of several commands, in order.
-pub(crate) type Outcomes = Vec<Result<Proposed, Elsewhere>>;
-/// The entries that members hold, as the leader with a vote says.
-pub(crate) type Held = quorate::raft::PurgeWatermark<LeaderIdOf<NodeConfig>>;
+pub(crate) type Outcomes = Vec<Result<Proposed, Redirect>>;
+/// An index below which voters with a state hold all entries, with the vote of the leader that reports it.
+pub(crate) type PurgeWatermark = quorate::raft::PurgeWatermark<LeaderIdOf<NodeConfig>>;
 /// The member that is asked.
-pub(crate) type To<'a> = (NodeId, &'a Member);
+pub(crate) type Recipient<'a> = (NodeId, &'a Member);
 
-/// Questions with a kind of call of their own. Their answers are JSON, which other versions can read and extend.
+/// RPCs that have their own call kind in the transport. Their responses are JSON, which other versions can read and extend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Topic {
-    /// How a node is.
+    /// The status of a node.
     Report = 100,
-    /// Its flaws.
-    Fitness = 101,
-    /// A question of the application. Both directions are its own bytes.
+    /// Its health conditions.
+    Health = 101,
+    /// A request of the application. Both directions are its own bytes.
     Application = 102,
     /// The ids of the voters that a node reaches and that would vote.
     Reach = 103,
-    /// Its clocks. The question has the cluster's time.
+    /// Its clocks. The request has the cluster's time.
     Clocks = 104,
-    /// What a node remembers.
+    /// Its history of load and events.
     History = 110,
 }
 
-/// The kind of a pipe.
+/// The kind of a frame stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamPurpose {
     /// The messages of many groups.
     Groups = 1,
-    /// One question about them, for an operator.
+    /// One request about them, for an operator.
     Question = 2,
 }
 
-/// A pipe that a member has opened.
-type Accepted = (NodeId, Lane, FrameStream);
+/// A frame stream that a member has opened.
+type AcceptedStream = (NodeId, Lane, FrameStream);
 
-/// Where to send a request that a node did not handle, and never will: it does not lead, or cannot act as the leader now.
+/// A node has not handled a request, and never will: it does not lead, or cannot act as the leader now. The caller may retry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Elsewhere {
+pub(crate) struct Redirect {
     /// The leader, if it is known.
     pub(crate) leader: Option<Box<(NodeId, Member)>>,
     pub(crate) cause: String,
@@ -91,7 +94,7 @@ pub(crate) struct Elsewhere {
 
 /// Why another node must not bootstrap a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Objection {
+pub(crate) enum BootstrapObjection {
     /// This node is bootstrapping a cluster itself.
     Bootstrapping,
     /// This node belongs to a cluster.
@@ -117,20 +120,20 @@ pub(crate) struct TimeBroadcast {
 pub(crate) struct TimeReply {
     /// Its system clock.
     pub(crate) wall_clock: Time,
-    /// What a leader has told it since it started, advanced by its monotonic clock.
+    /// The last time broadcast that it has received, advanced by its monotonic clock.
     pub(crate) running: Option<TimeBroadcast>,
 }
 
-/// Why a question has no answer.
+/// Why an RPC has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Miss {
-    Elsewhere(Elsewhere),
-    /// The node has not got it.
+pub(crate) enum PeerCallError {
+    Redirect(Redirect),
+    /// The node has not received the request.
     Undelivered(String),
     /// The node has refused the connection.
     Refused(Box<HandshakeError>, String),
     /// The node cannot read it, because it runs an earlier version.
-    Unknown(String),
+    Unsupported(String),
     /// The node may have handled it, or may still do so.
     Unanswered(String),
     /// The response does not match.
@@ -143,15 +146,15 @@ pub(crate) struct Peers {
     /// Maximum time for which a leader may be silent. It may have been replaced.
     silence_max: Duration,
     listening_since: Instant,
-    /// Where the pipes go that members open, by their kind.
-    pipes: Mutex<BTreeMap<u32, mpsc::Sender<Accepted>>>,
+    /// The receivers of incoming frame streams, by [`StreamPurpose`].
+    streams: Mutex<BTreeMap<u32, mpsc::Sender<AcceptedStream>>>,
 }
 
 impl Peers {
     /// For a node that begins to accept connections now.
     pub(crate) fn new(transport: Transport, election_max: Duration) -> Self {
         let silence_max = election_max.saturating_mul(2);
-        Self { transport, silence_max, listening_since: Instant::now(), pipes: Mutex::default() }
+        Self { transport, silence_max, listening_since: Instant::now(), streams: Mutex::default() }
     }
 
     pub(crate) fn transport(&self) -> &Transport {
@@ -163,7 +166,7 @@ impl Peers {
         self.listening_since
     }
 
-    /// Opens a pipe. Returns once the member has accepted it.
+    /// Opens a frame stream. Returns once the member has accepted it.
     pub(crate) async fn open_frame_stream(
         &self,
         id: NodeId,
@@ -176,12 +179,12 @@ impl Peers {
                 member,
                 StreamPurpose::Groups as u32,
                 lane,
-                PIPE_OPENS_WITHIN,
+                STREAM_OPEN_TIMEOUT,
             )
             .await
     }
 
-    /// The same for a question.
+    /// Opens a frame stream for one query about the groups.
     pub(crate) async fn open_question(&self, id: NodeId, member: &Member) -> Result<FrameStream, CallError> {
         self.transport
             .open_frame_stream::<NodeConfig>(
@@ -189,88 +192,96 @@ impl Peers {
                 member,
                 StreamPurpose::Question as u32,
                 Lane::Bulk,
-                PIPE_OPENS_WITHIN,
+                STREAM_OPEN_TIMEOUT,
             )
             .await
     }
 
-    /// Returns the pipes that members open from now on. They are refused before, and after the result is dropped.
-    pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<Accepted> {
+    /// Returns the frame streams that members open from now on. They are refused before, and after the result is dropped.
+    pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<AcceptedStream> {
         self.accept(StreamPurpose::Groups)
     }
 
-    /// The same for any purpose.
-    pub(crate) fn accept(&self, purpose: StreamPurpose) -> mpsc::Receiver<Accepted> {
-        let (accepted, pipes) = mpsc::channel(PIPES_WAITING_MAX);
-        self.pipes.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose as u32, accepted);
-        pipes
+    /// Returns the incoming frame streams with this purpose.
+    pub(crate) fn accept(&self, purpose: StreamPurpose) -> mpsc::Receiver<AcceptedStream> {
+        let (accepted, streams) = mpsc::channel(STREAMS_WAITING_MAX);
+        self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose as u32, accepted);
+        streams
     }
 
-    /// Passes on a pipe that a member has opened.
-    pub(crate) fn take_pipe(
+    /// Passes on a frame stream that a member has opened.
+    pub(crate) fn dispatch_frame_stream(
         &self,
         from: NodeId,
         kind: u32,
         lane: Lane,
-        pipe: FrameStream,
+        stream: FrameStream,
     ) -> Result<(), CallRefusal> {
-        let pipes = self.pipes.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
-        let pipes = pipes.ok_or(CallRefusal::UnknownKind { kind })?;
-        pipes
-            .try_send((from, lane, pipe))
+        let streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
+        let streams = streams.ok_or(CallRefusal::UnknownKind { kind })?;
+        streams
+            .try_send((from, lane, stream))
             .map_err(|_| CallRefusal::Overloaded { retry_after: Duration::ZERO })
     }
 
     /// The entry that must be applied before a linearizable read.
-    pub(crate) async fn read_index(&self, leader: To<'_>, within: Duration) -> Result<LogId, Miss> {
+    pub(crate) async fn read_index(
+        &self,
+        leader: Recipient<'_>,
+        within: Duration,
+    ) -> Result<LogId, PeerCallError> {
         match self.ask_leader(leader, PeerRequest::ReadIndex, within).await? {
             PeerResponse::ReadIndex(entry) => Ok(entry),
-            _ => Err(Miss::Unexpected),
+            _ => Err(PeerCallError::Unexpected),
         }
     }
 
-    pub(crate) async fn members(&self, leader: To<'_>, within: Duration) -> Result<Members, Miss> {
+    pub(crate) async fn members(
+        &self,
+        leader: Recipient<'_>,
+        within: Duration,
+    ) -> Result<Members, PeerCallError> {
         match self.ask_leader(leader, PeerRequest::Members, within).await? {
             PeerResponse::Members(members) => Ok(members),
-            _ => Err(Miss::Unexpected),
+            _ => Err(PeerCallError::Unexpected),
         }
     }
 
     pub(crate) async fn change(
         &self,
-        leader: To<'_>,
+        leader: Recipient<'_>,
         change: MembershipChange,
         within: Duration,
-    ) -> Result<Changed, Miss> {
+    ) -> Result<Changed, PeerCallError> {
         changed(self.ask_leader(leader, PeerRequest::Change(change), within).await?)
     }
 
     pub(crate) async fn transfer(
         &self,
-        leader: To<'_>,
+        leader: Recipient<'_>,
         to: NodeId,
         within: Duration,
-    ) -> Result<Changed, Miss> {
+    ) -> Result<Changed, PeerCallError> {
         changed(self.ask_leader(leader, PeerRequest::TransferLeader { to }, within).await?)
     }
 
     /// Asks the leader to add this node as a learner, or to confirm that it is a member.
     pub(crate) async fn join(
         &self,
-        leader: To<'_>,
-        (id, member): To<'_>,
+        leader: Recipient<'_>,
+        (id, member): Recipient<'_>,
         within: Duration,
-    ) -> Result<Joined, Miss> {
+    ) -> Result<Joined, PeerCallError> {
         joined(self.ask_leader(leader, PeerRequest::Join { id, member: member.clone() }, within).await?)
     }
 
-    /// The same of the node at an address.
+    /// As [`join`](Self::join), for a node of which only the address is known.
     pub(crate) async fn join_at(
         &self,
         addr: &str,
-        (id, member): To<'_>,
+        (id, member): Recipient<'_>,
         within: Duration,
-    ) -> Result<Joined, Miss> {
+    ) -> Result<Joined, PeerCallError> {
         joined(self.ask_at(addr, PeerRequest::Join { id, member: member.clone() }, within).await?)
     }
 
@@ -280,40 +291,42 @@ impl Peers {
         addr: &str,
         id: NodeId,
         within: Duration,
-    ) -> Result<Result<(), Objection>, Miss> {
+    ) -> Result<Result<(), BootstrapObjection>, PeerCallError> {
         match self.ask_at(addr, PeerRequest::Bootstrap { id }, within).await? {
             PeerResponse::MayBootstrap(answer) => Ok(answer),
-            _ => Err(Miss::Unexpected),
+            _ => Err(PeerCallError::Unexpected),
         }
     }
 
     /// Proposes commands, in order. Does not give up early: if the leader is only slow, a repetition would make it slower.
     pub(crate) async fn propose(
         &self,
-        leader: To<'_>,
+        leader: Recipient<'_>,
         commands: Vec<LogCommand>,
         within: Duration,
-    ) -> Result<Outcomes, Miss> {
+    ) -> Result<Outcomes, PeerCallError> {
         let number = commands.len();
         match self.ask(leader, PeerRequest::ProposeMany(commands), within).await {
             Ok(PeerResponse::Many(outcomes)) if outcomes.len() == number => {
                 Ok(outcomes.into_iter().map(Into::into).collect())
             }
-            Ok(_) | Err(Miss::Elsewhere(_)) => Err(Miss::Unanswered(UNEXPECTED_RESPONSE.to_owned())),
-            Err(miss) => Err(miss),
+            Ok(_) | Err(PeerCallError::Redirect(_)) => {
+                Err(PeerCallError::Unanswered(UNEXPECTED_RESPONSE.to_owned()))
+            }
+            Err(failure) => Err(failure),
         }
     }
 
-    /// Whether the disk of a member has room for commands; `None` if it does not say.
-    pub(crate) async fn has_room(&self, to: To<'_>, within: Duration) -> Option<bool> {
-        match self.ask(to, PeerRequest::HasRoom, within).await {
-            Ok(PeerResponse::HasRoom(has_room)) => Some(has_room),
+    /// Whether the disk of a member has space for commands; `None` if it does not say.
+    pub(crate) async fn has_space(&self, to: Recipient<'_>, within: Duration) -> Option<bool> {
+        match self.ask(to, PeerRequest::HasSpace, within).await {
+            Ok(PeerResponse::HasSpace(has_space)) => Some(has_space),
             _ => None,
         }
     }
 
     /// The time since a member was started, on its clock; `None` if it does not say.
-    pub(crate) async fn clock(&self, to: To<'_>, within: Duration) -> Option<Duration> {
+    pub(crate) async fn clock(&self, to: Recipient<'_>, within: Duration) -> Option<Duration> {
         match self.ask(to, PeerRequest::Clock, within).await {
             Ok(PeerResponse::Clock(there)) => Some(there),
             _ => None,
@@ -323,11 +336,12 @@ impl Peers {
     /// Sends a member its record of the cluster's time, and reads its clocks. The request does not wait behind entries.
     pub(crate) async fn clocks(
         &self,
-        (id, member): To<'_>,
+        (id, member): Recipient<'_>,
         record: Option<TimeRecord>,
         within: Duration,
-    ) -> Result<ClockReport, Miss> {
-        let body = serde_json::to_vec(&record).map_err(|error| Miss::Undelivered(error.to_string()))?;
+    ) -> Result<ClockReport, PeerCallError> {
+        let body =
+            serde_json::to_vec(&record).map_err(|error| PeerCallError::Undelivered(error.to_string()))?;
         let call = self.transport.call_on::<NodeConfig>(
             Lane::Control,
             &id,
@@ -336,196 +350,221 @@ impl Peers {
             body.into(),
             within,
         );
-        match call.await.map_err(Miss::from) {
+        match call.await.map_err(PeerCallError::from) {
             Ok(report) => {
-                return serde_json::from_slice(&report).map_err(|error| Miss::Unanswered(error.to_string()));
+                return serde_json::from_slice(&report)
+                    .map_err(|error| PeerCallError::Unanswered(error.to_string()));
             }
-            Err(Miss::Unknown(_)) => {}
-            Err(miss) => return Err(miss),
+            Err(PeerCallError::Unsupported(_)) => {}
+            Err(failure) => return Err(failure),
         }
         // A member of release acaaaa0 reports its wall clock, and the time by its monotonic one.
-        let told = record
+        let broadcast = record
             .map(|record| TimeBroadcast { term: record.term, time: Time::default() + record.confirmed });
-        let TimeReply { wall_clock, running } = self.time((id, member), told, within).await?;
+        let TimeReply { wall_clock, running } = self.time((id, member), broadcast, within).await?;
         let clocks = ClockReading::of_wall(Duration::from_millis(wall_clock.as_millis()));
         let anchor = |time: Time| Anchor::new(clocks, Duration::from_millis(time.as_millis()), Duration::MAX);
-        let record =
-            running.map(|told| TimeRecord { anchor: Some(anchor(told.time)), ..TimeRecord::default() });
+        let record = running
+            .map(|broadcast| TimeRecord { anchor: Some(anchor(broadcast.time)), ..TimeRecord::default() });
         Ok(ClockReport { clocks, record })
     }
 
-    /// The same as release acaaaa0 does it. All members that read stamps understand this.
+    /// The time broadcast of release acaaaa0. All members that can read timestamped entries understand it, so it also probes their
+    /// version.
     pub(crate) async fn time(
         &self,
-        to: To<'_>,
-        told: Option<TimeBroadcast>,
+        to: Recipient<'_>,
+        broadcast: Option<TimeBroadcast>,
         within: Duration,
-    ) -> Result<TimeReply, Miss> {
-        match self.ask(to, PeerRequest::Time(told), within).await? {
+    ) -> Result<TimeReply, PeerCallError> {
+        match self.ask(to, PeerRequest::Time(broadcast), within).await? {
             PeerResponse::Time(reading) => Ok(reading),
-            _ => Err(Miss::Unexpected),
+            _ => Err(PeerCallError::Unexpected),
         }
     }
 
-    /// Whether a member understands settings of the cluster, and these say what it is.
-    pub(crate) async fn reads_settings(&self, to: To<'_>, within: Duration) -> Result<Changed, Miss> {
+    /// Asks whether a member can read the cluster settings. A log-only member returns an error until the settings name it as such.
+    pub(crate) async fn reads_settings(
+        &self,
+        to: Recipient<'_>,
+        within: Duration,
+    ) -> Result<Changed, PeerCallError> {
         changed(self.ask(to, PeerRequest::ReadsSettings, within).await?)
     }
 
-    /// The entries that all members with a state hold.
-    pub(crate) async fn held(&self, leader: To<'_>, within: Duration) -> Result<Held, Miss> {
-        held(self.ask(leader, PeerRequest::Held, within).await?)
+    /// Asks the leader up to which index all voters with a state hold the log.
+    pub(crate) async fn purge_watermark(
+        &self,
+        leader: Recipient<'_>,
+        within: Duration,
+    ) -> Result<PurgeWatermark, PeerCallError> {
+        watermark(self.ask(leader, PeerRequest::PurgeWatermark, within).await?)
     }
 
-    /// The entries that members with a state hold that are a quorum without any other.
-    pub(crate) async fn held_by_quorum(&self, leader: To<'_>, within: Duration) -> Result<Held, Miss> {
-        held(self.ask(leader, PeerRequest::HeldByQuorum, within).await?)
+    /// Asks the leader up to which index a quorum holds the log, without counting log-only voters.
+    pub(crate) async fn quorum_watermark(
+        &self,
+        leader: Recipient<'_>,
+        within: Duration,
+    ) -> Result<PurgeWatermark, PeerCallError> {
+        watermark(self.ask(leader, PeerRequest::QuorumWatermark, within).await?)
     }
 
     /// Whether a member says that it has an intact state.
-    pub(crate) async fn holds_state(&self, to: To<'_>, within: Duration) -> bool {
+    pub(crate) async fn holds_state(&self, to: Recipient<'_>, within: Duration) -> bool {
         self.ask(to, PeerRequest::HoldsState, within).await.and_then(changed) == Ok(Ok(()))
     }
 
     /// Lets a member send its state to node `to`, once it has applied this index. Returns after the transfer.
     pub(crate) async fn send_state(
         &self,
-        from: To<'_>,
+        from: Recipient<'_>,
         to: NodeId,
         applied: u64,
         within: Duration,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), PeerCallError> {
         changed(self.ask(from, PeerRequest::SendState { to, applied }, within).await?)?
-            .map_err(|_| Miss::Unexpected)
+            .map_err(|_| PeerCallError::Unexpected)
     }
 
     /// Asks about a topic, and reads the answer.
     pub(crate) async fn ask_about<T: DeserializeOwned>(
         &self,
-        to: To<'_>,
+        to: Recipient<'_>,
         topic: Topic,
         within: Duration,
-    ) -> Result<T, Miss> {
+    ) -> Result<T, PeerCallError> {
         self.ask_with(to, topic, Bytes::new(), within).await
     }
 
     /// The same, with a body.
     pub(crate) async fn ask_with<T: DeserializeOwned>(
         &self,
-        to: To<'_>,
+        to: Recipient<'_>,
         topic: Topic,
         body: Bytes,
         within: Duration,
-    ) -> Result<T, Miss> {
+    ) -> Result<T, PeerCallError> {
         let answer = self.call(to, topic as u32, body, within).await?;
-        serde_json::from_slice(&answer).map_err(|error| Miss::Unanswered(error.to_string()))
+        serde_json::from_slice(&answer).map_err(|error| PeerCallError::Unanswered(error.to_string()))
     }
 
     pub(crate) async fn ask_application(
         &self,
-        to: To<'_>,
+        to: Recipient<'_>,
         question: Bytes,
         within: Duration,
-    ) -> Result<Bytes, Miss> {
+    ) -> Result<Bytes, PeerCallError> {
         self.call(to, Topic::Application as u32, question, within).await
     }
 
-    /// The leader gives up before its caller does. So the caller learns the reason, and the outcome is known.
+    /// Gives the leader a shorter timeout than this node has. So its error arrives in time, instead of a timeout with an unknown
+    /// outcome.
     async fn ask_leader(
         &self,
-        leader: To<'_>,
+        leader: Recipient<'_>,
         request: PeerRequest,
         within: Duration,
-    ) -> Result<PeerResponse, Miss> {
+    ) -> Result<PeerResponse, PeerCallError> {
         let within = within.min(self.silence_max);
-        let body = body(request, within.mul_f64(ANSWERED_WITHIN))?;
+        let body = body(request, within.mul_f64(LEADER_TIMEOUT_SHARE))?;
         response(&self.call(leader, CALL_KIND, body, within).await?)
     }
 
-    async fn ask(&self, to: To<'_>, request: PeerRequest, within: Duration) -> Result<PeerResponse, Miss> {
+    async fn ask(
+        &self,
+        to: Recipient<'_>,
+        request: PeerRequest,
+        within: Duration,
+    ) -> Result<PeerResponse, PeerCallError> {
         response(&self.call(to, CALL_KIND, body(request, within)?, within).await?)
     }
 
-    async fn ask_at(&self, addr: &str, request: PeerRequest, within: Duration) -> Result<PeerResponse, Miss> {
+    async fn ask_at(
+        &self,
+        addr: &str,
+        request: PeerRequest,
+        within: Duration,
+    ) -> Result<PeerResponse, PeerCallError> {
         response(&self.transport.call_address(addr, CALL_KIND, body(request, within)?, within).await?)
     }
 
     async fn call(
         &self,
-        (id, member): To<'_>,
+        (id, member): Recipient<'_>,
         kind: u32,
         body: Bytes,
         within: Duration,
-    ) -> Result<Bytes, Miss> {
+    ) -> Result<Bytes, PeerCallError> {
         Ok(self.transport.call::<NodeConfig>(&id, member, kind, body, within).await?)
     }
 }
 
-fn body(request: PeerRequest, within: Duration) -> Result<Bytes, Miss> {
-    encode(&PeerCall { within, request }).map_err(Miss::Undelivered)
+fn body(request: PeerRequest, within: Duration) -> Result<Bytes, PeerCallError> {
+    encode(&PeerCall { within, request }).map_err(PeerCallError::Undelivered)
 }
 
-fn response(bytes: &[u8]) -> Result<PeerResponse, Miss> {
-    match decode(bytes).map_err(Miss::Unanswered)? {
-        PeerResponse::Elsewhere { leader, cause } => {
-            Err(Elsewhere { leader: leader.map(Box::new), cause }.into())
+fn response(bytes: &[u8]) -> Result<PeerResponse, PeerCallError> {
+    match decode(bytes).map_err(PeerCallError::Unanswered)? {
+        PeerResponse::Redirect { leader, cause } => {
+            Err(Redirect { leader: leader.map(Box::new), cause }.into())
         }
         response => Ok(response),
     }
 }
 
-fn changed(response: PeerResponse) -> Result<Changed, Miss> {
-    if let PeerResponse::Changed(changed) = response { Ok(changed) } else { Err(Miss::Unexpected) }
+fn changed(response: PeerResponse) -> Result<Changed, PeerCallError> {
+    if let PeerResponse::Changed(changed) = response { Ok(changed) } else { Err(PeerCallError::Unexpected) }
 }
 
-fn joined(response: PeerResponse) -> Result<Joined, Miss> {
+fn joined(response: PeerResponse) -> Result<Joined, PeerCallError> {
     match response {
         PeerResponse::Joined(cluster) => Ok(Ok(cluster)),
         PeerResponse::Changed(Err(error)) => Ok(Err(error)),
-        _ => Err(Miss::Unexpected),
+        _ => Err(PeerCallError::Unexpected),
     }
 }
 
-fn held(response: PeerResponse) -> Result<Held, Miss> {
-    if let PeerResponse::Held { vote, end } = response {
-        Ok(Held { vote, end })
+fn watermark(response: PeerResponse) -> Result<PurgeWatermark, PeerCallError> {
+    if let PeerResponse::PurgeWatermark { vote, end } = response {
+        Ok(PurgeWatermark { vote, end })
     } else {
-        Err(Miss::Unexpected)
+        Err(PeerCallError::Unexpected)
     }
 }
 
-impl Miss {
-    /// Whether the node may have handled the question, or may still do so.
+impl PeerCallError {
+    /// Whether the node may have handled the request, or may still do so.
     pub(crate) fn is_in_doubt(&self) -> bool {
         matches!(self, Self::Unanswered(_))
     }
 }
 
-impl From<Elsewhere> for Miss {
-    fn from(elsewhere: Elsewhere) -> Self {
-        Self::Elsewhere(elsewhere)
+impl From<Redirect> for PeerCallError {
+    fn from(redirect: Redirect) -> Self {
+        Self::Redirect(redirect)
     }
 }
 
-impl From<CallError> for Miss {
+impl From<CallError> for PeerCallError {
     fn from(error: CallError) -> Self {
         let cause = error.reason().to_string();
         match error.reason() {
             _ if matches!(error, CallError::OutcomeUnknown(_)) => Self::Unanswered(cause),
             TransportError::Handshake(refusal) => Self::Refused(Box::new(refusal.clone()), cause),
-            TransportError::Refused(CallRefusal::UnknownKind { .. }) => Self::Unknown(cause),
+            TransportError::Refused(CallRefusal::UnknownKind { .. }) => Self::Unsupported(cause),
             _ => Self::Undelivered(cause),
         }
     }
 }
 
-impl fmt::Display for Miss {
+impl fmt::Display for PeerCallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Elsewhere(Elsewhere { cause, .. })
+            Self::Redirect(Redirect { cause, .. })
             | Self::Undelivered(cause)
             | Self::Refused(_, cause)
-            | Self::Unknown(cause)
+            | Self::Unsupported(cause)
             | Self::Unanswered(cause) => cause,
             Self::Unexpected => UNEXPECTED_RESPONSE,
         })

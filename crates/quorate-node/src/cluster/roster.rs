@@ -39,7 +39,7 @@ pub(crate) struct NodeRoster {
     identity: Arc<DirectoryIdentity>,
     shared: Arc<ReplicatedState>,
     starts: Arc<Starts>,
-    reports: Arc<Reports>,
+    reports: Arc<ForeignHandshakes>,
     lifecycle: Lifecycle,
     /// Whether this node was given members to join. These decide whether it may.
     is_joining: bool,
@@ -50,7 +50,7 @@ impl NodeRoster {
         identity: Arc<DirectoryIdentity>,
         shared: Arc<ReplicatedState>,
         starts: Arc<Starts>,
-        reports: Arc<Reports>,
+        reports: Arc<ForeignHandshakes>,
         lifecycle: Lifecycle,
         is_joining: bool,
     ) -> Self {
@@ -58,9 +58,9 @@ impl NodeRoster {
     }
 }
 
-/// What nodes of other clusters have told this one. Each report counts for a while.
+/// Recent handshakes with nodes of other clusters. Each expires after [`REPORT_COUNTS_FOR`].
 #[derive(Debug, Default)]
-pub(crate) struct Reports {
+pub(crate) struct ForeignHandshakes {
     /// Addresses at which they answer, with their cluster.
     answers: Mutex<BTreeMap<String, (ClusterId, Instant)>>,
     /// Set if a cluster knows the id of this node, which has none, with another data directory.
@@ -68,7 +68,7 @@ pub(crate) struct Reports {
     answered: Notify,
 }
 
-impl Reports {
+impl ForeignHandshakes {
     fn note_answer(&self, address: &str, cluster: ClusterId) {
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         answers.retain(|_, (_, seen)| seen.elapsed() < REPORT_COUNTS_FOR);
@@ -100,11 +100,11 @@ impl Reports {
 pub(crate) async fn adopt(
     identity: &Arc<DirectoryIdentity>,
     cluster_id: ClusterId,
-    founder: bool,
+    has_bootstrapped: bool,
 ) -> io::Result<ClusterId> {
     let identity = identity.clone();
     // This syncs a file, so it must not run on a thread of the runtime.
-    Host::default().blocking(move || identity.adopt(cluster_id, founder)).await?
+    Host::default().blocking(move || identity.adopt(cluster_id, has_bootstrapped)).await?
 }
 
 impl Roster for NodeRoster {

@@ -1,7 +1,13 @@
-//! The time with which a leader stamps entries. [`Time`] says what it promises.
+//! Cluster time: the timestamps (*stamps*) that a leader writes into entries. [`Time`] has the guarantees.
 //!
-//! The leader measures it with the [`stopwatch`], in [`rounds`]. Each member keeps what it is told, also on its disk. So the next leader
-//! can continue after an hour without entries, or after a stop of all members.
+//! A state machine must be deterministic, so it takes the time from the log. The leader's wall clock would be a bad source: if leader A
+//! grants a lease of ten seconds, and the clock of its successor is a minute ahead, the next entry would end the lease while its holder
+//! still relies on it. So the leader reads the clocks of the voters in [`rounds`], and the [`stopwatch`] advances by the durations that
+//! a majority has measured. That module defines *anchor*, *slip* and *date*. [`timers`] wakes an idle state.
+//!
+//! This file is the part that runs on every member. It keeps the leader's last [`TimeRecord`], in memory and on disk, and reports it
+//! with its clocks. The log alone would not do: after an hour without entries, or a stop of all members, the next leader would continue
+//! from the last stamp, and extend every lease by that hour.
 
 pub(crate) mod drift;
 mod rounds;
@@ -29,7 +35,7 @@ use crate::api::member::NodeId;
 use crate::api::time::Time;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{ClockReport, Elsewhere, Miss, Peers, TimeBroadcast, TimeReply};
+use crate::cluster::peers::{ClockReport, PeerCallError, Peers, Redirect, TimeBroadcast, TimeReply};
 use crate::requests::reads::Reads;
 use crate::state::raft_types::StoredMembership;
 use crate::storage::time_file::{Anchor, TimeRecord, WALL_STEP_MIN};
@@ -45,7 +51,7 @@ const ANCHOR_WAIT_MAX: Duration = Duration::from_secs(5);
 const DIFFERENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The time of a leader, or why it stamps no command.
-pub(crate) type Stamp = Result<Result<Time, ProposeError>, Elsewhere>;
+pub(crate) type Stamp = Result<Result<Time, ProposeError>, Redirect>;
 
 /// A command that waits for its stamp. Each has been admitted, so their number is limited.
 type StampRequest = oneshot::Sender<Result<Time, ProposeError>>;
@@ -119,7 +125,7 @@ impl ClusterTime {
 
     /// The time for a command that has arrived at this leader.
     pub(crate) async fn stamp(&self, within: Duration) -> Stamp {
-        let not_leader = || self.leadership.elsewhere("this node does not lead");
+        let not_leader = || self.leadership.redirect("this node does not lead");
         let (term, (request, stamp)) = (self.term().ok_or_else(not_leader)?, oneshot::channel());
         lock(&self.requests).push(request);
         self.requested.notify_one();
@@ -129,7 +135,7 @@ impl ClusterTime {
             Ok(_) => Err(not_leader()),
             Err(_) => Err(self
                 .leadership
-                .elsewhere("too few voters have reported their clocks to the leader, or these keep jumping")),
+                .redirect("too few voters have reported their clocks to the leader, or these keep jumping")),
         }
     }
 
@@ -235,9 +241,9 @@ impl ClusterTime {
     }
 
     /// As [`receive`](Self::receive), from a leader of release acaaaa0.
-    pub(crate) fn receive_broadcast(&self, told: Option<TimeBroadcast>) -> TimeReply {
+    pub(crate) fn receive_broadcast(&self, broadcast: Option<TimeBroadcast>) -> TimeReply {
         let (clocks, record) = (Host::default().clocks(), *self.record.borrow());
-        if let Some(TimeBroadcast { term, time }) = told {
+        if let Some(TimeBroadcast { term, time }) = broadcast {
             let (confirmed, slip) = (since_1970(time), record.unwrap_or_default().slip);
             let anchor = Some(Anchor::new(clocks, confirmed, slip));
             self.keep(TimeRecord { term, confirmed, date: clocks.wall, slip, anchor });
@@ -248,7 +254,7 @@ impl ClusterTime {
         TimeReply { wall_clock: Time::default() + clocks.wall, running }
     }
 
-    /// Checks that every member reads stamps and the annex.
+    /// Checks that every member can read entries with stamps or replicated metadata.
     pub(crate) async fn check_readers(&self, within: Duration) -> Result<(), ProposeError> {
         let membership = self.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
@@ -257,9 +263,9 @@ impl ClusterTime {
             async |(id, member): (&NodeId, _)| (*id, self.peers.time((*id, member), None, within).await);
         match join_all(others.map(ask)).await.into_iter().find_map(|(id, answer)| Some((id, answer.err()?))) {
             None => Ok(()),
-            Some((id, Miss::Unknown(_))) => Err(too_old(id)),
-            Some((id, miss)) => Err(unreadable(format!(
-                "node {id} does not respond ({miss}), and may run a version that cannot read it; start or remove that member"
+            Some((id, PeerCallError::Unsupported(_))) => Err(too_old(id)),
+            Some((id, failure)) => Err(unreadable(format!(
+                "node {id} does not respond ({failure}), and may run a version that cannot read it; start or remove that member"
             ))),
         }
     }
@@ -339,15 +345,18 @@ fn term_of(leader: Option<&Leader>) -> Option<u64> {
     leader.filter(|leader| leader.here).map(|leader| leader.term)
 }
 
-/// Whether a leader must not stamp before this record is stored. A record of a later term makes that pointless.
+/// Whether `record` has so much more slip than the stored one that it must be stored before the response. That is unnecessary if a
+/// record of a later term is stored: the sender is deposed.
 fn lacks_slip(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
     stored.is_none_or(|stored| {
         stored.term <= record.term && record.slip.saturating_sub(stored.slip) > SLIP_STEP
     })
 }
 
-/// A step of the wall clock is stored at once: after a reboot, it would count as elapsed time. So are a new term and the slip of an
-/// anchor. After a stop of all members, the slip of a deposed leader, or one that an anchor has since made up for, would be deducted.
+/// Whether the record must be written: every [`STORE_INTERVAL`], and at once after a change that would distort the time after a crash.
+///
+/// An unstored step of the wall clock would count as elapsed time after a reboot. With an old term or an old slip in the anchor, the
+/// next leader would deduct the slip of a deposed leader, or slip that the anchor already includes.
 fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
     let has_moved = match (stored.and_then(|stored| stored.anchor), record.anchor) {
         (Some(old), Some(new)) => {

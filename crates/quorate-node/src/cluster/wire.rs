@@ -1,4 +1,6 @@
-//! Requests and responses between nodes, beyond those of Raft. The transport carries them as calls.
+//! The wire format of the RPCs between nodes, other than those of Raft. [`peers`](super::peers) sends them as calls of the transport,
+//! and [`call_handler`](crate::main_group::call_handler) serves them. Golden files pin the encoding, because versions mix during an
+//! upgrade.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -12,7 +14,7 @@ use crate::api::error::{MembershipError, ProposeError};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
-use crate::cluster::peers::{BATCH_MAX, Elsewhere, Objection, Proposed, TimeBroadcast, TimeReply};
+use crate::cluster::peers::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, TimeBroadcast, TimeReply};
 use crate::state::command::LogCommand;
 use crate::state::raft_types::{LogId, Vote};
 
@@ -43,16 +45,16 @@ pub(crate) enum PeerRequest {
     ProposeMany(#[serde(deserialize_with = "batch")] Vec<LogCommand>),
     /// Ask whether a node without a cluster may bootstrap one.
     Bootstrap { id: NodeId },
-    /// Ask whether the node's disk has room for commands.
-    HasRoom,
+    /// Ask whether the node's disk has space for commands.
+    HasSpace,
     /// Ask for the time on the node's clock.
     Clock,
     /// Ask whether the node understands settings of the cluster. One of an earlier version cannot read the question.
     ReadsSettings,
     /// Ask the leader which entries all members with a state hold.
-    Held,
-    /// Ask the leader which entries members with a state hold that are a quorum without any other.
-    HeldByQuorum,
+    PurgeWatermark,
+    /// Ask the leader which entries a quorum holds, without counting log-only voters.
+    QuorumWatermark,
     /// Ask whether the node has an intact state.
     HoldsState,
     /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
@@ -66,7 +68,7 @@ pub(crate) enum PeerRequest {
 pub(crate) enum PeerResponse {
     /// Not done, and will not be done: this node does not lead, or cannot act as the leader now. Retry at `leader`, if
     /// it is known.
-    Elsewhere { leader: Option<(NodeId, Member)>, cause: String },
+    Redirect { leader: Option<(NodeId, Member)>, cause: String },
     /// The result of a single command: the encoded response of the application, or an error. Leaders send [`Many`](Self::Many).
     Proposed(Result<Bytes, ProposeError>),
     /// The entry that must be applied before the read.
@@ -80,20 +82,20 @@ pub(crate) enum PeerResponse {
     /// The result of each command, in order.
     Many(#[serde(deserialize_with = "batch")] Vec<CommandOutcome>),
     /// Whether the node agrees to a new cluster.
-    MayBootstrap(Result<(), Objection>),
-    /// Whether the node's disk has room for commands.
-    HasRoom(bool),
+    MayBootstrap(Result<(), BootstrapObjection>),
+    /// Whether the node's disk has space for commands.
+    HasSpace(bool),
     /// The time since the node was started.
     Clock(Duration),
-    /// The members in question hold the entries below `end`, as the leader with this vote says.
-    Held { vote: Vote, end: u64 },
+    /// The voters hold the entries below `end`, according to the leader with this vote.
+    PurgeWatermark { vote: Vote, end: u64 },
     /// The clocks of the node.
     Time(TimeReply),
 }
 
-impl From<Elsewhere> for PeerResponse {
-    fn from(Elsewhere { leader, cause }: Elsewhere) -> Self {
-        Self::Elsewhere { leader: leader.map(|leader| *leader), cause }
+impl From<Redirect> for PeerResponse {
+    fn from(Redirect { leader, cause }: Redirect) -> Self {
+        Self::Redirect { leader: leader.map(|leader| *leader), cause }
     }
 }
 
@@ -103,28 +105,26 @@ impl From<Elsewhere> for PeerResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CommandOutcome {
     /// As in [`PeerResponse`].
-    Elsewhere { leader: Option<(NodeId, Member)>, cause: String },
+    Redirect { leader: Option<(NodeId, Member)>, cause: String },
     /// As in [`PeerResponse`].
     Proposed(Result<Bytes, ProposeError>),
 }
 
-impl From<Result<Proposed, Elsewhere>> for CommandOutcome {
-    fn from(proposed: Result<Proposed, Elsewhere>) -> Self {
+impl From<Result<Proposed, Redirect>> for CommandOutcome {
+    fn from(proposed: Result<Proposed, Redirect>) -> Self {
         match proposed {
             Ok(result) => Self::Proposed(result),
-            Err(Elsewhere { leader, cause }) => {
-                Self::Elsewhere { leader: leader.map(|leader| *leader), cause }
-            }
+            Err(Redirect { leader, cause }) => Self::Redirect { leader: leader.map(|leader| *leader), cause },
         }
     }
 }
 
-impl From<CommandOutcome> for Result<Proposed, Elsewhere> {
+impl From<CommandOutcome> for Result<Proposed, Redirect> {
     fn from(outcome: CommandOutcome) -> Self {
         match outcome {
             CommandOutcome::Proposed(result) => Ok(result),
-            CommandOutcome::Elsewhere { leader, cause } => {
-                Err(Elsewhere { leader: leader.map(Box::new), cause })
+            CommandOutcome::Redirect { leader, cause } => {
+                Err(Redirect { leader: leader.map(Box::new), cause })
             }
         }
     }

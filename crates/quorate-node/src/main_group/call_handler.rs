@@ -1,4 +1,5 @@
-//! Answers the [questions](crate::cluster::peers) of other nodes: passes each to its room, and puts the result on the wire.
+//! The server side of the [RPCs between nodes](crate::cluster::peers): decodes a request, passes it to its component, and encodes the
+//! result. A node that is not a member may only ask to join or to bootstrap.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,12 +8,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_grpc::{CallHandler, CallRefusal, Caller, FrameStream, Lane};
 
-use crate::cluster::peers::{Elsewhere, Held, Topic};
+use crate::cluster::peers::{PurgeWatermark, Redirect, Topic};
 use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
 use crate::main_group::MainGroup;
 use crate::state::command::{decode, encode};
 
-/// Returns how a node is, as JSON.
+/// Returns the status of a node as JSON. It is passed in, because `observe` is a higher layer.
 pub(crate) type Reporter = fn(&MainGroup) -> serde_json::Result<Vec<u8>>;
 
 /// Handles the calls of peers.
@@ -31,12 +32,17 @@ impl PeerCallHandler {
         self.group.upgrade().ok_or(CallRefusal::Overloaded { retry_after: Duration::ZERO })
     }
 
-    async fn tell(&self, group: &MainGroup, topic: Topic, body: &[u8]) -> Result<Bytes, CallRefusal> {
+    async fn respond_to_topic(
+        &self,
+        group: &MainGroup,
+        topic: Topic,
+        body: &[u8],
+    ) -> Result<Bytes, CallRefusal> {
         let json = match topic {
             Topic::Report => (self.report)(group),
-            Topic::Fitness => {
+            Topic::Health => {
                 group.records.hear(body);
-                serde_json::to_vec(&group.eligibility.told())
+                serde_json::to_vec(&group.eligibility.reported())
             }
             Topic::Clocks => match serde_json::from_slice(body) {
                 Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
@@ -45,7 +51,7 @@ impl PeerCallHandler {
             Topic::History => group.records.answer(body),
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
             Topic::Application => {
-                return group.questions.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
+                return group.queries.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
             }
         };
         json.map(Bytes::from).map_err(|error| refusal(&error.to_string()))
@@ -57,14 +63,14 @@ impl CallHandler for PeerCallHandler {
         Box::pin(async move {
             let topics = [
                 Topic::Report,
-                Topic::Fitness,
+                Topic::Health,
                 Topic::Application,
                 Topic::Reach,
                 Topic::Clocks,
                 Topic::History,
             ];
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
-                return self.tell(&*self.group()?, topic, &body).await;
+                return self.respond_to_topic(&*self.group()?, topic, &body).await;
             }
             // A request that cannot be decoded comes from a newer version.
             let asked = (kind == CALL_KIND).then(|| decode::<PeerCall>(&body).ok());
@@ -89,20 +95,21 @@ impl CallHandler for PeerCallHandler {
         caller: Caller,
         kind: u32,
         lane: Lane,
-        pipe: FrameStream,
+        stream: FrameStream,
     ) -> Result<(), CallRefusal> {
-        let from = caller.peer.node_id.parse().map_err(|_| refusal("only members may open a pipe"))?;
-        self.group()?.peers.take_pipe(from, kind, lane, pipe)
+        let from =
+            caller.peer.node_id.parse().map_err(|_| refusal("only members may open a frame stream"))?;
+        self.group()?.peers.dispatch_frame_stream(from, kind, lane, stream)
     }
 }
 
 async fn respond(
     group: &MainGroup,
     PeerCall { within, request }: PeerCall,
-) -> Result<PeerResponse, Elsewhere> {
-    let held = |Held { vote, end }| PeerResponse::Held { vote, end };
+) -> Result<PeerResponse, Redirect> {
+    let watermark = |PurgeWatermark { vote, end }| PeerResponse::PurgeWatermark { vote, end };
     let done = |result: Result<(), String>| {
-        result.map(|()| PeerResponse::Changed(Ok(()))).map_err(|cause| group.leadership.elsewhere(cause))
+        result.map(|()| PeerResponse::Changed(Ok(()))).map_err(|cause| group.leadership.redirect(cause))
     };
     Ok(match request {
         PeerRequest::ReadIndex => PeerResponse::ReadIndex(group.reads.index_here(within).await?),
@@ -111,21 +118,21 @@ async fn respond(
             PeerResponse::Changed(group.members.change_here(change, within).await?)
         }
         PeerRequest::TransferLeader { to } => {
-            PeerResponse::Changed(group.hand_over.transfer_here(to, within).await?)
+            PeerResponse::Changed(group.transfer.transfer_here(to, within).await?)
         }
         PeerRequest::Join { id, member } => match group.members.join_here(id, member, within).await? {
             Ok(cluster) => PeerResponse::Joined(cluster),
             Err(error) => PeerResponse::Changed(Err(error)),
         },
         PeerRequest::Bootstrap { id } => PeerResponse::MayBootstrap(group.joining.agree_to_bootstrap(id)),
-        PeerRequest::HasRoom => PeerResponse::HasRoom(group.space.disk().has_room()),
+        PeerRequest::HasSpace => PeerResponse::HasSpace(group.space.disk().has_room()),
         PeerRequest::Clock => PeerResponse::Clock(group.peers.listening_since().elapsed()),
-        PeerRequest::Time(told) => PeerResponse::Time(group.time.receive_broadcast(told)),
-        PeerRequest::ReadsSettings => PeerResponse::Changed(group.members.is_known_as_it_is()),
-        PeerRequest::Held => held(group.copies.held_by_all()?),
-        PeerRequest::HeldByQuorum => held(group.copies.held_by_quorum()?),
-        PeerRequest::HoldsState => done(group.damage.holds_state())?,
-        PeerRequest::SendState { to, applied } => done(group.damage.send_state(to, applied).await)?,
+        PeerRequest::Time(broadcast) => PeerResponse::Time(group.time.receive_broadcast(broadcast)),
+        PeerRequest::ReadsSettings => PeerResponse::Changed(group.members.check_log_only_is_recorded()),
+        PeerRequest::PurgeWatermark => watermark(group.watermarks.purge_watermark()?),
+        PeerRequest::QuorumWatermark => watermark(group.watermarks.quorum_watermark()?),
+        PeerRequest::HoldsState => done(group.state_repair.holds_state())?,
+        PeerRequest::SendState { to, applied } => done(group.state_repair.send_state(to, applied).await)?,
         PeerRequest::ProposeMany(commands) => {
             let outcomes = group.proposals.propose_for_peer(commands, within).await;
             PeerResponse::Many(outcomes.into_iter().map(Into::into).collect())

@@ -1,4 +1,8 @@
 //! Passes the Raft requests of peers from the transport to the library.
+//!
+//! On the way, it records contact with the leader, and accounts for the disk space of arriving entries. While the log is being
+//! [repaired](crate::repair::quarantine), it refuses votes and leadership transfers: the library does not know that entries are
+//! missing.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +19,7 @@ use quorate_grpc::PeerService;
 use crate::cluster::eligibility::{Eligibility, HealthCondition};
 use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
-use crate::repair::log_refill::Repairs;
+use crate::repair::log_refill::LogRepair;
 use crate::repair::state_refill::StateRepair;
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
@@ -27,8 +31,8 @@ pub(crate) struct RaftRequests {
     local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     eligibility: Arc<Eligibility>,
-    repair: Arc<Repairs>,
-    damage: Arc<StateRepair>,
+    log_repair: Arc<LogRepair>,
+    state_repair: Arc<StateRepair>,
     space: Arc<Space>,
 }
 
@@ -37,11 +41,11 @@ impl RaftRequests {
         local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         eligibility: Arc<Eligibility>,
-        repair: Arc<Repairs>,
-        damage: Arc<StateRepair>,
+        log_repair: Arc<LogRepair>,
+        state_repair: Arc<StateRepair>,
         space: Arc<Space>,
     ) -> Self {
-        Self { local, leadership, eligibility, repair, damage, space }
+        Self { local, leadership, eligibility, log_repair, state_repair, space }
     }
 
     /// The response of a node that must not vote.
@@ -95,7 +99,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         &self,
         rpc: VoteRequest<NodeConfig>,
     ) -> Result<VoteResponse<NodeConfig>, Fatal<NodeConfig>> {
-        if self.repair.is_running() {
+        if self.log_repair.is_running() {
             return Ok(self.abstain());
         }
         self.local.raft().vote(rpc).await.map_err(RaftError::unwrap_fatal)
@@ -105,7 +109,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         &self,
         rpc: VoteRequest<NodeConfig>,
     ) -> Result<VoteResponse<NodeConfig>, Fatal<NodeConfig>> {
-        if self.repair.is_running() {
+        if self.log_repair.is_running() {
             return Ok(self.abstain());
         }
         self.local.raft().pre_vote(rpc).await.map_err(RaftError::unwrap_fatal)
@@ -119,7 +123,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         let own = self.eligibility.own();
         let is_leaving = req.to_node_id() == self.local.raft().node_id()
             && (own.has(HealthCondition::Stopping) || !own.stores());
-        if self.repair.is_running() || is_leaving {
+        if self.log_repair.is_running() || is_leaving {
             let expected = req.last_log_id().cloned();
             return Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }));
         }
@@ -131,13 +135,13 @@ impl PeerService<NodeConfig> for RaftRequests {
         vote: Vote,
         snapshot: SnapshotOf<SnapshotFile>,
     ) -> Result<SnapshotResponse<NodeConfig>, Fatal<NodeConfig>> {
-        // Its sender does not act as a leader: this node has asked for it.
+        // A leader's vote is committed. So this is a state that this node has requested, to replace its damaged one.
         if !vote.is_committed() {
-            self.damage.receive_state(snapshot.snapshot);
+            self.state_repair.receive_state(snapshot.snapshot);
             return Ok(SnapshotResponse::new(vote));
         }
         self.leadership.heard(&vote);
-        if !self.repair.wait_for_copies(&vote, &snapshot.meta).await {
+        if !self.log_repair.wait_until_quorum_covers(&vote, &snapshot.meta).await {
             return Err(Fatal::Stopped);
         }
         self.local.raft().install_full_snapshot(vote, snapshot).await

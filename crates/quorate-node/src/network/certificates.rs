@@ -1,4 +1,5 @@
-//! The certificates of a running node: reads new ones, and tells when they expire.
+//! The TLS certificates of a running node: reloads their files periodically, and reports their expiry for alarms and eligibility to
+//! lead.
 
 use std::sync::Arc;
 
@@ -82,7 +83,7 @@ impl Certificates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{TestGroup, brings, builder, run};
+    use crate::test_group::{TestGroup, assert_causes, builder, run};
     use crate::tls::Authority;
     use quorate_host::fs;
 
@@ -98,7 +99,7 @@ mod tests {
             let only = TestGroup::open(builder(1).client_tls(tls)).await;
             let certificates = only.eligibility.certificates();
             issue(100);
-            brings(certificates.keep_current(), || certificates.statuses()[0].days_left > 10).await;
+            assert_causes(certificates.keep_current(), || certificates.statuses()[0].days_left > 10).await;
         });
     }
 }

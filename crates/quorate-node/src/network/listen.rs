@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_freed_in_time_is_had_in_the_end() {
+    fn a_port_that_is_freed_in_time_is_bound() {
         World::new(1).block_on(async {
             let before = Host::default().listen("127.0.0.1:7001").await.unwrap();
             let options = builder("127.0.0.1:7001").bind_timeout(Duration::from_secs(60));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_tls_other_machines_cannot_connect_unless_told_so() {
+    async fn without_tls_other_machines_cannot_connect_unless_allowed() {
         for addr in ["0.0.0.0:0", "[::]:0"] {
             let open = builder(addr).advertise_addr("node1:7001");
             let refused = listen(&open, &Security::Plain).await.unwrap_err();

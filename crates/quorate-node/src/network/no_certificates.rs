@@ -6,7 +6,7 @@ use crate::api::builder::Builder;
 use crate::api::metrics::CertificateStatus;
 use crate::network::security::Security;
 
-/// None.
+/// A stub that has no certificates, and never raises an alarm.
 pub(crate) struct Certificates;
 
 impl Certificates {

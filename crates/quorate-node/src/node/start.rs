@@ -1,4 +1,5 @@
-//! Starts a node: opens its site and its group, in order, and lets it enter its cluster.
+//! Starts a node: locks the data directory, listens, opens the storage, builds the library and the main group, and then bootstraps,
+//! joins or resumes a cluster. "A start" in `ARCHITECTURE.md` describes the steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +16,14 @@ use crate::api::error::{BootstrapError, StartError, StopReason};
 use crate::api::member::Member;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::fleet_hooks::FleetRole;
-use crate::cluster::roster::{NodeRoster, Reports};
+use crate::cluster::roster::{ForeignHandshakes, NodeRoster};
 use crate::lifecycle::Lifecycle;
 use crate::main_group::{MainGroup, OpenedResources};
 use crate::network::certificates::Certificates;
 use crate::network::listen::listen;
 use crate::network::security::Security;
 use crate::observe::{recorder, survey};
-use crate::repair::quarantine::Repair;
+use crate::repair::quarantine::RepairMarker;
 use crate::state::apply::{NodeApplier, Raft};
 use crate::state::entry::NodeEntry;
 use crate::state::on_disk::StoreFactory;
@@ -57,7 +58,7 @@ pub(crate) struct RunningNode {
 /// Starts a node with the options of its builder. Returns when it has entered its cluster, and stops it if that fails.
 pub(crate) async fn start(options: Builder, machines: StoreFactory) -> Result<RunningNode, StartError> {
     let identity = Arc::new(when_free(&options, open_identity).await?);
-    let (options, machines) = as_before(options, machines, &identity).await?;
+    let (options, machines) = keep_log_only(options, machines, &identity).await?;
     let (is_fresh, is_founder) = (identity.cluster_id().is_none(), identity.is_founder());
     let mut running = open(&options, machines, identity).await?;
     running.group.start_work();
@@ -91,7 +92,7 @@ pub(crate) async fn open(
     let NodeStorage { shared, mut log, snapshots, space, .. } = storage;
     shared.set_may_block(options.state_may_block);
 
-    let (lifecycle, reports) = (Lifecycle::default(), Arc::new(Reports::default()));
+    let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
     let starts = Arc::new(Starts::open(&options.data_dir));
     let is_joining = !options.members.is_empty();
     let roster = NodeRoster::new(
@@ -104,7 +105,7 @@ pub(crate) async fn open(
     );
     let transport = transport(options, &member, &identity, roster, &security);
     let certificates = Arc::new(Certificates::new(options, &security, transport.clone()));
-    let (repair, probes) = (Arc::new(Repair::of(&options.data_dir)), probe(options).await?);
+    let (repair, probes) = (Arc::new(RepairMarker::of(&options.data_dir)), probe(options).await?);
 
     let clock = time_record(options).await;
     let reader = log.get_log_reader().await;
@@ -149,7 +150,7 @@ async fn time_record(options: &Builder) -> Option<TimeRecord> {
 }
 
 /// The options and the state machine of this start: a node that was log-only stays so.
-async fn as_before(
+async fn keep_log_only(
     options: Builder,
     machines: StoreFactory,
     identity: &DirectoryIdentity,
@@ -163,7 +164,7 @@ async fn as_before(
     })
 }
 
-/// Begins to watch the disks. They hang after the time at which the library lets a leader step down.
+/// Starts the disk probes. A disk counts as hanging after the same time after which the library lets a leader step down.
 async fn probe(options: &Builder) -> Result<Probes, StartError> {
     let (dir, stall_max) = (options.data_dir.clone(), options.timeouts.election_max.saturating_mul(2));
     let started = Host::default().blocking(move || Probes::start(&dir, &FOLDERS, stall_max)).await;
@@ -193,8 +194,8 @@ fn transport(
     )
 }
 
-/// Opens a part of the data directory. Waits while another process uses it: a node that was told to stop first hands
-/// leadership over and finishes its writes, and its successor may start at once.
+/// Opens a part of the data directory, and waits while another process has locked it. A node that is stopping first transfers
+/// leadership and finishes its writes, and the next process may be started before that is done.
 pub(crate) async fn when_free<T, F>(options: &Builder, open: impl Fn(Builder) -> F) -> Result<T, StartError>
 where
     F: Future<Output = Result<T, StartError>>,
@@ -251,10 +252,10 @@ async fn enter(
             }
             // A member has added this node since.
             Err(BootstrapError::AlreadyInitialized { .. }) => {}
-            founded => founded?,
+            bootstrapped => bootstrapped?,
         },
         Fresh::Join if is_fresh => joining.join(&options.members, Duration::MAX).await?,
-        _ if is_founder && !group.repair.is_running() => joining.complete_bootstrap().await?,
+        _ if is_founder && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
     group.start_work_of_member(options.attributes.clone());
@@ -289,7 +290,8 @@ fn library_config(options: &Builder, machines: &StoreFactory) -> Config {
         // `Proposals` limits the proposals. If one waited in the library's channel, its outcome would be unknown
         // after a timeout.
         api_channel_size: Some(u64::MAX),
-        // For a leader that only new voters can succeed. They refuse it as soon as they have applied its removal.
+        // A leader removes itself if no present voter can take over. It must then step down at once, because the new voters refuse it
+        // as soon as they have applied its removal.
         removed_leader_step_down: StepDownPolicy::After(0),
         ..Config::default()
     }

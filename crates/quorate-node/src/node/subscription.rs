@@ -1,4 +1,7 @@
-//! Follows the feed of a node's state, also when that state is replaced.
+//! Subscriptions to the events in a [`Feed`](crate::Feed) of the state.
+//!
+//! A subscription is only a cursor, a log index, and buffers nothing. If an installed snapshot skips past the cursor, the subscriber
+//! gets an error instead of a gap.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ impl<E> Subscription<E> {
             // Later events may belong to a command that is still running, or to a transaction that will fail.
             let applied = self.state.applied().unwrap_or(0);
             let batch = (self.batches)(self.after, applied);
-            // After the batch, which may come from a state that has just replaced the other.
+            // Read this after the batch, because a snapshot may have replaced the state just before the batch was taken.
             let loaded = self.state.loaded();
             if self.after < loaded {
                 return Err(FeedError::Missed { after: self.after, oldest: loaded });

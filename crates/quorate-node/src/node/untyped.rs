@@ -1,4 +1,4 @@
-//! The operations of a node that its handles call.
+//! The operations of a node without the application's types. [`Node`](crate::Node) calls them, and they delegate to the main group.
 //!
 //! Each future is boxed here. Otherwise every crate that awaits one would compile it again, with everything in it.
 
@@ -45,14 +45,15 @@ impl UntypedNode {
         Box::pin(start(options, machines))
     }
 
-    /// Whether the node has a state and knows no member, as only a survivor has that [rejoins](crate::fleet::rejoin).
+    /// Whether the node has a state but no membership. That is the case only while it [rejoins](crate::fleet::rejoin) a recovered
+    /// fleet.
     pub(crate) fn is_rejoining(&self) -> bool {
         let position = self.local.state().position();
         position.applied.is_some() && position.members.membership.nodes().next().is_none()
     }
 
     pub(crate) fn history(&self, span: Duration) -> BoxFuture<'_, History> {
-        // Ten minutes of a busy member take longer to tell than a few seconds.
+        // A longer span has larger responses.
         let within = (span / 20).clamp(Duration::from_millis(500), Duration::from_secs(2));
         Box::pin(self.0.records.gather(span, within))
     }
@@ -143,10 +144,10 @@ impl UntypedNode {
     pub(crate) fn change_when_ready(
         &self,
         change: MembershipChange,
-        patience: Duration,
+        progress_timeout: Duration,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members.change_when_ready(change, patience, within))
+        Box::pin(self.0.members.change_when_ready(change, progress_timeout, within))
     }
 
     pub(crate) fn replace(
@@ -168,7 +169,7 @@ impl UntypedNode {
     }
 
     pub(crate) fn ask_voters(&self, question: Bytes, within: Duration) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.0.questions.ask_voters(question, within))
+        Box::pin(self.0.queries.ask_voters(question, within))
     }
 
     pub(crate) fn ready(&self, within: Duration) -> BoxFuture<'_, Result<(), NotReady>> {
@@ -176,12 +177,12 @@ impl UntypedNode {
     }
 
     pub(crate) fn step_down(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.0.hand_over.step_down())
+        Box::pin(self.0.transfer.step_down())
     }
 
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.0.hand_over.prepare_stop().await;
+            self.0.transfer.prepare_stop().await;
             self.0.time.prepare_stop().await;
         })
     }

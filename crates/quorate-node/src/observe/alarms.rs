@@ -54,7 +54,7 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     if group.space.disk().is_full() {
         raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
     }
-    if group.repair.is_running() {
+    if group.log_repair.is_running() {
         let text = match group.local.is_log_only() {
             true => {
                 "the log was damaged; this node does not vote until enough other voters hold what it had: start those that are down"
@@ -144,7 +144,7 @@ fn leader_alarms(
         raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));
     }
     let quorums = Quorums::of(metrics.membership_config.membership());
-    let unfit = |is_named: fn(&HealthConditions) -> bool| -> Vec<String> {
+    let unhealthy = |is_named: fn(&HealthConditions) -> bool| -> Vec<String> {
         let voters = quorums.voters().into_iter().filter(|id| !silent.contains(id));
         let named = voters
             .map(|id| (id, group.eligibility.conditions_of(id)))
@@ -152,14 +152,14 @@ fn leader_alarms(
         named.map(|(id, conditions)| format!("node {id}: {conditions}")).collect()
     };
     if quorums.can_commit(|id| !silent.contains(id)) && !can_commit(group, &quorums, &silent) {
-        let causes = unfit(|conditions| !conditions.stores()).join("; ");
+        let causes = unhealthy(|conditions| !conditions.stores()).join("; ");
         let text = format!("nothing can be committed ({causes}): repair or replace these disks");
         raise(AlarmKind::LostMajority, text);
     }
     // One or two voters never have a successor. That is the operator's choice.
     let is_possible = quorums.can_elect(|id| *id != group.local.id());
     if is_possible && !has_successor(group, &quorums, &silent) {
-        let mut causes = unfit(|conditions| {
+        let mut causes = unhealthy(|conditions| {
             !conditions.votes()
                 || conditions.has(HealthCondition::StateHangs)
                 || conditions.has(HealthCondition::StateHalted)
@@ -175,7 +175,7 @@ fn leader_alarms(
         let text = format!("the quorum rule {rule} was set, but is not in force yet ({error})");
         raise(AlarmKind::MembershipChange, text);
     }
-    for (id, ahead) in group.clocks.wrong() {
+    for (id, ahead) in group.clock_drift.wrong() {
         let text = format!(
             "the clock of node {id} differs from the leader's by {ahead:+.1} %; with 5 %, leases are not safe: \
              correct the clock of its machine"

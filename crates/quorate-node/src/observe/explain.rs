@@ -1,4 +1,5 @@
-//! Says in words which losses the voters of a cluster survive. All combinations of lost voters are tried.
+//! Explains in sentences which losses of nodes and zones a quorum rule survives, for `Node::explain_quorum`. It asks the core about
+//! every combination of lost voters, so it needs no formula for each kind of rule.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use crate::state::quorums::{Quorums, Rule};
 const VOTERS_MAX: usize = 16;
 
 /// Maximum number of combinations that are listed one by one.
-const LISTED_MAX: usize = 12;
+const COMBINATIONS_SHOWN_MAX: usize = 12;
 
 /// Explains the quorums with these rules. `subject` names what the voters hold. `zone_of` returns the zone of a voter, which may be
 /// empty. Takes some time with many voters.
@@ -120,9 +121,9 @@ impl Losses<'_> {
                 bits(*lost).filter_map(|at| Some(self.voters.get(at)?.to_string())).collect();
             format!("{} {}", if ids.len() > 1 { "nodes" } else { "node" }, list(&ids, "and"))
         };
-        let mut names: Vec<String> = fatal.iter().take(LISTED_MAX).map(name).collect();
-        if fatal.len() > LISTED_MAX {
-            names.push(format!("{} other combinations", fatal.len().saturating_sub(LISTED_MAX)));
+        let mut names: Vec<String> = fatal.iter().take(COMBINATIONS_SHOWN_MAX).map(name).collect();
+        if fatal.len() > COMBINATIONS_SHOWN_MAX {
+            names.push(format!("{} other combinations", fatal.len().saturating_sub(COMBINATIONS_SHOWN_MAX)));
         }
         list(&names, "or")
     }

@@ -1,4 +1,4 @@
-//! What a node reports about itself.
+//! Collects the [`Status`] and the [`Metrics`] of this node from the library and the components of the main group, without any RPC.
 
 use quorate::Instant as _;
 

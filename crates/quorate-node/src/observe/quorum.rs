@@ -1,4 +1,7 @@
 //! Whether the cluster can commit, and whether it could elect another leader.
+//!
+//! The status and the alarms use this. It applies the quorum rule to the voters that respond, and considers their health: a voter whose
+//! disk hangs may answer heartbeats, but stores no entry.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +9,7 @@ use quorate::RaftMetrics;
 
 use crate::api::member::NodeId;
 use crate::api::status::QuorumStatus;
-use crate::cluster::eligibility::{Grade, HealthConditions};
+use crate::cluster::eligibility::{HealthConditions, HealthGrade};
 use crate::main_group::MainGroup;
 use crate::observe::explain::{explain, needs};
 use crate::state::quorums::{Quorums, Rule};
@@ -86,5 +89,5 @@ pub(super) fn could_elect(
             .voters()
             .into_iter()
             .filter_map(voting)
-            .any(|conditions| conditions.grade() > Grade::Unable)
+            .any(|conditions| conditions.grade() > HealthGrade::Unable)
 }

@@ -1,4 +1,5 @@
-//! Looks at this node once a second, and records its load and what has changed.
+//! Samples the load of this node once a second, and turns changes of the leader, the members and the alarms into events. Both go to the
+//! [history store](crate::cluster::history_store).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,12 +23,12 @@ use quorate_host::Host;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of a sample. After a longer one, the process was paused, and knows nothing about that time.
 const SAMPLE_MAX: Duration = Duration::from_secs(3);
-/// Maximum time that a member has to tell all that it remembers.
+/// Timeout for fetching the history of another member after a start.
 const INHERIT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of characters of an alarm that are kept.
 const TEXT_CHARS_MAX: usize = 400;
 
-/// The node as it was at the last look.
+/// The node as it was at the last sample.
 #[derive(Default)]
 struct HistoryRecorder {
     at_ms: u64,
@@ -41,12 +42,12 @@ struct HistoryRecorder {
 
 /// Records the history of a node.
 pub(crate) async fn record(group: Arc<MainGroup>) {
-    let looks = async {
+    let sampling = async {
         let mut recorder =
             HistoryRecorder { members: kinds(&group.leadership.members()), ..HistoryRecorder::default() };
         loop {
             sleep(Host::default().paced(INTERVAL)).await;
-            recorder.look(&group);
+            recorder.take_sample(&group);
         }
     };
     let inherit = async {
@@ -55,10 +56,10 @@ pub(crate) async fn record(group: Arc<MainGroup>) {
         sleep(INTERVAL).await;
         group.records.inherit(INHERIT_MAX).await;
     };
-    let _: (Infallible, (), ()) = tokio::join!(biased; looks, elections(&group), inherit);
+    let _: (Infallible, (), ()) = tokio::join!(biased; sampling, elections(&group), inherit);
 }
 
-/// Notes each leader at once, because it may lead for less than a second.
+/// Records each leader at once, because it may lead for less than a second.
 async fn elections(group: &MainGroup) {
     let (mut leaders, mut last) = (group.leadership.watch(), None);
     loop {
@@ -74,7 +75,7 @@ async fn elections(group: &MainGroup) {
 }
 
 impl HistoryRecorder {
-    fn look(&mut self, group: &MainGroup) {
+    fn take_sample(&mut self, group: &MainGroup) {
         let (status, members, records) = (status(group), group.leadership.members(), &group.records);
         let (now_ms, metrics) = (records.now_ms(), operations(group));
         let silent = match status.role {

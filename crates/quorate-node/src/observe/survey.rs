@@ -1,4 +1,5 @@
-//! Asks all members how they are.
+//! The status of the whole cluster: asks all members for their status in parallel, and merges the responses. It needs no leader, so it
+//! works during an outage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,7 +84,7 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     if !has_leader {
         quorum.can_commit = Some(false);
     }
-    // The leader may not know of these flaws yet, or run an earlier version.
+    // The leader may not know of these health conditions yet, or run an earlier version.
     if !has_leader || quorum.could_elect == Some(true) && !conditions.values().all(HealthConditions::votes) {
         let quorums = Quorums::of(group.local.metrics().membership_config.membership());
         quorum.could_elect = Some(could_elect(&quorums, |id| conditions.get(&id).cloned()));
@@ -91,7 +92,7 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     (status, quorum)
 }
 
-/// The response to a member that asks how this node is.
+/// The status of this node, as the response to another member's survey.
 pub(crate) fn encoded_report(group: &MainGroup) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(&report(group))
 }

@@ -59,18 +59,18 @@ impl Damage {
         self.is_paused.store(is_paused, Ordering::Release);
     }
 
-    /// Notes damage that does not keep commands from being applied.
+    /// Records damage that does not keep commands from being applied.
     pub(crate) fn found(&self, cause: String) {
         drop(self.cause.set(cause));
     }
 
-    /// Notes that the command of an entry needs a damaged part.
+    /// Records that the command of an entry needs a damaged part.
     pub(crate) fn found_by(&self, entry: EntryId, cause: String) {
         self.entry.get_or_init(|| entry);
         self.stick(cause);
     }
 
-    /// Notes the error of a transaction or a sync, if it says that the state is damaged.
+    /// Records the error of a transaction or a sync, if it says that the state is damaged.
     pub(crate) fn failed(&self, error: &io::Error) {
         if is_damage(error) {
             self.stick(error.to_string());
@@ -82,7 +82,7 @@ impl Damage {
         self.is_stuck.store(true, Ordering::Release);
     }
 
-    /// Notes the damage that writing a view finds. The view of a state that is stuck cannot be written.
+    /// Records the damage that writing a view finds. The view of a state that is stuck cannot be written.
     pub(crate) fn watch(self: Arc<Self>, mut write: WriteSnapshot) -> WriteSnapshot {
         if let Some(cause) = self.cause().filter(|_| self.is_stuck()).map(str::to_owned) {
             return Box::new(move |_| Err(io::Error::new(io::ErrorKind::InvalidData, cause.clone())));
@@ -98,12 +98,12 @@ impl Damage {
     }
 }
 
-/// Whether an error of an engine says that its data is damaged.
+/// Whether an error of a storage engine says that its data is damaged.
 pub(crate) fn is_damage(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::InvalidData
 }
 
-/// Tells the errors of an output from those of the engine that writes to it.
+/// Distinguishes the errors of an output from those of the storage engine that writes to it.
 struct Output<'a> {
     out: &'a mut dyn Write,
     has_failed: bool,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn only_invalid_data_of_the_engine_is_damage() {
+    fn only_invalid_data_of_the_storage_engine_is_damage() {
         let damage = Arc::new(Damage::default());
         let failing = |kind: io::ErrorKind| damage.clone().watch(Box::new(move |_| Err(kind.into())));
         damage.clone().watch(Box::new(|out| out.write_all(b"data")))(&mut Refusing).unwrap_err();

@@ -1,4 +1,7 @@
-//! Ends the [repair](crate::repair::quarantine) of a damaged log once this node has everything again.
+//! Ends the [repair](crate::repair::quarantine) of a damaged log.
+//!
+//! Ordinary replication refills the log. This module decides when the node may vote again. It also keeps the ids of the other voters in
+//! a file, so that a start with an unreadable log knows whether a repair is possible.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +17,7 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::MembershipChanger;
 use crate::cluster::purge_watermark::PurgeWatermarks;
-use crate::repair::quarantine::Repair;
+use crate::repair::quarantine::RepairMarker;
 use crate::state::raft_types::{SnapshotMetaOf, StoredMembership, Vote};
 use crate::state::replicated::ReplicatedState;
 
@@ -22,23 +25,23 @@ use crate::state::replicated::ReplicatedState;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The repair of this node, if it needs one.
-pub(crate) struct Repairs {
+pub(crate) struct LogRepair {
     local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     members: Arc<MembershipChanger>,
-    copies: Arc<PurgeWatermarks>,
-    repair: Arc<Repair>,
+    watermarks: Arc<PurgeWatermarks>,
+    repair: Arc<RepairMarker>,
 }
 
-impl Repairs {
+impl LogRepair {
     pub(crate) fn new(
         local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
         members: Arc<MembershipChanger>,
-        copies: Arc<PurgeWatermarks>,
-        repair: Arc<Repair>,
+        watermarks: Arc<PurgeWatermarks>,
+        repair: Arc<RepairMarker>,
     ) -> Self {
-        Self { local, leadership, members, copies, repair }
+        Self { local, leadership, members, watermarks, repair }
     }
 
     /// Whether this node must not vote, because it may lack entries that it has acknowledged.
@@ -46,7 +49,12 @@ impl Repairs {
         self.repair.is_running()
     }
 
-    /// Waits until this node has again everything that it may have acknowledged, and then lets it vote.
+    /// Waits until this node has recovered every entry that it may have acknowledged, and then lets it vote.
+    ///
+    /// The target is the leader's last index, not its commit index. This node may have acknowledged entry 10 while the commit index is
+    /// still 9, and the leader may count that acknowledgement later. If the node voted with a log that ends at 9, it could elect a
+    /// candidate that lacks the committed entry 10. The leader confirms its leadership before it reports the index, so a deposed one
+    /// cannot set the target too low.
     pub(crate) async fn finish(&self) {
         let mut leader = self.leadership.watch();
         while self.repair.is_running() {
@@ -57,7 +65,7 @@ impl Repairs {
                 continue;
             };
             tracing::info!(last, "fetching the log from the leader again, up to this index");
-            if !applies(self.local.state(), last, &mut leader).await {
+            if !wait_applied_under_leader(self.local.state(), last, &mut leader).await {
                 continue;
             }
             let repair = self.repair.clone();
@@ -69,16 +77,17 @@ impl Repairs {
         self.local.raft().runtime_config().elect(true);
     }
 
-    /// Waits until this node may acknowledge a snapshot that the leader with this vote has sent. Returns false if it stops before.
+    /// Waits until this node may acknowledge a snapshot from the leader with this vote. Returns false if the node stops before.
     ///
-    /// Only a damaged log-only node has to wait. It stores no state, so its acknowledgement must not be what an entry depends on:
-    /// the other node of that quorum may be lost next. Once voters with a state hold the entries that are a quorum without this
-    /// node, each election has a voter that holds them.
-    pub(crate) async fn wait_for_copies(&self, vote: &Vote, meta: &SnapshotMetaOf) -> bool {
+    /// Only a log-only node under repair has to wait, because it does not keep the state in a snapshot. Suppose that leader A and the
+    /// log-only W have committed entries while B was down, and W loses its log. If W accepted A's snapshot, its repair would end
+    /// although only A has those entries, and the loss of A would lose them. So W waits until voters with a state form a quorum that
+    /// holds the entries. Every election then includes one of these voters.
+    pub(crate) async fn wait_until_quorum_covers(&self, vote: &Vote, meta: &SnapshotMetaOf) -> bool {
         // The library rejects the snapshot of a former leader.
         let is_outdated = || self.local.raft().server_metrics().borrow_watched().vote > *vote;
         while self.local.is_log_only() && self.repair.is_running() && !is_outdated() {
-            if self.copies.are_enough(vote, meta).await {
+            if self.watermarks.quorum_covers(vote, meta).await {
                 break;
             }
             if timeout(PAUSE, self.local.lifecycle().stopping()).await.is_ok() {
@@ -88,7 +97,7 @@ impl Repairs {
         true
     }
 
-    /// Keeps the ids of the other voters on the disk, for the day when the log is damaged.
+    /// Background task: keeps the ids of the other voters in a file. The membership in a damaged log may be unreadable.
     pub(crate) async fn keep_voters(&self) {
         let mut server = self.local.raft().server_metrics();
         let mut noted = None;
@@ -131,7 +140,11 @@ impl Repairs {
 
 /// Waits until the entry at this index is applied. Returns false if the leader changes before that: the log of the next
 /// one may end earlier, and then the entry would never come.
-async fn applies(shared: &ReplicatedState, last: u64, leader: &mut watch::Receiver<Option<Leader>>) -> bool {
+async fn wait_applied_under_leader(
+    shared: &ReplicatedState,
+    last: u64,
+    leader: &mut watch::Receiver<Option<Leader>>,
+) -> bool {
     tokio::select! {
         biased;
         () = shared.wait_applied_index(last) => true,
@@ -150,7 +163,7 @@ mod tests {
     use super::*;
     use crate::repair::quarantine::others;
     use crate::state::application::ApplicationState;
-    use crate::test_group::{TestGroup, brings, builder, dir, run};
+    use crate::test_group::{TestGroup, assert_causes, builder, dir, run};
 
     fn leader(term: u64) -> Option<Leader> {
         Some(Leader { term, id: 1, member: None, here: false })
@@ -163,14 +176,14 @@ mod tests {
         let leaders = watch::Sender::new(leader(1));
         let mut known = leaders.subscribe();
         leaders.send_replace(leader(2));
-        assert!(!applies(&shared, 5, &mut known).await);
+        assert!(!wait_applied_under_leader(&shared, 5, &mut known).await);
     }
 
     #[test]
     fn a_node_that_knows_other_voters_repairs_itself() {
         run(async |_| {
             let [leader, second, _third] = TestGroup::voters().await;
-            brings(second.repair.keep_voters(), || {
+            assert_causes(second.log_repair.keep_voters(), || {
                 others(&dir(2)).is_some_and(|others| others.lines().count() == 2)
             })
             .await;
@@ -178,7 +191,7 @@ mod tests {
             leader.add(1).await;
             quorate_host::fs::remove_dir_all(dir(2).join("log")).unwrap();
             let second = TestGroup::open(builder(2)).await;
-            brings(second.repair.finish(), || !second.repair.is_running()).await;
+            assert_causes(second.log_repair.finish(), || !second.log_repair.is_running()).await;
             assert_eq!(second.local.state().applied(), leader.local.state().applied());
         });
     }

@@ -1,25 +1,25 @@
-//! Repair of a member whose log or snapshots are damaged: it fetches everything from the leader again, without an operator.
+//! Begins the repair of a member whose log or snapshots are damaged, and keeps the marker file that makes the repair survive restarts.
+//! The member fetches everything from the leader again, without an operator; [`log_refill`](crate::repair::log_refill) ends the repair.
 //!
-//! A damaged entry may be committed, so the node must not treat it as absent: it could vote for a candidate that lacks it
-//! too (Alagappan et al., *Protocol-Aware Recovery for Consensus-Based Storage*, FAST'18). So the node keeps its vote and its
-//! identity, and begins with an empty log, or with its newest intact snapshot. It accepts entries, but grants no vote and
-//! does not campaign. This ends when it has applied everything up to the last entry that a leader had after the damage was
-//! found.
+//! A damaged entry must not be treated as absent (Alagappan et al., *Protocol-Aware Recovery for Consensus-Based Storage*, FAST'18).
+//! Suppose that A and B have committed an entry that C lacks, and B truncates its log at a bad checksum before that entry. B would then
+//! vote for C, which would overwrite the entry on A too. So the node keeps its vote and its identity, and begins with an empty log, or
+//! with its newest intact snapshot. It accepts entries, but grants no vote and does not campaign. This ends when it has applied
+//! everything up to the last entry that a leader had after the damage was found.
 //!
-//! That is enough. Let `e` be an entry that counts as committed because this node had acknowledged it. The vote is kept, so
-//! the leader that answers is the one that received the acknowledgement, or a later one. The first has `e` in its log before
-//! the answer. A later one has `e` too, or it was not committed; then only new acknowledgements count. As long as the
-//! node does not vote, any quorum of an election consists of nodes whose logs are intact.
+//! That is enough. Let `e` be an entry that counts as committed because this node had acknowledged it. The vote is kept, so the leader
+//! that answers is the one that received the acknowledgement, or a later one. The first has `e` in its log before the answer. A later
+//! one has `e` too, or it was not committed; then only new acknowledgements count. As long as the node does not vote, any quorum of an
+//! election consists of nodes whose logs are intact.
 //!
 //! A state on disk that can be opened needs none of this: it is [replaced](crate::repair::state_refill) while the node keeps its log.
 //!
-//! A vote cannot be fetched from others, so a [copy](crate::storage::vote_copy) of it is kept outside of the log. If that is lost
-//! too, the member has to be replaced.
+//! A vote cannot be fetched from others, so a [copy](crate::storage::vote_copy) of it is kept outside of the log. If that is lost too,
+//! the member has to be replaced.
 //!
 //! The snapshots of a [log-only](crate::storage::log_only) node hold no state. If it kept them, or accepted one from the leader, it
 //! would acknowledge entries again that it has lost. The leader may be the only other node that has them. So it begins without
-//! snapshots, and accepts one only when voters with a state [hold](crate::cluster::purge_watermark) those entries that are a quorum without
-//! it.
+//! snapshots, and accepts one only when a quorum of voters with a state [holds](crate::cluster::purge_watermark) its entries.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,12 +52,12 @@ const DAMAGED_DIR: &str = "damaged";
 const LOG_NEW_DIR: &str = "log.new";
 
 /// Whether a node is being repaired.
-pub(crate) struct Repair {
+pub(crate) struct RepairMarker {
     data_dir: PathBuf,
     is_running: AtomicBool,
 }
 
-impl Repair {
+impl RepairMarker {
     /// Reads the state of a data directory whose storage is open.
     pub(crate) fn of(data_dir: &Path) -> Self {
         let is_running = AtomicBool::new(is_running(data_dir));
@@ -153,7 +153,7 @@ pub(crate) fn begin_without(
         folders::remove_snapshots(dir).map_err(failed)?;
     }
     if removed.contains(&SNAPSHOTS) {
-        // If the log needs them, it is damaged.
+        // If the log was purged up to a lost snapshot, it counts as damaged when it is opened.
         folders::forget_snapshots(dir).map_err(failed)?;
         create_private_dir(&dir.join(SNAPSHOTS))?;
     }
@@ -219,7 +219,7 @@ mod tests {
         fs::rename(dir.join(LOG), dir.join(DAMAGED_DIR).join(LOG)).unwrap();
         drop(DirectoryIdentity::reopen(&dir).unwrap());
         assert!(dir.join(LOG).exists() && !dir.join(LOG_NEW_DIR).exists());
-        Repair::of(&dir).finish().unwrap();
+        RepairMarker::of(&dir).finish().unwrap();
         assert!(!dir.join(DAMAGED_DIR).exists());
     }
 
@@ -257,7 +257,7 @@ mod tests {
             for state in &states {
                 let storage = start(state).await.unwrap();
                 assert_eq!(storage.log.log().vote().unwrap().as_deref(), Some(&*vote), "the vote is kept");
-                let repair = Repair::of(state);
+                let repair = RepairMarker::of(state);
                 assert!(repair.is_running());
                 repair.finish().unwrap();
                 assert!(!is_running(state) && !state.join(LOG).join("old").exists());

@@ -1,10 +1,12 @@
 //! Replaces a [damaged](crate::repair::damage) state on disk by that of another member, while the node runs.
 //!
-//! The node keeps its log and goes on voting. So the cluster loses nothing if several members are damaged at once, or if the
-//! transfer never ends. Any member with an intact state can send it, as a leader sends a snapshot.
+//! The node keeps its log and goes on voting, because elections depend only on the log. If it abstained as in the repair of a log, one
+//! bad page on two of three voters would prevent every election, although no entry is lost. It also keeps the damaged state until the
+//! new one is complete, since the transfer may fail. Any member with an intact state can send it, as a leader sends a snapshot.
 //!
-//! Readers must never see a state go back. So the node applies nothing during the transfer, and the sender first applies as
-//! much as the node has. Afterwards, the node applies the rest from its own log.
+//! Readers must never see a state go back. If this node had applied index 100, and installed a follower's state at index 90, a read
+//! that has waited for index 100 could miss ten writes. So the node applies nothing during the transfer, and the sender first applies
+//! at least as much as the node has. Afterwards, the node applies the rest from its own log.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -67,13 +69,13 @@ impl StateRepair {
             tracing::error!(cause, "the state is damaged; fetching it from another member, if one has it");
             let mut pause = PAUSE_MIN;
             while self.local.state().damage().is_some() {
-                let helpers = self.helpers().await;
-                for (id, member) in &helpers {
+                let donors = self.donors().await;
+                for (id, member) in &donors {
                     if let Err(cause) = self.replace_state(*id, member).await {
                         return self.local.lifecycle().stop(self.local.cause_of_stop(&cause));
                     }
                 }
-                if helpers.is_empty() {
+                if donors.is_empty() {
                     sleep(Host::default().paced(CHECK_INTERVAL)).await;
                 } else if timeout(pause, self.until_damaged(false)).await.is_err() {
                     pause = pause.saturating_mul(2).min(PAUSE_MAX);
@@ -95,7 +97,7 @@ impl StateRepair {
     }
 
     /// The members that can send their state now, the leader last.
-    async fn helpers(&self) -> Vec<(NodeId, Member)> {
+    async fn donors(&self) -> Vec<(NodeId, Member)> {
         // A leader that can still apply commands must not make the whole cluster wait for a transfer.
         if self.local.raft().is_leader() && !self.local.state().is_halted() {
             return Vec::new();
@@ -107,14 +109,14 @@ impl StateRepair {
             return Vec::new();
         }
         let metrics = self.local.metrics();
-        let mut helpers = Vec::new();
+        let mut donors = Vec::new();
         for (id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != self.local.id()) {
             if self.peers.holds_state((*id, member), within).await {
-                helpers.push((*id, member.clone()));
+                donors.push((*id, member.clone()));
             }
         }
-        helpers.sort_by_key(|(id, _)| Some(*id) == metrics.current_leader);
-        helpers
+        donors.sort_by_key(|(id, _)| Some(*id) == metrics.current_leader);
+        donors
     }
 
     /// Waits until the library has passed the entry at this index to the state machine, which need not have applied it.
@@ -156,7 +158,7 @@ impl StateRepair {
         let (expected, mut received) = oneshot::channel();
         *self.expected.lock().unwrap_or_else(PoisonError::into_inner) = Some(expected);
         let sent = self.peers.send_state((id, member), self.local.id(), applied, TRANSFER_MAX).await;
-        sent.map_err(|miss| miss.to_string())?;
+        sent.map_err(|failure| failure.to_string())?;
         let Ok(SnapshotFile::Prepared(state)) = received.try_recv() else {
             return Err(UNEXPECTED_RESPONSE.to_owned());
         };
@@ -225,7 +227,7 @@ impl StateRepair {
 mod tests {
     use crate::DiskStateMachine as _;
     use crate::state::on_disk::{Opener, StoreFactory};
-    use crate::test_group::{LONG, Sum, TestGroup, brings, builder, run};
+    use crate::test_group::{LONG, Sum, TestGroup, assert_causes, builder, run};
 
     #[test]
     fn a_damaged_state_is_replaced_by_that_of_another_member() {
@@ -236,7 +238,7 @@ mod tests {
             second.reads.catch_up(LONG).await.unwrap();
             let state = second.local.state();
             state.on_disk.as_ref().unwrap().damage().found("a rotten page".to_owned());
-            brings(second.damage.keep_state_intact(), || state.damage().is_none()).await;
+            assert_causes(second.state_repair.keep_state_intact(), || state.damage().is_none()).await;
             assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);
         });
     }

@@ -1,4 +1,7 @@
-//! Proposals in flight: limits for their number and bytes, and the ids of their requests.
+//! Admission control: limits the number and the bytes of proposals in flight, and rejects further ones as overloaded.
+//!
+//! [`Proposals`](super::proposals::Proposals) counts those of local callers, and separately those in a leader's log. For the latter it
+//! also tracks the request ids, so that a retry can wait for the first copy.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +20,7 @@ use crate::state::command::LogCommand;
 /// Suggested pause for rejected callers: the time in which a healthy cluster finishes a batch.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Urgent proposals may exceed the limits by one part in so many.
+/// Urgent proposals may exceed the limits by `1 / RESERVE_PARTS`.
 const RESERVE_PARTS: usize = 16;
 
 /// Counts proposals from their admission to their answer.
@@ -51,7 +54,7 @@ impl ProposalsInFlight {
 
     fn admit_bytes(self: &Arc<Self>, bytes: usize, is_urgent: bool) -> Result<ProposalPermit, ProposeError> {
         let limit = |max: usize| if is_urgent { max.saturating_add(max / RESERVE_PARTS) } else { max };
-        // Count first, then check: if two proposals race for the last place, both may be rejected, but never
+        // Count first, then check: if two proposals race for the last permit, both may be rejected, but never
         // both admitted.
         let admitted =
             ProposalPermit { in_flight: self.clone(), bytes, request: None, span: Span::none(), slot: None };
@@ -96,7 +99,7 @@ impl ProposalsInFlight {
     }
 }
 
-/// The place of one proposal. It is released when dropped.
+/// The share of one proposal in the limits. It is released when dropped.
 #[derive(Debug)]
 pub(crate) struct ProposalPermit {
     in_flight: Arc<ProposalsInFlight>,
@@ -115,7 +118,7 @@ impl ProposalPermit {
         self
     }
 
-    /// Keeps this room in the leader's window until the proposal ends.
+    /// Keeps this slot in the leader's window until the proposal ends.
     pub(crate) fn hold(&mut self, slot: Option<WindowSlot>) {
         self.slot = slot;
     }
@@ -138,9 +141,9 @@ impl Drop for ProposalPermit {
     }
 }
 
-/// Sends the result of a proposal to its caller, and keeps the place of the proposal until then.
+/// Sends the result of a proposal to its caller, and keeps the permit of the proposal until then.
 ///
-/// The log holds the command until it is applied, whether its caller waits or not. So the place cannot belong to the
+/// The log holds the command until it is applied, whether its caller waits or not. So the permit cannot belong to the
 /// caller: callers that give up and try again would fill the memory of a leader whose disk hangs.
 pub struct ProposalResponder<T> {
     answer: oneshot::Sender<T>,
@@ -155,7 +158,7 @@ impl<T> ProposalResponder<T> {
 
     /// Ends the proposal.
     pub(crate) fn end(self, result: T) {
-        // Release the place first, because the caller may propose again at once.
+        // Release the permit first, because the caller may propose again at once.
         drop(self.admitted);
         // Ignore callers that gave up.
         let _ = self.answer.send(result);

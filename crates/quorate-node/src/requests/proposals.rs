@@ -1,9 +1,12 @@
-//! Proposals. This is the caller's side: it sends each command to the present leader until its result is known.
+//! Proposals that are applied exactly once. This is the caller's side: it sends each command to the present leader until its result is
+//! known. [`forward`] carries commands to another node; [`append`] and [`append_many`] are the leader's side.
 //!
-//! All copies of a command have the same request id, so only the first one is applied, and each is answered with the same
-//! response.
+//! A retry alone would apply commands twice. A follower forwards "add 1", the leader replicates it, and crashes before it responds. The
+//! follower cannot know whether the entry has survived, and sends the command to the next leader, whose log then has it twice. So the
+//! command gets its request id before the first attempt, and keeps it through all retries and forwarding. The replicated state stores
+//! the response in a session (thesis §6.3), and answers a later copy with it, without applying the command.
 //!
-//! Remote clients of the server bring their own ids, because they may ask several nodes.
+//! A remote client brings its own id. It may retry through another node, which would otherwise assign a second id to the same command.
 
 mod append;
 mod append_many;
@@ -19,14 +22,14 @@ use tokio::time::timeout;
 
 use self::append::LeaderId;
 pub(crate) use self::append_many::Checked;
-use self::forward::Batches;
+use self::forward::Forwarder;
 use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
 use crate::api::leadership_watch::Leader;
 use crate::api::metrics::Meter;
 use crate::cluster::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Elsewhere, Outcomes, Peers, Proposed};
+use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, Peers, Proposed, Redirect};
 use crate::cluster::time::ClusterTime;
 use crate::requests::admission::{ProposalPermit, ProposalsInFlight};
 use crate::requests::reads::Reads;
@@ -41,7 +44,7 @@ struct Proposal<'a> {
     command: LogCommand,
     caller: RequestOrigin<'a>,
     result: Option<Proposed>,
-    _place: ProposalPermit,
+    _permit: ProposalPermit,
 }
 
 /// Who gave the request its id.
@@ -59,7 +62,7 @@ pub(crate) struct Proposals {
     reads: Arc<Reads>,
     time: Arc<ClusterTime>,
     space: Arc<Space>,
-    batches: Batches,
+    forwarder: Forwarder,
     command_bytes_max: usize,
     /// The proposals of local callers, until they are answered.
     in_flight: Arc<ProposalsInFlight>,
@@ -91,7 +94,7 @@ impl Proposals {
             reads,
             time,
             space,
-            batches: Batches::new(peers),
+            forwarder: Forwarder::new(peers),
             command_bytes_max: limits.command_bytes,
             in_flight: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
             proposed: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
@@ -116,7 +119,7 @@ impl Proposals {
 
     /// Ends the tasks that forward proposals, once they have sent what is queued.
     pub(crate) fn close(&self) {
-        self.batches.clear();
+        self.forwarder.clear();
     }
 
     /// Proposes a command, and returns the encoded response. `id` is given by remote clients.
@@ -159,7 +162,7 @@ impl Proposals {
         self.finish(&mut attempts, proposal).await
     }
 
-    /// Replaces the annex if it has this revision. Returns whether it has this content then.
+    /// Replaces the replicated metadata if it has this revision. Returns whether it has this content then.
     pub(crate) async fn set_metadata(
         &self,
         replaced: u64,
@@ -199,8 +202,8 @@ impl Proposals {
 
     /// Admits a command of a caller, and gives it a request id.
     fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
-        let place = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
-        let place = place.inspect_err(|_| self.meter.count_failure())?;
+        let permit = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
+        let permit = permit.inspect_err(|_| self.meter.count_failure())?;
         let (id, caller) = match id {
             Some(id) => (id, RequestOrigin::Remote { is_in_doubt: false }),
             None => {
@@ -208,10 +211,10 @@ impl Proposals {
                 (request.id(), RequestOrigin::Local(request))
             }
         };
-        let place = place.traced(tracing::debug_span!("propose", request = %id));
+        let permit = permit.traced(tracing::debug_span!("propose", request = %id));
         let command = command.with_request(Once { id, leader: None });
         let result = self.known_result(&command);
-        Ok(Proposal { command, caller, result, _place: place })
+        Ok(Proposal { command, caller, result, _permit: permit })
     }
 
     async fn finish(&self, attempts: &mut RequestAttempts, mut proposal: Proposal<'_>) -> Proposed {
@@ -248,9 +251,9 @@ impl Proposals {
             return;
         }
         let Ok(entry) = self.reads.index(attempts.remaining()).await else { return };
-        // If this node lags, it is as well to propose them again.
-        let patience = attempts.remaining().min(self.local.timeouts().election_max.saturating_mul(2));
-        if timeout(patience, self.local.state().wait_applied(&entry)).await.is_err() {
+        // If this node lags, stop waiting: it is safe to propose the commands again.
+        let apply_timeout = attempts.remaining().min(self.local.timeouts().election_max.saturating_mul(2));
+        if timeout(apply_timeout, self.local.state().wait_applied(&entry)).await.is_err() {
             return;
         }
         for proposal in open.iter_mut() {
@@ -273,10 +276,10 @@ impl Proposals {
         let commands: Vec<LogCommand> = open.iter().map(|proposal| proposal.command.clone()).collect();
         let commands = &commands;
         let here = |within| async move {
-            united(self.propose_many_here(commands.iter().cloned().map(Ok).collect(), within).await?)
+            merge_redirects(self.propose_many_here(commands.iter().cloned().map(Ok).collect(), within).await?)
         };
         let there = |id, member, within| async move {
-            Ok(united(self.batches.propose((id, &member), commands.clone(), within).await?)?)
+            Ok(merge_redirects(self.forwarder.propose((id, &member), commands.clone(), within).await?)?)
         };
         let outcomes = self.leadership.ask(attempts, here, there).await;
         if attempts.take_doubt() {
@@ -301,7 +304,7 @@ impl Proposals {
 }
 
 impl Proposal<'_> {
-    /// Notes that a copy of the command may be in the log of a leader.
+    /// Records that a copy of the command may be in the log of a leader.
     fn unanswered(&mut self) {
         match &mut self.caller {
             RequestOrigin::Local(request) => request.unanswered(),
@@ -316,7 +319,12 @@ impl Proposal<'_> {
         }
     }
 
-    /// Takes the answer of a leader to one copy of the command. It is the result, unless it leaves the outcome open.
+    /// Handles a leader's answer to one copy of the command. `result` stays `None` if the command must be proposed again.
+    ///
+    /// A refusal is final only if no earlier copy is in doubt. Suppose that the first attempt times out with its entry in the log, and
+    /// the second is refused as overloaded. That error promises that the command was not applied. The caller would propose it under a
+    /// new id, and both would take effect. For the same reason, a request whose session has expired gets a new id only if no copy is in
+    /// doubt.
     fn settle(&mut self, answer: Proposed) {
         let is_in_doubt = self.is_in_doubt();
         self.result = match (answer, &mut self.caller) {
@@ -365,17 +373,17 @@ impl Proposal<'_> {
     }
 }
 
-/// Fails if all commands belong elsewhere. The caller then sends all of them to the next leader.
-fn united(mut outcomes: Outcomes) -> Result<Outcomes, Elsewhere> {
+/// Returns one redirect if all commands were redirected. The caller then sends all of them to the next leader.
+fn merge_redirects(mut outcomes: Outcomes) -> Result<Outcomes, Redirect> {
     if outcomes.iter().all(Result::is_err)
-        && let Some(Err(elsewhere)) = outcomes.pop()
+        && let Some(Err(redirect)) = outcomes.pop()
     {
-        return Err(elsewhere);
+        return Err(redirect);
     }
     Ok(outcomes)
 }
 
-/// Number of commands with these sizes that fit into one message. At least one, whatever its size.
+/// Number of commands with these sizes that fit into one message. At least one, regardless of its size.
 fn part_len(sizes: impl Iterator<Item = usize>) -> usize {
     let mut bytes = 0_usize;
     let fits = |size: &usize| {
@@ -392,12 +400,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_that_belong_elsewhere_are_answered_together() {
-        let elsewhere = Elsewhere { leader: None, cause: "not here".to_owned() };
-        assert_eq!(united(vec![Err(elsewhere.clone()); 2]), Err(elsewhere.clone()));
-        let (done, elsewhere) = (Ok(Ok(Bytes::from_static(b"done"))), Err(elsewhere));
-        for mixed in [vec![elsewhere.clone(), done.clone()], vec![done, elsewhere], Vec::new()] {
-            assert_eq!(united(mixed.clone()), Ok(mixed));
+    fn redirected_commands_are_answered_together() {
+        let redirect = Redirect { leader: None, cause: "not here".to_owned() };
+        assert_eq!(merge_redirects(vec![Err(redirect.clone()); 2]), Err(redirect.clone()));
+        let (done, redirect) = (Ok(Ok(Bytes::from_static(b"done"))), Err(redirect));
+        for mixed in [vec![redirect.clone(), done.clone()], vec![done, redirect], Vec::new()] {
+            assert_eq!(merge_redirects(mixed.clone()), Ok(mixed));
         }
     }
 
@@ -407,9 +415,9 @@ mod tests {
         for (is_in_doubt, expected) in
             [(false, ProposeError::Expired { index: 7 }), (true, OutcomeUnknown::Expired.into())]
         {
-            let place = ProposalsInFlight::new(1, 1).admit(&LogCommand::new(Bytes::new())).unwrap();
+            let permit = ProposalsInFlight::new(1, 1).admit(&LogCommand::new(Bytes::new())).unwrap();
             let (command, caller) = (LogCommand::new(Bytes::new()), RequestOrigin::Remote { is_in_doubt });
-            let mut proposal = Proposal { command, caller, result: None, _place: place };
+            let mut proposal = Proposal { command, caller, result: None, _permit: permit };
             proposal.settle(Err(ProposeError::Expired { index: 7 }));
             assert_eq!(proposal.into_result(), Err(expected));
         }

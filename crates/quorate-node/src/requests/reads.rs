@@ -1,4 +1,12 @@
-//! Linearizable reads: concurrent readers share one request to the leader.
+//! Linearizable reads on any member with a state, by read index (thesis §6.4): get the index from the leader, wait until it is applied
+//! here, and read locally.
+//!
+//! Concurrent readers share one request to the leader, but a reader must never join a request that is already in flight. Suppose that
+//! the leader has answered with index 10, and the response is delayed. A write commits at index 11 and is acknowledged, and its client
+//! then reads on this node. With the shared index 10, it would miss its own write.
+//!
+//! So readers gather in a round, which is closed before its request is sent. One round is in flight at a time, and the readers that
+//! arrive during it form the next one. Batches grow with the load, and a single reader waits for no timer.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +23,7 @@ use crate::cluster::leadership::{
     LOST_QUORUM, Leadership, RequestAttempts, RequestEffect, UNCONFIRMED, forward_to,
 };
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Elsewhere, Peers};
+use crate::cluster::peers::{Peers, Redirect};
 use crate::state::raft_types::LogId;
 
 /// Extra time that a reader waits for its round, because the error of the round says more than a timeout.
@@ -52,7 +60,7 @@ impl Reads {
         result
     }
 
-    /// The same on any node, without counting it as a read.
+    /// As [`wait_linearizable`](Self::wait_linearizable), but also on a log-only node, and not counted in the metrics.
     pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
         let deadline = Instant::now() + within.min(Duration::from_secs(86_400));
         let remaining = || deadline.saturating_duration_since(Instant::now());
@@ -92,7 +100,7 @@ impl Reads {
         let asked = round.get_or_init(|| async {
             let _turn = self.rounds.asking.lock().await;
             self.rounds.close(&round);
-            let mut attempts = RequestAttempts::new(RequestEffect::Question, within);
+            let mut attempts = RequestAttempts::new(RequestEffect::Query, within);
             // The leader needs no other node to find itself.
             if self.local.raft().is_leader()
                 && let Ok(entry) = self.index_here(within).await
@@ -106,11 +114,11 @@ impl Reads {
         asked.await.clone()
     }
 
-    /// The same, if this node leads.
-    pub(crate) async fn index_here(&self, within: Duration) -> Result<LogId, Elsewhere> {
+    /// The leader's side of [`index`](Self::index): confirms with a quorum that this node still leads.
+    pub(crate) async fn index_here(&self, within: Duration) -> Result<LogId, Redirect> {
         let Ok(confirmed) = timeout(within, self.local.raft().get_read_log_id(ReadPolicy::ReadIndex)).await
         else {
-            return Err(self.leadership.elsewhere(UNCONFIRMED));
+            return Err(self.leadership.redirect(UNCONFIRMED));
         };
         match confirmed {
             Ok((read, _applied)) => Ok(*read.log_id()),
@@ -118,9 +126,9 @@ impl Reads {
                 Err(forward_to(forward))
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                Err(self.leadership.elsewhere(LOST_QUORUM))
+                Err(self.leadership.redirect(LOST_QUORUM))
             }
-            Err(error) => Err(self.leadership.elsewhere(error.to_string())),
+            Err(error) => Err(self.leadership.redirect(error.to_string())),
         }
     }
 }

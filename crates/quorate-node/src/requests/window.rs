@@ -32,12 +32,12 @@ struct WindowBytes {
     max: usize,
 }
 
-/// The room of some commands in the window. It is freed when this is dropped.
+/// The share of some commands in the window. It is freed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct WindowSlot {
     window: Arc<ApplyWindow>,
     bytes: usize,
-    /// The bytes in the window when these entered it, with them.
+    /// The bytes in the window just after this slot was taken.
     queued: usize,
     since: InstantOf<NodeConfig>,
 }
@@ -48,7 +48,7 @@ impl ApplyWindow {
         Arc::new(Self { delay_max, first: tokio::sync::Mutex::new(()), bytes, freed: Notify::new() })
     }
 
-    /// Waits for room. Commands of any size fit into an empty window. Cancellation safe.
+    /// Waits for capacity. Commands of any size fit into an empty window. Cancellation safe.
     pub(crate) async fn enter(self: &Arc<Self>, bytes: usize) -> WindowSlot {
         let _first = self.first.lock().await;
         loop {
@@ -59,7 +59,7 @@ impl ApplyWindow {
         }
     }
 
-    /// Enters if there is room, and no other caller waits.
+    /// Enters if there is capacity, and no other caller waits.
     pub(crate) fn try_enter(self: &Arc<Self>, bytes: usize) -> Option<WindowSlot> {
         self.first.try_lock().ok().and_then(|_first| self.take(bytes))
     }
@@ -78,7 +78,7 @@ impl ApplyWindow {
     }
 }
 
-/// Sizes the window by the rate at which the bytes before these have passed.
+/// Resizes the window to the bytes that can be applied within `delay_max`, at the rate that this slot has observed.
 impl Drop for WindowSlot {
     fn drop(&mut self) {
         // The window at most doubles, because a short queue says little about a long one.

@@ -1,4 +1,6 @@
-//! The reasons why a member should not lead, and what follows from each.
+//! Health conditions: the reasons why a member should not lead, and whether it can still store entries and vote.
+//!
+//! Members of different versions exchange them as JSON, so the names of the variants are fixed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,18 +29,18 @@ pub(crate) enum HealthCondition {
     Other,
 }
 
-/// All flaws of a member. A fit one has none.
+/// All health conditions of a member. A healthy one has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HealthConditions(BTreeSet<HealthCondition>);
 
 /// How well a member would lead. The greatest is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Grade {
-    /// It would serve nothing.
+pub(crate) enum HealthGrade {
+    /// It could serve no request.
     Unable,
     /// It is better than no leader.
     Impaired,
-    Fit,
+    Healthy,
 }
 
 impl HealthConditions {
@@ -53,20 +55,20 @@ impl HealthConditions {
         };
     }
 
-    pub(crate) fn grade(&self) -> Grade {
+    pub(crate) fn grade(&self) -> HealthGrade {
         let grade = |condition: &HealthCondition| match condition {
             HealthCondition::Stopping
             | HealthCondition::LogHangs
             | HealthCondition::StateHangs
             | HealthCondition::StateHalted
             | HealthCondition::Repairing
-            | HealthCondition::LogOnly => Grade::Unable,
+            | HealthCondition::LogOnly => HealthGrade::Unable,
             HealthCondition::CertificateExpired
             | HealthCondition::StateDamaged
             | HealthCondition::DiskFull
-            | HealthCondition::Other => Grade::Impaired,
+            | HealthCondition::Other => HealthGrade::Impaired,
         };
-        self.0.iter().map(grade).min().unwrap_or(Grade::Fit)
+        self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
     }
 
     /// Whether the member acknowledges entries.
@@ -112,11 +114,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flaws_have_fixed_names_and_later_ones_impair() {
+    fn conditions_have_fixed_names_and_unknown_ones_impair() {
         let read = |json: &str| serde_json::from_str::<HealthConditions>(json).unwrap();
         let all = r#"["stopping","log_hangs","state_hangs","repairing","log_only","certificate_expired","state_damaged","state_halted","disk_full"]"#;
         assert_eq!(serde_json::to_string(&read(all)).unwrap(), all);
         let grades = ["[]", r#"["of_a_later_version"]"#, all].map(|json| read(json).grade());
-        assert_eq!(grades, [Grade::Fit, Grade::Impaired, Grade::Unable]);
+        assert_eq!(grades, [HealthGrade::Healthy, HealthGrade::Impaired, HealthGrade::Unable]);
     }
 }

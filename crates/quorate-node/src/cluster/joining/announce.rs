@@ -14,9 +14,9 @@ use crate::api::attributes::AttributesChange;
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
-use crate::cluster::joining::{ATTEMPT_MAX, Joining, PAUSE_MAX, PAUSE_MIN, is_passing};
+use crate::cluster::joining::{ATTEMPT_MAX, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
 use crate::cluster::leadership::{RequestAttempts, RequestEffect};
-use crate::cluster::peers::{Elsewhere, Miss};
+use crate::cluster::peers::{PeerCallError, Redirect};
 
 /// Pause before a member that did not answer is greeted again. It doubles with each attempt.
 const GREETING_PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -24,10 +24,10 @@ const GREETING_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Maximum pause between two greetings.
 const GREETING_PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum pause before the leader is told the attributes of this node again.
+/// Maximum pause before the attributes of this node are sent to the leader again.
 const ATTRIBUTES_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How long a node that does not vote relies on the leader's word that it is a member.
+/// Time for which a learner relies on the leader's confirmation that it is a member.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 
 impl Joining {
@@ -38,7 +38,7 @@ impl Joining {
     /// asks the present leader from time to time. Other voters would hear from a voter when it campaigns.
     pub(crate) async fn announce(&self) {
         let mut server = self.local.raft().server_metrics();
-        let (mut pause, mut told) = (PAUSE_MIN, None);
+        let (mut pause, mut logged) = (PAUSE_MIN, None);
         let mut confirmed: Option<Instant> = None;
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
@@ -56,10 +56,10 @@ impl Joining {
                 answer = corrected, if is_wrong => {
                     confirmed = answer.is_ok().then(Instant::now);
                     let refusal = answer.err().flatten();
-                    if let Some(error) = refusal.as_ref().filter(|_| refusal != told) {
+                    if let Some(error) = refusal.as_ref().filter(|_| refusal != logged) {
                         tracing::warn!(%error, "the cluster does not accept this node as it is");
                     }
-                    told = refusal;
+                    logged = refusal;
                     pause = pause.saturating_mul(2).min(PAUSE_MAX);
                 }
                 changed = server.changed(), if !is_wrong => match changed {
@@ -94,9 +94,9 @@ impl Joining {
             .filter(|member| member.uid != self.local.member().uid)
             .map(|member| member.peer_addr.clone());
         let mut refusal = None;
-        for addr in self.given.iter().cloned().chain(known) {
+        for addr in self.seed_addrs.iter().cloned().chain(known) {
             let mut asked = self.join_at(&addr, ATTEMPT_MAX).await;
-            if let Err(Miss::Elsewhere(Elsewhere { leader: Some(leader), .. })) = asked {
+            if let Err(PeerCallError::Redirect(Redirect { leader: Some(leader), .. })) = asked {
                 asked = self.join_at(&leader.1.peer_addr, ATTEMPT_MAX).await;
             }
             match asked {
@@ -108,7 +108,8 @@ impl Joining {
         Err(refusal)
     }
 
-    /// Asks the leader to confirm this node as it is. In a fleet, the node then has the replicas of the earlier nodes of its machine.
+    /// Asks the leader to confirm this node's id and addresses. In a fleet, the node then has the replicas of its machine's earlier
+    /// nodes.
     pub(crate) async fn is_accepted_by_leader(&self) -> bool {
         let own = (self.local.id(), self.local.member());
         let here = |within| self.members.join_here(own.0, own.1.clone(), within);
@@ -124,23 +125,24 @@ impl Joining {
     /// Tells the leader the attributes that this node was started with, once for each start. An operator may change them
     /// later.
     pub(crate) async fn announce_attributes(&self, attributes: AttributesChange) {
-        let (mut pause, mut told) = (PAUSE_MIN, None);
+        let (mut pause, mut logged) = (PAUSE_MIN, None);
         let mut server = self.local.raft().server_metrics();
         // An error means that the node is stopping.
         drop(server.wait_until(|server| server.membership_config.get_node(&self.local.id()).is_some()).await);
         while !attributes.is_empty() {
             let change = MembershipChange::SetAttributes(self.local.id(), attributes.clone());
             let Err(refusal) = self.members.change(change, ATTEMPT_MAX).await else { return };
-            if !is_passing(&refusal) && told.as_ref() != Some(&refusal) {
+            if !is_transient(&refusal) && logged.as_ref() != Some(&refusal) {
                 tracing::warn!(error = %refusal, ?attributes, "cannot set the attributes of this node yet; trying again");
-                told = Some(refusal);
+                logged = Some(refusal);
             }
             tokio::time::sleep(pause).await;
             pause = pause.saturating_mul(2).min(ATTRIBUTES_PAUSE_MAX);
         }
     }
 
-    /// Presents this start to each other member, until all of them know it.
+    /// Completes a handshake with each other member, so that all record this incarnation, and can refuse an older copy of the
+    /// directory. Raft alone would not connect two followers.
     pub(crate) async fn greet_members(&self) {
         let mut server = self.local.raft().server_metrics();
         let (mut greeted, mut pause) = (BTreeSet::from([self.local.member().uid]), GREETING_PAUSE_MIN);
@@ -156,7 +158,8 @@ impl Joining {
                 // or replaced since. Such a node learns that only from a handshake at the addresses that it was started with.
                 let is_new =
                     |addr: &&String| membership.nodes().all(|(_, member)| member.peer_addr != **addr);
-                join_all(self.given.iter().filter(is_new).map(|addr| self.join_at(addr, ATTEMPT_MAX))).await;
+                join_all(self.seed_addrs.iter().filter(is_new).map(|addr| self.join_at(addr, ATTEMPT_MAX)))
+                    .await;
             }
             tokio::select! {
                 biased;
@@ -177,7 +180,7 @@ impl Joining {
 #[cfg(test)]
 mod tests {
     use crate::storage::incarnations::Starts;
-    use crate::test_group::{TestGroup, brings, builder, dir, run};
+    use crate::test_group::{TestGroup, assert_causes, builder, dir, run};
 
     #[test]
     fn a_member_tells_the_leader_its_new_address() {
@@ -187,7 +190,7 @@ mod tests {
             let second = TestGroup::open(builder(2).client_addr("127.0.0.1:80")).await;
             let is_known =
                 || leader.local.metrics().membership_config.get_node(&2) == Some(second.local.member());
-            brings(second.joining.announce(), is_known).await;
+            assert_causes(second.joining.announce(), is_known).await;
         });
     }
 
@@ -196,7 +199,7 @@ mod tests {
         run(async |_| {
             let [_leader, second, third] = TestGroup::voters().await;
             let is_known = || Starts::open(&dir(3)).latest(second.local.member().uid).is_some();
-            brings(second.joining.greet_members(), is_known).await;
+            assert_causes(second.joining.greet_members(), is_known).await;
             drop(third);
         });
     }

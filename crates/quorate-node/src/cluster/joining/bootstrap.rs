@@ -3,6 +3,13 @@
 //! A node with an empty directory cannot tell a first start from a lost disk, but other nodes can. So it asks the
 //! members that it was given. If it was given none, it waits for a while: members of an older cluster would
 //! connect to it.
+//!
+//! Without that check, a lost disk would split the cluster. Node 1 bootstraps, and nodes 2 and 3 join. Node 1 loses its disk, and is
+//! restarted with the same options. It would become the only voter of a second, empty cluster, and acknowledge writes at its old
+//! address, while nodes 2 and 3 continue the first one.
+//!
+//! All seed addresses must agree, not just a majority. A cluster begins with one voter, so the only node that does not answer may be
+//! the one that has the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -17,7 +24,7 @@ use tokio::time::Instant;
 use crate::api::error::{BootstrapError, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::joining::{ATTEMPT_MAX, Joining, PAUSE_MAX, PAUSE_MIN};
-use crate::cluster::peers::{Miss, Objection};
+use crate::cluster::peers::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
 
 /// How far a node without a cluster has come with bootstrapping one.
@@ -34,10 +41,13 @@ pub(super) enum Bootstrapping {
 
 impl Bootstrapping {
     /// Answers another node that wants to bootstrap. If two nodes ask each other, the one with the lower id continues.
-    fn answer(&mut self, own_id: NodeId, asker: NodeId) -> Result<(), Objection> {
+    ///
+    /// A node that agrees cancels its own attempt, and must ask all others again. Otherwise node 2 could get the agreement of an idle
+    /// node 1, then agree to node 1's request, and both would bootstrap.
+    fn answer(&mut self, own_id: NodeId, asker: NodeId) -> Result<(), BootstrapObjection> {
         match self {
-            Self::Decided => Err(Objection::Bootstrapping),
-            Self::Asking if own_id < asker => Err(Objection::Bootstrapping),
+            Self::Decided => Err(BootstrapObjection::Bootstrapping),
+            Self::Asking if own_id < asker => Err(BootstrapObjection::Bootstrapping),
             Self::Asking | Self::Idle => {
                 *self = Self::Idle;
                 Ok(())
@@ -56,11 +66,11 @@ impl Joining {
     }
 
     /// Answers another node that wants to bootstrap a cluster.
-    pub(crate) fn agree_to_bootstrap(&self, asker: NodeId) -> Result<(), Objection> {
+    pub(crate) fn agree_to_bootstrap(&self, asker: NodeId) -> Result<(), BootstrapObjection> {
         let answer =
             self.bootstrapping.lock().unwrap_or_else(PoisonError::into_inner).answer(self.local.id(), asker);
         if let Some(cluster) = self.local.cluster_id() {
-            return Err(Objection::Member(cluster));
+            return Err(BootstrapObjection::Member(cluster));
         }
         if answer.is_ok() {
             self.agreed_to_bootstrap.notify_one();
@@ -75,7 +85,7 @@ impl Joining {
                 "this node only stores the log; bootstrap the cluster on another one, and let this one join";
             return Err(BootstrapError::Io { cause: cause.to_owned() });
         }
-        let _turn = self.members.take_turn().await;
+        let _turn = self.members.lock_changes().await;
         let ours = self.local.identity().founding_cluster_id();
         if self.local.cluster_id().is_none() {
             let agreed = self.agree_with_others(within.min(self.local.timeouts().join)).await;
@@ -120,7 +130,7 @@ impl Joining {
 
     /// Waits until all other members agree: none of them belongs to a cluster or is bootstrapping one.
     async fn agree_with_others(&self, waited: Duration) -> Result<(), BootstrapError> {
-        let mut others = self.given.clone();
+        let mut others = self.seed_addrs.clone();
         if others.is_empty() {
             return self.listen_for_members().await;
         }
@@ -168,18 +178,20 @@ impl Joining {
         while let Some((addr, answer)) = answers.next().await {
             let cause = match answer {
                 Ok(Ok(())) => continue,
-                Ok(Err(Objection::Member(cluster))) => {
+                Ok(Err(BootstrapObjection::Member(cluster))) => {
                     return Err(BootstrapError::OthersHaveCluster { addr, cluster });
                 }
-                Ok(Err(Objection::Bootstrapping)) => "it is bootstrapping a cluster itself".to_owned(),
+                Ok(Err(BootstrapObjection::Bootstrapping)) => {
+                    "it is bootstrapping a cluster itself".to_owned()
+                }
                 // The list may be the same on all nodes, and then it includes this node.
-                Err(Miss::Refused(refusal, _))
+                Err(PeerCallError::Refused(refusal, _))
                     if matches!(*refusal, HandshakeError::SelfConnection { .. }) =>
                 {
                     others.retain(|other| *other != addr);
                     continue;
                 }
-                Err(miss) => miss.to_string(),
+                Err(failure) => failure.to_string(),
             };
             objections.insert(addr, cause);
         }
@@ -216,14 +228,14 @@ mod tests {
     #[test]
     fn of_two_nodes_that_ask_each_other_one_gives_way() {
         let (mut low, mut high) = (Bootstrapping::Asking, Bootstrapping::Asking);
-        assert_eq!(low.answer(1, 2), Err(Objection::Bootstrapping));
+        assert_eq!(low.answer(1, 2), Err(BootstrapObjection::Bootstrapping));
         assert_eq!(high.answer(2, 1), Ok(()));
         assert_eq!((low, high), (Bootstrapping::Asking, Bootstrapping::Idle));
     }
     #[test]
     fn a_decision_is_not_taken_back() {
         let mut decided = Bootstrapping::Decided;
-        assert_eq!(decided.answer(2, 1), Err(Objection::Bootstrapping));
+        assert_eq!(decided.answer(2, 1), Err(BootstrapObjection::Bootstrapping));
         assert_eq!(decided, Bootstrapping::Decided);
     }
 }

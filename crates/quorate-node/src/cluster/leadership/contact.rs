@@ -1,7 +1,7 @@
-//! What a node can confirm about the leader and the members.
+//! Records when this node last heard from the leader, and when it learned of each member.
 //!
-//! The library knows the last leader until there is another one. Without a quorum, there never is. So a node also
-//! remembers when it had contact with that leader, and then reports none.
+//! The library reports the last leader until another one is elected, which never happens without a quorum. With the time of the last
+//! contact, the status can report that there is no leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,7 @@ pub(crate) struct Contact {
 }
 
 impl Contact {
-    /// Notes a request of a leader. Those of a former leader do not count.
+    /// Records a request of a leader. Those of a former leader do not count.
     pub(crate) fn heard(&self, vote: &Vote) {
         self.heard_at(vote, Instant::now());
     }
@@ -41,7 +41,7 @@ impl Contact {
         ((vote.leader_id.term, vote.leader_id.node_id) == (term, id)).then_some(*heard)
     }
 
-    /// Notes the membership that is in effect.
+    /// Records the membership that is in effect.
     pub(crate) fn know(&self, membership: &StoredMembership) {
         self.know_at(membership, Instant::now());
     }

@@ -1,4 +1,5 @@
-//! The members as the leader sees them: who they are, and how far each has come.
+//! Replication progress of the members, from the library's metrics: match index, lag and last contact. The status, membership changes
+//! and leadership transfers use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,10 +49,10 @@ impl Leadership {
 
     /// The members that have not responded to this leader for a while.
     pub(crate) fn silent(&self, metrics: &RaftMetrics<NodeConfig>) -> BTreeSet<NodeId> {
-        let patience = self.local.timeouts().election_max.saturating_mul(2);
+        let silence_max = self.local.timeouts().election_max.saturating_mul(2);
         let is_silent = |id: NodeId, acked: Option<std::time::Duration>| {
             // A new leader or a new member may not have heard from the other yet.
-            id != self.local.id() && acked.unwrap_or_else(|| self.awaited(id)) > patience
+            id != self.local.id() && acked.unwrap_or_else(|| self.awaited(id)) > silence_max
         };
         let heartbeats = metrics.heartbeat.iter().flatten();
         let heard = heartbeats.map(|(id, acked)| (*id, acked.as_ref().map(|acked| acked.elapsed())));
@@ -60,7 +61,7 @@ impl Leadership {
 
     /// How long this leader has waited for the first response of a member.
     pub(crate) fn awaited(&self, id: NodeId) -> Duration {
-        self.led().min(self.contact.age_of(id))
+        self.leader_age().min(self.contact.age_of(id))
     }
 
     /// The lag of a member of whose log this leader knows nothing: all entries, if that is certain.
@@ -70,10 +71,10 @@ impl Leadership {
         id: NodeId,
         has_responded: bool,
     ) -> Option<u64> {
-        let led = self.led();
+        let leader_age = self.leader_age();
         // A new leader has not compared the logs yet.
-        let is_compared = has_responded && led > self.local.timeouts().election_max;
-        let is_new = self.contact.age_of(id) < led;
+        let is_compared = has_responded && leader_age > self.local.timeouts().election_max;
+        let is_new = self.contact.age_of(id) < leader_age;
         (is_new || is_compared).then(|| metrics.last_log_index.map_or(0, |last| last.saturating_add(1)))
     }
 }

@@ -1,4 +1,8 @@
-//! Brings a request to the leader, and repeats it while that is safe.
+//! The retry loop of all requests for the leader: follows redirects, and backs off until a deadline.
+//!
+//! Its requests are safe to repeat: queries change nothing, membership changes are idempotent, and commands have a request id. The loop
+//! records whether an attempt is *in doubt*: sent, but not answered. At the deadline, that decides between `OutcomeUnknown` and
+//! `NotAccepted`, which promises that nothing has changed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,7 +14,7 @@ use crate::api::error::{NotAccepted, OutcomeUnknown, Unanswered};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::cluster::leadership::Leadership;
-use crate::cluster::peers::{Elsewhere, Miss};
+use crate::cluster::peers::{PeerCallError, Redirect};
 use quorate_host::Host;
 
 /// Pause before the first retry. It doubles with each retry.
@@ -21,11 +25,11 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestEffect {
-    /// Nothing.
-    Question,
+    /// It changes nothing.
+    Query,
     /// It changes members or the leader. So its outcome is unknown if the response is lost.
     Change,
-    /// The same for commands. They wait for their response until another node leads.
+    /// It proposes commands. As with `Change`, a lost response leaves the outcome unknown. An attempt ends early if another node leads.
     Proposal,
 }
 
@@ -39,8 +43,8 @@ impl Leadership {
         there: impl Fn(NodeId, Member, Duration) -> E,
     ) -> Result<T, Unanswered>
     where
-        H: Future<Output = Result<T, Elsewhere>>,
-        E: Future<Output = Result<T, Miss>>,
+        H: Future<Output = Result<T, Redirect>>,
+        E: Future<Output = Result<T, PeerCallError>>,
     {
         let mut hint = None;
         loop {
@@ -58,26 +62,28 @@ impl Leadership {
             };
             attempts.leader = Some(leader);
             let answer = match leader == self.local.id() {
-                true => here(attempts.remaining()).await.map_err(Miss::from),
+                true => here(attempts.remaining()).await.map_err(PeerCallError::from),
                 false => tokio::select! {
                     biased;
                     answer = there(leader, member, attempts.remaining()) => answer,
-                    () = replaced(leader, leaders), if attempts.asked == RequestEffect::Proposal => {
-                        Err(Miss::Unanswered("another node leads now".to_owned()))
+                    () = replaced(leader, leaders), if attempts.effect == RequestEffect::Proposal => {
+                        Err(PeerCallError::Unanswered("another node leads now".to_owned()))
                     }
                 },
             };
-            let miss = match answer {
+            let failure = match answer {
                 Ok(answer) => return Ok(answer),
-                Err(miss) => miss,
+                Err(failure) => failure,
             };
-            attempts.is_in_doubt |= miss.is_in_doubt() && attempts.asked != RequestEffect::Question;
-            attempts.cause = miss.to_string();
-            match miss {
+            attempts.is_in_doubt |= failure.is_in_doubt() && attempts.effect != RequestEffect::Query;
+            attempts.cause = failure.to_string();
+            match failure {
                 // The hint may be stale as well. Follow it at once only if it names another node.
-                Miss::Elsewhere(next) => hint = next.leader.map(|next| *next).filter(|(id, _)| *id != leader),
-                Miss::Unexpected => {
-                    return Err(Unanswered::NotAccepted(NotAccepted::Invalid { cause: miss.to_string() }));
+                PeerCallError::Redirect(next) => {
+                    hint = next.leader.map(|next| *next).filter(|(id, _)| *id != leader)
+                }
+                PeerCallError::Unexpected => {
+                    return Err(Unanswered::NotAccepted(NotAccepted::Invalid { cause: failure.to_string() }));
                 }
                 _ => {}
             }
@@ -114,7 +120,7 @@ async fn replaced(leader: NodeId, mut leaders: watch::Receiver<Option<Leader>>) 
 
 /// The attempts of one request: deadline, pauses, and last error.
 pub(crate) struct RequestAttempts {
-    asked: RequestEffect,
+    effect: RequestEffect,
     within: Duration,
     started: Instant,
     deadline: Instant,
@@ -126,11 +132,11 @@ pub(crate) struct RequestAttempts {
 }
 
 impl RequestAttempts {
-    pub(crate) fn new(asked: RequestEffect, within: Duration) -> Self {
+    pub(crate) fn new(effect: RequestEffect, within: Duration) -> Self {
         let started = Instant::now();
         let deadline = started + within.min(Duration::from_secs(86_400));
         let (leader, cause) = (None, String::new());
-        Self { asked, within, started, deadline, pause: BACKOFF_MIN, leader, cause, is_in_doubt: false }
+        Self { effect, within, started, deadline, pause: BACKOFF_MIN, leader, cause, is_in_doubt: false }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {

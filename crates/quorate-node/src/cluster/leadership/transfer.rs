@@ -1,6 +1,7 @@
-//! Hands leadership over: to the voter that an operator names, or to the best one that takes it.
+//! Leadership transfer (thesis §3.10): when to give leadership away, and to which voter. The library performs the transfer.
 //!
-//! A leader hands over before it is removed: afterwards, the members refuse its connections.
+//! A leader transfers on an operator's request, when it is [unhealthy](crate::cluster::eligibility), before it stops, and before it is
+//! removed. After its removal it would be too late, because the members refuse its connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,32 +15,34 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::{MembershipError, StopReason};
 use crate::api::member::{Member, NodeId};
-use crate::cluster::eligibility::{ASK_INTERVAL_MAX, Eligibility, Grade, HealthCondition, HealthConditions};
+use crate::cluster::eligibility::{
+    ASK_INTERVAL_MAX, Eligibility, HealthCondition, HealthConditions, HealthGrade,
+};
 use crate::cluster::leadership::{Leadership, MemberProgress};
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Changed, Elsewhere, Peers, Topic};
+use crate::cluster::peers::{Changed, Peers, Redirect, Topic};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 use quorate_host::Host;
 
-/// Interval at which a node looks at its own flaws. Writes can fail until it has handed over.
+/// Interval at which a node checks its own health. Writes can fail until an unhealthy leader has transferred its leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Pause after a handover that failed. Writes wait during each attempt, so it doubles each time.
+/// Pause after a transfer that failed. Writes wait during each attempt, so it doubles each time.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
-/// Maximum pause after such a handover.
+/// Maximum pause after such a transfer.
 const PAUSE_MAX: Duration = Duration::from_secs(80);
 
 /// Gives the leadership of this node away.
-pub(crate) struct HandOver {
+pub(crate) struct LeadershipTransfer {
     local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     eligibility: Arc<Eligibility>,
-    /// Held during a handover, so that two reasons do not name two successors.
+    /// Held during a transfer, so that two reasons do not name two successors.
     turn: Mutex<()>,
 }
 
-impl HandOver {
+impl LeadershipTransfer {
     pub(crate) fn new(
         local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
@@ -49,8 +52,8 @@ impl HandOver {
         Self { local, leadership, peers, eligibility, turn: Mutex::default() }
     }
 
-    /// Hands leadership over whenever this node has a flaw.
-    pub(crate) async fn keep_leader_fit(&self) {
+    /// Background task: transfers leadership whenever this node leads and is unhealthy.
+    pub(crate) async fn keep_leader_healthy(&self) {
         let (mut next, mut pause, mut logged) = (Instant::now(), PAUSE_MIN, self.eligibility.own());
         let interval = Host::default().paced(CHECK_INTERVAL);
         loop {
@@ -60,17 +63,17 @@ impl HandOver {
                 log(&own);
                 logged = own.clone();
             }
-            if own.grade() > Grade::Unable {
+            if own.grade() > HealthGrade::Unable {
                 self.succeed_removed_leader().await;
             }
-            // The library decides for a log-only leader, and a node that stops hands over itself.
-            if own.grade() == Grade::Fit
+            // The library decides for a log-only leader, and a node that stops transfers in `prepare_stop`.
+            if own.grade() == HealthGrade::Healthy
                 || own.has(HealthCondition::LogOnly)
                 || own.has(HealthCondition::Stopping)
             {
                 (next, pause) = (Instant::now(), PAUSE_MIN);
             } else if Instant::now() >= next {
-                next = match self.hand_over().await {
+                next = match self.transfer_to_healthier().await {
                     Some(false) => {
                         let doubled = pause.saturating_mul(2).min(PAUSE_MAX);
                         Instant::now() + std::mem::replace(&mut pause, doubled)
@@ -81,7 +84,7 @@ impl HandOver {
         }
     }
 
-    /// Campaigns at once if this node has replaced the leader as the only voter. That leader could hand over only after its
+    /// Campaigns at once if this node has replaced the leader as the only voter. That leader could transfer only after its
     /// removal, and this node refuses its requests from then on.
     async fn succeed_removed_leader(&self) {
         let (members, leader) =
@@ -94,12 +97,12 @@ impl HandOver {
     }
 
     /// Transfers leadership to a voter, and returns when that voter leads.
-    pub(crate) async fn transfer_here(&self, to: NodeId, within: Duration) -> Result<Changed, Elsewhere> {
+    pub(crate) async fn transfer_here(&self, to: NodeId, within: Duration) -> Result<Changed, Redirect> {
         let metrics = self.local.metrics();
         // A request that is repeated after the transfer succeeds.
         let is_done = metrics.current_leader == Some(to);
         if !metrics.state.is_leader() && !is_done {
-            return Err(self.leadership.elsewhere("this node does not lead"));
+            return Err(self.leadership.redirect("this node does not lead"));
         }
         if is_done || to == self.local.id() {
             return Ok(Ok(()));
@@ -110,9 +113,9 @@ impl HandOver {
         if !metrics.membership_config.voter_ids().any(|voter| voter == to) {
             return Ok(Err(MembershipError::NotVoter { id: to }));
         }
-        // Writes would wait in vain.
+        // Writes pause during a transfer, so do not begin one that must fail.
         if let Ok(conditions) = self.eligibility.ask((to, member), self.local.timeouts().heartbeat).await
-            && conditions.grade() == Grade::Unable
+            && conditions.grade() == HealthGrade::Unable
         {
             let cause = format!("node {to} cannot lead: {conditions}; name another voter");
             return Ok(Err(MembershipError::Invalid { cause }));
@@ -125,33 +128,37 @@ impl HandOver {
         Ok(taken.map_err(|_| MembershipError::NotTakenOver { id: to, waited: within }))
     }
 
-    /// Takes no leadership any more, and hands it over if this node has it.
+    /// Refuses transfers to this node from now on, and transfers leadership away if this node has it.
     pub(crate) async fn prepare_stop(&self) {
         self.eligibility.mark(HealthCondition::Stopping, true);
-        // The leader may have handed over to this node a moment ago.
+        // The leader may have transferred leadership to this node a moment ago.
         let mut server = self.local.raft().server_metrics();
         let decided = server.wait_until(|server| !server.state.is_candidate());
         let _ =
-            timeout(self.local.timeouts().election_min.saturating_sub(self.leadership.led()), decided).await;
-        self.hand_over().await;
+            timeout(self.local.timeouts().election_min.saturating_sub(self.leadership.leader_age()), decided)
+                .await;
+        self.transfer_to_healthier().await;
     }
 
-    /// Hands leadership to a voter that is fitter than this node. Returns whether one took it; `None` if none was tried.
-    async fn hand_over(&self) -> Option<bool> {
+    /// Transfers leadership to a healthier voter. Returns whether one took it; `None` if none was tried.
+    async fn transfer_to_healthier(&self) -> Option<bool> {
         let own = self.eligibility.own();
-        let handed = self.hand_over_among(&own.to_string(), |_, grade| grade > own.grade()).await;
-        if handed.is_some()
+        let transferred = self.transfer_among(&own.to_string(), |_, grade| grade > own.grade()).await;
+        if transferred.is_some()
             || !own.has(HealthCondition::CertificateExpired)
             || own.has(HealthCondition::Stopping)
         {
-            return handed;
+            return transferred;
         }
         let relay = self.relay().await?;
-        self.hand_over_among(&own.to_string(), |id, _| id == relay).await
+        self.transfer_among(&own.to_string(), |id, _| id == relay).await
     }
 
-    /// A log-only voter that reaches a voter which this leader does not. A voter that was restarted refuses an expired certificate, and
-    /// would stay outside as long as this node commits with the log-only one. That one passes leadership on.
+    /// Finds a log-only voter that can pass leadership on to a voter that this leader cannot reach.
+    ///
+    /// Suppose that the certificate of leader A has expired, and voter B restarts. B refuses new connections with A. A still commits
+    /// with the log-only voter over their old connection, so B would stay excluded. The log-only voter reaches B, and as a leader it
+    /// transfers to a voter with a state as soon as that one has caught up.
     async fn relay(&self) -> Option<NodeId> {
         let metrics = Some(self.local.metrics()).filter(|metrics| metrics.state.is_leader())?;
         let (members, responding) = (&metrics.membership_config, self.responding(&metrics, &BTreeSet::new()));
@@ -171,26 +178,30 @@ impl HandOver {
         None
     }
 
-    /// Hands leadership to the best other voter that can lead. Returns whether this node is not the leader afterwards.
+    /// Transfers leadership to the best other voter that can lead. Returns whether this node is not the leader afterwards.
     pub(crate) async fn step_down(&self) -> bool {
-        let handed =
-            self.hand_over_among("it was asked to step down", |_, grade| grade > Grade::Unable).await;
-        handed.unwrap_or_else(|| !self.local.raft().is_leader())
+        let transferred =
+            self.transfer_among("it was asked to step down", |_, grade| grade > HealthGrade::Unable).await;
+        transferred.unwrap_or_else(|| !self.local.raft().is_leader())
     }
 
-    /// Hands leadership to one of these voters, before a change removes this node. Returns whether one took it.
-    pub(crate) async fn hand_over_to_one_of(&self, staying: &BTreeSet<NodeId>) -> bool {
-        let is_suited = |id, grade| staying.contains(&id) && grade > Grade::Unable;
-        self.hand_over_among("it is being removed", is_suited).await == Some(true)
+    /// Transfers leadership to one of these voters, before a change removes this node. Returns whether one took it.
+    pub(crate) async fn transfer_to_one_of(&self, staying: &BTreeSet<NodeId>) -> bool {
+        let is_suited = |id, grade| staying.contains(&id) && grade > HealthGrade::Unable;
+        self.transfer_among("it is being removed", is_suited).await == Some(true)
     }
 
     /// Tries the suited voters, the best first.
-    async fn hand_over_among(&self, reason: &str, is_suited: impl Fn(NodeId, Grade) -> bool) -> Option<bool> {
+    async fn transfer_among(
+        &self,
+        reason: &str,
+        is_suited: impl Fn(NodeId, HealthGrade) -> bool,
+    ) -> Option<bool> {
         let _turn = self.turn.lock().await;
         if self.local.lifecycle().stop_reason().is_some() || !self.local.raft().is_leader() {
             return None;
         }
-        // A member that answers later counts as it was before.
+        // A member that does not answer in time keeps its last reported health.
         let gone = self.eligibility.ask_members(self.local.timeouts().heartbeat).await;
         let mut successors = self.successors(&self.local.metrics(), &gone);
         successors.retain(|id| is_suited(*id, self.eligibility.conditions_of(*id).grade()));
@@ -208,7 +219,7 @@ impl HandOver {
         let attempts = async {
             for to in successors.iter().copied() {
                 let Some(member) = membership.get_node(&to) else { continue };
-                tracing::info!(to, reason, "this node hands leadership over");
+                tracing::info!(to, reason, "this node transfers leadership");
                 if self.local.raft().trigger().transfer_leader(to).await.is_err() {
                     break;
                 }
@@ -285,8 +296,8 @@ impl HandOver {
         // The voter waits that long for the last entries.
         let within = self.local.timeouts().election_min;
         let may_lead = async || match self.eligibility.ask((id, member), within).await {
-            Ok(conditions) => conditions.grade() > Grade::Unable,
-            Err(miss) => miss.is_in_doubt(),
+            Ok(conditions) => conditions.grade() > HealthGrade::Unable,
+            Err(failure) => failure.is_in_doubt(),
         };
         let _ = timeout(within, async {
             sleep(self.local.timeouts().heartbeat).await;
@@ -300,8 +311,8 @@ impl HandOver {
 
 fn log(own: &HealthConditions) {
     match own.grade() {
-        Grade::Fit => tracing::info!("this node is fit to lead again"),
-        _ => tracing::warn!(reason = %own, "this node is not fit to lead"),
+        HealthGrade::Healthy => tracing::info!("this node is eligible to lead again"),
+        _ => tracing::warn!(reason = %own, "this node is not eligible to lead"),
     }
 }
 
@@ -310,7 +321,7 @@ mod tests {
     use super::*;
     use crate::api::attributes::AttributesChange;
     use crate::api::membership_change::MembershipChange;
-    use crate::test_group::{LONG, TestGroup, brings, run};
+    use crate::test_group::{LONG, TestGroup, assert_causes, run};
 
     /// Voters, the leader first. Each is preferred to those after it.
     async fn voters<const N: usize>() -> [TestGroup; N] {
@@ -332,23 +343,23 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_stops_passes_over_preferred_voters_that_are_unfit() {
+    fn a_leader_that_stops_skips_preferred_voters_that_are_unhealthy() {
         run(async |_| {
             let [first, second, third, fourth] = voters().await;
             second.eligibility.mark(HealthCondition::Stopping, true);
             third.eligibility.mark(HealthCondition::DiskFull, true);
-            first.hand_over.prepare_stop().await;
+            first.transfer.prepare_stop().await;
             assert_eq!(next_leader(&fourth, 1).await, 4);
         });
     }
 
     #[test]
-    fn the_next_voter_is_tried_if_one_begins_to_stop_during_the_handover() {
+    fn the_next_voter_is_tried_if_one_begins_to_stop_during_the_transfer() {
         run(async |_| {
             let [first, second, third] = voters().await;
             second.eligibility.mark(HealthCondition::Stopping, true);
             // As if it had answered just before.
-            assert!(first.hand_over.try_in_turn(&[2, 3], "a test asks for it").await);
+            assert!(first.transfer.try_in_turn(&[2, 3], "a test asks for it").await);
             assert_eq!(next_leader(&third, 1).await, 3);
         });
     }
@@ -367,21 +378,21 @@ mod tests {
     }
 
     #[test]
-    fn an_unfit_leader_stays_until_another_voter_is_fitter_and_can_be_elected() {
+    fn an_unhealthy_leader_stays_until_a_healthier_voter_can_be_elected() {
         run(async |_| {
             let [first, second] = voters().await;
             first.eligibility.mark(HealthCondition::CertificateExpired, true);
             assert_eq!(
-                first.hand_over.hand_over().await,
+                first.transfer.transfer_to_healthier().await,
                 None,
                 "the other voter would need a new connection to it"
             );
             second.eligibility.mark(HealthCondition::DiskFull, true);
             first.eligibility.mark(HealthCondition::DiskFull, true);
             first.eligibility.mark(HealthCondition::CertificateExpired, false);
-            assert_eq!(first.hand_over.hand_over().await, None);
+            assert_eq!(first.transfer.transfer_to_healthier().await, None);
             second.eligibility.mark(HealthCondition::DiskFull, false);
-            brings(first.hand_over.keep_leader_fit(), || second.leader() == Some(2)).await;
+            assert_causes(first.transfer.keep_leader_healthy(), || second.leader() == Some(2)).await;
         });
     }
 }

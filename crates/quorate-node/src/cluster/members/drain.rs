@@ -13,9 +13,9 @@ use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::cluster::members::MembershipChanger;
 use crate::cluster::members::fleet_hooks::Drain;
-use crate::cluster::members::leader::Refused;
+use crate::cluster::members::leader::RaftWriteError;
 use crate::cluster::members::plan::{MembershipStep, MembershipView};
-use crate::cluster::peers::{Changed, Miss};
+use crate::cluster::peers::{Changed, PeerCallError};
 use crate::state::command::LogCommand;
 use crate::storage::identity::is_same_machine;
 
@@ -32,7 +32,7 @@ impl MembershipChanger {
         view: &MembershipView,
         change: &MembershipChange,
         step: Option<&MembershipStep>,
-    ) -> Result<Changed, Refused> {
+    ) -> Result<Changed, RaftWriteError> {
         let (Some(placements), fleet) = (self.local.placements(), self.local.fleet()) else {
             return Ok(Ok(()));
         };
@@ -60,12 +60,17 @@ impl MembershipChanger {
             .filter(|(_, zone)| !zone.is_empty());
         let spare = view.live.iter().copied().filter(is_spare).collect();
         let plan = placements.drain(&Drain { spare, zones: zones.collect(), from, successor });
-        let held = || {
-            let mut held = leaving.iter().map(|id| (*id, placements.groups_on(&view.ids_of_directory(*id))));
-            held.find(|(_, groups)| !groups.is_empty())
+        let remaining_replicas = || {
+            let mut remaining_replicas =
+                leaving.iter().map(|id| (*id, placements.groups_on(&view.ids_of_directory(*id))));
+            remaining_replicas.find(|(_, groups)| !groups.is_empty())
         };
         if !plan.stuck.is_empty() {
-            return Ok(Err(has_replicas(held().map_or(first, |(id, _)| id), plan.stuck, false)));
+            return Ok(Err(has_replicas(
+                remaining_replicas().map_or(first, |(id, _)| id),
+                plan.stuck,
+                false,
+            )));
         }
         fleet.mark_draining(&leaving, self.local.timeouts().election_max.saturating_mul(DRAINING_TIMEOUTS));
         if !plan.moves.is_empty() {
@@ -76,15 +81,15 @@ impl MembershipChanger {
             );
         }
         self.write_moves(plan.moves).await?;
-        if held().is_none() {
+        if remaining_replicas().is_none() {
             // A group that was placed on the node just before the mark may still be on its way through the log.
             self.write_moves(placements.barrier().into_iter().collect()).await?;
         }
-        Ok(held().map_or(Ok(()), |(id, groups)| Err(has_replicas(id, groups, true))))
+        Ok(remaining_replicas().map_or(Ok(()), |(id, groups)| Err(has_replicas(id, groups, true))))
     }
 
     /// Gives a node the replicas of the earlier nodes of its machine: those that are removed, or whose address it has taken.
-    pub(super) async fn inherit(&self, view: &MembershipView, id: NodeId) -> Result<(), Refused> {
+    pub(super) async fn inherit(&self, view: &MembershipView, id: NodeId) -> Result<(), RaftWriteError> {
         // Only the ids from `id_on_machine` belong to a machine.
         let Some(placements) = self.local.placements().filter(|_| is_same_machine(id, id)) else {
             return Ok(());
@@ -106,7 +111,7 @@ impl MembershipChanger {
         leader: (NodeId, &Member),
         change: &MembershipChange,
         within: Duration,
-    ) -> Result<Changed, Miss> {
+    ) -> Result<Changed, PeerCallError> {
         let leaving = match change {
             MembershipChange::Remove { id } | MembershipChange::Swap { old: id, .. } => [*id].into(),
             MembershipChange::SetVoters { voters } => {
@@ -119,19 +124,19 @@ impl MembershipChanger {
         }
         // No node has the id 0, so this changes nothing. An earlier version cannot read the request.
         match self.peers.change(leader, MembershipChange::ForceRemove { id: 0 }, within).await {
-            Err(Miss::Unknown(_)) => Ok(Err(MembershipError::Invalid {
+            Err(PeerCallError::Unsupported(_)) => Ok(Err(MembershipError::Invalid {
                 cause: format!(
                     "the node holds replicas, and the leader, node {}, runs an earlier version that would not move them; complete the upgrade first",
                     leader.0
                 ),
             })),
             // The change itself was not sent.
-            Err(Miss::Unanswered(cause)) => Err(Miss::Undelivered(cause)),
+            Err(PeerCallError::Unanswered(cause)) => Err(PeerCallError::Undelivered(cause)),
             answer => answer.map(|_| Ok(())),
         }
     }
 
-    async fn write_moves(&self, moves: Vec<LogCommand>) -> Result<(), Refused> {
+    async fn write_moves(&self, moves: Vec<LogCommand>) -> Result<(), RaftWriteError> {
         for moves in moves.chunks(MOVES_IN_FLIGHT_MAX) {
             try_join_all(moves.iter().map(|command| self.local.raft().client_write(command.clone()))).await?;
         }

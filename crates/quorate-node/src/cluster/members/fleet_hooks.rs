@@ -1,4 +1,7 @@
-//! What a node must know of the groups of a [fleet](crate::fleet), whose catalog is its state.
+//! The interface through which membership changes, proposals and readiness consult a [fleet](crate::fleet).
+//!
+//! In a fleet, the state of the main group is the catalog. The fleet is a higher layer, so it implements [`Placements`], and registers
+//! that after its start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};

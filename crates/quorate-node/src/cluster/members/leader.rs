@@ -1,4 +1,8 @@
-//! Changes of the membership, made by the leader.
+//! The leader's side of membership changes, one at a time.
+//!
+//! The leader confirms its leadership with a read index, [plans](super::plan) the change, and [drains](super::drain) the members that
+//! leave. If it leaves itself, it tries to transfer leadership, and redirects the caller. Otherwise it passes the step to the library,
+//! which changes voters by joint consensus.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +21,7 @@ use crate::api::status::Members;
 use crate::cluster::leadership::{MemberProgress, UNCONFIRMED, forward_to};
 use crate::cluster::members::MembershipChanger;
 use crate::cluster::members::plan::{MembershipStep, MembershipView, must_catch_up};
-use crate::cluster::peers::{Changed, Elsewhere, Joined, Miss};
+use crate::cluster::peers::{Changed, Joined, PeerCallError, Redirect};
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::raft_types::NodeConfig;
 use crate::state::settings::ClusterSettings;
@@ -25,11 +29,11 @@ use crate::state::settings::ClusterSettings;
 /// The step for a change, if it needs one, or why it is refused.
 type Planned = Result<Option<MembershipStep>, MembershipError>;
 /// Why the library did not write an entry.
-pub(super) type Refused = RaftError<NodeConfig, ClientWriteError<NodeConfig>>;
+pub(super) type RaftWriteError = RaftError<NodeConfig, ClientWriteError<NodeConfig>>;
 
 impl MembershipChanger {
     /// The members, if this node leads. A leader that has lost its voters must not present their last known state as current.
-    pub(crate) async fn list_here(&self, within: Duration) -> Result<Members, Elsewhere> {
+    pub(crate) async fn list_here(&self, within: Duration) -> Result<Members, Redirect> {
         self.reads.index_here(within).await?;
         Ok(self.leadership.members())
     }
@@ -39,24 +43,24 @@ impl MembershipChanger {
         &self,
         change: MembershipChange,
         within: Duration,
-    ) -> Result<Changed, Elsewhere> {
+    ) -> Result<Changed, Redirect> {
         let within = within.min(self.local.timeouts().request);
         let deadline = Instant::now() + within;
         let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else {
-            return Err(self.leadership.elsewhere("another change of the members is in progress"));
+            return Err(self.leadership.redirect("another change of the members is in progress"));
         };
         // Planning writes nothing. So a change that takes too long to plan was not made, and never will be.
         let Ok(planned) = timeout_at(deadline, self.plan(&change, deadline)).await else {
-            return Err(self.leadership.elsewhere(UNCONFIRMED));
+            return Err(self.leadership.redirect(UNCONFIRMED));
         };
         let (view, step) = match planned? {
             (view, Ok(step)) => (view, step),
             (_, Err(error)) => return Ok(Err(error)),
         };
-        let drained = self.moved(deadline, self.drain(&view, &change, step.as_ref())).await?;
+        let drained = self.await_moves(deadline, self.drain(&view, &change, step.as_ref())).await?;
         let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
         if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
-            return Err(self.leadership.elsewhere("it hands leadership over before it is removed"));
+            return Err(self.leadership.redirect("it transfers leadership before it is removed"));
         }
         match timeout_at(deadline, self.check_successor(&step)).await {
             Ok(Ok(())) => {}
@@ -64,14 +68,14 @@ impl MembershipChanger {
             Err(_) => {
                 return Err(self
                     .leadership
-                    .elsewhere("it waits for the voters that must elect its successor"));
+                    .redirect("it waits for the voters that must elect its successor"));
             }
         }
         tracing::info!(?change, ?step, "changing the membership");
         let sets = matches!(step, MembershipStep::Settings(_));
         let taken = async {
-            match self.take(step).await {
-                Ok(Ok(())) if sets => Ok(self.follow_settings(within).await?.map_err(stored)),
+            match self.write_step(step).await {
+                Ok(Ok(())) if sets => Ok(self.follow_settings(within).await?.map_err(rule_pending_error)),
                 Ok(taken) => Ok(taken),
                 Err(error) => self.change_failed(error).map(Err),
             }
@@ -81,16 +85,16 @@ impl MembershipChanger {
     }
 
     /// Waits for work that moves the replicas of a fleet. It can be repeated, so the caller tries again after a failure.
-    async fn moved<T>(
+    async fn await_moves<T>(
         &self,
         deadline: Instant,
-        work: impl Future<Output = Result<T, Refused>>,
-    ) -> Result<T, Elsewhere> {
+        work: impl Future<Output = Result<T, RaftWriteError>>,
+    ) -> Result<T, Redirect> {
         if self.local.fleet().has_groups() && self.local.placements().is_none() {
-            return Err(self.leadership.elsewhere("it is starting its groups"));
+            return Err(self.leadership.redirect("it is starting its groups"));
         }
         let done = timeout_at(deadline, work).await.ok().and_then(Result::ok);
-        done.ok_or_else(|| self.leadership.elsewhere("the moves of the node's replicas are not stored yet"))
+        done.ok_or_else(|| self.leadership.redirect("the moves of the node's replicas are not stored yet"))
     }
 
     /// Plans a change. A leader that was just elected refuses it only once it has heard from all members, or could have.
@@ -98,7 +102,7 @@ impl MembershipChanger {
         &self,
         change: &MembershipChange,
         deadline: Instant,
-    ) -> Result<(MembershipView, Planned), Elsewhere> {
+    ) -> Result<(MembershipView, Planned), Redirect> {
         let pause = self.local.timeouts().heartbeat;
         loop {
             let view = self.current_view(deadline.saturating_duration_since(Instant::now())).await?;
@@ -114,7 +118,7 @@ impl MembershipChanger {
                 _ => view.plan(change),
             };
             let knows_all = view.nodes.keys().all(|id| view.lag.contains_key(id));
-            let is_late = self.leadership.led() >= self.local.timeouts().election_max
+            let is_late = self.leadership.leader_age() >= self.local.timeouts().election_max
                 || Instant::now() + pause * 2 >= deadline;
             // In a fleet, the members that respond also decide where replicas can go.
             let needs_all = planned.is_err()
@@ -126,13 +130,13 @@ impl MembershipChanger {
         }
     }
 
-    /// Hands leadership over if a step removes this node, and returns whether another voter makes the change. Members refuse
-    /// a removed node, so that it could not hand over afterwards.
+    /// Transfers leadership if a step removes this node, and returns whether the successor must make the change. Members refuse a
+    /// removed node, so it could not transfer afterwards, and writes would wait for an election timeout.
     async fn leaves_to_successor(&self, step: &MembershipStep) -> bool {
         let MembershipStep::Voters(rule) = step else { return false };
         let staying = rule.voters();
         let has_left =
-            !staying.contains(&self.local.id()) && self.hand_over.hand_over_to_one_of(&staying).await;
+            !staying.contains(&self.local.id()) && self.transfer.transfer_to_one_of(&staying).await;
         if has_left {
             // A successor of an earlier version refuses the change until it has heard from the voters.
             sleep(self.local.timeouts().heartbeat).await;
@@ -163,13 +167,13 @@ impl MembershipChanger {
     }
 
     /// Gives the voters the rule that follows from the settings, unless they have it.
-    async fn follow_settings(&self, within: Duration) -> Result<Changed, Elsewhere> {
+    async fn follow_settings(&self, within: Duration) -> Result<Changed, Redirect> {
         let step = match self.current_view(within).await?.unfinished() {
             Ok(Some(step)) => step,
             done => return Ok(done.map(drop)),
         };
         tracing::info!(?step, "changing the quorum rule of the voters");
-        self.take(step).await.or_else(|error| self.change_failed(error).map(Err))
+        self.write_step(step).await.or_else(|error| self.change_failed(error).map(Err))
     }
 
     /// Completes a change of the settings that was interrupted before the voters had their new rule. Fails if that is refused.
@@ -184,9 +188,9 @@ impl MembershipChanger {
     }
 
     /// Writes a step to the log, and waits until it is applied.
-    async fn take(&self, step: MembershipStep) -> Result<Changed, Refused> {
+    async fn write_step(&self, step: MembershipStep) -> Result<Changed, RaftWriteError> {
         // The library rejects voters that lack entries which log-only members have purged.
-        self.eligibility.tell_standings();
+        self.eligibility.update_voter_attributes();
         let members = match step {
             MembershipStep::AddNode { id, member } => ChangeMembers::AddNodes([(id, member)].into()),
             MembershipStep::UpdateNode { id, member } => ChangeMembers::SetNodes([(id, member)].into()),
@@ -198,7 +202,7 @@ impl MembershipChanger {
     }
 
     /// Replaces the settings of the cluster, if all members understand them.
-    async fn set(&self, settings: &ClusterSettings) -> Result<Changed, Refused> {
+    async fn set(&self, settings: &ClusterSettings) -> Result<Changed, RaftWriteError> {
         let is_first = self.local.state().members().settings.is_default();
         if let Err(error) = self.check_settings_readers(|_| is_first).await {
             return Ok(Err(error));
@@ -210,7 +214,7 @@ impl MembershipChanger {
     }
 
     /// Changes the voters or their rule.
-    async fn set_voters(&self, rule: Rule) -> Result<Changed, Refused> {
+    async fn set_voters(&self, rule: Rule) -> Result<Changed, RaftWriteError> {
         if let Err(error) = self.check_new_voters(&rule).await {
             return Ok(Err(error));
         }
@@ -238,8 +242,8 @@ impl MembershipChanger {
             match answer {
                 Ok(known) => known?,
                 // A node of an earlier version cannot read the question, and has a state.
-                Err(Miss::Unknown(_)) if !has_settings => {}
-                Err(miss) if has_settings => return Err(no_settings_reader(id, &miss)),
+                Err(PeerCallError::Unsupported(_)) if !has_settings => {}
+                Err(failure) if has_settings => return Err(no_settings_reader(id, &failure)),
                 Err(_) => return Err(self.not_ready(id)),
             }
         }
@@ -250,14 +254,14 @@ impl MembershipChanger {
     async fn check_settings_readers(&self, is_asked: impl Fn(&NodeId) -> bool) -> Changed {
         let answers = self.ask_settings_readers(is_asked).await;
         let failed = answers.into_iter().find_map(|(id, answer)| Some((id, answer.err()?)));
-        failed.map_or(Ok(()), |(id, miss)| Err(no_settings_reader(id, &miss)))
+        failed.map_or(Ok(()), |(id, failure)| Err(no_settings_reader(id, &failure)))
     }
 
     /// Asks other members whether they understand settings of the cluster.
     async fn ask_settings_readers(
         &self,
         is_asked: impl Fn(&NodeId) -> bool,
-    ) -> Vec<(NodeId, Result<Changed, Miss>)> {
+    ) -> Vec<(NodeId, Result<Changed, PeerCallError>)> {
         let members = self.local.state().members();
         let asked = members.membership.nodes().filter(|(id, _)| **id != self.local.id() && is_asked(id));
         let within = self.local.timeouts().election_max;
@@ -267,9 +271,9 @@ impl MembershipChanger {
         .await
     }
 
-    /// Whether the settings say that this node is log-only, if it is. It tells the leader a moment
-    /// after it became a member.
-    pub(crate) fn is_known_as_it_is(&self) -> Changed {
+    /// Fails if this node is log-only, and the replicated settings do not say so yet. It reports that a moment after it became a
+    /// member.
+    pub(crate) fn check_log_only_is_recorded(&self) -> Changed {
         let id = self.local.id();
         let is_known = !self.local.is_log_only() || self.local.state().members().settings.of(id).log_only;
         if is_known { Ok(()) } else { Err(self.not_ready(id)) }
@@ -280,19 +284,19 @@ impl MembershipChanger {
     }
 
     /// The membership, as this leader must know it to plan a change.
-    async fn current_view(&self, within: Duration) -> Result<MembershipView, Elsewhere> {
-        // The leader must first apply all entries that were committed before its term. Until then, it may not know
-        // which members were removed.
+    async fn current_view(&self, within: Duration) -> Result<MembershipView, Redirect> {
+        // The leader must first apply all entries that were committed before its term. Tombstones are part of the applied state: a new
+        // leader that has not applied the removal of node 4 would find no tombstone, and accept that id again.
         let entry = self.reads.index_here(within).await?;
         self.local.state().wait_applied(&entry).await;
         let metrics = self.local.metrics();
         if !metrics.state.is_leader() {
-            return Err(self.leadership.elsewhere("this node does not lead"));
+            return Err(self.leadership.redirect("this node does not lead"));
         }
         Ok(self.view(&metrics))
     }
 
-    /// The same without a confirmation that this node still leads.
+    /// As [`current_view`](Self::current_view), without a confirmation that this node still leads.
     pub(super) fn view(&self, metrics: &RaftMetrics<NodeConfig>) -> MembershipView {
         // Metrics are published with a delay. The membership that is applied here may be newer.
         let members = self.local.state().members();
@@ -326,7 +330,7 @@ impl MembershipChanger {
         present.is_some_and(|address| address != member.peer_addr)
     }
 
-    fn change_failed(&self, error: Refused) -> Result<MembershipError, Elsewhere> {
+    fn change_failed(&self, error: RaftWriteError) -> Result<MembershipError, Redirect> {
         Ok(match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
                 return Err(forward_to(forward));
@@ -361,7 +365,7 @@ impl MembershipChanger {
         id: NodeId,
         member: Member,
         within: Duration,
-    ) -> Result<Joined, Elsewhere> {
+    ) -> Result<Joined, Redirect> {
         let Some(cluster_id) = self.local.cluster_id() else {
             return Ok(Err(MembershipError::Uninitialized));
         };
@@ -369,13 +373,13 @@ impl MembershipChanger {
         let added = self.change_here(MembershipChange::AddLearner { id, member }, within).await?;
         if added.is_ok() && self.local.fleet().has_groups() {
             let view = self.view(&self.local.metrics());
-            self.moved(deadline, self.inherit(&view, id)).await?;
+            self.await_moves(deadline, self.inherit(&view, id)).await?;
         }
         Ok(added.map(|()| cluster_id))
     }
 }
 
-fn no_settings_reader(id: NodeId, cause: &Miss) -> MembershipError {
+fn no_settings_reader(id: NodeId, cause: &PeerCallError) -> MembershipError {
     let cause = format!(
         "node {id} must first confirm that it understands zones and quorum rules, and did not ({cause}); run this version on \
          all members, or remove that node"
@@ -384,7 +388,7 @@ fn no_settings_reader(id: NodeId, cause: &Miss) -> MembershipError {
 }
 
 /// The error for settings that are stored, although the voters cannot have the rule yet that follows from them.
-fn stored(error: MembershipError) -> MembershipError {
+fn rule_pending_error(error: MembershipError) -> MembershipError {
     if matches!(error, MembershipError::NotAccepted(_) | MembershipError::OutcomeUnknown(_)) {
         return error;
     }
@@ -397,7 +401,7 @@ fn stored(error: MembershipError) -> MembershipError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{LONG, TestGroup, brings, builder, run, until};
+    use crate::test_group::{LONG, TestGroup, assert_causes, builder, run, until};
 
     #[test]
     fn a_log_only_node_votes_only_once_the_leader_knows_what_it_is() {
@@ -408,8 +412,8 @@ mod tests {
             let promoted =
                 leader.members.change_here(MembershipChange::Promote { id: 2 }, LONG).await.unwrap();
             assert!(matches!(promoted, Err(MembershipError::LearnerNotReady { id: 2, .. })), "{promoted:?}");
-            let is_known = || second.members.is_known_as_it_is().is_ok();
-            brings(second.joining.announce_attributes(options.attributes), is_known).await;
+            let is_known = || second.members.check_log_only_is_recorded().is_ok();
+            assert_causes(second.joining.announce_attributes(options.attributes), is_known).await;
             let _second = second.promoted().await;
             assert!(
                 leader

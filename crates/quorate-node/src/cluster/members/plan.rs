@@ -1,4 +1,10 @@
-//! Rules for membership changes: a pure function of the leader's view and the requested change.
+//! Safety checks for membership changes: a pure function of the leader's view and the requested change.
+//!
+//! Joint consensus keeps the log consistent through any change, but does not keep the cluster available. A membership takes effect when
+//! it is appended. If its voters cannot commit it, they cannot commit a change that undoes it either. So the leader refuses such a
+//! change before it writes anything. It also refuses reused ids and copied data directories.
+//!
+//! A change that is in effect already needs no step, and succeeds. So a caller can repeat a request whose response was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -58,11 +64,11 @@ impl MembershipView {
         (id, member): (NodeId, &Member),
         silence: Duration,
     ) -> Self {
-        let listed = || members.members.iter();
-        let voters = listed().filter(|listed| listed.kind == MemberKind::Voter).map(|voter| voter.id);
+        let statuses = || members.members.iter();
+        let voters = statuses().filter(|status| status.kind == MemberKind::Voter).map(|voter| voter.id);
         let answers = |contact: Option<u64>| contact.is_some_and(|ms| Duration::from_millis(ms) < silence);
-        let live = listed().filter(|listed| listed.leader || answers(listed.last_contact_ms));
-        let nodes = listed().map(|listed| (listed.id, listed.member.clone()));
+        let live = statuses().filter(|status| status.leader || answers(status.last_contact_ms));
+        let nodes = statuses().map(|status| (status.id, status.member.clone()));
         let voters = voters.collect();
         Self {
             rule: settings.rule_for(&voters).unwrap_or(Rule::Majority(voters)),
@@ -75,7 +81,7 @@ impl MembershipView {
             settings,
             in_progress: None,
             lag: [(id, 0)].into(),
-            live: live.map(|listed| listed.id).chain([id]).collect(),
+            live: live.map(|status| status.id).chain([id]).collect(),
             moved: BTreeSet::new(),
             lag_max: 0,
         }
@@ -140,7 +146,7 @@ impl MembershipView {
     fn set(&self, settings: ClusterSettings) -> Result<Option<MembershipStep>, MembershipError> {
         let rule = settings.rule_for(&self.voters())?;
         if rule != self.rule {
-            self.quiet()?;
+            self.check_no_change_in_progress()?;
             self.keeps_quorum(&rule)?;
         }
         Ok(if settings != self.settings {
@@ -201,7 +207,7 @@ impl MembershipView {
         }
         match present {
             Some(present) if present == member => return Ok(None),
-            _ => self.quiet()?,
+            _ => self.check_no_change_in_progress()?,
         }
         let member = member.clone();
         Ok(Some(if present.is_some() {
@@ -217,7 +223,7 @@ impl MembershipView {
         }
         self.known(id)?;
         if !self.voters().contains(&id) {
-            self.quiet()?;
+            self.check_no_change_in_progress()?;
             return Ok(Some(MembershipStep::RemoveLearner { id }));
         }
         self.set_voters(self.voters().into_iter().filter(|voter| *voter != id).collect())
@@ -255,7 +261,7 @@ impl MembershipView {
         if voters == before && self.in_progress.is_none() {
             return Ok(None);
         }
-        self.quiet()?;
+        self.check_no_change_in_progress()?;
         for id in voters.difference(&before) {
             self.ready(*id)?;
         }
@@ -264,7 +270,10 @@ impl MembershipView {
         Ok(Some(MembershipStep::Voters(rule)))
     }
 
-    /// Checks that a learner has caught up. A voter that is far behind or silent would delay commits.
+    /// Checks that a learner has caught up and responds (thesis §4.2.1).
+    ///
+    /// If the only voter promoted an empty learner, each commit would need both. No write would complete until the learner has received
+    /// the whole snapshot and log.
     fn ready(&self, id: NodeId) -> Result<(), MembershipError> {
         let lag = self.lag.get(&id).copied().filter(|_| self.live.contains(&id));
         match lag {
@@ -273,7 +282,13 @@ impl MembershipView {
         }
     }
 
-    /// Checks that the voters of the next rule that answer are a quorum, and that those who leave are none.
+    /// Checks that the live voters are a quorum under the next rule, and that the cluster does not shrink by a whole quorum at once.
+    ///
+    /// Suppose that voter 3 of {1, 2, 3} is down, and an operator removes voter 2 by mistake. The joint membership needs a majority of
+    /// {1, 3}, so all writes would stop until 3 returns. Removing 3 is allowed.
+    ///
+    /// The other check refuses a step such as {1, 2, 3} to {1}. Raft allows it, but a removal is permanent here, so one wrong list of
+    /// voters would discard most copies of the data.
     fn keeps_quorum(&self, next: &Rule) -> Result<(), MembershipError> {
         let (before, after) = (self.voters(), next.voters());
         let leaving: BTreeSet<NodeId> = before.difference(&after).copied().collect();
@@ -297,7 +312,7 @@ impl MembershipView {
         }
     }
 
-    fn quiet(&self) -> Result<(), MembershipError> {
+    fn check_no_change_in_progress(&self) -> Result<(), MembershipError> {
         match self.in_progress {
             Some(index) => Err(MembershipError::ChangeInProgress { index }),
             None => Ok(()),
@@ -388,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_is_added_once_and_may_move_house() {
+    fn a_new_node_is_added_once_and_may_change_its_address() {
         let view = view([1, 2, 3]);
         assert_eq!(
             view.plan(&add(6, member(6))),
@@ -495,8 +510,8 @@ mod tests {
     #[test]
     fn somebody_must_vote() {
         assert_eq!(view([1]).plan(&MembershipChange::Remove { id: 1 }), Err(MembershipError::EmptyVoters));
-        let nobody = MembershipChange::SetVoters { voters: BTreeSet::new() };
-        assert_eq!(view([1, 2, 3]).plan(&nobody), Err(MembershipError::EmptyVoters));
+        let no_voters = MembershipChange::SetVoters { voters: BTreeSet::new() };
+        assert_eq!(view([1, 2, 3]).plan(&no_voters), Err(MembershipError::EmptyVoters));
     }
 
     #[test]

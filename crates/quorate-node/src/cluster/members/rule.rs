@@ -48,7 +48,8 @@ impl MembershipChanger {
                 Some(Err(MembershipError::ChangeInProgress { .. })) => continue,
                 // A new leader has not heard from all voters yet.
                 Some(Err(_))
-                    if self.leadership.led() < self.local.timeouts().election_max.saturating_mul(2) =>
+                    if self.leadership.leader_age()
+                        < self.local.timeouts().election_max.saturating_mul(2) =>
                 {
                     continue;
                 }
@@ -84,7 +85,7 @@ mod tests {
     use crate::observe::quorum::explained;
     use crate::state::quorums::Rule;
     use crate::state::settings::ClusterSettings;
-    use crate::test_group::{LONG, TestGroup, brings, builder, run};
+    use crate::test_group::{LONG, TestGroup, assert_causes, builder, run};
     use crate::{AlarmKind, AttributesChange};
 
     /// Sets a rule as a leader does that dies before the voters have it.
@@ -104,7 +105,7 @@ mod tests {
             set(&first, "copies=1").await;
             first.close().await;
             let next = TestGroup::open(builder(1)).await;
-            brings(next.members.keep_rule(), || rule(&next) == Rule::copies(1, [1].into()).ok()).await;
+            assert_causes(next.members.keep_rule(), || rule(&next) == Rule::copies(1, [1].into()).ok()).await;
         });
     }
 
@@ -116,7 +117,7 @@ mod tests {
             let last = only.local.state().applied();
             let alarm =
                 || status(&only).alarms.into_iter().find(|alarm| alarm.kind == AlarmKind::MembershipChange);
-            brings(only.members.keep_rule(), || alarm().is_some()).await;
+            assert_causes(only.members.keep_rule(), || alarm().is_some()).await;
             let text = alarm().unwrap().text;
             assert!(text.contains("zones=a was set") && text.contains("voter 1 is in no zone"), "{text}");
             assert!(explained(&only).join(" ").contains("zones=a was set, but is not in force yet"));
@@ -127,7 +128,7 @@ mod tests {
                 only.members.change_here(MembershipChange::SetAttributes(1, zone), LONG).await,
                 Ok(Ok(()))
             );
-            brings(only.members.keep_rule(), || alarm().is_none()).await;
+            assert_causes(only.members.keep_rule(), || alarm().is_none()).await;
             assert_eq!((rule(&only), explained(&only).len()), (Rule::zones([[1].into()]).ok(), 3));
         });
     }

@@ -2,6 +2,9 @@
 //!
 //! Leases and elections measure time on several machines. They allow for clocks whose speed differs by 5 %. More happens
 //! only where something is broken, such as the clock of a virtual machine.
+//!
+//! The leader compares the monotonic clock of each voter with its own. The result only raises an alarm, and does not affect cluster
+//! time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,14 +30,14 @@ const ALARM_PERCENT: f64 = 1.0;
 
 /// The clock of one member.
 #[derive(Debug)]
-struct Clock {
+struct PeerClock {
     /// The time here and there at an earlier reading.
     earlier: (Instant, Duration),
     /// How much faster it runs than the clock here, in percent.
     ahead: Option<f64>,
 }
 
-impl Clock {
+impl PeerClock {
     /// The difference in percent, if it is large.
     fn error(&self) -> Option<f64> {
         self.ahead.filter(|ahead| ahead.abs() >= ALARM_PERCENT)
@@ -60,13 +63,13 @@ impl Clock {
 }
 
 /// The clocks of the other voters, as this leader sees them.
-pub(crate) struct Clocks {
+pub(crate) struct ClockDriftMonitor {
     local: Arc<LocalMember>,
     peers: Arc<Peers>,
-    clocks: Mutex<BTreeMap<NodeId, Clock>>,
+    clocks: Mutex<BTreeMap<NodeId, PeerClock>>,
 }
 
-impl Clocks {
+impl ClockDriftMonitor {
     pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>) -> Self {
         Self { local, peers, clocks: Mutex::default() }
     }
@@ -89,7 +92,7 @@ impl Clocks {
             clocks.retain(|id, _| membership.voter_ids().any(|voter| voter == *id));
             for (id, reading) in readings {
                 let Some((here, there)) = reading else { continue };
-                clocks.entry(id).or_insert_with(|| Clock::new(here, there)).read(here, there);
+                clocks.entry(id).or_insert_with(|| PeerClock::new(here, there)).read(here, there);
             }
         }
     }
@@ -106,7 +109,7 @@ impl Clocks {
         self.lock().iter().filter_map(|(id, clock)| Some((*id, clock.error()?))).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Clock>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerClock>> {
         self.clocks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -114,12 +117,12 @@ impl Clocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_group::{TestGroup, brings, run};
+    use crate::test_group::{TestGroup, assert_causes, run};
 
     #[test]
     fn a_clock_is_wrong_while_its_speed_differs() {
         let (begin, second) = (Instant::now(), Duration::from_secs(1));
-        let mut clock = Clock::new(begin, 1000 * second);
+        let mut clock = PeerClock::new(begin, 1000 * second);
         let mut read = |here: u32, there: u32| {
             clock.read(begin + here * second, there * second);
             clock.error().into_iter().map(f64::round).collect::<Vec<_>>()
@@ -137,11 +140,11 @@ mod tests {
     fn a_leader_compares_the_clocks_of_the_voters() {
         run(async |_| {
             let [leader, _second] = TestGroup::voters().await;
-            brings(leader.clocks.compare(), || {
-                leader.clocks.lock().get(&2).is_some_and(|clock| clock.ahead.is_some())
+            assert_causes(leader.clock_drift.compare(), || {
+                leader.clock_drift.lock().get(&2).is_some_and(|clock| clock.ahead.is_some())
             })
             .await;
-            assert_eq!(leader.clocks.wrong(), []);
+            assert_eq!(leader.clock_drift.wrong(), []);
         });
     }
 }

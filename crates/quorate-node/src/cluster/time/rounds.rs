@@ -1,7 +1,12 @@
-//! The rounds in which a leader reads the clocks of the members.
+//! The rounds in which a leader reads the clocks of the members, advances the [`Stopwatch`], and stamps the waiting commands.
 //!
-//! A command gets its stamp from a round that began after it arrived, as a linearizable read gets its index. The leader's clock alone
-//! would not do: if it has jumped, the stamp ends leases, and if it has stood still, the lease that is granted is short by that time.
+//! One RPC delivers a member's [`TimeRecord`] from the previous round, and returns its clocks. Waiting commands share a round among the
+//! voters. *Full* rounds run periodically, and include learners, so that every member has a recent anchor.
+//!
+//! A command gets its stamp from a round that began after it arrived, as a linearizable read gets its index. The leader cannot
+//! extrapolate from the last round with its own clock. If that clock jumps ahead by a minute, the stamp ends all shorter leases. If it
+//! stands still for eight seconds, a lease of ten seconds gets a stamp that is eight seconds old. The next round catches up with the
+//! majority, and the lease ends after two seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -16,7 +21,7 @@ use super::stopwatch::{Readings, Stopwatch};
 use super::{ClusterTime, StampRequest, since_1970, too_old};
 use crate::api::member::{Member, NodeId};
 use crate::api::time::Time;
-use crate::cluster::peers::{ClockReport, Miss};
+use crate::cluster::peers::{ClockReport, PeerCallError};
 use crate::state::quorums::Quorums;
 use crate::storage::time_file::TimeRecord;
 use quorate_host::Host;
@@ -37,7 +42,7 @@ pub(super) struct TimeRounds<'a> {
     number: u64,
     /// At most one request for each member, with the number of its round. A round ends without the slowest members. Their requests go
     /// on, because HTTP/2 takes a flood of cancelled ones for an attack.
-    requests: FuturesUnordered<BoxFuture<'a, (NodeId, u64, Result<ClockReport, Miss>)>>,
+    requests: FuturesUnordered<BoxFuture<'a, (NodeId, u64, Result<ClockReport, PeerCallError>)>>,
     asked: BTreeSet<NodeId>,
     /// The members whose last request has failed. Only a round without a quorum waits for them.
     silent: BTreeSet<NodeId>,
@@ -101,13 +106,13 @@ impl<'a> TimeRounds<'a> {
         if !round.has_quorum {
             return false;
         }
-        // The first round has told the members nothing. If this leader failed after a stamp, its successor would not know the slip.
-        let has_told = self.stopwatch.is_some();
-        if !has_told {
+        // The first round has sent no records. If this leader failed after a stamp, its successor would not know the slip.
+        let has_sent_records = self.stopwatch.is_some();
+        if !has_sent_records {
             self.stopwatch = self.resume(&round, stamped.unwrap_or_default());
         }
         let Some(stopwatch) = &mut self.stopwatch else { return false };
-        if stopwatch.advance(&round.readings) && has_told && !waiting.is_empty() {
+        if stopwatch.advance(&round.readings) && has_sent_records && !waiting.is_empty() {
             let stamp = Time::default() + stopwatch.stamp();
             waiting.drain(..).for_each(|request| drop(request.send(Ok(stamp))));
         }
@@ -117,9 +122,11 @@ impl<'a> TimeRounds<'a> {
         true
     }
 
-    /// Continues the time of earlier leaders. Returns `None` for a while if an absent voter could decide between clocks that are far
-    /// apart: after a stop of all members, it is often about to start, and the time would lose the whole stop. No lease expires or is
-    /// renewed during the wait, so it is worth it only for a greater loss.
+    /// Continues the time of earlier leaders. Returns `None` to wait for absent voters, for at most two election timeouts.
+    ///
+    /// After a stop of all three voters, two may be back, of which one has measured an hour and the other nothing. The time would
+    /// follow the slower one, and lose the whole stop, although the third voter is about to start and could decide. No lease expires or
+    /// is renewed during the wait, so the leader waits only if the possible loss is longer than the wait.
     fn resume(&mut self, round: &Round, stamped: Time) -> Option<Stopwatch> {
         let Round { readings, records, .. } = round;
         let stopwatch = Stopwatch::resume(records, readings, since_1970(stamped));
@@ -170,7 +177,7 @@ impl<'a> TimeRounds<'a> {
                     }
                     round.records.extend(record.map(|record| (id, record)));
                 }
-                Err(Miss::Unknown(_)) => round.too_old = Some(id),
+                Err(PeerCallError::Unsupported(_)) => round.too_old = Some(id),
                 Err(_) => {}
             }
             if let Some((_, last)) = round.readings.members.get_mut(&self.time.local.id()) {

@@ -1,12 +1,20 @@
-//! Derives the cluster's time from the durations that the clocks of the voters measure. No clock's date counts as elapsed time.
+//! Derives the cluster time from the durations that the clocks of the voters measure. This is pure arithmetic;
+//! [`rounds`](super::rounds) does the I/O.
 //!
-//! Each member has an [`Anchor`]: the time at one reading of its clocks. A later reading then gives an estimate of the time. In each
-//! round, the time advances to the greatest estimate that a majority has reached. Any majority includes a right clock, so the time
-//! never gains on all right clocks.
+//! A clock is *right* if its rate is within the bound that [`Time`](crate::Time) states. The *date* is what wall clocks show. It gives
+//! the initial time, and later only slews the time by up to 1 %.
 //!
-//! The time may also fall behind a right clock, for example while only that one and a slow one respond. This only extends leases, but
-//! the time must never make up for it in a jump: that would shorten the leases granted in between. So each round moves the anchors of
-//! the members that respond back to the time. For the others, it adds the loss to the *slip*, which is deducted from their estimates.
+//! Each member has an [`Anchor`]: the cluster time at one reading of its clocks. The anchor plus the duration since that reading is the
+//! member's *estimate*. In each round, the time advances to the greatest estimate that a majority has reached, as a commit index
+//! follows the match indexes. Any majority includes a right clock, so a minority of fast clocks cannot end a lease early.
+//!
+//! The time may fall behind the right clocks. That only extends leases, but the time must never catch up in a jump. Suppose that A and
+//! B are right, C's clock stands still, and B is unreachable for a minute. The majority is A and C, so the time stands still too. A
+//! lease of ten seconds is granted, and B returns. With their old anchors, A and B would agree that a minute has passed, and the lease
+//! would end at once.
+//!
+//! So each round moves the anchors of the responding members (A) back to the time. It cannot reach those of absent members (B), so it
+//! adds the loss to the *slip*, a running total. The slip that has accrued since an anchor was set is deducted from its estimate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +23,7 @@ use crate::api::member::NodeId;
 use crate::storage::time_file::{Anchor, TimeRecord};
 use quorate_host::clock::ClockReading;
 
-/// The time approaches the date by at most one part in so many of the time that passes.
+/// Limits the slew towards the date to `1 / CORRECTION_PARTS` of the elapsed time.
 pub(crate) const CORRECTION_PARTS: u32 = 100;
 
 /// How far an estimate may be ahead of the time before its anchor is moved. Clocks are read at slightly different moments. Without a
@@ -31,7 +39,7 @@ const SLIP_UNKNOWN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// By how much a member of release acaaaa0 may be behind: it ignores a time that is older.
 const BROADCAST_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// One right clock gains on another by at most one part in so many: each may be slewed by 8.3 %, and the time by 1 %.
+/// One right clock gains at most `1 / DRIFT_PARTS` of the elapsed time on another: each may be slewed by 8.3 %, and the time by 1 %.
 const DRIFT_PARTS: u32 = 5;
 
 /// The cluster's time, as the leader of one term measures it.
@@ -123,6 +131,9 @@ impl Stopwatch {
 
     /// Advances the time, and moves the anchors. Returns whether entries may be stamped with the new time. If not, the members must
     /// first store the new slip, in another round.
+    ///
+    /// Otherwise this leader could grant a lease and crash as the only node that knows the slip. Its successor would use the old
+    /// anchors without the deduction, and the time would jump past the end of that lease.
     pub(super) fn advance(&mut self, readings: &Readings) -> bool {
         let (before, (reached, slip)) = (self.time, self.measure(readings));
         (self.time, self.slip) = (reached, self.slip.saturating_add(slip));
@@ -147,7 +158,7 @@ impl Stopwatch {
         self.date
     }
 
-    /// What a member is told.
+    /// The record to send to a member.
     pub(super) fn record_for(&self, id: NodeId, term: u64) -> TimeRecord {
         let anchor = self.anchors.get(&id).copied();
         TimeRecord { term, confirmed: self.time, date: self.date, slip: self.slip, anchor }
@@ -163,7 +174,7 @@ impl Stopwatch {
         let estimate =
             |id, clocks: &ClockReading| self.anchors.get(&id).map(|anchor| (anchor.time_at(clocks), anchor));
         let (reached, _) = readings.majority(|id, (_, last)| {
-            estimate(id, last).map_or(self.time, |(time, anchor)| time.saturating_sub(self.doubt(anchor)))
+            estimate(id, last).map_or(self.time, |(time, anchor)| time.saturating_sub(self.gain_max(anchor)))
         });
         let (_, unpassed) = readings.majority(|id, (first, _)| {
             estimate(id, first).map_or(Duration::MAX, |(time, anchor)| time.saturating_add(self.lag(anchor)))
@@ -173,7 +184,7 @@ impl Stopwatch {
     }
 
     /// By how much a right clock may have gained on the stamps since its anchor was set.
-    fn doubt(&self, anchor: &Anchor) -> Duration {
+    fn gain_max(&self, anchor: &Anchor) -> Duration {
         let slip = self.slip.saturating_sub(anchor.slip);
         let unobserved = self.stamped.saturating_sub(anchor.time).saturating_add(slip);
         slip.saturating_add(unobserved / DRIFT_PARTS)
@@ -202,6 +213,9 @@ impl Stopwatch {
 impl Readings {
     /// The greatest value that a majority of the voters has reached, and the least one that a majority has not passed. Both are the
     /// median if all have responded. They are the minimum and the maximum if the quorum rule has let a minority suffice.
+    ///
+    /// This is not a Raft quorum. It outvotes wrong clocks, so each voter counts once under every quorum rule. The round has checked
+    /// before that the responding voters are a quorum.
     fn majority(
         &self,
         value: impl Fn(NodeId, &(ClockReading, ClockReading)) -> Duration,
@@ -257,9 +271,9 @@ mod tests {
             let readings = Readings { voters: (0..self.clocks.len() as u64).collect(), members };
             if let Some(leader) = &mut self.leader {
                 for id in responding {
-                    let told = leader.record_for(*id, self.term);
+                    let sent = leader.record_for(*id, self.term);
                     let kept = self.records.get(id).and_then(|record| record.anchor);
-                    self.records.insert(*id, TimeRecord { anchor: told.anchor.or(kept), ..told });
+                    self.records.insert(*id, TimeRecord { anchor: sent.anchor.or(kept), ..sent });
                     leader.adopt(*id, &self.records[id]);
                 }
             }

@@ -1,6 +1,11 @@
-//! Wakes the state at the time that it asks for.
+//! Timers of the state machine: the leader proposes a *wake* entry when the time that the state asks for has come.
 //!
-//! Nothing is stored for timers: each leader asks its own state, and writes an entry once that time has come.
+//! The state sees time only in entries, so in an idle cluster no lease would expire. A local timer on each member would not do: one
+//! member could expire a lease before it applies a renewal, and another after it, and their states would diverge. The wake entry gives
+//! the expiry one position in the log.
+//!
+//! Nothing is stored for timers. Each leader asks its own state for the next deadline, so if a wake entry is lost with its leader, the
+//! successor finds the same deadline, and proposes another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,20 +44,20 @@ impl Timers {
 
     /// Writes an entry whenever this node leads, and a timer is due.
     pub(crate) async fn wake_state(&self) {
-        let mut told = None;
+        let mut logged = None;
         loop {
             self.leadership.until(|leader| leader.here).await;
-            let failure = self.look().await.err();
-            if let Some(cause) = failure.as_ref().filter(|_| told.is_none()) {
+            let failure = self.wake_if_due().await.err();
+            if let Some(cause) = failure.as_ref().filter(|_| logged.is_none()) {
                 tracing::warn!(%cause, "cannot wake the state; trying again");
             }
             sleep(if failure.is_some() { PAUSE_FAILED } else { PAUSE_MIN }).await;
-            told = failure;
+            logged = failure;
         }
     }
 
     /// Wakes the state, or waits until that may be due.
-    async fn look(&self) -> Result<(), String> {
+    async fn wake_if_due(&self) -> Result<(), String> {
         let (state, within) = (self.local.state(), self.local.timeouts().request);
         let changed =
             state.wait_applied_index(state.applied().map_or(0, |applied| applied.saturating_add(1)));
@@ -67,7 +72,7 @@ impl Timers {
             return timeout(wait, changed).await.or(Ok(()));
         }
         // The clock here may be ahead. No entry is written before a majority agrees.
-        let now = self.time.stamp(within).await.map_err(|elsewhere| elsewhere.cause)?;
+        let now = self.time.stamp(within).await.map_err(|redirect| redirect.cause)?;
         if now.map_err(|error| error.to_string())? < due { Ok(()) } else { self.proposals.wake(within).await }
     }
 

@@ -1,4 +1,8 @@
 //! The leader's side of proposals: writes commands to the log, and waits until they are applied.
+//!
+//! A command passes these steps before the library gets it: detection of a retry, admission, the [window](crate::requests::window),
+//! disk space, and a [timestamp](crate::cluster::time) if it needs one. Detecting retries here only saves log entries. The sessions in
+//! the replicated state guarantee that a command is applied once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +17,7 @@ use tracing::debug_span;
 use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::leadership::forward_to;
-use crate::cluster::peers::{Elsewhere, Proposed};
+use crate::cluster::peers::{Proposed, Redirect};
 use crate::requests::admission::{ProposalPermit, ProposalResponder, RETRY_AFTER};
 use crate::requests::proposals::Proposals;
 use crate::requests::window::{ApplyWindow, WindowSlot};
@@ -46,7 +50,7 @@ impl Proposals {
     /// Writes an entry that wakes the state, if this node leads, and waits until it is applied.
     pub(crate) async fn wake(&self, within: Duration) -> Result<(), String> {
         let wake = LogCommand::wake(self.local.state().application.wake_version().unwrap_or_default());
-        let applied = self.propose_here(wake, None, within).await.map_err(|elsewhere| elsewhere.cause)?;
+        let applied = self.propose_here(wake, None, within).await.map_err(|redirect| redirect.cause)?;
         applied.map(drop).map_err(|error| error.to_string())
     }
 
@@ -64,20 +68,20 @@ impl Proposals {
         mut command: LogCommand,
         leader: Option<LeaderId>,
         within: Duration,
-    ) -> Result<Proposed, Elsewhere> {
+    ) -> Result<Proposed, Redirect> {
         if self.is_repeated(&command) {
             return Ok(self.result_of_first(&command, within).await);
         }
-        let mut place = match self.admit_here(&command)? {
-            Ok(place) => place,
+        let mut permit = match self.admit_here(&command)? {
+            Ok(permit) => permit,
             Err(error) => return Ok(Err(error)),
         };
         let started = Instant::now();
         match self.enter_window(command.payload.len(), within).await? {
-            Ok(slot) => place.hold(slot),
+            Ok(slot) => permit.hold(slot),
             Err(error) => return Ok(Err(error)),
         }
-        let (responder, answered) = ProposalResponder::new(place);
+        let (responder, answered) = ProposalResponder::new(permit);
         let frees_space = || self.may_use_reserved_space(&command);
         if let Err(full) = self
             .space
@@ -97,17 +101,17 @@ impl Proposals {
             None => self.local.raft().client_write_ff(command, Some(responder)).await,
             Some(leader) => self.local.raft().write(command).responder(responder).with_leader(leader).await,
         };
-        proposed.map_err(|stopped| self.leadership.elsewhere(stopped.to_string()))?;
+        proposed.map_err(|stopped| self.leadership.redirect(stopped.to_string()))?;
         let written = async { Ok(answered.await?.map(|written| written.data)) };
         self.applied(written, started, within).await
     }
 
-    /// Waits until the log has room for commands of this size, unless that is tiny.
+    /// Waits until the window has capacity for commands of this size. Tiny ones do not wait.
     pub(crate) async fn enter_window(
         &self,
         bytes: usize,
         within: Duration,
-    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
+    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Redirect> {
         if bytes <= TINY_BYTES_MAX {
             return Ok(Ok(None));
         }
@@ -123,15 +127,16 @@ impl Proposals {
         window: &Arc<ApplyWindow>,
         bytes: usize,
         within: Duration,
-    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Elsewhere> {
-        // A leader that is cut off empties its window only when it meets the next one.
+    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Redirect> {
+        // The entries of a partitioned leader keep their slots until it hears from its successor. So also stop waiting when it is
+        // deposed.
         let deposed = self.leadership.until(|leader| !leader.here);
         tokio::select! {
             biased;
             slot = timeout(within, window.enter(bytes)) => {
                 Ok(slot.map(Some).map_err(|_| ProposeError::Overloaded { retry_after: RETRY_AFTER }))
             }
-            () = deposed => Err(self.leadership.elsewhere("this node does not lead")),
+            () = deposed => Err(self.leadership.redirect("this node does not lead")),
         }
     }
 
@@ -169,15 +174,15 @@ impl Proposals {
     pub(crate) fn admit_here(
         &self,
         command: &LogCommand,
-    ) -> Result<Result<ProposalPermit, ProposeError>, Elsewhere> {
+    ) -> Result<Result<ProposalPermit, ProposeError>, Redirect> {
         if self.local.state().is_halted() {
-            return Err(self.leadership.elsewhere("its state is damaged, and it applies no commands"));
+            return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
         }
         if command.version > 0 {
             let server = self.local.raft().server_metrics().borrow_watched().clone();
             // Only the leader knows which command version each member reads.
             if !server.state.is_leader() {
-                return Err(self.leadership.elsewhere("this node does not lead"));
+                return Err(self.leadership.redirect("this node does not lead"));
             }
             if let Err(error) = self.check_readers(command.version, server.membership_config.nodes()) {
                 return Ok(Err(error));
@@ -191,13 +196,13 @@ impl Proposals {
         if let Some(cause) = self.objection(command) {
             return Ok(Err(NotAccepted::Invalid { cause }.into()));
         }
-        let place = self.proposed.admit(command);
+        let permit = self.proposed.admit(command);
         Ok(match &command.request {
             Some(request) => {
                 let span = debug_span!(parent: None, "replicate", request = %request.id);
-                place.map(|place| place.traced(span).for_request(request.id))
+                permit.map(|permit| permit.traced(span).for_request(request.id))
             }
-            None => place,
+            None => permit,
         })
     }
 
@@ -244,7 +249,7 @@ impl Proposals {
         written: impl Future<Output = Result<Written, oneshot::error::RecvError>>,
         started: Instant,
         within: Duration,
-    ) -> Result<Proposed, Elsewhere> {
+    ) -> Result<Proposed, Redirect> {
         let stopped = |cause: String| OutcomeUnknown::Stopped(self.local.cause_of_stop(&cause));
         let unknown = match timeout(within.saturating_sub(started.elapsed()), written).await {
             Ok(Ok(Ok(reply))) => return Ok(reply.into_result()),

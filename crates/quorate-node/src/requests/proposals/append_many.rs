@@ -1,4 +1,5 @@
-//! The leader's side of proposals with several commands: writes them to the log in one step.
+//! The leader's side of a batch of proposals, from a follower or from `Node::propose_many`. It takes the steps of
+//! [`append`](super::append), and writes the accepted commands to the log together, in order. Each command has its own result.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use quorate::impls::TokioRuntime;
 use tokio::time::Instant;
 
 use crate::api::error::ProposeError;
-use crate::cluster::peers::{Elsewhere, Outcomes};
+use crate::cluster::peers::{Outcomes, Redirect};
 use crate::requests::admission::{ProposalPermit, ProposalResponder};
 use crate::requests::proposals::Proposals;
 use crate::requests::proposals::append::Written;
@@ -17,7 +18,7 @@ use crate::state::command::LogCommand;
 
 /// A command that passed its checks, or why it was rejected.
 pub(crate) type Checked = Result<LogCommand, ProposeError>;
-/// A command with its place in the log of the leader, or why it was rejected.
+/// A command with its permit for the leader's log, or why it was rejected.
 type Entering = Result<(LogCommand, ProposalPermit), ProposeError>;
 
 impl Proposals {
@@ -26,7 +27,7 @@ impl Proposals {
         let (number, check) = (commands.len(), |command| self.check_of_peer(&command).map(|()| command));
         let outcomes = self.propose_many_here(commands.into_iter().map(check).collect(), within).await;
         // A batch is answered command by command: its sender accepts nothing else.
-        outcomes.unwrap_or_else(|elsewhere| vec![Err(elsewhere); number])
+        outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number])
     }
 
     /// Writes commands to the log of this node in one step, in order, and waits until they are applied. Those that are in
@@ -37,7 +38,7 @@ impl Proposals {
         &self,
         commands: Vec<Checked>,
         within: Duration,
-    ) -> Result<Outcomes, Elsewhere> {
+    ) -> Result<Outcomes, Redirect> {
         let is_copy = |command: &Checked| command.as_ref().is_ok_and(|command| self.is_repeated(command));
         let copies: Vec<bool> = commands.iter().map(is_copy).collect();
         let (mut repeated, mut new) = (Vec::new(), Vec::with_capacity(commands.len()));
@@ -56,13 +57,13 @@ impl Proposals {
             .collect())
     }
 
-    async fn write_many(&self, commands: Vec<Checked>, within: Duration) -> Result<Outcomes, Elsewhere> {
+    async fn write_many(&self, commands: Vec<Checked>, within: Duration) -> Result<Outcomes, Redirect> {
         let started = Instant::now();
         let mut entering: Vec<Entering> = Vec::with_capacity(commands.len());
         for command in commands {
             entering.push(match command {
-                // If this one belongs elsewhere, so do all: the commands after it must not overtake it.
-                Ok(command) => self.admit_here(&command)?.map(|place| (command, place)),
+                // If this one is redirected, all are: the commands after it must not overtake it.
+                Ok(command) => self.admit_here(&command)?.map(|permit| (command, permit)),
                 Err(error) => Err(error),
             });
         }
@@ -81,8 +82,8 @@ impl Proposals {
             last.hold(slot);
         }
         for entry in entering {
-            answers.push(entry.map(|(command, place)| {
-                let (responder, answered) = ProposalResponder::<Written>::new(place);
+            answers.push(entry.map(|(command, permit)| {
+                let (responder, answered) = ProposalResponder::<Written>::new(permit);
                 writes.push(command);
                 responders.push(responder);
                 answered
@@ -90,9 +91,8 @@ impl Proposals {
         }
         if !writes.is_empty() {
             let written = self.local.raft().client_write_many(writes).await;
-            let mut written = written.map_err(|stopped| self.leadership.elsewhere(stopped.to_string()))?;
-            // A task of its own, because a place in the log is taken until the command is applied, even if the caller
-            // gives up.
+            let mut written = written.map_err(|stopped| self.leadership.redirect(stopped.to_string()))?;
+            // A separate task holds the permits until the commands are applied, even if the caller gives up.
             TokioRuntime::spawn(async move {
                 for responder in responders {
                     // Without a result, the node is stopping. The callers learn it from the dropped responders.
@@ -109,7 +109,7 @@ impl Proposals {
     }
 
     /// Stamps the commands that need the time, or rejects them.
-    async fn stamp_all(&self, entering: &mut [Entering], within: Duration) -> Result<(), Elsewhere> {
+    async fn stamp_all(&self, entering: &mut [Entering], within: Duration) -> Result<(), Redirect> {
         let needs_time =
             |entry: &Entering| entry.as_ref().is_ok_and(|(command, _)| command.stamp().is_some());
         if !entering.iter().any(needs_time) {
@@ -126,7 +126,7 @@ impl Proposals {
         Ok(())
     }
 
-    /// Rejects commands for which the disk has no room.
+    /// Rejects commands for which the disk has no space.
     async fn with_space(&self, mut entering: Vec<Entering>, within: Duration) -> Vec<Entering> {
         let bytes = || self.proposed_bytes();
         let Err(full) = self.space.admit(bytes, || false, within).await else { return entering };

@@ -1,4 +1,8 @@
 //! Forwards proposals to the leader in batches: proposals that arrive while requests are in flight are sent together.
+//!
+//! This module never retries, but it must report correctly whether a command may have reached the leader. If a caller timed out with
+//! "not delivered" while its command stayed in the queue, the command could be sent and applied later, in addition to the one that the
+//! application proposes instead. So the caller and the sending task compete for the [`PendingCommands`], and only one gets them.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -12,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{Span, debug_span};
 
 use crate::api::member::{Member, NodeId};
-use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Miss, Outcomes, Peers};
+use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, PeerCallError, Peers};
 use crate::state::command::LogCommand;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
@@ -27,9 +31,9 @@ const LANES_MAX: usize = 16;
 const END_WITHIN: Duration = Duration::from_millis(10);
 
 /// One queue per leader, so that a leader that hangs delays only its own proposals, and per [`Priority`].
-pub(super) struct Batches {
+pub(super) struct Forwarder {
     peers: Arc<Peers>,
-    batches: Mutex<BTreeMap<(NodeId, Priority), (Member, mpsc::Sender<QueuedForward>)>>,
+    queues: Mutex<BTreeMap<(NodeId, Priority), (Member, mpsc::Sender<QueuedForward>)>>,
 }
 
 /// The leader lets small commands pass large ones. In one queue, they would wait here behind the requests that it holds back.
@@ -47,19 +51,19 @@ struct QueuedForward {
     number: usize,
     bytes: usize,
     deadline: Instant,
-    reply: oneshot::Sender<Result<Outcomes, Miss>>,
+    reply: oneshot::Sender<Result<Outcomes, PeerCallError>>,
 }
 
-/// Commands on their way out.
-struct Departing {
+/// Commands that the sending task has taken. Their caller can no longer withdraw them.
+struct OutgoingCommands {
     commands: Vec<LogCommand>,
     deadline: Instant,
-    reply: oneshot::Sender<Result<Outcomes, Miss>>,
+    reply: oneshot::Sender<Result<Outcomes, PeerCallError>>,
 }
 
-impl Batches {
+impl Forwarder {
     pub(super) fn new(peers: Arc<Peers>) -> Self {
-        Self { peers, batches: Mutex::default() }
+        Self { peers, queues: Mutex::default() }
     }
 
     /// Sends the commands of one caller to a leader, batched with those of others. Returns one outcome for each.
@@ -68,7 +72,7 @@ impl Batches {
         leader: (NodeId, &Member),
         commands: Vec<LogCommand>,
         within: Duration,
-    ) -> Result<Outcomes, Miss> {
+    ) -> Result<Outcomes, PeerCallError> {
         let (reply, answer) = oneshot::channel();
         let number = commands.len();
         let bytes = commands.iter().map(|command| command.payload.len()).sum();
@@ -78,43 +82,45 @@ impl Batches {
             _ => Priority::Large,
         };
         let lane = self.to(leader, priority);
-        let offer = PendingCommands::new(commands);
+        let pending = PendingCommands::new(commands);
         let deadline = Instant::now() + within;
-        let waiting = QueuedForward { commands: offer.clone(), number, bytes, deadline, reply };
+        let waiting = QueuedForward { commands: pending.clone(), number, bytes, deadline, reply };
         let mut proposed = pin!(async {
-            lane.send(waiting).await.map_err(|_| Miss::Undelivered("the node is stopping".to_owned()))?;
-            answer.await.map_err(|_| Miss::Unanswered("the node is stopping".to_owned()))?
+            lane.send(waiting)
+                .await
+                .map_err(|_| PeerCallError::Undelivered("the node is stopping".to_owned()))?;
+            answer.await.map_err(|_| PeerCallError::Unanswered("the node is stopping".to_owned()))?
         });
-        let _withdrawn = ForwardGuard(&offer);
+        let _withdrawn = ForwardGuard(&pending);
         match timeout(within, &mut proposed).await {
             Ok(answer) => answer,
-            Err(_) if offer.take().is_some() => {
-                Err(Miss::Undelivered("other proposals were not answered".to_owned()))
+            Err(_) if pending.take().is_some() => {
+                Err(PeerCallError::Undelivered("other proposals were not answered".to_owned()))
             }
             Err(_) => timeout(END_WITHIN, proposed)
                 .await
-                .unwrap_or_else(|_| Err(Miss::Unanswered("no answer in time".to_owned()))),
+                .unwrap_or_else(|_| Err(PeerCallError::Unanswered("no answer in time".to_owned()))),
         }
     }
 
     /// Removes all queues. Proposals that are queued already are still sent.
     pub(super) fn clear(&self) {
-        self.batches.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
     fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<QueuedForward> {
-        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, lane)) = batches.get(&(id, priority))
+        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, lane)) = queues.get(&(id, priority))
             && known == member
         {
             return lane.clone();
         }
-        if batches.len() >= LANES_MAX {
-            batches.clear();
+        if queues.len() >= LANES_MAX {
+            queues.clear();
         }
         let (lane, queue) = mpsc::channel(QUEUE_MAX);
         TokioRuntime::spawn(run(self.peers.clone(), id, member.clone(), queue));
-        batches.insert((id, priority), (member.clone(), lane.clone()));
+        queues.insert((id, priority), (member.clone(), lane.clone()));
         lane
     }
 }
@@ -124,7 +130,7 @@ async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Rec
     let calls = Arc::new(Semaphore::new(CALLS_MAX));
     let mut left_over = None;
     // Acquire a permit first: while there is none, proposals gather for the next batch.
-    while let Ok(place) = calls.clone().acquire_owned().await {
+    while let Ok(permit) = calls.clone().acquire_owned().await {
         let first = match left_over.take() {
             Some(first) => first,
             None => match queue.recv().await {
@@ -133,8 +139,8 @@ async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Rec
             },
         };
         let (mut number, mut bytes) = (first.number, first.bytes);
-        let mut batch: Vec<Departing> = first.depart().into_iter().collect();
-        // On a slow link, nobody should wait long for the commands of others.
+        let mut batch: Vec<OutgoingCommands> = first.take_for_sending().into_iter().collect();
+        // Limit the batch by the speed of the link, so that a caller does not wait long for the commands of others.
         let bytes_max = peers.transport().call_size::<NodeConfig>(&id, &member).min(BATCH_BYTES_MAX);
         while number < BATCH_MAX && bytes < bytes_max {
             let Ok(next) = queue.try_recv() else { break };
@@ -144,40 +150,40 @@ async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Rec
                 break;
             }
             bytes = bytes.saturating_add(next.bytes);
-            batch.extend(next.depart());
+            batch.extend(next.take_for_sending());
         }
         let (peers, member) = (peers.clone(), member.clone());
         TokioRuntime::spawn(async move {
             deliver(&peers, id, &member, batch).await;
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-async fn deliver(peers: &Peers, id: NodeId, member: &Member, mut batch: Vec<Departing>) {
-    let Some(deadline) = batch.iter().map(|departing| departing.deadline).max() else { return };
+async fn deliver(peers: &Peers, id: NodeId, member: &Member, mut batch: Vec<OutgoingCommands>) {
+    let Some(deadline) = batch.iter().map(|outgoing| outgoing.deadline).max() else { return };
     let within = deadline.saturating_duration_since(Instant::now());
-    let numbers: Vec<usize> = batch.iter().map(|departing| departing.commands.len()).collect();
+    let numbers: Vec<usize> = batch.iter().map(|outgoing| outgoing.commands.len()).collect();
     let commands: Vec<LogCommand> =
-        batch.iter_mut().flat_map(|departing| std::mem::take(&mut departing.commands)).collect();
+        batch.iter_mut().flat_map(|outgoing| std::mem::take(&mut outgoing.commands)).collect();
     let requests = commands.iter().filter_map(|command| command.request.as_ref());
     let spans =
         requests.map(|request| debug_span!(parent: None, "forward", request = %request.id, leader = id));
     let _spans: Vec<Span> = spans.filter(|span| !span.is_disabled()).collect();
     let mut answered = peers.propose((id, member), commands, within).await.map(Vec::into_iter);
-    for (departing, number) in batch.into_iter().zip(numbers) {
+    for (outgoing, number) in batch.into_iter().zip(numbers) {
         let own =
             answered.as_mut().map(|answers| answers.take(number).collect()).map_err(|error| error.clone());
         // Ignore callers that gave up.
-        let _ = departing.reply.send(own);
+        let _ = outgoing.reply.send(own);
     }
 }
 
 impl QueuedForward {
     /// Takes the commands to send them. `None` if their caller has given up.
-    fn depart(self) -> Option<Departing> {
+    fn take_for_sending(self) -> Option<OutgoingCommands> {
         let Self { commands, deadline, reply, .. } = self;
-        Some(Departing { commands: commands.take()?, deadline, reply })
+        Some(OutgoingCommands { commands: commands.take()?, deadline, reply })
     }
 }
 
@@ -196,7 +202,7 @@ impl PendingCommands {
     }
 }
 
-/// Takes an offer back when its caller is dropped.
+/// Withdraws queued commands when the caller's future is dropped.
 struct ForwardGuard<'a>(&'a PendingCommands);
 
 impl Drop for ForwardGuard<'_> {
@@ -211,11 +217,11 @@ mod tests {
 
     #[test]
     fn commands_are_either_sent_or_given_up() {
-        let offer = PendingCommands::new(vec![LogCommand::new("a".into())]);
+        let pending = PendingCommands::new(vec![LogCommand::new("a".into())]);
         let (reply, _answer) = oneshot::channel();
-        let (commands, deadline) = (offer.clone(), Instant::now());
+        let (commands, deadline) = (pending.clone(), Instant::now());
         let waiting = QueuedForward { commands, number: 1, bytes: 1, deadline, reply };
-        drop(ForwardGuard(&offer));
-        assert!(waiting.depart().is_none());
+        drop(ForwardGuard(&pending));
+        assert!(waiting.take_for_sending().is_none());
     }
 }
