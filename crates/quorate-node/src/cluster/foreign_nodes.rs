@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::quorum::majority;
+
 use crate::api::error::StopReason;
 use crate::api::member::ClusterId;
 use crate::cluster::local_member::LocalMember;
@@ -87,7 +89,7 @@ impl ForeignNodes {
         let voters = self.local.state().members().membership.voter_ids().count();
         let others = if voters == 0 { self.seed_addrs.len() } else { voters };
         let foreign_nodes = self.at_members();
-        let (_, cluster) = foreign_nodes.first().filter(|_| foreign_nodes.len() > others / 2)?.clone();
+        let (_, cluster) = foreign_nodes.first().filter(|_| foreign_nodes.len() >= majority(others))?.clone();
         // The others may have continued without this node, or this node skips entries that they do not skip.
         let entries = self.local.identity().skipped_entries();
         Some(match entries.is_empty() {

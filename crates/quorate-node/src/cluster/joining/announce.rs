@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::async_runtime::WatchReceiver as _;
+use quorate_core::quorum::majority;
 use tokio::time::Instant;
 
 use crate::api::attributes::AttributesChange;
@@ -153,7 +154,7 @@ impl Joining {
                 join_all(new.map(async |(id, member)| (member.uid, self.greet(*id, member).await))).await;
             let is_done = answers.iter().all(|(_, has_answered)| *has_answered);
             greeted.extend(answers.into_iter().filter(|(_, has_answered)| *has_answered).map(|(uid, _)| uid));
-            if pause >= PAUSE_MAX && greeted.len() <= membership.nodes().count() / 2 {
+            if pause >= PAUSE_MAX && greeted.len() < majority(membership.nodes().count()) {
                 // The others may have moved while this node was down. They would call a member, but not a node that they have removed
                 // or replaced since. Such a node learns that only from a handshake at the addresses that it was started with.
                 let is_new =

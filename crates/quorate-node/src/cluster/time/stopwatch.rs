@@ -19,6 +19,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_core::quorum::majority;
+
 use crate::api::member::NodeId;
 use crate::storage::time_file::{Anchor, TimeRecord};
 use quorate_host::clock::ClockReading;
@@ -223,7 +225,7 @@ impl Readings {
         let voters = self.members.iter().filter(|(id, _)| self.voters.contains(id));
         let mut sorted: Vec<Duration> = voters.map(|(id, clocks)| value(*id, clocks)).collect();
         sorted.sort_unstable();
-        let majority = (self.voters.len() / 2 + 1).min(sorted.len());
+        let majority = majority(self.voters.len()).min(sorted.len());
         let at = |position: usize| sorted.get(position).copied().unwrap_or_default();
         (at(sorted.len() - majority), at(majority.saturating_sub(1)))
     }
