@@ -95,47 +95,92 @@
 //!   log was not opened in between.
 #![forbid(unsafe_code)]
 
+// Every item below is `cfg(unix)`, so that this is the only error on other systems.
+#[cfg(not(unix))]
+compile_error!(
+    "quorate-log builds only for Unix: it needs Unix file locks, positioned I/O and directory syncs. \
+     `quorate` and `quorate-v09` do build for Windows; use them with another log store."
+);
+
+#[cfg(unix)]
 mod batch;
+#[cfg(unix)]
 mod codec;
+#[cfg(unix)]
 mod disk;
+#[cfg(unix)]
 mod end;
+#[cfg(unix)]
 mod error;
+#[cfg(unix)]
 mod export;
+#[cfg(unix)]
 mod files;
+#[cfg(unix)]
 mod format;
+#[cfg(unix)]
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod golden;
+#[cfg(unix)]
 mod index;
+#[cfg(unix)]
 mod log;
+#[cfg(unix)]
 mod reclaim;
+#[cfg(unix)]
 mod recover;
+#[cfg(unix)]
 mod segment;
+#[cfg(unix)]
 pub mod shared;
+#[cfg(unix)]
 #[cfg(any(test, feature = "testing"))]
 pub mod sim_disk;
+#[cfg(unix)]
 mod snapshot;
+#[cfg(unix)]
 mod state;
+#[cfg(unix)]
 mod store;
+#[cfg(unix)]
 mod tail;
+#[cfg(unix)]
 mod tear;
+#[cfg(unix)]
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
 pub mod testing;
+#[cfg(unix)]
 mod vote;
+#[cfg(unix)]
 mod writer;
 
+#[cfg(unix)]
 pub use batch::EntryBatch;
+#[cfg(unix)]
 pub use codec::{Codec, Postcard};
+#[cfg(unix)]
 pub use disk::{DirectoryLock, DiskDirectory};
+#[cfg(unix)]
 pub use error::LogError;
+#[cfg(unix)]
 pub use export::{SnapshotExport, snapshot_head};
+#[cfg(unix)]
 pub use files::{Directory, LockFailure, StoredFile};
+#[cfg(unix)]
 pub use format::{FORMAT_FEATURES, FORMAT_VERSION};
+#[cfg(unix)]
 pub use log::{Log, LogBounds, Options};
+#[cfg(unix)]
 pub use recover::{Cut, OpenReport, Opened, open};
+#[cfg(unix)]
 pub use snapshot::{NewestSnapshot, SnapshotReader, SnapshotSizes, SnapshotStore, SnapshotWriter};
+#[cfg(unix)]
 pub use state::Completion;
+#[cfg(unix)]
 pub use store::{LogStore, LogStoreReader, READ_BATCH_BYTES};
+#[cfg(unix)]
 pub use vote::read_vote;
+#[cfg(unix)]
 pub use writer::{Writer, WriterThread};
