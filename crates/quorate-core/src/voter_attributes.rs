@@ -1,6 +1,6 @@
 //! What is expected of voters besides their votes: some hold no state, and some should rather lead than others.
 //!
-//! Votes do not depend on any of this. A **log-only voter** is a voter whose state machine is empty. It cannot bring a peer
+//! Votes do not depend on any of this. A **log-only voter** (witness) is a voter whose state machine is empty. It cannot bring a peer
 //! up to date with a snapshot, so it keeps its log entries until all voters with a state hold them. It leads only as a last
 //! resort, rejects proposals and reads, and hands leadership over as soon as another voter has caught up.
 //!
@@ -161,7 +161,11 @@ impl<L: RaftLeaderId> Replica<L> {
     pub fn purge_watermark(&mut self) -> Option<PurgeWatermark<L>> {
         self.leading()?;
         let memberships = [self.memberships.committed(), self.memberships.effective()];
-        // A successor may continue with the committed membership.
+        // The voters of both memberships count. Suppose that an uncommitted change removes a lagging voter, and the watermark ignored
+        // that voter. The log-only voter would purge what it lacks. If this leader then failed, a successor might continue with the
+        // committed membership, in which the lagging voter needs those entries.
+        //
+        // The watermark is a bare index that its receiver never lowers. So it covers only committed entries, which no leader replaces.
         let voters = memberships.iter().flat_map(|placed| {
             let membership = &placed.membership;
             membership.configs().iter().flatten().filter(|id| !self.attributes_of(id).log_only)
@@ -201,6 +205,15 @@ impl<L: RaftLeaderId> Replica<L> {
     }
 
     /// The end of the entries that this node may purge, as far as others are concerned.
+    ///
+    /// Other nodes may purge all that their snapshot covers, because they can send the snapshot instead. The snapshot of a log-only
+    /// voter has no state, so it purges only below the purge watermark. Suppose that 1 and 2 have a state, and 3 is log-only. While 2
+    /// is down, 1 and 3 commit entries, and 3 purges them. Then 1 loses its disk, and 2 returns. A majority is alive, but 3 refuses to
+    /// vote for the shorter log of 2, and cannot send it the entries either: one failed disk has lost committed writes. With the
+    /// watermark, 3 still has the entries. It wins the election, replicates them to 2, and transfers leadership.
+    ///
+    /// The price is that the log of 3 grows while 2 is down. The watermark is not stored: after a restart it is zero, which only delays
+    /// the next purge.
     pub(crate) fn purgeable_end(&self) -> u64 {
         if self.is_log_only() { self.watermark_end } else { u64::MAX }
     }

@@ -1,13 +1,25 @@
 //! The raw connection of a busy append stream: a connection of its own, with plain frames instead of HTTP/2.
 //!
-//! HTTP/2 passes each request and each response through tasks of its own. On a raw connection, the task that waits for the
-//! responses writes and reads the socket itself.
+//! # Why beside gRPC
 //!
-//! Each stream begins on HTTP/2, and stays open there. So it never waits for a raw connection, and works with peers that have none.
-//! After some responses it dials. Its requests change ways only while none is in flight, which keeps them in order. They
-//! return to HTTP/2 when the raw connection is idle or closed, so a raw connection needs no pings.
+//! HTTP/2 passes each request and each response through tasks of its own. Each pass wakes a task, perhaps on another thread, and every
+//! commit waits for these passes on both nodes. On a raw connection, the task that waits for the responses writes and reads the socket
+//! itself.
 //!
-//! A raw connection carries no errors: the listener closes it. The next stream begins on HTTP/2, and learns the reason there.
+//! All else stays with gRPC. Each stream begins on HTTP/2, and stays open there. So it never waits for a raw connection, and works with
+//! peers that have none. After some responses it dials. Its requests return to HTTP/2 when the raw connection is idle or closed, so
+//! that needs no pings. It carries no errors either: the listener closes it, and the next stream learns the reason on HTTP/2.
+//!
+//! # Order
+//!
+//! Responses have no request id: each belongs to the oldest request in the [`AppendWindow`]. Two connections have no common order.
+//! Suppose that request A is in flight on HTTP/2, and B overtakes it on the raw connection. The follower lacks the entries of A, and
+//! rejects B. The leader takes that for a conflict at A, although the logs match there.
+//!
+//! So requests switch connections only while none is in flight. Their source has one owner at a time. HTTP/2 takes a request and adds
+//! it to the window under the lock under which [`Requests::lend`] checks that the window is empty, so no request starts between the
+//! check and the switch. If a raw connection breaks with requests in flight, the whole stream fails: on HTTP/2, the next response would
+//! be taken for that of a lost request.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

@@ -389,6 +389,16 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             self.apply(&mut reader, name, position, &record, header.sequence)?;
             position = position.saturating_add(record.size());
         }
+        // The readable records end here, either at a torn tail or at damage. Both fail a checksum, but they need opposite treatment. A
+        // torn tail was never synced, so it was never acknowledged: it must be cut, or an ordinary power failure would keep the node
+        // from starting. Damage must not be cut. Suppose that nodes 1 and 2 commit entry 9 while 3 lags, and then a bit of that entry
+        // flips on 2. If 2 cut its log there, it would vote for 3, and 3 would overwrite a committed entry.
+        //
+        // Intact records after the bad one do not prove damage, because the sectors of one unsynced batch reach the disk in any order.
+        // So each record states up to which offset the log was durable when it was created, and an idle log writes a mark that covers
+        // its last batch. The tail is cut only if a crash explains it: no record, mark or copy of the mark says that it was durable,
+        // the file has not lost its end, and intact records follow only after a sector that was never written. Damage to the last batch
+        // before its mark reaches the disk can still pass for a torn tail.
         let tear = examine(&mut reader, position, header.file_len, marked, self.durable)?;
         let durable = self.durable.max(tear.durable).max(self.noted);
         if durable > reader.offset_of(position) {

@@ -324,6 +324,14 @@ impl<R> Sessions<R> {
     pub fn look_up(&mut self, index: u64, id: RequestId) -> Lookup<'_, R> {
         self.enforce_limits();
         let session = self.sessions.entry((id.client, id.session));
+        // A missing session is either new or removed, and clients do not register. Suppose that a request is applied at index 10, its
+        // response is lost, and its session is removed. If the retry passed for the first request of a new session, it would be applied
+        // twice. Every copy of a request has a log index above `id.after`, so here `after < 10 <= removed`, and the retry is rejected.
+        // Conversely, if `after >= removed`, an earlier copy would have been applied above `removed`, and its session would still be in
+        // the table. A new request with an old `after` is rejected too; see `Request::expired`.
+        //
+        // A lower number is a delayed copy: request 4 is proposed twice, the client gets the first response and sends request 5, and
+        // the second copy of 4 enters the log after that. Its response is gone, but its client no longer waits for it.
         match &session {
             Entry::Vacant(_) if id.after < self.removed => return Lookup::Expired,
             Entry::Occupied(latest) if id.number < latest.get().number => return Lookup::Expired,
@@ -462,6 +470,9 @@ impl Request<'_> {
 
     /// Handles the answer that the request was [expired](Lookup::Expired) at the log entry `index`. Returns whether the
     /// request can be proposed again, with a new id. If not, it is unknown whether it was applied.
+    ///
+    /// A new id is safe only if every earlier copy was answered. Otherwise the first copy may have been applied and its response lost,
+    /// and the second one expired because the session was removed. With a new id, the same command would be applied again.
     pub fn expired(&mut self, index: u64) -> bool {
         if !self.is_in_doubt {
             // There is no other copy, and this one was not applied.

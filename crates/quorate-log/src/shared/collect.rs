@@ -2,6 +2,18 @@
 //!
 //! The collector copies what the oldest segment still holds to the end, a part with each step. Then it purges that segment from the
 //! underlying log. The purge follows the copies, so the file goes only once they are durable.
+//!
+//! **Why copy.** The records of all groups are interleaved. An idle group may have one entry in the oldest segment, and never purge it.
+//! Without copies, that entry would keep its segment and all later ones, while the busy groups fill the disk.
+//!
+//! **Why oldest first**, even if a later segment has more garbage. A truncation, a purge or a removal is a record that cancels earlier
+//! records. Suppose that segment 1 has the description and the entries of a group, and segment 2 has its removal. If segment 2 went
+//! first, the next start would replay segment 1 and bring the group back. In log order, a record is never deleted before those that it
+//! cancels, so it need not be tracked or copied.
+//!
+//! **Why the purge follows the copies.** The index points to a copy as soon as it is staged, so the oldest segment looks unused while
+//! its copies are in memory only. If the file were deleted then, a power failure would lose acknowledged entries and votes. The purge
+//! is a later record of the same log, so recovery never sees it without the copies.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -240,6 +252,10 @@ impl<D: Directory> Collector<D> {
 
     /// Maximum bytes to copy now; zero unless the disk has space for the rest of the plan. Copies must never wait for space, because
     /// the votes would wait behind them.
+    ///
+    /// Records are written in order, and a segment is freed only after its last copy. Suppose that the disk fills up halfway through
+    /// the plan. The next copy waits for a new segment, and all later records wait behind it: the votes, and also the purges that would
+    /// free space. The log could then not free space by itself.
     fn copy_budget(&self) -> u64 {
         let sizes = self.plan.iter().map(|item| item.size);
         // A record that does not fit leaves the rest of its segment unused. Votes need some space too.
@@ -291,7 +307,9 @@ impl<D: Directory> Collector<D> {
             let before = state.end();
             others.iter().for_each(|item| copy_description(table, state, item));
             for (Item { key, index, place, .. }, entry) in entries.into_iter().zip(values) {
-                // The group may have been truncated, purged or removed since the plan was made.
+                // The group may have been truncated, purged or removed since the plan was made. Compare the position, not only the
+                // index: the plan names entry 7, a new leader truncates the group and appends another entry 7, and then the copy of the
+                // old entry would replace the acknowledged one. The table stays locked from this check until the copy is staged.
                 if let (Some(group), Some(index)) = (table.groups.get_mut(&key), index)
                     && group.place(index) == Some(place)
                 {
@@ -375,6 +393,9 @@ fn holds(table: &GroupTable, key: u64, segment: u64, newest: u64) -> bool {
 }
 
 /// Writes the description of a group or the note again, as it is now.
+///
+/// The old record is not copied, because the copy is replayed after all changes so far. If a group was described in term 3 and has
+/// since voted in term 5, the old description would restore the vote of term 3, and the replica could vote twice in term 5.
 fn copy_description(table: &mut GroupTable, state: &mut LogBuffer, item: &Item) {
     if let Some(group) = table.groups.get_mut(&item.key).filter(|group| group.home == item.place) {
         group.describe(state, item.key);
