@@ -1,4 +1,4 @@
-//! Many Raft groups on the same nodes, for applications that shard their data.
+//! Multi-Raft: many Raft groups on the same nodes, for applications that shard their data.
 //!
 //! A [`Fleet`] is a [`Node`] with any number of groups. Each group has its own state, log order, leader and members. All share the node's
 //! connections, certificates and log file, and one heartbeat for each pair of nodes. An idle group costs memory, and no time.
@@ -32,7 +32,7 @@
 //! }
 //! ```
 //!
-//! The node's own group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
+//! The main group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
 //! cluster. Commands and reads take only that of their group.
 
 mod backup;
@@ -92,7 +92,7 @@ use crate::node::untyped::UntypedNode;
 use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
 
-/// Indexes that a group skips when it continues the state of another one. That one may have gone on after the snapshot.
+/// Log indexes that a group skips when it starts from the snapshot of another group, which may have used further indexes since.
 const INDEX_GAP: u64 = 1_000_000_000;
 
 /// Maximum index of a snapshot from which a group starts.
@@ -102,6 +102,7 @@ const SEED_INDEX_MAX: u64 = 1 << 62;
 ///
 /// Cheap to clone. The node stops when its last handle is dropped, those of its groups included. A call may be dropped at any time; the
 /// change may then still take effect.
+#[doc(alias = "multi-raft")]
 pub struct Fleet<S> {
     client: Arc<FleetClient>,
     timeout: Duration,
@@ -165,7 +166,7 @@ impl<S: StateMachine> Fleet<S> {
         match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
             Ok(client) => {
                 let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
-                fleet.untyped().answer_members();
+                fleet.untyped().serve_queries();
                 fleet.untyped().watch_illness();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();
@@ -211,22 +212,23 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// [`GroupError::Exists`]; [`GroupError::Invalid`] if the placement has no voter, or names a node that is no member or is leaving.
     pub async fn create(&self, id: GroupId, placement: Placement) -> Result<Group<S>, GroupError> {
-        let mut patience = self.client.patience(self.timeout);
-        self.check(&placement, &patience).await?;
+        let mut budget = self.client.retry_budget(self.timeout);
+        self.check(&placement, &budget).await?;
         let change = CatalogCommand::Create { group: id, placement, seeded_on: None };
-        let revision = self.client.change(&change, &patience).await?;
-        self.client.until((id, revision), &mut patience, |_| Some(())).await;
+        let revision = self.client.change(&change, &budget).await?;
+        self.client.until((id, revision), &mut budget, |_| Some(())).await;
         Ok(self.group(id))
     }
 
     /// Creates a group with the state of a snapshot. It begins on this node, and this returns when it has moved to its placement.
     ///
-    /// A state that was in a group before is told that it is [restored](StateMachine::restored), and continues with greater indexes.
+    /// A state that was in a group before gets a call of [`restored`](StateMachine::restored), and continues with greater indexes.
     ///
     /// # Errors
     ///
-    /// As for [`create`](Self::create) and [`place`](Self::place), and [`GroupError::NoSpace`] if the state does not fit on this node. If this node fails before it has stored the state, or the call is
-    /// dropped, the group is left with [`HealthProblem::NoReplica`]: [abandon](Self::abandon) it, and create it again.
+    /// As for [`create`](Self::create) and [`place`](Self::place), and [`GroupError::NoSpace`] if the state does not fit on this node. If
+    /// this node fails before it has stored the state, or the call is dropped, the group is left with [`HealthProblem::NoReplica`]:
+    /// [abandon](Self::abandon) it, and create it again.
     pub async fn create_from(
         &self,
         id: GroupId,
@@ -236,8 +238,8 @@ impl<S: StateMachine> Fleet<S> {
         self.create_in_place_of(None, id, placement, snapshot).await
     }
 
-    /// As [`create_from`](Self::create_from). The group `old` is replaced only after the new one has passed all checks. It comes with
-    /// its nodes that were not asked for their logs.
+    /// As [`create_from`](Self::create_from). `old` is the group to replace, with those of its nodes whose logs the recovery did not
+    /// examine. It is replaced only after the new group has passed all checks.
     async fn create_in_place_of(
         &self,
         old: Option<(&GroupPlan, BTreeSet<NodeId>)>,
@@ -245,12 +247,12 @@ impl<S: StateMachine> Fleet<S> {
         placement: Placement,
         snapshot: GroupSnapshot,
     ) -> Result<Group<S>, GroupError> {
-        let (client, mut patience) = (&self.client, self.client.patience(self.timeout));
+        let (client, mut budget) = (&self.client, self.client.retry_budget(self.timeout));
         let (old, unasked) = old.unzip();
-        self.check(&placement, &patience).await?;
+        self.check(&placement, &budget).await?;
         let mut replaced = 0;
-        if let Some(seat) = old.and_then(|plan| plan.seat(client.setup.node)) {
-            let status = client.order(|caller| DriverRequest::GroupStatus(seat.since, caller)).await;
+        if let Some(replica_id) = old.and_then(|plan| plan.replica_id(client.setup.node)) {
+            let status = client.request(|caller| DriverRequest::GroupStatus(replica_id.since, caller)).await;
             replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
         }
         if !client.setup.log.has_space_for_snapshot(snapshot.state.len() as u64, replaced) {
@@ -268,13 +270,13 @@ impl<S: StateMachine> Fleet<S> {
                 CatalogCommand::Replace { group: id, generation, placement, seeded_on: node, unasked }
             }
         };
-        let since = client.change(&change, &patience).await?;
-        client.until((id, since), &mut patience, |_| Some(())).await.ok_or_else(|| patience.unknown(id))?;
+        let since = client.change(&change, &budget).await?;
+        client.until((id, since), &mut budget, |_| Some(())).await.ok_or_else(|| budget.unknown(id))?;
         let label = GroupPlan::new(since, placement, Some(node)).label(id, ReplicaId { node, since });
         let snapshots = client.setup.snapshots.clone();
         let stored = client.setup.host.blocking(move || {
-            let last = LogId::new(LeaderId { term: 0, node_id: label.seat }, index);
-            machine.begin(last, label.founders.clone());
+            let last = LogId::new(LeaderId { term: 0, node_id: label.replica_id }, index);
+            machine.begin(last, label.initial_members.clone());
             let bytes = machine.freeze()?.snapshot()?;
             snapshots.save(since, &bytes).map_err(|error| error.to_string())?;
             Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes.len() as u64) }))
@@ -285,12 +287,12 @@ impl<S: StateMachine> Fleet<S> {
             Err(cause) if old.is_some() => return Err(GroupError::Failed { group: id, cause }),
             Err(cause) => {
                 let removed =
-                    client.change(&CatalogCommand::Remove { group: id, generation: since }, &patience).await;
-                return Err(removed.map_or_else(|_| patience.unknown(id), |_| GroupError::Invalid { cause }));
+                    client.change(&CatalogCommand::Remove { group: id, generation: since }, &budget).await;
+                return Err(removed.map_or_else(|_| budget.unknown(id), |_| GroupError::Invalid { cause }));
             }
         };
-        client.orders.send(DriverRequest::Seed(seed)).await.map_err(|_| patience.unknown(id))?;
-        self.until_placed(id, since, &mut patience).await.map(|()| self.group(id))
+        client.requests.send(DriverRequest::Seed(seed)).await.map_err(|_| budget.unknown(id))?;
+        self.until_placed(id, since, &mut budget).await.map(|()| self.group(id))
     }
 
     /// Moves a group, or changes the roles of its nodes, while it serves. Returns when the group has its new members.
@@ -303,10 +305,10 @@ impl<S: StateMachine> Fleet<S> {
     /// After [`GroupError::Timeout`], the move goes on; call this again to wait for it. [`GroupError::OutcomeUnknown`] if another
     /// placement or a removal came in between.
     pub async fn place(&self, id: GroupId, placement: Placement) -> Result<(), GroupError> {
-        let mut patience = self.client.patience(self.timeout);
-        self.check(&placement, &patience).await?;
-        let revision = self.client.change(&CatalogCommand::Place { group: id, placement }, &patience).await?;
-        self.until_placed(id, revision, &mut patience).await
+        let mut budget = self.client.retry_budget(self.timeout);
+        self.check(&placement, &budget).await?;
+        let revision = self.client.change(&CatalogCommand::Place { group: id, placement }, &budget).await?;
+        self.until_placed(id, revision, &mut budget).await
     }
 
     /// Removes a group and its data. From then on, no node reads or changes it, and its id can be used for another group.
@@ -315,15 +317,15 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// [`GroupError::NoLeader`] if the group has no quorum; see [`abandon`](Self::abandon).
     pub async fn remove(&self, id: GroupId) -> Result<(), GroupError> {
-        let mut patience = self.client.patience(self.timeout);
-        let plan = self.client.fresh_plan(id, &patience).await?;
-        let sealed = self.client.call(id, plan.clone(), &LeaderCall::Seal, &mut patience).await;
+        let mut budget = self.client.retry_budget(self.timeout);
+        let plan = self.client.fresh_plan(id, &budget).await?;
+        let sealed = self.client.call(id, plan.clone(), &LeaderCall::Seal, &mut budget).await;
         // The leader removes a sealed group too, and may be gone before it has responded.
         let is_gone = || self.client.catalog.plan(id).is_none_or(|now| now.generation != plan.generation);
         if let Some(error) = sealed.err().filter(|_| !is_gone()) {
             return Err(error);
         }
-        self.drop_plan(id, &plan, &mut patience).await.map_err(|_| patience.unknown(id))
+        self.drop_plan(id, &plan, &mut budget).await.map_err(|_| budget.unknown(id))
     }
 
     /// Removes a group that has lost its quorum, without asking it.
@@ -335,9 +337,9 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// [`GroupError::NotFound`]; [`GroupError::Catalog`] if the cluster has no quorum.
     pub async fn abandon(&self, id: GroupId) -> Result<(), GroupError> {
-        let mut patience = self.client.patience(self.timeout);
-        let plan = self.client.fresh_plan(id, &patience).await?;
-        self.drop_plan(id, &plan, &mut patience).await
+        let mut budget = self.client.retry_budget(self.timeout);
+        let plan = self.client.fresh_plan(id, &budget).await?;
+        self.drop_plan(id, &plan, &mut budget).await
     }
 
     /// The groups of the cluster, in ascending order, as far as this node knows.
@@ -361,19 +363,19 @@ impl<S: StateMachine> Fleet<S> {
         Ok(copy.plans.groups.iter().map(|(id, plan)| (*id, plan.placement.clone())).collect())
     }
 
-    /// How the replicas on this node are, and which are ill. This takes a moment for each replica.
+    /// The status of the replicas on this node, with the unhealthy ones. The time for this grows with the number of replicas.
     ///
     /// # Errors
     ///
     /// [`GroupError::Stopped`].
     pub async fn status(&self) -> Result<FleetStatus, GroupError> {
-        self.client.order(DriverRequest::Status).await.ok_or_else(|| self.client.stopped())
+        self.client.request(DriverRequest::Status).await.ok_or_else(|| self.client.stopped())
     }
 
-    /// Hands all leaderships over, for up to an election timeout, and then stops the node.
+    /// Transfers all leaderships, for up to an election timeout, and then stops the node.
     pub async fn shutdown(&self) {
-        let mut patience = self.client.patience(self.client.setup.options.election_timeout_max);
-        while self.client.order(DriverRequest::Leave).await == Some(true) && patience.pause().await {}
+        let mut budget = self.client.retry_budget(self.client.setup.options.election_timeout_max);
+        while self.client.request(DriverRequest::Leave).await == Some(true) && budget.pause().await {}
         self.node().shutdown().await;
         self.stopped().await;
     }
@@ -406,15 +408,15 @@ impl<S: StateMachine> Fleet<S> {
 
     /// Brings this node's copy of the catalog up to date.
     async fn read_catalog(&self) -> Result<(), GroupError> {
-        self.client.refresh(&self.client.patience(self.timeout)).await
+        self.client.refresh(&self.client.retry_budget(self.timeout)).await
     }
 
-    async fn check(&self, placement: &Placement, patience: &RetryBudget) -> Result<(), GroupError> {
-        if let Some(cause) = placement.condition() {
+    async fn check(&self, placement: &Placement, budget: &RetryBudget) -> Result<(), GroupError> {
+        if let Some(cause) = placement.validation_error() {
             return Err(GroupError::Invalid { cause });
         }
         // A node that lags could otherwise place a group on a member that is removed already.
-        self.client.refresh(patience).await?;
+        self.client.refresh(budget).await?;
         self.untyped().confirm_catalog().await;
         let members = self.inner().local.state().members();
         let Some(node) = placement.nodes().find(|node| members.membership.get_node(node).is_none()) else {
@@ -447,16 +449,16 @@ impl<S: StateMachine> Fleet<S> {
         &self,
         id: GroupId,
         revision: u64,
-        patience: &mut RetryBudget,
+        budget: &mut RetryBudget,
     ) -> Result<(), GroupError> {
-        let ended = self.client.until((id, revision), patience, |plan| match plan {
+        let ended = self.client.until((id, revision), budget, |plan| match plan {
             Some(plan) if plan.revision == revision => (!plan.is_moving).then_some(true),
             _ => Some(false),
         });
         match ended.await {
             Some(true) => Ok(()),
-            Some(false) => Err(patience.unknown(id)),
-            None => Err(patience.timeout(id)),
+            Some(false) => Err(budget.unknown(id)),
+            None => Err(budget.timeout(id)),
         }
     }
 
@@ -464,11 +466,11 @@ impl<S: StateMachine> Fleet<S> {
         &self,
         id: GroupId,
         plan: &GroupPlan,
-        patience: &mut RetryBudget,
+        budget: &mut RetryBudget,
     ) -> Result<(), GroupError> {
         let change = CatalogCommand::Remove { group: id, generation: plan.generation };
-        let revision = self.client.change(&change, patience).await?;
-        self.client.until((id, revision), patience, |_| Some(())).await;
+        let revision = self.client.change(&change, budget).await?;
+        self.client.until((id, revision), budget, |_| Some(())).await;
         Ok(())
     }
 }

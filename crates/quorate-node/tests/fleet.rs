@@ -8,7 +8,7 @@ use quorate_node::fleet::{Fleet, GroupError, GroupSnapshot, HealthProblem, Limit
 use quorate_node::testing::World;
 
 use crate::common::fleet::{
-    Lines, eventually, fails, fleets, fleets_with, hasty, ill, lines, no_replica, replica, start, write,
+    Lines, eventually, fails, fleets, fleets_with, hasty, lines, no_replica, replica, start, unhealthy, write,
 };
 use crate::common::{Place, numbered, until, within, world};
 
@@ -245,7 +245,7 @@ async fn the_preferred_voter_leads_whenever_it_runs() {
     write(&three, 1, "a").await;
     let leader = replica(&one, 1, |status| matches!(status.leader, Some(1 | 3))).await.leader;
     let leader = if leader == Some(1) { &one } else { &three };
-    ill(leader, 1, |illness| *illness == HealthProblem::MemberAway { node: 2 }).await;
+    unhealthy(leader, 1, |problem| *problem == HealthProblem::MemberAway { node: 2 }).await;
     let term = one.group(1).status().await.unwrap().term;
     World::pass(Duration::from_secs(2)).await;
     assert_eq!(one.group(1).status().await.unwrap().term, term, "no hand-over to a node that is down");

@@ -1,4 +1,4 @@
-//! Backups of groups while data moves or groups are ill, and what a recovery keeps.
+//! Backups of groups while data moves or groups are unhealthy, and what a recovery keeps.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use quorate_node::testing::World;
 use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
 use tokio::time::Instant;
 
-use crate::common::fleet::{Lines, fleets, fleets_with, hasty, ill, lines, replica, start, write};
+use crate::common::fleet::{Lines, fleets, fleets_with, hasty, lines, replica, start, unhealthy, write};
 use crate::common::{Place, repeat, world};
 
 async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: &[NodeId]) {
@@ -88,7 +88,7 @@ async fn a_group_that_is_created_from_a_state_during_the_backup_is_awaited() {
     world::machine().set_sync_time(place.dir(1).join("groups"), Duration::from_millis(300));
     let state = GroupSnapshot::of(&Lines(vec!["moved".to_owned()])).unwrap();
     let backup = async {
-        ill(&fleet, 2, |illness| *illness == HealthProblem::NoReplica).await;
+        unhealthy(&fleet, 2, |problem| *problem == HealthProblem::NoReplica).await;
         fleet.backup_to(place.path("backup")).await.unwrap();
     };
     tokio::join!(fleet.create_from(2, Placement::voters([1]), state), backup).0.unwrap();
@@ -246,7 +246,7 @@ async fn a_failed_replica_is_recovered_only_without_a_quorum_that_could_restart(
     for group in [1, 2] {
         hasty(&a).group(group).propose("panic".to_owned()).await.unwrap_err();
     }
-    ill(&b, 2, |illness| matches!(illness, HealthProblem::Failed { .. })).await;
+    unhealthy(&b, 2, |problem| matches!(problem, HealthProblem::Failed { .. })).await;
     c.abort().await;
     assert_eq!(a.recover(place.path("early")).await.unwrap(), Default::default());
     remove_lost(&a, &[3]).await;
@@ -440,7 +440,7 @@ async fn a_failed_read_fails_a_recovery_instead_of_giving_the_survivor_up() {
     }
     World::pass(Duration::from_secs(1)).await;
     hasty(&a).group(7).propose("panic".to_owned()).await.unwrap_err();
-    ill(&a, 7, |illness| matches!(illness, HealthProblem::Failed { .. })).await;
+    unhealthy(&a, 7, |problem| matches!(problem, HealthProblem::Failed { .. })).await;
     c.abort().await;
     remove_lost(&a, &[3]).await;
     let disk = world::machine().disk(place.dir(1));

@@ -112,8 +112,8 @@ async fn a_lost_entry_of_any_size_that_the_snapshot_covers_stops_no_group() {
         flip(&place, records(&place).iter().find(|record| holds(record, "line 0")).unwrap(), IN_HEADER);
         let one = start(with(place.builder(1))).await;
         World::pass(Duration::from_secs(3)).await;
-        let ill = one.status().await.unwrap().ill_count;
-        stopping.extend((ill > 0).then_some((written[0].len(), ill)));
+        let unhealthy = one.status().await.unwrap().ill_count;
+        stopping.extend((unhealthy > 0).then_some((written[0].len(), unhealthy)));
         one.shutdown().await;
     }
     assert_eq!(stopping, [], "length of the command, and stopped groups");
@@ -142,8 +142,8 @@ async fn a_group_that_is_created_after_a_salvage_runs() {
         World::pass(Duration::from_secs(10)).await;
         assert_eq!(lines(&one, 1).await, ["a", "b"]);
         if hasty(&one).group(2).propose("c".to_owned()).await.is_err() {
-            let illness = one.group(2).status().await.map(|status| status.illness);
-            failed.push(format!("{wait_ms} ms: create gives {created:?}, then {illness:?}"));
+            let problem = one.group(2).status().await.map(|status| status.illness);
+            failed.push(format!("{wait_ms} ms: create gives {created:?}, then {problem:?}"));
         }
         for fleet in [one, two, three] {
             fleet.shutdown().await;

@@ -4,7 +4,7 @@ use futures_util::StreamExt as _;
 use quorate_host::fs;
 use quorate_node::fleet::{HealthProblem, Limits, Placement};
 
-use crate::common::fleet::{fleets, fleets_with, ill, lines, start, write};
+use crate::common::fleet::{fleets, fleets_with, lines, start, unhealthy, write};
 use crate::common::recovery::{
     crash_with_uncommitted_entries, create, node_2_is_ahead, pass, recover_node, rejoin, remove_lost, rot,
     rot_snapshots, write_survivors,
@@ -33,7 +33,7 @@ async fn entries_behind_a_damaged_snapshot_continue_the_state_of_another_survivo
     };
     assert!(files.iter().any(|file| file.name().ends_with(".seg") && in_log(&file.path)));
     let (one, _two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    ill(&one, 7, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
+    unhealthy(&one, 7, |problem| matches!(problem, HealthProblem::Damaged { .. })).await;
     remove_lost(&one, 3).await;
     pass(5).await;
     let recovered = one.recover(place.path("survivors")).await.unwrap();
@@ -58,7 +58,7 @@ async fn a_recovery_does_not_prefer_uncommitted_entries_to_acknowledged_ones() {
     two.shutdown().await;
     rot(&place, 2, "groups", "rotten");
     let (one, two) = tokio::join!(start(place.builder(1)), start(place.builder(2)));
-    ill(&two, 7, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
+    unhealthy(&two, 7, |problem| matches!(problem, HealthProblem::Damaged { .. })).await;
     remove_lost(&one, 3).await;
     pass(5).await;
     let recovered = one.recover(place.path("survivors")).await.unwrap();
@@ -191,9 +191,9 @@ async fn a_recovery_names_a_group_whose_survivor_has_lost_all_its_records() {
     assert!(count > 0, "not reached");
     let two = rejoin(&place, &recovered, 0).await;
     pass(10).await;
-    let ill = two.status().await.unwrap().ill;
+    let unhealthy = two.status().await.unwrap().ill;
     let restored = one.recover(place.path("survivors")).await.unwrap();
-    assert!(restored.truncated.contains(&7), "{restored:?} {:?} {ill:?}", lines(&one, 7).await);
+    assert!(restored.truncated.contains(&7), "{restored:?} {:?} {unhealthy:?}", lines(&one, 7).await);
 }
 
 #[tokio::test(crate = "world")]

@@ -8,7 +8,7 @@ use quorate_node::testing::World;
 use quorate_node::{Builder, NodeId};
 
 use crate::common::fleet::{
-    Lines, eventually, fails, fleets, fleets_with, hasty, ill, lines, no_replica, replica, start, write,
+    Lines, eventually, fails, fleets, fleets_with, hasty, lines, no_replica, replica, start, unhealthy, write,
 };
 use crate::common::{Place, world};
 
@@ -61,7 +61,7 @@ async fn a_group_whose_followers_are_full_can_still_be_emptied_moved_and_removed
     let propose = async || one.group(1).propose("b".to_owned()).await;
     let refused = eventually(propose, Result::is_err).await;
     assert_eq!(refused, Err(GroupError::NoSpace { group: 1 }));
-    ill(one, 1, |illness| matches!(illness, HealthProblem::NoSpace { node: 2 | 3 })).await;
+    unhealthy(one, 1, |problem| matches!(problem, HealthProblem::NoSpace { node: 2 | 3 })).await;
     fails!(one.group(4).propose("b".to_owned()), GroupError::NoSpace { group: 4 });
 
     assert_eq!(write(one, 1, "clear").await, 0);
@@ -82,7 +82,7 @@ async fn a_snapshot_that_does_not_fit_harms_only_its_group() {
         one.create_from(2, Placement::voters([1]), large(megabytes)).await.unwrap();
 
         fails!(hasty(&one).place(2, Placement::voters([1, 2])), GroupError::Timeout { .. });
-        ill(&one, 2, |illness| *illness == HealthProblem::NoSpace { node: 2 }).await;
+        unhealthy(&one, 2, |problem| *problem == HealthProblem::NoSpace { node: 2 }).await;
         assert_eq!(write(&two, 1, "a").await, 1);
         assert_eq!(write(&one, 2, "a").await, megabytes + 1);
         one.place(2, Placement::voters([1])).await.unwrap();
@@ -263,10 +263,12 @@ async fn a_damaged_entry_never_stops_the_collection_of_the_log() {
         if !is_damaged {
             // The entry has survived the failed reads, so the next start gets as far as the command that panics.
             one.shutdown().await;
-            ill(&start(place.builder(1)).await, 1, |illness| matches!(illness, HealthProblem::Failed { .. }))
-                .await;
+            unhealthy(&start(place.builder(1)).await, 1, |problem| {
+                matches!(problem, HealthProblem::Failed { .. })
+            })
+            .await;
         } else if has_stopped {
-            ill(&one, 1, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
+            unhealthy(&one, 1, |problem| matches!(problem, HealthProblem::Damaged { .. })).await;
         } else {
             one.shutdown().await;
             assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["rarely read"]);

@@ -11,7 +11,7 @@ use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, Node, NodeId, StartError};
 
 use crate::common::fleet::{
-    Lines, eventually, fails, fleets, fleets_with, hasty, ill, lines, no_replica, replica, start, write,
+    Lines, eventually, fails, fleets, fleets_with, hasty, lines, no_replica, replica, start, unhealthy, write,
 };
 use crate::common::{Place, Words, numbered, within, world};
 
@@ -116,7 +116,7 @@ async fn a_group_without_a_quorum_says_so_and_is_recovered_from_a_survivor() {
     let hasty_group = hasty(&one).group(1);
     let error = fails!(hasty_group.propose("open".to_owned()), GroupError::OutcomeUnknown { group: 1, .. });
     assert!(error.may_have_effect());
-    ill(&one, 1, |illness| matches!(illness, HealthProblem::NoLeader)).await;
+    unhealthy(&one, 1, |problem| matches!(problem, HealthProblem::NoLeader)).await;
     assert_eq!(one.status().await.unwrap().without_leader, 1);
     for (fleet, group) in [(&one, 1), (&two, 1), (&two, 2)] {
         let error = fails!(hasty(fleet).group(group).propose("lost".to_owned()), GroupError::NoLeader { .. });

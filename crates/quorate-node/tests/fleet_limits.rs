@@ -8,7 +8,8 @@ use quorate_node::{StartError, StateMachine, Time};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::common::fleet::{
-    BLOCKED, GATE, Lines, eventually, fails, fleets, fleets_with, hasty, ill, lines, replica, start, write,
+    BLOCKED, GATE, Lines, eventually, fails, fleets, fleets_with, hasty, lines, replica, start, unhealthy,
+    write,
 };
 use crate::common::{DEADLINE, Place, within, world};
 
@@ -40,7 +41,7 @@ async fn a_group_that_blocks_in_apply_delays_no_other() {
         write(&fleet, group, "a").await;
         assert_eq!(lines(&fleet, group).await, ["a"]);
     }
-    ill(&fleet, 1, |illness| matches!(illness, HealthProblem::ApplyLags { .. })).await;
+    unhealthy(&fleet, 1, |problem| matches!(problem, HealthProblem::ApplyLags { .. })).await;
     assert!(!blocked.is_finished());
 
     drop(gate);
@@ -59,8 +60,8 @@ async fn a_panic_in_apply_ends_one_group() {
     }
     let error = fails!(hasty(&one).group(1).propose("panic".to_owned()), _);
     assert!(error.may_have_effect(), "the command is in the log: {error:?}");
-    let has_panicked = |illness: &HealthProblem| illness.to_string().contains("asked to panic");
-    ill(&one, 1, has_panicked).await;
+    let has_panicked = |problem: &HealthProblem| problem.to_string().contains("asked to panic");
+    unhealthy(&one, 1, has_panicked).await;
     fails!(hasty(&one).group(1).read(|_| ()), GroupError::Failed { group: 1, .. });
     fails!(one.group(1).read_stale(|_| ()), GroupError::Failed { group: 1, .. });
     fails!(one.group(1).snapshot_stale(), GroupError::Failed { group: 1, .. });
@@ -68,7 +69,7 @@ async fn a_panic_in_apply_ends_one_group() {
 
     one.shutdown().await;
     let one = start(place.builder(1)).await;
-    ill(&one, 1, has_panicked).await;
+    unhealthy(&one, 1, has_panicked).await;
     assert_eq!(lines(&one, 2).await, ["a", "b"]);
     one.abandon(1).await.unwrap();
     one.create(1, Placement::voters([1, 2])).await.unwrap();
@@ -83,7 +84,7 @@ async fn a_panic_of_a_reader_or_of_a_new_state_ends_no_other_group() {
     let fleet = Fleet::start(place.builder(1).bootstrap(), new_state).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
     _ = hasty(&fleet).create(13, Placement::voters([1])).await;
-    ill(&fleet, 13, |illness| matches!(illness, HealthProblem::Failed { .. })).await;
+    unhealthy(&fleet, 13, |problem| matches!(problem, HealthProblem::Failed { .. })).await;
     let reader = tokio::spawn(async move { group.read::<()>(|_| panic!("asked to panic")).await });
     assert!(reader.await.unwrap_err().is_panic());
     assert_eq!(write(&fleet, 1, "a").await, 1);
@@ -104,7 +105,7 @@ async fn a_group_over_its_quota_takes_only_commands_that_free_space() {
         eventually(async || two.group(1).propose(long.clone()).await, Result::is_err).await.unwrap_err();
     assert!(matches!(full, GroupError::OverQuota { group: 1, max: 20_000, .. }), "{full:?}");
     assert!(!full.may_have_effect());
-    ill(&one, 1, |illness| matches!(illness, HealthProblem::OverQuota)).await;
+    unhealthy(&one, 1, |problem| matches!(problem, HealthProblem::OverQuota)).await;
     assert!((19..=45).contains(&lines(&one, 1).await.len()));
 
     // A small state stays within its quota, however much is written.

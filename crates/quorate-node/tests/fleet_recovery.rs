@@ -7,7 +7,7 @@ use quorate_host::fs;
 use quorate_node::fleet::{self, Fleet, GroupError, HealthProblem, Placement};
 use quorate_node::testing::World;
 
-use crate::common::fleet::{Lines, fleets, hasty, ill, lines, replica, start, write};
+use crate::common::fleet::{Lines, fleets, hasty, lines, replica, start, unhealthy, write};
 use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
 use crate::common::recovery::{
     blocking, crash_with_uncommitted_entries, create, node_2_is_ahead, pass, recover_node, rejoin,
@@ -84,7 +84,7 @@ async fn a_restore_does_not_overwrite_a_damaged_survivor() {
     one.shutdown().await;
     rot(&place, 1, "groups", "unreadable");
     let one = start(place.builder(1)).await;
-    ill(&one, 7, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
+    unhealthy(&one, 7, |problem| matches!(problem, HealthProblem::Damaged { .. })).await;
     pass(10).await;
     let restored = one.with_timeout(Duration::from_secs(5)).restore(place.path("backup")).await;
     one.recover(place.path("survivors")).await.unwrap();
@@ -292,13 +292,13 @@ async fn a_group_stays_in_the_catalog_while_it_is_recovered() {
     three.abort().await;
     remove_lost(&one, 3).await;
     world::slow_down();
-    let unlisted = async {
+    let removed = async {
         while two.groups() == [7] {
             tick().await;
         }
     };
     tokio::select! {
-        () = unlisted => panic!("a crash now would leave a cluster that does not miss the group"),
+        () = removed => panic!("a crash now would leave a cluster that does not miss the group"),
         recovered = one.recover(place.path("survivors")) => assert_eq!(recovered.unwrap().created, 1),
     }
     assert_eq!(lines(&one, 7).await, ["first"]);

@@ -8,7 +8,7 @@ use quorate_node::Builder;
 use quorate_node::fleet::{Fleet, HealthProblem, Limits, Placement};
 use quorate_node::testing::World;
 
-use crate::common::fleet::{Lines, fleets_with, ill, lines, replica, start, write};
+use crate::common::fleet::{Lines, fleets_with, lines, replica, start, unhealthy, write};
 use crate::common::{Place, world};
 
 const LINES: [&str; 6] = ["line 0", "line 1", "line 2", "line 3", "line 4", "line 5"];
@@ -98,7 +98,7 @@ async fn a_recovery_gets_the_snapshot_and_the_entries_up_to_the_next_hole() {
         let place = stopped_node(100).await;
         lost.iter().for_each(|line| damage(&place, line, 0));
         let one = start(builder(&place)).await;
-        ill(&one, 1, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
+        unhealthy(&one, 1, |problem| matches!(problem, HealthProblem::Damaged { .. })).await;
         assert!(find(&place, ".seg", LINES[5]).is_some());
         assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
         assert_eq!(lines(&one, 1).await, kept);
@@ -119,7 +119,7 @@ async fn a_missing_folder_is_refused_until_it_is_declared_lost() {
     fs::rename(&folder, &away).unwrap();
     fs::remove_file(place.dir(1).join("fleet")).unwrap();
     let one = start(builder(&place)).await;
-    ill(&one, 1, |illness| matches!(illness, HealthProblem::Damaged { .. })).await;
+    unhealthy(&one, 1, |problem| matches!(problem, HealthProblem::Damaged { .. })).await;
     one.shutdown().await;
     fs::remove_dir_all(&folder).unwrap();
     fs::rename(&away, &folder).unwrap();

@@ -81,8 +81,8 @@ async fn a_replica_that_cannot_be_saved_is_kept_over_a_restart_and_holds_no_othe
     let one = recovered_without_node_2(&place).await;
     let builder = || place.builder(2).join_as_learner(place.addr(1));
     // Without its state machine, no state can be built.
-    let unfit = |group| if group == 8 { panic!("no state") } else { Lines::default() };
-    let two = within(Fleet::start(builder(), unfit)).await.unwrap();
+    let panicking = |group| if group == 8 { panic!("no state") } else { Lines::default() };
+    let two = within(Fleet::start(builder(), panicking)).await.unwrap();
     until_alarm(&two, "cannot save all its copies", true).await;
     assert_saved(&place, 2, "not on node 1");
     assert_eq!(two.status().await.unwrap().replicas, 1);

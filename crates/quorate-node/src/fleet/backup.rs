@@ -1,4 +1,8 @@
-//! Writes the states of groups to a [file](crate::storage::group_backup_file): all of them for a backup, or those without a quorum for a recovery.
+//! Writes the states of groups to a [file](crate::storage::group_backup_file): all of them for a backup, or those without a quorum for a
+//! recovery.
+//!
+//! A background task encodes the records, and the caller reads them as a stream of bytes. [`ordered_reads`] supplies the states of a
+//! backup, and `recovery/survivors.rs` those of a recovery. [`restore`] creates groups from either file.
 
 pub(crate) mod ordered_reads;
 pub(crate) mod restore;
@@ -141,7 +145,7 @@ impl Fleet<()> {
     }
 
     /// The first record of a file. Brings this node's catalog up to date.
-    pub(crate) async fn file_head(&self, is_stale: bool) -> Result<BackupHeader, BackupError> {
+    pub(crate) async fn file_header(&self, is_stale: bool) -> Result<BackupHeader, BackupError> {
         let ((), index) = self.node().read_at(|()| ()).await?;
         let cluster_id = self.node().cluster_id().ok_or(ReadError::Uninitialized)?;
         let members = self.inner().local.state().members();
@@ -155,7 +159,7 @@ impl Fleet<()> {
         saving: Saving,
         counts: BackupCompletion,
     ) -> Result<BoxStream<'static, Bytes>, BackupError> {
-        let head = self.file_head(saving == Saving::Survivors).await?;
+        let head = self.file_header(saving == Saving::Survivors).await?;
         let (fleet, (mut writer, bytes)) = (self.clone(), BackupWriter::new());
         self.inner().local.lifecycle().spawn(async move {
             let last =

@@ -1,4 +1,8 @@
-//! The catalog: which groups exist, and where they should be. It is the state of the node's own group.
+//! The catalog: which groups exist, and where they should be. It is the state of the main group.
+//!
+//! It has a [`GroupPlan`] for each group. The driver of each node creates and deletes its replicas to match (`driver/reconcile.rs`), and
+//! the leader of each group changes its membership to match (`replica/moves.rs`). Commands and snapshots are JSON, so the names of their
+//! fields are part of the stored format.
 //!
 //! Nodes create and delete replicas only as the catalog says, and never because of a message. So a late message cannot bring a deleted
 //! replica back without its vote.
@@ -25,7 +29,8 @@ use crate::state::state_machine::{Snapshot, StateMachine};
 /// Maximum groups in a cluster. Each node holds the plans of all.
 pub(crate) const GROUPS_MAX: usize = 1_000_000;
 
-/// The newest version of the catalog. Version 2 adds [`CatalogCommand::Renew`] and [`CatalogCommand::Replace`], and is written only after the first of these.
+/// The newest version of the catalog. Version 2 adds [`CatalogCommand::Renew`] and [`CatalogCommand::Replace`], and is written only after
+/// the first of these.
 pub(crate) const VERSION: u32 = 2;
 
 /// The first line of a snapshot of the catalog, in versions 1 and 2.
@@ -44,15 +49,15 @@ pub(crate) struct CatalogView {
     pub(crate) driver: Option<Waker>,
 }
 
-/// What is replicated.
+/// The replicated part of the catalog.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Plans {
     /// The log index of the last change.
     pub(crate) revision: u64,
-    /// The index at which the catalog was restored or recovered. Older seats may have had a replica that is lost.
+    /// The index at which the catalog was restored or recovered. A replica with an older id may have existed before, and be lost.
     pub(crate) restored: u64,
     pub(crate) groups: BTreeMap<GroupId, Arc<GroupPlan>>,
-    /// Whether a change of version 2 was applied. The head of a snapshot tells it.
+    /// Whether a change of version 2 was applied. The header of a snapshot tells it.
     #[serde(skip)]
     pub(crate) is_version_2: bool,
 }
@@ -67,9 +72,12 @@ pub(crate) struct GroupPlan {
     pub(crate) placement: Placement,
     /// The replicas of the placement. During a move, also those that the group may still count on. If a node has several, the
     /// last one is that of the placement.
-    pub(crate) seats: Vec<ReplicaId>,
-    pub(crate) founders: GroupMembership,
-    /// Whether the only founder gets its first state from the caller.
+    #[serde(rename = "seats")]
+    pub(crate) replica_ids: Vec<ReplicaId>,
+    /// The membership before the first log entry.
+    #[serde(rename = "founders")]
+    pub(crate) initial_members: GroupMembership,
+    /// Whether the group starts from a snapshot (its seed), which the caller of `create_from` gives to the only initial voter.
     pub(crate) is_seeded: bool,
     pub(crate) is_moving: bool,
     /// See [`Self::before_move`]. Snapshots do not store it.
@@ -101,7 +109,7 @@ pub(crate) enum CatalogCommand {
         group: GroupId,
         generation: u64,
     },
-    /// The replica of this seat is damaged. The group moves to a new seat on the same node.
+    /// This replica is damaged. The group moves to a replica with a new id on the same node.
     Renew {
         group: GroupId,
         node: NodeId,
@@ -173,8 +181,9 @@ impl Plans {
                 let plan = self.plan_mut(group)?;
                 if plan.revision == revision {
                     (plan.is_moving, plan.before_move) = (false, None);
-                    let placed: Vec<_> = plan.placement.nodes().filter_map(|node| plan.seat(node)).collect();
-                    plan.seats.retain(|seat| placed.contains(seat));
+                    let placed: Vec<_> =
+                        plan.placement.nodes().filter_map(|node| plan.replica_id(node)).collect();
+                    plan.replica_ids.retain(|replica_id| placed.contains(replica_id));
                 }
                 Ok(plan.revision)
             }
@@ -189,7 +198,7 @@ impl Plans {
                 let plan = self.plan_mut(group)?;
                 if plan.is_placed(ReplicaId { node, since }) {
                     plan.revise(index);
-                    plan.seats.push(ReplicaId { node, since: index });
+                    plan.replica_ids.push(ReplicaId { node, since: index });
                 }
                 Ok(plan.revision)
             }
@@ -209,15 +218,15 @@ impl Plans {
 impl GroupPlan {
     pub(crate) fn new(index: u64, placement: Placement, seeded_on: Option<NodeId>) -> Self {
         let first = seeded_on.map_or_else(|| placement.clone(), |node| Placement::voters([node]));
-        let seats =
+        let replica_ids =
             |nodes: &BTreeSet<NodeId>| nodes.iter().map(|&node| ReplicaId { node, since: index }).collect();
         let mut plan = Self {
             generation: index,
             revision: index,
-            seats: first.nodes().map(|node| ReplicaId { node, since: index }).collect(),
-            founders: GroupMembership {
-                voters: vec![seats(&first.voters)],
-                learners: seats(&first.learners),
+            replica_ids: first.nodes().map(|node| ReplicaId { node, since: index }).collect(),
+            initial_members: GroupMembership {
+                voters: vec![replica_ids(&first.voters)],
+                learners: replica_ids(&first.learners),
                 plan: index,
             },
             placement: first,
@@ -235,8 +244,8 @@ impl GroupPlan {
     fn place(&mut self, index: u64, placement: Placement) {
         self.revise(index);
         for node in placement.nodes() {
-            if self.seat(node).is_none() {
-                self.seats.push(ReplicaId { node, since: index });
+            if self.replica_id(node).is_none() {
+                self.replica_ids.push(ReplicaId { node, since: index });
             }
         }
         self.placement = placement;
@@ -245,8 +254,10 @@ impl GroupPlan {
     /// Starts a move, or changes the one in progress.
     fn revise(&mut self, index: u64) {
         if !self.is_moving {
-            let (voters, learners) =
-                (vec![self.seats_of(&self.placement.voters)], self.seats_of(&self.placement.learners));
+            let (voters, learners) = (
+                vec![self.replica_ids_of(&self.placement.voters)],
+                self.replica_ids_of(&self.placement.learners),
+            );
             self.before_move = Some(Box::new(GroupMembership { voters, learners, plan: self.revision }));
         }
         (self.revision, self.is_moving) = (index, true);
@@ -255,29 +266,35 @@ impl GroupPlan {
     /// The members before the move in progress. If the move began before this node's snapshot, it knows only the initial ones.
     /// So nodes may differ in this value, and applying a change must not depend on it.
     pub(crate) fn before_move(&self) -> Option<&GroupMembership> {
-        self.is_moving.then(|| self.before_move.as_deref().unwrap_or(&self.founders))
+        self.is_moving.then(|| self.before_move.as_deref().unwrap_or(&self.initial_members))
     }
 
-    pub(crate) fn seat(&self, node: NodeId) -> Option<ReplicaId> {
-        self.seats.iter().rfind(|seat| seat.node == node).copied()
+    pub(crate) fn replica_id(&self, node: NodeId) -> Option<ReplicaId> {
+        self.replica_ids.iter().rfind(|replica_id| replica_id.node == node).copied()
     }
 
-    /// Whether a seat belongs to the placement, and is not one that the group is leaving.
-    pub(crate) fn is_placed(&self, seat: ReplicaId) -> bool {
-        self.seat(seat.node) == Some(seat) && self.placement.nodes().any(|node| node == seat.node)
+    /// Whether a replica belongs to the placement, and is not one that the group is leaving.
+    pub(crate) fn is_placed(&self, replica_id: ReplicaId) -> bool {
+        self.replica_id(replica_id.node) == Some(replica_id)
+            && self.placement.nodes().any(|node| node == replica_id.node)
     }
 
-    pub(crate) fn seats_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ReplicaId> {
-        nodes.iter().filter_map(|&node| self.seat(node)).collect()
+    pub(crate) fn replica_ids_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ReplicaId> {
+        nodes.iter().filter_map(|&node| self.replica_id(node)).collect()
     }
 
-    pub(crate) fn label(&self, group: GroupId, seat: ReplicaId) -> Label {
-        Label { group, generation: self.generation, seat, founders: self.founders.clone() }
+    pub(crate) fn label(&self, group: GroupId, replica_id: ReplicaId) -> Label {
+        Label {
+            group,
+            generation: self.generation,
+            replica_id,
+            initial_members: self.initial_members.clone(),
+        }
     }
 
-    /// The seat on which a caller here found the leader last.
+    /// The replica that a caller on this node last found to be the leader.
     pub(crate) fn last_leader(&self) -> Option<ReplicaId> {
-        self.seat(self.leader.load(Ordering::Relaxed))
+        self.replica_id(self.leader.load(Ordering::Relaxed))
     }
 
     pub(crate) fn note_leader(&self, node: NodeId) {
@@ -285,7 +302,7 @@ impl GroupPlan {
     }
 }
 
-/// The state machine of the node's own group. It reports the command version of `S`, so that nodes know what the others can read.
+/// The state machine of the main group. It reports the command version of `S`, so that nodes know what the others can read.
 pub(crate) struct CatalogMachine<S> {
     pub(crate) catalog: Arc<Catalog>,
     groups: PhantomData<fn() -> S>,
@@ -363,41 +380,41 @@ mod tests {
         CatalogCommand::Place { group: 7, placement: Placement::voters(voters) }
     }
 
-    fn seats_after(plans: &mut Plans, index: u64, change: CatalogCommand) -> Vec<(NodeId, u64)> {
+    fn ids_after(plans: &mut Plans, index: u64, change: CatalogCommand) -> Vec<(NodeId, u64)> {
         plans.apply(index, change).unwrap();
-        plans.groups[&7].seats.iter().map(|seat| (seat.node, seat.since)).collect()
+        plans.groups[&7].replica_ids.iter().map(|replica_id| (replica_id.node, replica_id.since)).collect()
     }
 
     #[test]
-    fn a_seat_stays_until_the_newest_placement_is_reached_and_never_returns() {
+    fn a_replica_id_stays_until_the_newest_placement_is_reached_and_is_never_reused() {
         let (plans, settle) =
             (&mut Plans::default(), |revision| CatalogCommand::Settle { group: 7, revision });
         let create =
             CatalogCommand::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
-        assert_eq!(seats_after(plans, 10, create), [(1, 10), (2, 10)]);
-        assert_eq!(seats_after(plans, 11, place([1, 3])), [(1, 10), (2, 10), (3, 11)]);
-        assert_eq!(seats_after(plans, 12, place([2, 3])), [(1, 10), (2, 10), (3, 11)]);
-        assert_eq!(seats_after(plans, 13, settle(11)), [(1, 10), (2, 10), (3, 11)]);
-        assert_eq!(seats_after(plans, 14, settle(12)), [(2, 10), (3, 11)]);
+        assert_eq!(ids_after(plans, 10, create), [(1, 10), (2, 10)]);
+        assert_eq!(ids_after(plans, 11, place([1, 3])), [(1, 10), (2, 10), (3, 11)]);
+        assert_eq!(ids_after(plans, 12, place([2, 3])), [(1, 10), (2, 10), (3, 11)]);
+        assert_eq!(ids_after(plans, 13, settle(11)), [(1, 10), (2, 10), (3, 11)]);
+        assert_eq!(ids_after(plans, 14, settle(12)), [(2, 10), (3, 11)]);
         assert_eq!(plans.apply(15, place([2, 3])), Ok(12), "the same placement is no move");
-        assert_eq!(seats_after(plans, 16, place([1, 2])), [(2, 10), (3, 11), (1, 16)]);
+        assert_eq!(ids_after(plans, 16, place([1, 2])), [(2, 10), (3, 11), (1, 16)]);
     }
 
     #[test]
-    fn a_damaged_seat_is_renewed_once_and_stays_until_the_group_has_left_it() {
+    fn a_damaged_replica_is_renewed_once_and_stays_until_the_group_has_left_it() {
         let (plans, renew) =
             (&mut Plans::default(), |since| CatalogCommand::Renew { group: 7, node: 2, since });
         let create =
             CatalogCommand::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
         plans.apply(10, create).unwrap();
-        assert_eq!(seats_after(plans, 11, renew(10)), [(1, 10), (2, 10), (2, 11)]);
-        assert_eq!(seats_after(plans, 12, renew(10)), [(1, 10), (2, 10), (2, 11)]);
+        assert_eq!(ids_after(plans, 11, renew(10)), [(1, 10), (2, 10), (2, 11)]);
+        assert_eq!(ids_after(plans, 12, renew(10)), [(1, 10), (2, 10), (2, 11)]);
         assert_eq!(
-            seats_after(plans, 13, CatalogCommand::Settle { group: 7, revision: 11 }),
+            ids_after(plans, 13, CatalogCommand::Settle { group: 7, revision: 11 }),
             [(1, 10), (2, 11)]
         );
         plans.apply(14, place([1, 3])).unwrap();
-        assert_eq!(seats_after(plans, 15, renew(11)), [(1, 10), (2, 11), (3, 14)], "it leaves anyway");
+        assert_eq!(ids_after(plans, 15, renew(11)), [(1, 10), (2, 11), (3, 14)], "it leaves anyway");
     }
 
     #[test]
@@ -410,7 +427,7 @@ mod tests {
         plans.apply(12, remove()).unwrap();
         assert_eq!(plans.apply(13, place([1, 2])), Err(GroupError::NotFound { group: 7 }));
         plans.apply(14, create()).unwrap();
-        assert_eq!(seats_after(plans, 15, remove()), [(1, 14)]);
+        assert_eq!(ids_after(plans, 15, remove()), [(1, 14)]);
         let replace = || CatalogCommand::Replace {
             group: 7,
             generation: 14,
@@ -418,7 +435,7 @@ mod tests {
             seeded_on: 2,
             unasked: [].into(),
         };
-        assert_eq!(seats_after(plans, 16, replace()), [(2, 16)]);
+        assert_eq!(ids_after(plans, 16, replace()), [(2, 16)]);
         assert_eq!(plans.apply(17, replace()), Err(GroupError::Exists { group: 7 }));
     }
 }

@@ -1,4 +1,7 @@
-//! What a caller's task does: it finds the leader of a group, tries again until its time is over, and waits for the catalog.
+//! The part of a call on a fleet or a group that runs in the caller's task: admission, the search for the leader, and retries.
+//!
+//! Each attempt is a [`DriverRequest`]. The driver passes it to a local replica or to another node, and never retries. All attempts of a
+//! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,7 +34,7 @@ pub(crate) struct FleetClient {
     pub(crate) node: Node<()>,
     pub(crate) setup: Setup,
     pub(crate) catalog: Arc<Catalog>,
-    pub(crate) orders: mpsc::Sender<DriverRequest>,
+    pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) limits: GroupLimits,
     pub(crate) in_flight: Mutex<CommandsInFlight>,
     /// Turns true when the driver has ended and the log is closed.
@@ -61,7 +64,7 @@ struct CommandPermit<'a> {
     bytes: usize,
 }
 
-/// The time of one call, and its pauses.
+/// The deadline of one call, and the exponential back-off between its attempts.
 pub(crate) struct RetryBudget {
     began: Instant,
     pub(crate) deadline: Instant,
@@ -70,8 +73,8 @@ pub(crate) struct RetryBudget {
 }
 
 impl FleetClient {
-    pub(crate) fn patience(&self, timeout: Duration) -> RetryBudget {
-        // The clock cannot count as far as a caller may like to wait.
+    pub(crate) fn retry_budget(&self, timeout: Duration) -> RetryBudget {
+        // A timeout such as `Duration::MAX` would overflow the `Instant`.
         let (began, timeout) = (Instant::now(), timeout.min(Duration::from_secs(365 * 86_400)));
         let pause_max = self.setup.options.heartbeat_interval;
         RetryBudget { began, deadline: began + timeout, pause: PAUSE_MIN, pause_max }
@@ -81,25 +84,25 @@ impl FleetClient {
         GroupError::Stopped(self.node.stop_reason().unwrap_or(StopReason::Shutdown))
     }
 
-    /// Sends an order to the driver, and waits for the response. `None` if the driver dropped it, or has ended.
-    pub(crate) async fn order<T>(
+    /// Sends a request to the driver, and waits for the response. `None` if the driver dropped it, or has ended.
+    pub(crate) async fn request<T>(
         &self,
-        order: impl FnOnce(oneshot::Sender<T>) -> DriverRequest,
+        request: impl FnOnce(oneshot::Sender<T>) -> DriverRequest,
     ) -> Option<T> {
         let (sender, response) = oneshot::channel();
-        self.orders.send(order(sender)).await.ok()?;
+        self.requests.send(request(sender)).await.ok()?;
         response.await.ok()
     }
 
     // --- The catalog.
 
     /// Waits until this node's catalog has all changes that were made before this call.
-    pub(crate) async fn refresh(&self, patience: &RetryBudget) -> Result<(), GroupError> {
-        self.node.inner().wait_linearizable(patience.left()).await.map_err(|error| match error {
+    pub(crate) async fn refresh(&self, budget: &RetryBudget) -> Result<(), GroupError> {
+        self.node.inner().wait_linearizable(budget.left()).await.map_err(|error| match error {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
             ReadError::NoLeader(reason) => GroupError::Catalog(reason.into()),
-            _ => GroupError::Catalog(NotAccepted::NoLeader { waited: patience.waited() }.into()),
+            _ => GroupError::Catalog(NotAccepted::NoLeader { waited: budget.waited() }.into()),
         })
     }
 
@@ -107,20 +110,20 @@ impl FleetClient {
     pub(crate) async fn plan(
         &self,
         group: GroupId,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
     ) -> Result<Arc<GroupPlan>, GroupError> {
         match self.catalog.plan(group) {
             Some(plan) => Ok(plan),
-            None => self.fresh_plan(group, patience).await,
+            None => self.fresh_plan(group, budget).await,
         }
     }
 
     pub(crate) async fn fresh_plan(
         &self,
         group: GroupId,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
     ) -> Result<Arc<GroupPlan>, GroupError> {
-        self.refresh(patience).await?;
+        self.refresh(budget).await?;
         self.catalog.plan(group).ok_or(GroupError::NotFound { group })
     }
 
@@ -128,11 +131,11 @@ impl FleetClient {
     pub(crate) async fn change(
         &self,
         change: &CatalogCommand,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
     ) -> Result<u64, GroupError> {
         let command = LogCommand::of::<CatalogMachine<()>>(change, false)
             .map_err(|cause| GroupError::Invalid { cause })?;
-        let response = self.node.inner().propose(command, None, patience.left()).await;
+        let response = self.node.inner().propose(command, None, budget.left()).await;
         let response = response.map_err(|error| match error {
             ProposeError::Stopped(reason) => GroupError::Stopped(reason),
             ProposeError::NotAccepted(NotAccepted::Invalid { cause }) => GroupError::Invalid { cause },
@@ -145,13 +148,13 @@ impl FleetClient {
     pub(crate) async fn until<T>(
         &self,
         (group, revision): (GroupId, u64),
-        patience: &mut RetryBudget,
+        budget: &mut RetryBudget,
         look: impl Fn(Option<Arc<GroupPlan>>) -> Option<T>,
     ) -> Option<T> {
         loop {
             let is_current = self.catalog.lock().plans.revision >= revision;
             let found = is_current.then(|| look(self.catalog.plan(group))).flatten();
-            if found.is_some() || self.orders.is_closed() || !patience.pause().await {
+            if found.is_some() || self.requests.is_closed() || !budget.pause().await {
                 return found;
             }
         }
@@ -160,27 +163,31 @@ impl FleetClient {
     // --- Groups.
 
     /// Applies a command once, and returns its encoded response.
+    ///
+    /// The proposal is encoded once, so all attempts have the same request number, and `ReplicaState::apply_once` recognizes duplicates. It
+    /// goes to a later generation of the group only after [`CallOutcome::Sealed`], which proves that no attempt had an effect: the new
+    /// generation does not have the sessions of the old one.
     pub(crate) async fn propose(
         &self,
         group: GroupId,
         command: LogCommand,
         frees_space: bool,
-        mut patience: RetryBudget,
+        mut budget: RetryBudget,
     ) -> Result<Bytes, GroupError> {
         self.check(&command)?;
-        let admitted = self.admit(group, command.payload.len())?;
+        let permit = self.admit(group, command.payload.len())?;
         let identity = self.node.inner().local.identity();
         let (node, start) = (session_of(identity.uid(), self.setup.node), identity.incarnation());
-        let (number, floor) = (admitted.number, admitted.floor);
-        let room = Vec::with_capacity(admitted.bytes + 32);
-        let proposal = extend(room, &GroupProposal { node, start, number, floor, command }).into();
+        let (number, floor) = (permit.number, permit.floor);
+        let buffer = Vec::with_capacity(permit.bytes + 32);
+        let proposal = extend(buffer, &GroupProposal { node, start, number, floor, command }).into();
         let (call, mut plan) =
-            (LeaderCall::Propose { proposal, frees_space }, self.plan(group, &patience).await?);
+            (LeaderCall::Propose { proposal, frees_space }, self.plan(group, &budget).await?);
         loop {
-            match self.call(group, plan.clone(), &call, &mut patience).await? {
+            match self.call(group, plan.clone(), &call, &mut budget).await? {
                 CallOutcome::Response(response) => return Ok(response),
                 CallOutcome::NoResponse(cause) => return Err(GroupError::NoResponse { cause }),
-                _ => plan = self.successor(group, &plan, &patience).await?,
+                _ => plan = self.successor(group, &plan, &budget).await?,
             }
         }
     }
@@ -190,28 +197,28 @@ impl FleetClient {
         &self,
         group: GroupId,
         by_lease: bool,
-        patience: &mut RetryBudget,
+        budget: &mut RetryBudget,
     ) -> Result<Arc<ReplicaState>, GroupError> {
         loop {
-            let (plan, key) = self.seat(group, patience).await?;
+            let (plan, key) = self.local_replica(group, budget).await?;
             let machine =
-                match self.call(group, plan.clone(), &LeaderCall::ReadIndex { by_lease }, patience).await {
+                match self.call(group, plan.clone(), &LeaderCall::ReadIndex { by_lease }, budget).await {
                     Ok(CallOutcome::Index(index)) => {
-                        self.machine(group, key, index.saturating_add(1), patience).await?
+                        self.machine(group, key, index.saturating_add(1), budget).await?
                     }
                     Ok(_) => None,
-                    // What has stopped this replica has most likely stopped the others too.
+                    // Report the failure of the local replica, if any. The same cause has most likely stopped the other replicas.
                     Err(error) => {
-                        let here = self.order(|reader| DriverRequest::Read { key, end: 0, reader }).await;
+                        let here = self.request(|reader| DriverRequest::Read { key, end: 0, reader }).await;
                         let cause = here.and_then(Result::err);
                         return Err(cause.map_or(error, |cause| GroupError::Failed { group, cause }));
                     }
                 };
             match machine {
                 Some(machine) if !machine.is_sealed() => return Ok(machine),
-                Some(_) => drop(self.successor(group, &plan, patience).await?),
-                None if patience.pause().await => {}
-                None => return Err(patience.timeout(group)),
+                Some(_) => drop(self.successor(group, &plan, budget).await?),
+                None if budget.pause().await => {}
+                None => return Err(budget.timeout(group)),
             }
         }
     }
@@ -220,34 +227,34 @@ impl FleetClient {
     pub(crate) async fn read_stale(
         &self,
         group: GroupId,
-        patience: &mut RetryBudget,
+        budget: &mut RetryBudget,
     ) -> Result<Arc<ReplicaState>, GroupError> {
         loop {
-            let (_, key) = self.seat(group, patience).await?;
-            match self.machine(group, key, 0, patience).await? {
+            let (_, key) = self.local_replica(group, budget).await?;
+            match self.machine(group, key, 0, budget).await? {
                 Some(machine) => return Ok(machine),
-                None if patience.pause().await => {}
-                None => return Err(patience.timeout(group)),
+                None if budget.pause().await => {}
+                None => return Err(budget.timeout(group)),
             }
         }
     }
 
     /// The plan of a group, and its replica on this node.
-    pub(crate) async fn seat(
+    pub(crate) async fn local_replica(
         &self,
         group: GroupId,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
     ) -> Result<(Arc<GroupPlan>, Key), GroupError> {
-        let here = |plan: Arc<GroupPlan>| match plan.seat(self.setup.node) {
-            Some(seat) => Ok((plan, seat.since)),
+        let here = |plan: Arc<GroupPlan>| match plan.replica_id(self.setup.node) {
+            Some(replica_id) => Ok((plan, replica_id.since)),
             None => Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() }),
         };
-        if self.orders.is_closed() {
+        if self.requests.is_closed() {
             return Err(self.stopped());
         }
-        match here(self.plan(group, patience).await?) {
-            // The group may just have come here. Without a quorum of the catalog, the others are still worth a try.
-            Err(elsewhere) => match self.fresh_plan(group, &patience.part(self.setup.options.lease)).await {
+        match here(self.plan(group, budget).await?) {
+            // The group may just have moved here. If the catalog has no quorum, still refer the caller to the known nodes.
+            Err(elsewhere) => match self.fresh_plan(group, &budget.part(self.setup.options.lease)).await {
                 Err(GroupError::Catalog(_)) => Err(elsewhere),
                 plan => here(plan?),
             },
@@ -261,13 +268,13 @@ impl FleetClient {
         group: GroupId,
         key: Key,
         end: u64,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
     ) -> Result<Option<Arc<ReplicaState>>, GroupError> {
         let found =
-            timeout_at(patience.deadline, self.order(|reader| DriverRequest::Read { key, end, reader }))
+            timeout_at(budget.deadline, self.request(|reader| DriverRequest::Read { key, end, reader }))
                 .await;
         found
-            .map_err(|_| patience.timeout(group))?
+            .map_err(|_| budget.timeout(group))?
             .transpose()
             .map_err(|cause| GroupError::Failed { group, cause })
     }
@@ -277,32 +284,37 @@ impl FleetClient {
         &self,
         group: GroupId,
         sealed: &GroupPlan,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
     ) -> Result<Arc<GroupPlan>, GroupError> {
-        let plan = self.fresh_plan(group, patience).await?;
+        let plan = self.fresh_plan(group, budget).await?;
         if plan.generation == sealed.generation { Err(GroupError::NotFound { group }) } else { Ok(plan) }
     }
 
     /// Makes a call to the leader of this generation of a group. If that leaves the catalog before the call can have had an
     /// effect, the outcome is [`Sealed`](CallOutcome::Sealed).
+    ///
+    /// Once an attempt at a write is lost, each error becomes [`GroupError::OutcomeUnknown`]. For example, a leader commits the command and
+    /// dies before it responds, and the next leader refuses the retry for lack of space. A caller that saw this refusal would propose the
+    /// command again under a new request number, and it would be applied twice.
     pub(crate) async fn call(
         &self,
         group: GroupId,
         mut plan: Arc<GroupPlan>,
         call: &LeaderCall,
-        patience: &mut RetryBudget,
+        budget: &mut RetryBudget,
     ) -> Result<CallOutcome, GroupError> {
-        let mut to = plan.last_leader().or(plan.seat(self.setup.node)).unwrap_or_else(|| after(&plan, None));
+        let mut to =
+            plan.last_leader().or(plan.replica_id(self.setup.node)).unwrap_or_else(|| after(&plan, None));
         let (mut may_have_effect, mut was_redirected) = (false, false);
         let error = loop {
-            if self.orders.is_closed() {
+            if self.requests.is_closed() {
                 break self.stopped();
             }
-            // The leader may have lost its quorum, and a new one is elected by then.
-            let attempt = patience.part(self.setup.options.election_timeout_max.saturating_mul(2));
-            let order = self.order(|caller| DriverRequest::Call { to, call: call.clone(), caller });
+            // Limit the attempt: if this leader has lost its quorum, another one is usually elected within two election timeouts.
+            let attempt = budget.part(self.setup.options.election_timeout_max.saturating_mul(2));
+            let request = self.request(|caller| DriverRequest::Call { to, call: call.clone(), caller });
             let outcome =
-                timeout_at(attempt.deadline, order).await.ok().flatten().unwrap_or(CallOutcome::Lost);
+                timeout_at(attempt.deadline, request).await.ok().flatten().unwrap_or(CallOutcome::Lost);
             let leader = match outcome {
                 CallOutcome::NotLeader(leader) => leader,
                 CallOutcome::Busy => Some(to.node),
@@ -317,24 +329,27 @@ impl FleetClient {
                     return Ok(outcome);
                 }
             };
-            // Two nodes may name each other for a while.
+            // Two nodes may redirect to each other for a while, so only every second redirect is followed without a pause.
             was_redirected = leader.is_some_and(|leader| leader != to.node) && !was_redirected;
-            let has_time = if was_redirected { !patience.left().is_zero() } else { patience.pause().await };
+            let has_time = if was_redirected { !budget.left().is_zero() } else { budget.pause().await };
             match self.catalog.plan(group).filter(|current| current.generation == plan.generation) {
                 None if may_have_effect => break GroupError::NotFound { group },
                 None => return Ok(CallOutcome::Sealed),
                 Some(_) if !has_time && outcome == CallOutcome::Busy => {
                     break GroupError::Overloaded { group };
                 }
-                Some(_) if !has_time => break GroupError::NoLeader { group, waited: patience.waited() },
+                Some(_) if !has_time => break GroupError::NoLeader { group, waited: budget.waited() },
                 Some(current) => plan = current,
             }
-            // A node has two seats while it replaces a replica, and either may lead.
-            let named =
-                plan.seats.iter().filter(|seat| Some(seat.node) == leader).max_by_key(|seat| **seat != to);
+            // A node has two replicas while it replaces a replica, and either may lead.
+            let named = plan
+                .replica_ids
+                .iter()
+                .filter(|replica_id| Some(replica_id.node) == leader)
+                .max_by_key(|replica_id| **replica_id != to);
             to = named.copied().unwrap_or_else(|| after(&plan, Some(to)));
         };
-        Err(if may_have_effect { patience.unknown(group) } else { error })
+        Err(if may_have_effect { budget.unknown(group) } else { error })
     }
 
     /// Rejects a command that is too large, or that a node of the cluster cannot read.
@@ -356,7 +371,8 @@ impl FleetClient {
         }
     }
 
-    /// Admits a command if its group has less in flight than all groups leave free. So stuck groups never take all the room.
+    /// Admits a command if its group has less in flight than all groups leave free. So a stuck group takes at most about half of the
+    /// remaining capacity, and other groups can still propose.
     fn admit(&self, group: GroupId, bytes: usize) -> Result<CommandPermit<'_>, GroupError> {
         let CommandsInFlight { last_number, all, groups } = &mut *self.in_flight();
         let own = groups.get(&group).map_or(Load::default(), |(load, _)| *load);
@@ -426,10 +442,10 @@ impl RetryBudget {
     }
 }
 
-/// The seat to try after another one.
+/// The replica to try after another one.
 fn after(plan: &GroupPlan, tried: Option<ReplicaId>) -> ReplicaId {
-    let later = plan.seats.iter().skip_while(|seat| Some(**seat) != tried).nth(1);
-    later.or(plan.seats.first()).copied().unwrap_or_default()
+    let later = plan.replica_ids.iter().skip_while(|replica_id| Some(**replica_id) != tried).nth(1);
+    later.or(plan.replica_ids.first()).copied().unwrap_or_default()
 }
 
 /// The session of a node in all groups.

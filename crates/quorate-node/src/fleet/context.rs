@@ -1,4 +1,6 @@
-//! What the replicas of a node share, and what reaches the driver from callers and from its workers.
+//! [`DriverContext`]: the resources that the driver lends to a replica for each step, such as the shared log, the links and the workers.
+//!
+//! A replica never blocks. It queues blocking work as a job, and receives the [`JobResult`] in a later round.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::entry::{Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
-use super::links::{Asker, Links, OutgoingSnapshot};
+use super::links::{Links, OutgoingSnapshot, ResponseTarget};
 use super::replica_state::{FrozenReplica, NewState, ReplicaState};
 use super::scheduling::{ReplicaQueue, ReplicaSemaphore, Workers};
 use super::types::{Counters, Limits};
@@ -51,7 +53,8 @@ pub(crate) struct Setup {
 pub(crate) struct DriverContext {
     pub(crate) setup: Setup,
     pub(crate) inner: UntypedNode,
-    /// Read after the inputs of the turn have arrived, and before its outputs leave. Both keep a lease shorter than its promise.
+    /// The time of this round. It is read after the inputs have arrived, and before the outputs leave. So a leader counts its lease from
+    /// before it sent a heartbeat, and a follower refuses votes for a lease from after it received it: the leader's lease ends first.
     pub(crate) now: Time,
     pub(crate) links: Links,
     pub(crate) workers: Workers<(Key, JobResult)>,
@@ -72,7 +75,7 @@ pub(crate) struct DriverContext {
     pub(crate) is_leaving: bool,
 }
 
-/// What a write was, for when it is durable.
+/// A write to the shared log that needs an action once it is durable.
 pub(crate) enum Synced {
     Write(WriteSeq),
     Removal,
@@ -92,7 +95,7 @@ pub(crate) enum JobResult {
         entries: Vec<Bytes>,
     },
     /// The entries from an index on, or with `None` the snapshot, could not be read for a peer.
-    Unread {
+    ReadFailed {
         peer: ReplicaId,
         ticket: Ticket,
         first: Option<u64>,
@@ -100,30 +103,30 @@ pub(crate) enum JobResult {
     },
     Frozen(Box<FrozenReplica>, OwnedSemaphorePermit),
     /// The last entry of a snapshot and its size, or why it could not be stored.
-    Built(Result<(Option<LogId>, u64), Unstored>),
+    Built(Result<(Option<LogId>, u64), SnapshotWriteError>),
     Loaded {
         peer: ReplicaId,
         sending: Box<OutgoingSnapshot>,
     },
     /// The size of a received snapshot, or why it could not be stored.
-    Installed(Result<u64, Unstored>),
+    Installed(Result<u64, SnapshotWriteError>),
     /// A transient error has kept the snapshot of a removed replica.
-    Undeleted,
+    DeletionFailed,
     Failed(ReplicaFailure),
     Nothing,
 }
 
 /// Why a snapshot is not on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unstored {
+pub(crate) enum SnapshotWriteError {
     NoSpace,
     Other,
 }
 
-/// Who waits for the outcome of a call.
+/// The destination for the outcome of a call: a task on this node, or another node.
 pub(crate) enum CallOrigin {
     Here(oneshot::Sender<CallOutcome>),
-    There(Asker),
+    There(ResponseTarget),
 }
 
 /// Receives the state of a replica, or why the replica has failed. Dropped if there is no such replica.
@@ -138,15 +141,15 @@ impl Setup {
 }
 
 impl DriverContext {
-    pub(crate) fn answer(&mut self, asker: Asker, answer: ReplicaResponse) {
-        self.links.respond(asker.pipe, &LinkResponse::Answer { number: asker.number, answer });
+    pub(crate) fn respond(&mut self, requester: ResponseTarget, response: ReplicaResponse) {
+        self.links.respond(requester.stream, &LinkResponse::Replica { number: requester.number, response });
     }
 
-    pub(crate) fn tell(&mut self, caller: CallOrigin, outcome: CallOutcome) {
+    pub(crate) fn complete_call(&mut self, caller: CallOrigin, outcome: CallOutcome) {
         match caller {
             // The caller may have given up.
             CallOrigin::Here(caller) => drop(caller.send(outcome)),
-            CallOrigin::There(asker) => self.answer(asker, ReplicaResponse::Call(outcome)),
+            CallOrigin::There(requester) => self.respond(requester, ReplicaResponse::Call(outcome)),
         }
     }
 
@@ -182,7 +185,7 @@ impl DriverContext {
         let snapshots = self.setup.snapshots.clone();
         self.run(key, move || match snapshots.remove(key).map_err(ReplicaFailure::from) {
             Ok(()) => Ok(JobResult::Nothing),
-            Err(ReplicaFailure::Transient(_)) => Ok(JobResult::Undeleted),
+            Err(ReplicaFailure::Transient(_)) => Ok(JobResult::DeletionFailed),
             Err(ReplicaFailure::Damage(cause) | ReplicaFailure::Fatal(cause)) => {
                 tracing::warn!(cause, "cannot delete the snapshot of a removed replica");
                 Ok(JobResult::Nothing)

@@ -20,7 +20,7 @@ pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8
     let machine = || ReplicaState::new(&new_state, 0, Default::default());
     let requests = messages::<LinkRequest>(bytes);
     for request in requests.iter().flatten() {
-        if let LinkRequest::Ask { ask: ReplicaRequest::Append { entries, .. }, .. } = request {
+        if let LinkRequest::Replica { request: ReplicaRequest::Append { entries, .. }, .. } = request {
             let readable: Vec<Bytes> =
                 entries.iter().filter(|entry| EntryHeader::of(entry).is_ok()).cloned().collect();
             let _ = machine().and_then(|machine| machine.apply(&readable, &mut Vec::new()));

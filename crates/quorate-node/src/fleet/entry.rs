@@ -21,14 +21,17 @@ pub(crate) type LogId = quorate_core::ids::LogId<LeaderId>;
 pub(crate) type Vote = quorate_core::ids::Vote<LeaderId>;
 pub(crate) type Placed = quorate_core::Placed<LeaderId, ReplicaId>;
 
-/// Names a replica on its node: the [`since`](Seat::since) of its seat.
+/// Identifies a replica on its node, and in the shared log: its [`ReplicaId::since`].
 pub(crate) type Key = u64;
 
-/// A replica, as a member of its group.
+/// The id of a replica in the Raft protocol of its group. It is never reused.
 ///
-/// A group that leaves a node and returns has an empty replica there. Under the node's id, that replica would vote for a member that
-/// still counts on the old one, and could elect it although it lacks committed entries. So each replica has a name that is never
-/// used again. For the same reason, a group that is created again receives no message of the old one.
+/// The node id alone would be unsafe, because a group can leave a node and return with an empty replica. Suppose that A and B of the voters
+/// {A, B, C} commit an entry while C is partitioned. The group moves from B to D, B deletes its replica, and later the group is placed on B
+/// again. C still has the membership {A, B, C}, and campaigns. The empty replica on B would grant its vote, and C would lead without the
+/// committed entry. With replica ids, C addresses the deleted replica, and node B refuses the request.
+///
+/// For the same reason, a group that is removed and created again receives no message of its earlier generation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ReplicaId {
     pub(crate) node: NodeId,
@@ -58,14 +61,14 @@ impl GroupMembership {
     }
 }
 
-/// What never changes about a replica.
+/// The immutable identity of a replica, stored with its creation in the shared log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Label {
     pub(crate) group: GroupId,
     pub(crate) generation: u64,
-    pub(crate) seat: ReplicaId,
+    pub(crate) replica_id: ReplicaId,
     /// The members before the first entry.
-    pub(crate) founders: GroupMembership,
+    pub(crate) initial_members: GroupMembership,
 }
 
 impl Label {
@@ -97,14 +100,14 @@ pub(crate) enum EntryKind {
 }
 
 impl EntryHeader {
-    /// The entry with this head.
+    /// The entry with this header.
     pub(crate) fn entry(&self, proposal: &[u8]) -> Bytes {
         let mut entry = extend(Vec::with_capacity(proposal.len().saturating_add(24)), self);
         entry.extend_from_slice(proposal);
         entry.into()
     }
 
-    /// Splits an entry into its head and its proposal.
+    /// Splits an entry into its header and its proposal.
     pub(crate) fn of(entry: &[u8]) -> Result<(Self, &[u8]), String> {
         decode_first(entry)
     }

@@ -62,7 +62,7 @@ pub enum GroupError {
     /// The replica on this node has stopped.
     #[error("the replica of group {group} on this node has stopped: {cause}; ask another node")]
     Failed { group: GroupId, cause: String },
-    /// The node's own group, which lists all others, could not be read or changed.
+    /// The main group, which lists all others, could not be read or changed.
     #[error("the catalog of the groups is not available: {0}")]
     Catalog(ProposeError),
     /// This node has stopped.

@@ -1,4 +1,5 @@
-//! Why a replica could not do a piece of work, and so what happens next. The log's errors are sorted as for a single node.
+//! Classifies the errors of a replica by their remedy: retry, repair, or stop. Errors of the log have the same classes as in the main
+//! group.
 
 use quorate_log::LogError;
 
@@ -16,7 +17,7 @@ pub(crate) enum ReplicaFailure {
 
 impl ReplicaFailure {
     /// What is wrong with a replica that has stopped for this reason.
-    pub(crate) fn into_illness(self) -> HealthProblem {
+    pub(crate) fn into_problem(self) -> HealthProblem {
         match self {
             Self::Damage(cause) => HealthProblem::Damaged { cause },
             Self::Transient(cause) | Self::Fatal(cause) => HealthProblem::Failed { cause },

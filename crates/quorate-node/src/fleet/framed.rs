@@ -1,4 +1,4 @@
-//! One end of a pipe, which collects the messages of a round into one frame.
+//! One end of a frame stream of a [link](super::links). It batches the messages of a driver's round into one frame.
 
 use std::mem::take;
 use std::task::{Context, Poll};
@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 use super::entry::extend;
 use super::wire::PROTOCOL;
 
-/// Size at which a frame is sent before the turn ends.
+/// Size at which a frame is sent before the round ends.
 const FRAME_BYTES: usize = 256 << 10;
-/// Maximum frames that are taken from one pipe in a turn.
+/// Maximum frames that are taken from one stream in a round.
 const FRAMES_PER_TURN_MAX: usize = 4;
 
 pub(crate) struct Framed {
@@ -25,16 +25,17 @@ pub(crate) struct Framed {
 
 enum FramedEnd {
     Remote(Box<FrameStream>),
-    /// Between two replicas of one group on the same node, while the group moves from one to the other. The windows of the link limit the queues.
+    /// Between two replicas of one group on the same node, while the group moves from one to the other. The windows of the link limit the
+    /// queues.
     Local(mpsc::UnboundedSender<Bytes>, mpsc::UnboundedReceiver<Bytes>),
 }
 
 impl Framed {
-    pub(crate) fn new(pipe: FrameStream) -> Self {
-        Self { end: FramedEnd::Remote(Box::new(pipe)), frame: Vec::new() }
+    pub(crate) fn new(stream: FrameStream) -> Self {
+        Self { end: FramedEnd::Remote(Box::new(stream)), frame: Vec::new() }
     }
 
-    /// Both ends of a pipe within this node.
+    /// Both ends of a frame stream within this node.
     pub(crate) fn local() -> (Self, Self) {
         let ((requests, requested), (responses, responded)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
@@ -45,7 +46,7 @@ impl Framed {
     /// Bytes that the connection has not taken yet.
     pub(crate) fn queued_bytes(&self) -> usize {
         match &self.end {
-            FramedEnd::Remote(pipe) => pipe.sender.queued_bytes(),
+            FramedEnd::Remote(stream) => stream.sender.queued_bytes(),
             FramedEnd::Local(..) => 0,
         }
     }
@@ -67,17 +68,17 @@ impl Framed {
         }
         let frame = take(&mut self.frame).into();
         match &self.end {
-            FramedEnd::Remote(pipe) => pipe.sender.send(frame),
+            FramedEnd::Remote(stream) => stream.sender.send(frame),
             // The receiver shows when the other end is gone.
             FramedEnd::Local(sender, _) => drop(sender.send(frame)),
         }
     }
 
-    /// Passes on the frames that have arrived, and `None` at the end of the pipe. Returns whether there was any.
+    /// Passes on the frames that have arrived, and `None` at the end of the stream. Returns whether there was any.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, mut take: impl FnMut(Option<Bytes>)) -> bool {
         for count in 0..FRAMES_PER_TURN_MAX {
             let polled = match &mut self.end {
-                FramedEnd::Remote(pipe) => pipe.receiver.poll_next_unpin(cx),
+                FramedEnd::Remote(stream) => stream.receiver.poll_next_unpin(cx),
                 FramedEnd::Local(_, receiver) => receiver.poll_recv(cx),
             };
             let Poll::Ready(frame) = polled else { return count > 0 };

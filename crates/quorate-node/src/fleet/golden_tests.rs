@@ -18,10 +18,10 @@ use crate::state::application::ApplicationState;
 use crate::state::command::LogCommand;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
-const SEAT: ReplicaId = ReplicaId { node: 2, since: 40 };
+const REPLICA: ReplicaId = ReplicaId { node: 2, since: 40 };
 
 pub(crate) fn id(index: u64) -> LogId {
-    LogId::new(LeaderId { term: 3, node_id: SEAT }, index)
+    LogId::new(LeaderId { term: 3, node_id: REPLICA }, index)
 }
 
 pub(crate) fn machine() -> ReplicaState {
@@ -29,7 +29,7 @@ pub(crate) fn machine() -> ReplicaState {
         let state = ApplicationState::new(0u64);
         (state.clone(), state)
     });
-    ReplicaState::new(&new_state, 7, label().founders).unwrap()
+    ReplicaState::new(&new_state, 7, label().initial_members).unwrap()
 }
 
 pub(crate) fn sum(machine: &ReplicaState) -> u64 {
@@ -54,14 +54,14 @@ fn placement() -> Placement {
 }
 
 fn label() -> Label {
-    GroupPlan::new(40, placement(), None).label(7, SEAT)
+    GroupPlan::new(40, placement(), None).label(7, REPLICA)
 }
 
 fn entries() -> Vec<Bytes> {
     let bare = |index, kind| EntryHeader { id: id(index), kind }.entry(&[]);
     vec![
         bare(0, EntryKind::Blank),
-        bare(1, EntryKind::Members(label().founders)),
+        bare(1, EntryKind::Members(label().initial_members)),
         add(2, (5, 9, 8), 42),
         bare(3, EntryKind::Seal),
     ]
@@ -78,10 +78,10 @@ fn changes() -> Vec<CatalogCommand> {
 }
 
 fn requests() -> Vec<LinkRequest> {
-    let (vote, last, bytes) = (Vote::new_committed(3, SEAT), Some(id(9)), Bytes::from_static(b"bytes"));
-    let asks = [
+    let (vote, last, bytes) = (Vote::new_committed(3, REPLICA), Some(id(9)), Bytes::from_static(b"bytes"));
+    let requests = [
         ReplicaRequest::Vote { vote, last, is_pre_vote: true, is_transfer: false },
-        ReplicaRequest::Transfer { from: vote, to: SEAT, last },
+        ReplicaRequest::Transfer { from: vote, to: REPLICA, last },
         ReplicaRequest::Heartbeat { vote, prev: last, commit: None },
         ReplicaRequest::Append { vote, prev: None, commit: last, entries: entries() },
         ReplicaRequest::Snapshot { vote, offset: 512, bytes: bytes.clone(), is_last: true },
@@ -89,12 +89,15 @@ fn requests() -> Vec<LinkRequest> {
         ReplicaRequest::Call(LeaderCall::ReadIndex { by_lease: true }),
         ReplicaRequest::Call(LeaderCall::Seal),
     ];
-    let asks = asks.into_iter().map(|ask| LinkRequest::Ask { number: 6, to: 40, ask });
-    [LinkRequest::Beat, LinkRequest::Unlist { to: 40, from: 41 }].into_iter().chain(asks).collect()
+    let requests = requests.into_iter().map(|request| LinkRequest::Replica { number: 6, to: 40, request });
+    [LinkRequest::CoalescedHeartbeat, LinkRequest::StopCoalescing { to: 40, from: 41 }]
+        .into_iter()
+        .chain(requests)
+        .collect()
 }
 
 fn responses() -> Vec<LinkResponse> {
-    let (vote, last) = (Vote::new(3, SEAT), Some(id(9)));
+    let (vote, last) = (Vote::new(3, REPLICA), Some(id(9)));
     let outcomes = [
         CallOutcome::Response(Bytes::from_static(b"bytes")),
         CallOutcome::NoResponse("text".to_owned()),
@@ -106,19 +109,22 @@ fn responses() -> Vec<LinkResponse> {
         CallOutcome::NoSpace,
         CallOutcome::OverQuota { bytes: 2, max: 1 },
     ];
-    let answers = [
+    let responses = [
         ReplicaResponse::Refused,
         ReplicaResponse::Received,
         ReplicaResponse::Vote { vote, is_granted: true, last },
-        ReplicaResponse::Listed,
+        ReplicaResponse::Coalesced,
         ReplicaResponse::Matched(last),
         ReplicaResponse::Conflict,
         ReplicaResponse::HigherVote(vote),
         ReplicaResponse::Installed(vote),
     ];
-    let answers = answers.into_iter().chain(outcomes.map(ReplicaResponse::Call));
-    let answers = answers.map(|answer| LinkResponse::Answer { number: 6, answer });
-    [LinkResponse::Beat, LinkResponse::Unlist { to: 40, from: 41 }].into_iter().chain(answers).collect()
+    let responses = responses.into_iter().chain(outcomes.map(ReplicaResponse::Call));
+    let responses = responses.map(|response| LinkResponse::Replica { number: 6, response });
+    [LinkResponse::CoalescedHeartbeat, LinkResponse::StopCoalescing { to: 40, from: 41 }]
+        .into_iter()
+        .chain(responses)
+        .collect()
 }
 
 fn catalog_snapshot(catalog: &CatalogMachine<u64>) -> Vec<u8> {
@@ -153,11 +159,11 @@ fn the_formats_of_groups_are_written_as_in_version_1() {
     let installed = self::machine();
     installed.install(&golden["snapshot"]).unwrap();
     assert_eq!((sum(&installed), installed.is_sealed()), (42, true));
-    assert_eq!(*installed.position(), *machine.position());
+    assert_eq!(*installed.header(), *machine.header());
 }
 
 #[test]
-fn a_catalog_with_a_renewed_seat_is_written_as_in_version_2() {
+fn a_catalog_with_a_renewed_replica_is_written_as_in_version_2() {
     let (mut catalog, renew) =
         (CatalogMachine::<u64>::default(), || CatalogCommand::Renew { group: 7, node: 2, since: 1 });
     (1..)
@@ -173,7 +179,7 @@ fn a_catalog_with_a_renewed_seat_is_written_as_in_version_2() {
     let golden = golden::read(&folder("groups-2")).unwrap();
     assert_eq!(serde_json::from_slice::<CatalogCommand>(&golden["change"]).unwrap(), renew());
     let read = CatalogMachine::<u64>::default().read_snapshot(&mut &golden["catalog"][..]).unwrap();
-    assert_eq!(read.catalog.plan(7).unwrap().seat(2), Some(ReplicaId { node: 2, since: 6 }));
+    assert_eq!(read.catalog.plan(7).unwrap().replica_id(2), Some(ReplicaId { node: 2, since: 6 }));
     assert_eq!(catalog_snapshot(&read), golden["catalog"]);
 }
 

@@ -1,4 +1,4 @@
-//! The handle of one group.
+//! [`Group`], the typed handle of one group. It encodes commands and runs the closures of reads; routing and retries are in `client.rs`.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -42,7 +42,8 @@ impl<S: StateMachine> Group<S> {
         let encoded = LogCommand::of::<S>(&command, false).map_err(|cause| GroupError::Invalid { cause })?;
         let frees_space = S::frees_space(&command);
         drop(command);
-        let response = Box::pin(self.client.propose(self.id, encoded, frees_space, self.patience())).await?;
+        let response =
+            Box::pin(self.client.propose(self.id, encoded, frees_space, self.retry_budget())).await?;
         S::FORMAT.decode(&response).map_err(|cause| GroupError::NoResponse { cause })
     }
 
@@ -73,9 +74,9 @@ impl<S: StateMachine> Group<S> {
     ///
     /// [`GroupError::NotHere`] if this node has no replica.
     pub async fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
-        let mut patience = self.patience();
-        let machine = self.client.read_stale(self.id, &mut patience).await?;
-        self.look(&machine, &patience, read).await
+        let mut budget = self.retry_budget();
+        let machine = self.client.read_stale(self.id, &mut budget).await?;
+        self.look(&machine, &budget, read).await
     }
 
     /// The state with all commands that were applied before this call, for a backup or for [another group](super::Fleet::create_from).
@@ -84,9 +85,9 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read`](Self::read).
     pub async fn snapshot(&self) -> Result<GroupSnapshot, GroupError> {
-        let mut patience = self.patience();
-        let machine = self.client.read(self.id, false, &mut patience).await?;
-        self.export(machine, &patience).await
+        let mut budget = self.retry_budget();
+        let machine = self.client.read(self.id, false, &mut budget).await?;
+        self.export(machine, &budget).await
     }
 
     /// The state on this node as it is, for a group that has lost its quorum.
@@ -95,10 +96,10 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read_stale`](Self::read_stale). [`GroupError::Failed`] if the replica has joined the group later, and is still empty.
     pub async fn snapshot_stale(&self) -> Result<GroupSnapshot, GroupError> {
-        let mut patience = self.patience();
-        let (plan, key) = self.client.seat(self.id, &patience).await?;
-        let machine = self.client.read_stale(self.id, &mut patience).await?;
-        let snapshot = self.export(machine, &patience).await?;
+        let mut budget = self.retry_budget();
+        let (plan, key) = self.client.local_replica(self.id, &budget).await?;
+        let machine = self.client.read_stale(self.id, &mut budget).await?;
+        let snapshot = self.export(machine, &budget).await?;
         // A caller would take this for the state of the group, and abandon the replicas that have it.
         if snapshot.index == 0 && key != plan.generation {
             let cause = "it is new, and has not received the state of its group".to_owned();
@@ -113,32 +114,32 @@ impl<S: StateMachine> Group<S> {
     ///
     /// [`GroupError::NotHere`] if this node has none.
     pub async fn status(&self) -> Result<GroupStatus, GroupError> {
-        let mut patience = self.patience();
+        let mut budget = self.retry_budget();
         loop {
-            let (_, key) = self.client.seat(self.id, &patience).await?;
-            match self.client.order(|caller| DriverRequest::GroupStatus(key, caller)).await {
+            let (_, key) = self.client.local_replica(self.id, &budget).await?;
+            match self.client.request(|caller| DriverRequest::GroupStatus(key, caller)).await {
                 Some(status) => return Ok(status),
-                None if patience.pause().await => {}
-                None => return Err(patience.timeout(self.id)),
+                None if budget.pause().await => {}
+                None => return Err(budget.timeout(self.id)),
             }
         }
     }
 
-    fn patience(&self) -> RetryBudget {
-        self.client.patience(self.timeout)
+    fn retry_budget(&self) -> RetryBudget {
+        self.client.retry_budget(self.timeout)
     }
 
     async fn read_current<T>(&self, by_lease: bool, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
-        let mut patience = self.patience();
-        let machine = Box::pin(self.client.read(self.id, by_lease, &mut patience)).await?;
-        self.look(&machine, &patience, read).await
+        let mut budget = self.retry_budget();
+        let machine = Box::pin(self.client.read(self.id, by_lease, &mut budget)).await?;
+        self.look(&machine, &budget, read).await
     }
 
     /// Never blocks: readers of a slow state machine would otherwise occupy the threads that all groups need.
     async fn look<T>(
         &self,
         machine: &ReplicaState,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
         read: impl FnOnce(&S) -> T,
     ) -> Result<T, GroupError> {
         let failed = |cause: &str| GroupError::Failed { group: self.id, cause: cause.to_owned() };
@@ -151,24 +152,23 @@ impl<S: StateMachine> Group<S> {
                 Err(TryLockError::Poisoned(_)) => return Err(failed("the state machine panicked")),
                 Err(TryLockError::WouldBlock) => {}
             }
-            timeout_at(patience.deadline, changed).await.map_err(|_| patience.timeout(self.id))?;
+            timeout_at(budget.deadline, changed).await.map_err(|_| budget.timeout(self.id))?;
         }
     }
 
     async fn export(
         &self,
         machine: Arc<ReplicaState>,
-        patience: &RetryBudget,
+        budget: &RetryBudget,
     ) -> Result<GroupSnapshot, GroupError> {
-        if !timeout_at(patience.deadline, machine.is_whole()).await.map_err(|_| patience.timeout(self.id))? {
+        if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(self.id))? {
             return Err(GroupError::Failed {
                 group: self.id,
                 cause: "the state machine panicked".to_owned(),
             });
         }
         let exported = self.client.setup.host.blocking(move || machine.freeze()?.export());
-        let exported =
-            timeout_at(patience.deadline, exported).await.map_err(|_| patience.timeout(self.id))?;
+        let exported = timeout_at(budget.deadline, exported).await.map_err(|_| budget.timeout(self.id))?;
         let exported = exported.unwrap_or_else(|error| Err(error.to_string()));
         exported.map_err(|cause| GroupError::Failed { group: self.id, cause })
     }

@@ -1,4 +1,9 @@
-//! The pipes to and from the other nodes, which all groups share, and the beats on them.
+//! The frame streams to and from the other nodes, which all groups share.
+//!
+//! A [`Link`] is a pair of streams that this node has opened to another one: a control stream for heartbeats, and a bulk stream for all
+//! other requests. A response returns on the stream of its request. This module matches responses to requests, limits what is in flight,
+//! and detects dead streams. It also sends and acknowledges the coalesced heartbeats, and records their times. `replica/heartbeats.rs`
+//! derives the leases of the groups from those times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;
@@ -22,14 +27,15 @@ use crate::node::untyped::UntypedNode;
 
 /// Maximum bytes of entries in flight to one node, for all groups. The last request may exceed it.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
-/// Maximum heartbeats of single groups in flight to one node. They share their pipe with the beats, which must not wait long.
+/// Maximum heartbeats of single groups in flight to one node. They share their stream with the coalesced heartbeats, which must not wait
+/// long.
 const HEARTBEATS_IN_FLIGHT_MAX: u64 = 512;
-/// Leases after which a link ends whose beats are missing, although other frames arrive.
-const BEATS_LATE_LEASES_MAX: u32 = 4;
-/// Bytes of responses that may wait for a pipe before its requests are left unread.
+/// Leases after which a link ends whose coalesced heartbeats are missing, although other frames arrive.
+const HEARTBEATS_LATE_LEASES_MAX: u32 = 4;
+/// Bytes of responses that may wait for a frame stream before its requests are left unread.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Names a pipe that another node has opened. Never reused.
+/// Names a frame stream that another node has opened. Never reused.
 pub(crate) type StreamId = u64;
 
 pub(crate) struct Links {
@@ -41,7 +47,7 @@ pub(crate) struct Links {
     inbound: BTreeMap<StreamId, InboundStream>,
     dialing: FuturesUnordered<BoxFuture<'static, NetworkEvent>>,
     accepted: mpsc::Receiver<(NodeId, Lane, FrameStream)>,
-    /// The last number of a request or a pipe.
+    /// The last number of a request or a frame stream.
     numbers: u64,
     pub(crate) messages_sent: u64,
 }
@@ -52,47 +58,47 @@ enum OutboundStream {
     Up(Box<Link>),
 }
 
-/// The two pipes to another node. They end together, and all requests in flight with them.
+/// The two streams to another node. They end together, and all requests in flight with them.
 pub(crate) struct Link {
-    /// Beats, and what must stay in order with them.
+    /// Coalesced heartbeats, and what must stay in order with them.
     control: Framed,
     /// All other requests.
     bulk: Framed,
-    /// When the beats without a response were sent, oldest first.
-    beats: VecDeque<Time>,
-    /// When the newest beat with a response was sent.
+    /// When the coalesced heartbeats without a response were sent, oldest first.
+    unacked_heartbeats: VecDeque<Time>,
+    /// When the newest coalesced heartbeat with a response was sent.
     pub(crate) acked: Time,
-    /// Beats sent since the last frame arrived.
-    silent_beats: u32,
-    /// Whether the node's disk was full at the last beat, and whether it has said so since.
+    /// Ticks of the driver since the last frame arrived.
+    silent_ticks: u32,
+    /// Whether the node's disk was full at the last coalesced heartbeat, and whether it has said so since.
     is_full: bool,
-    is_told_full: bool,
-    asked: BTreeMap<u64, PendingRequest>,
+    has_reported_full: bool,
+    pending: BTreeMap<u64, PendingRequest>,
     /// Bytes of entries, and heartbeats of single groups.
     pub(crate) entries: LinkWindow,
     pub(crate) heartbeats: LinkWindow,
 }
 
-/// A pipe from another node.
+/// A frame stream from another node.
 struct InboundStream {
     node: NodeId,
     lane: Lane,
-    pipe: Framed,
-    /// When the last beat arrived, or the pipe.
+    stream: Framed,
+    /// When the last coalesced heartbeat arrived; before the first one, when the stream was accepted.
     heard: Time,
-    /// This node's own beats since then, and since the last frame.
-    late_beats: u32,
-    silent_beats: u32,
+    /// Ticks of the driver since then, and since the last frame.
+    ticks_since_heartbeat: u32,
+    silent_ticks: u32,
 }
 
-/// A request that waits for its answer.
+/// A request that waits for its response.
 pub(crate) enum PendingRequest {
     Call(oneshot::Sender<CallOutcome>),
     /// Of the replica `key`, to `peer`.
     Raft {
         key: Key,
         peer: ReplicaId,
-        request: SentRequest,
+        sent: SentRequest,
     },
 }
 
@@ -113,17 +119,17 @@ pub(crate) struct OutgoingSnapshot {
     pub(crate) offset: u64,
     /// What is not sent yet.
     pub(crate) rest: Bytes,
-    pub(crate) place: Option<OwnedSemaphorePermit>,
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Where an answer goes.
+/// The stream and the number of a received request, for its response.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asker {
-    pub(crate) pipe: StreamId,
+pub(crate) struct ResponseTarget {
+    pub(crate) stream: StreamId,
     pub(crate) number: u64,
 }
 
-/// What comes from the network. A frame of `None` is the end of its pipe.
+/// What comes from the network. A frame of `None` is the end of its stream.
 pub(crate) enum NetworkEvent {
     Dialed(NodeId, Option<Box<Link>>),
     Accepted(NodeId, Lane, Box<Framed>),
@@ -145,34 +151,34 @@ impl Links {
         }
     }
 
-    /// Adds what has arrived, on bulk pipes only if `reads_bulk`. Frames come first: they belong to the pipes that are open now.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, reads_bulk: bool, arrivals: &mut Vec<NetworkEvent>) {
+    /// Adds what has arrived, on bulk streams only if `reads_bulk`. Frames come first: they belong to the streams that are open now.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, reads_bulk: bool, events: &mut Vec<NetworkEvent>) {
         for (&node, outbound) in &mut self.outbound {
             let OutboundStream::Up(link) = outbound else { continue };
-            for pipe in once(&mut link.control).chain(reads_bulk.then_some(&mut link.bulk)) {
-                if pipe.poll(cx, |frame| arrivals.push(NetworkEvent::Responses(node, frame))) {
-                    link.silent_beats = 0;
+            for stream in once(&mut link.control).chain(reads_bulk.then_some(&mut link.bulk)) {
+                if stream.poll(cx, |frame| events.push(NetworkEvent::Responses(node, frame))) {
+                    link.silent_ticks = 0;
                 }
             }
         }
         for (&id, inbound) in &mut self.inbound {
-            // A pipe that is left out is polled again at the next beat.
+            // A stream that is skipped registers no waker. It is polled again at the next tick, at the latest.
             if (reads_bulk || inbound.lane == Lane::Control)
-                && inbound.pipe.queued_bytes() < RESPONSE_BYTES_MAX
-                && inbound.pipe.poll(cx, |frame| arrivals.push(NetworkEvent::Requests(id, frame)))
+                && inbound.stream.queued_bytes() < RESPONSE_BYTES_MAX
+                && inbound.stream.poll(cx, |frame| events.push(NetworkEvent::Requests(id, frame)))
             {
-                inbound.silent_beats = 0;
+                inbound.silent_ticks = 0;
             }
         }
         while let Poll::Ready(Some(dialed)) = self.dialing.poll_next_unpin(cx) {
-            arrivals.push(dialed);
+            events.push(dialed);
         }
-        while let Poll::Ready(Some((node, lane, pipe))) = self.accepted.poll_recv(cx) {
-            arrivals.push(NetworkEvent::Accepted(node, lane, Box::new(Framed::new(pipe))));
+        while let Poll::Ready(Some((node, lane, stream))) = self.accepted.poll_recv(cx) {
+            events.push(NetworkEvent::Accepted(node, lane, Box::new(Framed::new(stream))));
         }
     }
 
-    /// Sends what the turn has written.
+    /// Sends the messages of this round.
     pub(crate) fn flush(&mut self) {
         for outbound in self.outbound.values_mut() {
             if let OutboundStream::Up(link) = outbound {
@@ -180,19 +186,19 @@ impl Links {
                 link.bulk.flush();
             }
         }
-        self.inbound.values_mut().for_each(|inbound| inbound.pipe.flush());
+        self.inbound.values_mut().for_each(|inbound| inbound.stream.flush());
     }
 
     // --- To other nodes.
 
     /// The node that runs the replicas that were placed on `node`.
-    pub(crate) fn host(&self, node: NodeId) -> NodeId {
+    pub(crate) fn hosting_node(&self, node: NodeId) -> NodeId {
         self.renamed.get(&node).copied().unwrap_or(node)
     }
 
     /// The link to the host of a node, if it is up. From the first call on, this node keeps trying to have one.
     pub(crate) fn to(&mut self, node: NodeId) -> Option<&mut Link> {
-        let node = self.host(node);
+        let node = self.hosting_node(node);
         if !self.outbound.contains_key(&node) {
             self.dial(node);
         }
@@ -204,7 +210,7 @@ impl Links {
 
     /// Whether the host of a node has said that its disk is full.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
-        matches!(self.outbound.get(&self.host(node)), Some(OutboundStream::Up(link)) if link.is_full)
+        matches!(self.outbound.get(&self.hosting_node(node)), Some(OutboundStream::Up(link)) if link.is_full)
     }
 
     fn dial(&mut self, node: NodeId) {
@@ -215,18 +221,18 @@ impl Links {
         self.outbound.insert(node, OutboundStream::Dialing);
         if node == self.inner.local.id() {
             let ((control, control_end), (bulk, bulk_end)) = (Framed::local(), Framed::local());
-            let arrivals = [
+            let events = [
                 NetworkEvent::Accepted(node, Lane::Control, Box::new(control_end)),
                 NetworkEvent::Accepted(node, Lane::Bulk, Box::new(bulk_end)),
                 NetworkEvent::Dialed(node, Some(Box::new(Link::new(control, bulk)))),
             ];
-            return arrivals.into_iter().for_each(|arrival| self.dialing.push(Box::pin(async { arrival })));
+            return events.into_iter().for_each(|event| self.dialing.push(Box::pin(async { event })));
         }
         let inner = self.inner.clone();
         self.dialing.push(Box::pin(async move {
             let open = |lane| inner.peers.open_frame_stream(node, &member, lane);
-            let pipes = try_join(open(Lane::Control), open(Lane::Bulk)).await.ok();
-            let link = pipes.map(|(control, bulk)| Link::new(Framed::new(control), Framed::new(bulk)));
+            let streams = try_join(open(Lane::Control), open(Lane::Bulk)).await.ok();
+            let link = streams.map(|(control, bulk)| Link::new(Framed::new(control), Framed::new(bulk)));
             NetworkEvent::Dialed(node, link.map(Box::new))
         }));
     }
@@ -236,7 +242,7 @@ impl Links {
     }
 
     /// Ends a link. Callers whose requests were in flight learn that these are lost.
-    pub(crate) fn hang_up(&mut self, node: NodeId) {
+    pub(crate) fn disconnect(&mut self, node: NodeId) {
         self.outbound.insert(node, OutboundStream::Down);
     }
 
@@ -246,115 +252,126 @@ impl Links {
     }
 
     /// Sends a request, if the link is up. Returns its number.
-    pub(crate) fn ask(&mut self, to: ReplicaId, ask: ReplicaRequest, asked: PendingRequest) -> Option<u64> {
+    pub(crate) fn send_request(
+        &mut self,
+        to: ReplicaId,
+        request: ReplicaRequest,
+        pending: PendingRequest,
+    ) -> Option<u64> {
         self.numbers += 1;
         let number = self.numbers;
         let link = self.to(to.node)?;
-        if let Some((window, amount)) = link.window_of(&asked) {
+        if let Some((window, amount)) = link.window_of(&pending) {
             window.take(amount);
         }
-        link.asked.insert(number, asked);
-        // Vote requests come by the thousand when a node dies. A beat behind them would cost the surviving leaders their leases.
-        let pipe =
-            if matches!(ask, ReplicaRequest::Heartbeat { .. }) { &mut link.control } else { &mut link.bulk };
-        pipe.write(&LinkRequest::Ask { number, to: to.since, ask });
+        link.pending.insert(number, pending);
+        // Vote requests come by the thousand when a node dies. A coalesced heartbeat behind them would cost the surviving leaders their
+        // leases.
+        let stream = if matches!(request, ReplicaRequest::Heartbeat { .. }) {
+            &mut link.control
+        } else {
+            &mut link.bulk
+        };
+        stream.write(&LinkRequest::Replica { number, to: to.since, request });
         self.messages_sent += 1;
         Some(number)
     }
 
-    /// Tells a follower that the leader `from` takes its group off the list.
-    pub(crate) fn unlist(&mut self, to: ReplicaId, from: Key) {
+    /// Notifies a follower that the leader `from` removes its group from the coalesced set.
+    pub(crate) fn stop_coalescing(&mut self, to: ReplicaId, from: Key) {
         if let Some(link) = self.to(to.node) {
-            link.control.write(&LinkRequest::Unlist { to: to.since, from });
+            link.control.write(&LinkRequest::StopCoalescing { to: to.since, from });
             self.messages_sent += 1;
         }
     }
 
-    /// Sends a beat on each link, and tries those that are down again. Returns the number of beats.
-    pub(crate) fn beat(&mut self, now: Time) -> u64 {
-        let (mut down, mut beats) = (Vec::new(), 0);
+    /// Sends a coalesced heartbeat on each link, and dials the links that are down. Returns the number of heartbeats.
+    pub(crate) fn tick(&mut self, now: Time) -> u64 {
+        let (mut down, mut sent) = (Vec::new(), 0);
         for (&node, outbound) in &mut self.outbound {
             match outbound {
                 OutboundStream::Down => down.push(node),
                 OutboundStream::Dialing => {}
                 OutboundStream::Up(link) => {
-                    link.beats.push_back(now);
-                    link.silent_beats = link.silent_beats.saturating_add(1);
-                    link.control.write(&LinkRequest::Beat);
-                    beats += 1;
+                    link.unacked_heartbeats.push_back(now);
+                    link.silent_ticks = link.silent_ticks.saturating_add(1);
+                    link.control.write(&LinkRequest::CoalescedHeartbeat);
+                    sent += 1;
                 }
             }
         }
         for inbound in self.inbound.values_mut() {
-            inbound.silent_beats = inbound.silent_beats.saturating_add(1);
-            inbound.late_beats = inbound.late_beats.saturating_add(1);
+            inbound.silent_ticks = inbound.silent_ticks.saturating_add(1);
+            inbound.ticks_since_heartbeat = inbound.ticks_since_heartbeat.saturating_add(1);
         }
         down.into_iter().for_each(|node| self.dial(node));
-        self.messages_sent += beats;
-        beats
+        self.messages_sent += sent;
+        sent
     }
 
-    /// The links and the pipes from other nodes that have been silent for `beats_max` of this node's beats.
+    /// The links, and the streams from other nodes, that have been silent for `ticks_max` ticks of this node.
     ///
-    /// When a link ends, each group that has its leader at one end needs a heartbeat of its own, or elects another leader. Under
-    /// overload, that adds the most work at the worst time. So a link that is only slow must last: any frame shows that its node is
-    /// alive. And silence is counted in beats, not in time, because this node may be the one that was not running. Leases are not
-    /// affected: they count only beats, by their time.
-    pub(crate) fn silent(&self, beats_max: u32) -> (Vec<NodeId>, Vec<StreamId>) {
+    /// When a link ends, each group that has its leader at one end needs a heartbeat of its own, or elects another leader. Under overload,
+    /// that adds the most work at the worst time. So a link that is only slow must last: any frame shows that its node is alive. Silence is
+    /// counted in ticks, not in time, because this node may be the one that was not running. Leases are not affected: they depend on the
+    /// times of the heartbeats.
+    pub(crate) fn silent(&self, ticks_max: u32) -> (Vec<NodeId>, Vec<StreamId>) {
         let is_dead = |silent: u32, late: u32| {
-            silent >= beats_max || late >= beats_max.saturating_mul(BEATS_LATE_LEASES_MAX)
+            silent >= ticks_max || late >= ticks_max.saturating_mul(HEARTBEATS_LATE_LEASES_MAX)
         };
         let links = self.outbound.iter().filter(|(_, outbound)| {
-            matches!(outbound, OutboundStream::Up(link) if is_dead(link.silent_beats, link.beats.len().try_into().unwrap_or(u32::MAX)))
+            matches!(outbound, OutboundStream::Up(link) if is_dead(link.silent_ticks, link.unacked_heartbeats.len().try_into().unwrap_or(u32::MAX)))
         });
-        let silence_of =
-            |node| self.inbound.values().filter(|pipe| pipe.node == node).map(|pipe| pipe.silent_beats).min();
-        let pipes = self.inbound.iter().filter(|(_, pipe)| {
-            pipe.lane == Lane::Control
-                && pipe.late_beats >= beats_max
-                && is_dead(silence_of(pipe.node).unwrap_or(0), pipe.late_beats)
+        let silence_of = |node| {
+            self.inbound.values().filter(|stream| stream.node == node).map(|stream| stream.silent_ticks).min()
+        };
+        let streams = self.inbound.iter().filter(|(_, stream)| {
+            stream.lane == Lane::Control
+                && stream.ticks_since_heartbeat >= ticks_max
+                && is_dead(silence_of(stream.node).unwrap_or(0), stream.ticks_since_heartbeat)
         });
-        (links.map(|(node, _)| *node).collect(), pipes.map(|(id, _)| *id).collect())
+        (links.map(|(node, _)| *node).collect(), streams.map(|(id, _)| *id).collect())
     }
 
     // --- From other nodes.
 
-    /// Adds a pipe. Returns the one that it replaces, which the caller closes.
-    pub(crate) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, pipe: Framed) -> Option<StreamId> {
+    /// Adds a frame stream. Returns the one that it replaces, which the caller closes.
+    pub(crate) fn accept(&mut self, now: Time, node: NodeId, lane: Lane, stream: Framed) -> Option<StreamId> {
         let mut earlier = self.inbound.iter().rev();
-        let replaced = earlier.find(|(_, pipe)| pipe.node == node && pipe.lane == lane).map(|(id, _)| *id);
+        let replaced =
+            earlier.find(|(_, stream)| stream.node == node && stream.lane == lane).map(|(id, _)| *id);
         self.numbers += 1;
         self.inbound.insert(
             self.numbers,
-            InboundStream { node, lane, pipe, heard: now, late_beats: 0, silent_beats: 0 },
+            InboundStream { node, lane, stream, heard: now, ticks_since_heartbeat: 0, silent_ticks: 0 },
         );
         replaced
     }
 
-    pub(crate) fn close(&mut self, pipe: StreamId) {
-        self.inbound.remove(&pipe);
+    pub(crate) fn close(&mut self, stream: StreamId) {
+        self.inbound.remove(&stream);
     }
 
-    /// When the last beat arrived on a pipe, if that is open.
-    pub(crate) fn heard(&self, pipe: StreamId) -> Option<Time> {
-        self.inbound.get(&pipe).map(|inbound| inbound.heard)
+    /// When the last coalesced heartbeat arrived on a frame stream, if that is open.
+    pub(crate) fn heard(&self, stream: StreamId) -> Option<Time> {
+        self.inbound.get(&stream).map(|inbound| inbound.heard)
     }
 
-    /// Notes a beat, and responds to it.
-    pub(crate) fn hear_beat(&mut self, now: Time, pipe: StreamId, is_full: bool) {
-        if let Some(inbound) = self.inbound.get_mut(&pipe) {
-            (inbound.heard, inbound.late_beats) = (now, 0);
+    /// Records the arrival of a coalesced heartbeat, and acknowledges it.
+    pub(crate) fn acknowledge_heartbeat(&mut self, now: Time, stream: StreamId, is_full: bool) {
+        if let Some(inbound) = self.inbound.get_mut(&stream) {
+            (inbound.heard, inbound.ticks_since_heartbeat) = (now, 0);
         }
         if is_full {
-            self.respond(pipe, &LinkResponse::DISK_FULL);
+            self.respond(stream, &LinkResponse::DISK_FULL);
         }
-        self.respond(pipe, &LinkResponse::Beat);
+        self.respond(stream, &LinkResponse::CoalescedHeartbeat);
     }
 
-    /// Sends a response, unless the pipe has ended.
-    pub(crate) fn respond(&mut self, pipe: StreamId, response: &LinkResponse) {
-        if let Some(inbound) = self.inbound.get_mut(&pipe) {
-            inbound.pipe.write(response);
+    /// Sends a response, unless the stream has ended.
+    pub(crate) fn respond(&mut self, stream: StreamId, response: &LinkResponse) {
+        if let Some(inbound) = self.inbound.get_mut(&stream) {
+            inbound.stream.write(response);
             self.messages_sent += 1;
         }
     }
@@ -365,45 +382,43 @@ impl Link {
         Self {
             control,
             bulk,
-            beats: VecDeque::new(),
+            unacked_heartbeats: VecDeque::new(),
             acked: Time::ZERO,
-            silent_beats: 0,
+            silent_ticks: 0,
             is_full: false,
-            is_told_full: false,
-            asked: BTreeMap::new(),
+            has_reported_full: false,
+            pending: BTreeMap::new(),
             entries: LinkWindow::new(IN_FLIGHT_BYTES_MAX),
             heartbeats: LinkWindow::new(HEARTBEATS_IN_FLIGHT_MAX),
         }
     }
 
-    /// Removes the request that has got its answer.
-    pub(crate) fn answered(&mut self, number: u64, ready: &mut ReplicaQueue) -> Option<PendingRequest> {
-        let asked = self.asked.remove(&number)?;
-        if let Some((window, amount)) = self.window_of(&asked) {
+    /// Removes the request that has got its response.
+    pub(crate) fn take_response(&mut self, number: u64, ready: &mut ReplicaQueue) -> Option<PendingRequest> {
+        let pending = self.pending.remove(&number)?;
+        if let Some((window, amount)) = self.window_of(&pending) {
             window.release(amount, ready);
         }
-        Some(asked)
+        Some(pending)
     }
 
-    /// Notes a [`LinkResponse::DISK_FULL`]. It holds until a beat is answered without one before it.
+    /// Records a [`LinkResponse::DISK_FULL`]. It holds until a coalesced heartbeat is acknowledged without one before it.
     pub(crate) fn note_full(&mut self) {
-        self.is_told_full = true;
+        self.has_reported_full = true;
     }
 
-    pub(crate) fn beat_answered(&mut self) {
-        self.acked = self.beats.pop_front().unwrap_or(self.acked);
-        self.is_full = std::mem::take(&mut self.is_told_full);
+    pub(crate) fn heartbeat_acknowledged(&mut self) {
+        self.acked = self.unacked_heartbeats.pop_front().unwrap_or(self.acked);
+        self.is_full = std::mem::take(&mut self.has_reported_full);
     }
 
     /// The window in which a request counts, and for how much.
-    fn window_of(&mut self, asked: &PendingRequest) -> Option<(&mut LinkWindow, u64)> {
-        match asked {
-            PendingRequest::Raft { request: SentRequest::Append { bytes, .. }, .. } => {
+    fn window_of(&mut self, pending: &PendingRequest) -> Option<(&mut LinkWindow, u64)> {
+        match pending {
+            PendingRequest::Raft { sent: SentRequest::Append { bytes, .. }, .. } => {
                 Some((&mut self.entries, *bytes))
             }
-            PendingRequest::Raft { request: SentRequest::Heartbeat(_), .. } => {
-                Some((&mut self.heartbeats, 1))
-            }
+            PendingRequest::Raft { sent: SentRequest::Heartbeat(_), .. } => Some((&mut self.heartbeats, 1)),
             _ => None,
         }
     }

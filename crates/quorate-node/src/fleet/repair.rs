@@ -1,8 +1,12 @@
 //! Replaces the damaged replicas of a node by new ones, without an operator.
 //!
-//! A damaged replica may have lost a vote or an entry that it has acknowledged, so it never takes part again. Its node asks the catalog
-//! for a new seat, and the group moves there like to any other node: the new replica catches up as a learner, and replaces the old one in
-//! a joint configuration. That needs a quorum of the other voters. The damaged data is deleted only afterwards, with its seat.
+//! A damaged replica may have lost a vote or an entry that it has acknowledged, so it never takes part again. Suppose that A and B of the
+//! voters {A, B, C} commit an entry, and B loses it. If B continued under the same replica id, it could vote for C, which would overwrite
+//! the entry. If B lost its vote, it could vote twice in one term.
+//!
+//! So the node asks the catalog for a new replica id, and the group moves to it as to any other node: the new replica catches up as a
+//! learner, and replaces the old one in a joint configuration. To Raft, the old replica is only a voter that is down. The move needs a
+//! quorum of the other voters. The damaged data is deleted only afterwards, because a recovery may need it if there is no such quorum.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +31,9 @@ impl Fleet<()> {
         self.inner().local.lifecycle().spawn(async move {
             let mut reported = None;
             while let Some(fleet) = fleet.upgrade() {
-                if fleet.client.order(DriverRequest::Damaged).await == Some(None) {
-                    // Damage has taken the watermark. Until it is back, a new group on this node counts as damaged. So do not pause for long.
+                if fleet.client.request(DriverRequest::Damaged).await == Some(None) {
+                    // Damage has destroyed the watermark. Until it is back, a new group on this node counts as damaged. So do not pause for
+                    // long.
                     if fleet.read_catalog().await.is_ok() {
                         fleet.confirm_catalog().await;
                     }
@@ -36,7 +41,7 @@ impl Fleet<()> {
                     sleep(interval / 100).await;
                     continue;
                 }
-                let blocking = fleet.renew_seats().await.err();
+                let blocking = fleet.renew_replicas().await.err();
                 if let Some(node) = blocking.filter(|_| blocking != reported) {
                     tracing::warn!(node, "damaged replicas wait for a member to confirm that it can repair them; start it with this version, or remove it");
                 }
@@ -47,15 +52,17 @@ impl Fleet<()> {
         });
     }
 
-    /// Asks for a new seat for each damaged replica. Fails with a member that may be unable to read that change.
-    async fn renew_seats(&self) -> Result<(), NodeId> {
+    /// Requests a new replica id for each damaged replica. Fails with a member that may be unable to read that change.
+    async fn renew_replicas(&self) -> Result<(), NodeId> {
         let client = &self.client;
-        let mut damaged = client.order(DriverRequest::Damaged).await.flatten().unwrap_or_default();
+        let mut damaged = client.request(DriverRequest::Damaged).await.flatten().unwrap_or_default();
         // A sole replica has nothing to be rebuilt from.
-        let needs_seat = |(group, seat): &(GroupId, ReplicaId)| {
-            self.catalog().plan(*group).is_some_and(|plan| plan.is_placed(*seat) && plan.seats.len() > 1)
+        let needs_renewal = |(group, replica_id): &(GroupId, ReplicaId)| {
+            self.catalog()
+                .plan(*group)
+                .is_some_and(|plan| plan.is_placed(*replica_id) && plan.replica_ids.len() > 1)
         };
-        damaged.retain(needs_seat);
+        damaged.retain(needs_renewal);
         if damaged.is_empty() {
             return Ok(());
         }
@@ -65,10 +72,10 @@ impl Fleet<()> {
         }
         let renew = |(group, ReplicaId { node, since })| async move {
             let change = CatalogCommand::Renew { group, node, since };
-            match client.change(&change, &client.patience(self.timeout)).await {
+            match client.change(&change, &client.retry_budget(self.timeout)).await {
                 Ok(_) => tracing::warn!(group, "rebuilding a damaged replica from the other copies"),
                 Err(error) => {
-                    tracing::debug!(group, %error, "no new seat for a damaged replica; trying again")
+                    tracing::debug!(group, %error, "cannot get a new id for a damaged replica; trying again")
                 }
             }
         };
@@ -76,11 +83,11 @@ impl Fleet<()> {
         Ok(())
     }
 
-    /// Tells the driver that the catalog has just been read, so that it can replace a watermark that damage has taken.
+    /// Tells the driver that the catalog has just been read, so that it can replace a watermark that damage has destroyed.
     pub(crate) async fn confirm_catalog(&self) {
         let revision = self.catalog().lock().plans.revision;
-        // If the driver has ended, the caller's next order fails.
-        drop(self.client.orders.send(DriverRequest::CatalogIsCurrent(revision)).await);
+        // If the driver has ended, the caller's next request fails.
+        drop(self.client.requests.send(DriverRequest::CatalogIsCurrent(revision)).await);
     }
 
     /// The members that are not known to read version 2 of the catalog, with the version of those that respond. None once it is in use.

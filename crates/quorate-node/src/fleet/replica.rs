@@ -1,4 +1,8 @@
-//! One replica of a group: the protocol's value, and what waits for it. It has no task and no timer; the driver gives it turns.
+//! One replica of a group: a [`quorate_core::Replica`], its state machine, and the requests that wait for them.
+//!
+//! It has no task and no timer. The driver passes each input through [`GroupReplica::step`], and then calls [`GroupReplica::turn`], which
+//! pulls work from the core: writes for the shared log, requests for peers, and jobs for the state machine. Each submodule adds the methods
+//! for one subject.
 
 mod apply;
 mod calls;
@@ -24,23 +28,23 @@ use quorate_log::LogError;
 
 pub(crate) use self::elections::CAMPAIGNS_MAX;
 use self::elections::Elections;
-use self::heartbeats::{Follower, Listed};
+use self::heartbeats::{Coalesced, Follower};
 pub(crate) use self::snapshots::Reception;
 use self::snapshots::ReplicaSnapshots;
 use super::catalog::GroupPlan;
 use super::context::{CallOrigin, DriverContext, JobResult, Reader, Synced};
 use super::entry::{EntryHeader, EntryKind, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
-use super::links::Asker;
+use super::links::ResponseTarget;
 use super::replica_state::ReplicaState;
 use super::types::GroupId;
 use super::wire::{CallOutcome, ReplicaResponse};
 
-/// How long the first founder of a group waits before it campaigns, so that the others have created their replicas.
-const FOUNDING_DELAY: Duration = Duration::from_millis(10);
+/// Delay before one initial voter of a new group campaigns, so that the others have created their replicas.
+const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(10);
 
-/// How often it tries that before it leaves the election to the timers.
-const FOUNDING_ATTEMPTS: u8 = 4;
+/// Maximum attempts at that campaign. Afterwards, the election timeouts apply.
+const FIRST_CAMPAIGN_ATTEMPTS: u8 = 4;
 
 pub(crate) struct GroupReplica {
     pub(crate) group: GroupId,
@@ -53,13 +57,13 @@ pub(crate) struct GroupReplica {
     followed: Vec<(Option<LogId>, u64)>,
     /// When a leader may next report to the catalog.
     report_at: Time,
-    /// When a leader may next hand over because its disk is full.
-    escape_at: Time,
+    /// When a leader may next transfer its leadership because its disk is full.
+    space_transfer_at: Time,
 
     /// Entries for the next appends to the log.
     unwritten: VecDeque<Bytes>,
-    /// Answers that wait for a write, in the order of their requests.
-    answers: VecDeque<(WriteSeq, Asker, ReplicaResponse)>,
+    /// Responses that wait for a write, in the order of their requests.
+    responses: VecDeque<(WriteSeq, ResponseTarget, ReplicaResponse)>,
     /// Since when a job has the state machine.
     busy_since: Option<Time>,
     /// When to repeat a job that a transient error has interrupted, and the last entry that it applies.
@@ -71,19 +75,19 @@ pub(crate) struct GroupReplica {
 
     /// On a leader: the other members.
     peers: Vec<Follower>,
-    /// On a follower: the list on which its leader has the group.
-    listed: Option<Listed>,
+    /// On a follower: its membership in the coalesced set of a stream from its leader.
+    coalesced: Option<Coalesced>,
     /// The leadership that this replica takes over once it has the leader's log, and until when.
     taking_over: Option<Box<(Transfer<LeaderId>, Time)>>,
-    /// When the first founder campaigns next, and how often it still does.
-    founding: Option<(Time, u8)>,
+    /// In a new group: the time of the next early campaign, and the remaining attempts.
+    first_campaign: Option<(Time, u8)>,
     /// The time under which the driver keeps this replica among its deadlines.
     pub(crate) armed: Option<Time>,
 
-    /// On a leader: who waits for the entry at an index, and who for a quorum.
+    /// On a leader: the callers that wait for the entry at an index, and those that wait for a quorum to confirm a read.
     proposers: VecDeque<(u64, CallOrigin)>,
     reads: VecDeque<(Read<LeaderId>, CallOrigin)>,
-    /// Who waits until the entries below an index are applied.
+    /// Local readers that wait until the entries below an index are applied.
     readers: Vec<(u64, Reader)>,
 
     /// Why the driver must stop this replica.
@@ -91,7 +95,7 @@ pub(crate) struct GroupReplica {
 }
 
 impl GroupReplica {
-    pub(crate) fn seat(&self) -> ReplicaId {
+    pub(crate) fn replica_id(&self) -> ReplicaId {
         *self.core.id()
     }
 
@@ -103,61 +107,63 @@ impl GroupReplica {
         self.core.id().since
     }
 
-    /// Does something with this replica. Before, it learns of the beats since its last step. Afterwards, it leaves the lists on which
-    /// it must not stay, so that no later beat counts for it.
+    /// Runs `step` on this replica. Each input to the core must pass through here, for rules 1, 2 and 5 of [`heartbeats`].
+    ///
+    /// Before, the core learns of the coalesced heartbeats since the last step. Afterwards, the replica leaves the coalesced sets in which
+    /// it must not stay, so that no later coalesced heartbeat counts for it.
     pub(crate) fn step<T>(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         step: impl FnOnce(&mut Self, &mut DriverContext) -> T,
     ) -> T {
-        self.hear_beats(shared);
-        let result = step(self, shared);
-        self.settle(shared);
+        self.process_coalesced_heartbeats(context);
+        let result = step(self, context);
+        self.finish_step(context);
         result
     }
 
-    /// Lets a founder campaign soon.
-    pub(crate) fn found(&mut self, now: Time) {
-        self.founding = Some((now + FOUNDING_DELAY, FOUNDING_ATTEMPTS));
+    /// Lets an initial voter campaign soon, so that a new group does not wait an election timeout for its first leader.
+    pub(crate) fn schedule_first_campaign(&mut self, now: Time) {
+        self.first_campaign = Some((now + FIRST_CAMPAIGN_DELAY, FIRST_CAMPAIGN_ATTEMPTS));
     }
 
     /// Does a limited amount of the work that is due. Returns when the replica needs its next turn, if nothing else happens.
-    pub(crate) fn turn(&mut self, shared: &mut DriverContext) -> Option<Time> {
-        self.run_timers(shared);
-        self.follow_plan(shared);
-        self.settle(shared);
-        if let Err(error) = self.write(shared) {
+    pub(crate) fn turn(&mut self, context: &mut DriverContext) -> Option<Time> {
+        self.run_timers(context);
+        self.follow_plan(context);
+        self.finish_step(context);
+        if let Err(error) = self.write(context) {
             self.fail(error);
             return None;
         }
-        while self.answers.front().is_some_and(|(after, ..)| *after <= self.core.flushed_seq())
-            && let Some((_, asker, answer)) = self.answers.pop_front()
+        while self.responses.front().is_some_and(|(after, ..)| *after <= self.core.flushed_seq())
+            && let Some((_, requester, response)) = self.responses.pop_front()
         {
-            shared.answer(asker, answer);
+            context.respond(requester, response);
         }
-        self.send(shared);
-        self.release_campaign(shared.now);
-        self.serve_reads(shared);
-        self.work(shared);
+        self.send(context);
+        self.release_campaign(context.now);
+        self.serve_reads(context);
+        self.work(context);
         // A log that was read for a peer can be purged now.
         if self.core.ready().write {
-            shared.ready.push(self.key());
+            context.ready.push(self.key());
         }
-        let deadline = if self.is_resting(shared) { None } else { self.deadline() };
+        let deadline = if self.is_quiesced(context) { None } else { self.deadline() };
         // A leader without peers has no deadline of its own.
         let report =
-            (self.leads() && self.has_business() && self.report_at > shared.now).then_some(self.report_at);
-        let retries = [self.apply_again.as_ref().map(|again| again.0), self.snapshots.retry_at(shared.now)];
-        [deadline, report, self.founding.map(|(at, _)| at)].into_iter().chain(retries).flatten().min()
+            (self.leads() && self.has_plan_work() && self.report_at > context.now).then_some(self.report_at);
+        let retries = [self.apply_again.as_ref().map(|again| again.0), self.snapshots.retry_at(context.now)];
+        [deadline, report, self.first_campaign.map(|(at, _)| at)].into_iter().chain(retries).flatten().min()
     }
 
-    fn run_timers(&mut self, shared: &mut DriverContext) {
-        let (now, host) = (shared.now, &shared.setup.host);
-        if let Some((at, attempts)) = self.founding {
+    fn run_timers(&mut self, context: &mut DriverContext) {
+        let (now, host) = (context.now, &context.setup.host);
+        if let Some((at, attempts)) = self.first_campaign {
             if self.core.vote().leader_id.term > 0 || attempts == 0 {
-                self.founding = None;
+                self.first_campaign = None;
             } else if now >= at {
-                self.founding = Some((now + self.core.options().heartbeat_interval, attempts - 1));
+                self.first_campaign = Some((now + self.core.options().heartbeat_interval, attempts - 1));
                 self.core.elect(now, host.random(), true);
             }
         }
@@ -168,10 +174,10 @@ impl GroupReplica {
                 Some(Err(_)) => {}
             }
         }
-        // A listed follower learns from the driver when the beats end.
-        if self.listed.is_none() && self.deadline().is_some_and(|deadline| deadline <= now) {
+        // A coalesced follower needs no election timer. The driver wakes it when its leader stops coalescing, or the stream ends.
+        if self.coalesced.is_none() && self.deadline().is_some_and(|deadline| deadline <= now) {
             self.core.timeout(now, host.random());
-            // Until here, the next entries would have told the followers.
+            // The commit index normally travels with the next entries. None came before the timer, so send it separately.
             self.core.pass_commit_on();
             self.peers.iter_mut().for_each(|peer| _ = peer.paused_until.take_if(|until| *until <= now));
         }
@@ -181,9 +187,9 @@ impl GroupReplica {
     }
 
     /// Handles the effects of a step.
-    fn settle(&mut self, shared: &mut DriverContext) {
-        for born in self.core.take_internal_entries() {
-            match born {
+    fn finish_step(&mut self, context: &mut DriverContext) {
+        for entry in self.core.take_internal_entries() {
+            match entry {
                 InternalEntry::Blank(id) => {
                     self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Blank }.entry(&[]))
                 }
@@ -193,31 +199,31 @@ impl GroupReplica {
             }
         }
         for event in self.core.take_events() {
-            self.handle(shared, &event);
+            self.handle(context, &event);
         }
         let broken = if cfg!(debug_assertions) { self.core.check().err() } else { self.core.broken() };
         if let Some(broken) = broken {
             self.fail(broken.to_string());
         }
-        self.tend_lists(shared);
+        self.update_coalescing(context);
     }
 
-    fn handle(&mut self, shared: &mut DriverContext, event: &Event<LeaderId>) {
+    fn handle(&mut self, context: &mut DriverContext, event: &Event<LeaderId>) {
         // Thousands of groups elect at once, so only faults are logged by default.
-        tracing::debug!(group = self.group, seat = %self.seat(), ?event);
+        tracing::debug!(group = self.group, replica_id = %self.replica_id(), ?event);
         match event {
             Event::Campaign { pre: false, .. } => {
-                shared.counters.elections += 1;
-                self.back_off(shared);
+                context.counters.elections += 1;
+                self.back_off(context);
             }
             Event::Leading(_) => {
                 self.end_campaign();
                 self.set_preference();
             }
             Event::SteppedDown(_) => {
-                shared.counters.step_downs += 1;
+                context.counters.step_downs += 1;
                 self.set_preference();
-                self.end_leadership(shared);
+                self.end_leadership(context);
             }
             Event::Reverted { peer, .. } => {
                 tracing::error!(group = self.group, %peer, "a peer lost acknowledged entries; resending them");
@@ -231,15 +237,15 @@ impl GroupReplica {
         }
     }
 
-    fn end_leadership(&mut self, shared: &mut DriverContext) {
-        std::mem::take(&mut self.peers).iter_mut().for_each(|peer| peer.unlist(shared, self.key()));
+    fn end_leadership(&mut self, context: &mut DriverContext) {
+        std::mem::take(&mut self.peers).iter_mut().for_each(|peer| peer.stop_coalescing(context, self.key()));
         // The callers try again at the next leader, which applies their commands once.
         std::mem::take(&mut self.proposers)
             .into_iter()
-            .for_each(|(_, it)| shared.tell(it, CallOutcome::Lost));
+            .for_each(|(_, it)| context.complete_call(it, CallOutcome::Lost));
         std::mem::take(&mut self.reads)
             .into_iter()
-            .for_each(|(_, it)| shared.tell(it, CallOutcome::NotLeader(None)));
+            .for_each(|(_, it)| context.complete_call(it, CallOutcome::NotLeader(None)));
     }
 
     fn fail(&mut self, failure: impl Into<ReplicaFailure>) {
@@ -247,19 +253,21 @@ impl GroupReplica {
     }
 
     /// Ends a replica that has failed or is removed, and tells all that wait for it.
-    pub(crate) fn end(mut self: Box<Self>, shared: &mut DriverContext) {
-        self.end_leadership(shared);
-        self.leave_list(shared);
-        let askers = self.answers.iter().map(|(_, asker, _)| *asker);
-        askers.chain(self.snapshots.sender).for_each(|asker| shared.answer(asker, ReplicaResponse::Refused));
+    pub(crate) fn end(mut self: Box<Self>, context: &mut DriverContext) {
+        self.end_leadership(context);
+        self.leave_coalesced_set(context);
+        let requesters = self.responses.iter().map(|(_, requester, _)| *requester);
+        requesters
+            .chain(self.snapshots.sender)
+            .for_each(|requester| context.respond(requester, ReplicaResponse::Refused));
         self.end_campaign();
-        shared.ended.push((self.key(), self.machine.clone()));
-        shared.dispose(self.key(), self);
+        context.ended.push((self.key(), self.machine.clone()));
+        context.dispose(self.key(), self);
     }
 
     /// Stages the writes for the log. They are readable at once.
-    fn write(&mut self, shared: &mut DriverContext) -> Result<(), LogError> {
-        let (key, log) = (self.key(), &shared.setup.log);
+    fn write(&mut self, context: &mut DriverContext) -> Result<(), LogError> {
+        let (key, log) = (self.key(), &context.setup.log);
         while let Some(write) = self.core.next_write() {
             let (seq, position) = match write {
                 Write::Vote { seq, vote } => {
@@ -283,7 +291,7 @@ impl GroupReplica {
                 }
             };
             self.core.written(seq);
-            shared.unsynced.push_back((position, key, Synced::Write(seq)));
+            context.unsynced.push_back((position, key, Synced::Write(seq)));
         }
         self.unwritten.shrink_to(4);
         Ok(())
@@ -294,21 +302,21 @@ impl GroupReplica {
     }
 
     /// Takes the result of a job.
-    pub(crate) fn finish(&mut self, shared: &mut DriverContext, done: JobResult) {
+    pub(crate) fn finish(&mut self, context: &mut DriverContext, done: JobResult) {
         match done {
             JobResult::Applied { last, outcomes, is_complete } => {
-                self.applied(shared, last, outcomes, is_complete)
+                self.applied(context, last, outcomes, is_complete)
             }
-            JobResult::Unread { peer, ticket, first, failure } => {
-                self.unread(shared, (peer, ticket), first, failure)
+            JobResult::ReadFailed { peer, ticket, first, failure } => {
+                self.read_failed(context, (peer, ticket), first, failure)
             }
-            JobResult::Read { peer, append, entries } => self.send_entries(shared, peer, &append, entries),
-            JobResult::Frozen(frozen, place) => self.build(shared, *frozen, place),
-            JobResult::Built(built) => self.built(shared, built),
-            JobResult::Loaded { peer, sending } => self.send_part(shared, peer, sending),
-            JobResult::Installed(bytes) => self.installed(shared, bytes),
+            JobResult::Read { peer, append, entries } => self.send_entries(context, peer, &append, entries),
+            JobResult::Frozen(frozen, permit) => self.build(context, *frozen, permit),
+            JobResult::Built(built) => self.built(context, built),
+            JobResult::Loaded { peer, sending } => self.send_part(context, peer, sending),
+            JobResult::Installed(bytes) => self.installed(context, bytes),
             JobResult::Failed(failure) => self.fail(failure),
-            JobResult::Undeleted | JobResult::Nothing => {}
+            JobResult::DeletionFailed | JobResult::Nothing => {}
         }
     }
 }

@@ -1,4 +1,6 @@
-//! The state of one replica: the application's, and what is needed to apply each command once. All methods block.
+//! The replicated state of one replica: the application's state, the membership, and the sessions that apply each command exactly once.
+//!
+//! A snapshot is a [`ReplicaHeader`] followed by the application's bytes. Methods block unless they say otherwise, so workers call them.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -36,7 +38,7 @@ pub(crate) struct ReplicaState {
     application: Arc<dyn UntypedStateMachine>,
     pub(crate) typed: Arc<dyn Any + Send + Sync>,
     /// Locked while the application's state changes.
-    position: Mutex<ReplicaHeader>,
+    header: Mutex<ReplicaHeader>,
     /// A copy that can be read while a command is applied.
     is_sealed: AtomicBool,
     /// Notified after a change, for readers that found the state locked.
@@ -47,14 +49,23 @@ pub(crate) struct ReplicaState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaHeader {
     pub(crate) applied: Option<LogId>,
-    /// The entry of the members; `None` for the founders.
+    /// The log id of the membership; `None` for the initial one.
     pub(crate) members_at: Option<LogId>,
     pub(crate) members: GroupMembership,
     sessions: BTreeMap<u64, NodeSession>,
     is_sealed: bool,
 }
 
-/// The requests of one node.
+/// The session of one node in this group, which makes commands apply exactly once (thesis section 6.3).
+///
+/// A leader may commit a command and die before it responds. The caller's node proposes it again, and the log then has two copies with the
+/// same request number. The second one only repeats the stored outcome. Sessions are part of snapshots: otherwise, a replica that installed
+/// a snapshot between the two copies would apply the second one, and diverge.
+///
+/// A node has many requests in flight, and they commit in any order, so the highest number alone would not identify duplicates. Instead,
+/// each proposal carries a `floor`, below which no caller waits. Outcomes below it are dropped, and a late copy below it is ignored,
+/// because it may have been applied. Numbers begin again when the node restarts. So a greater `start` resets the session, and copies from
+/// an earlier start are ignored too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct NodeSession {
     start: u64,
@@ -67,7 +78,7 @@ struct NodeSession {
 
 /// A view of the state that later commands do not change.
 pub(crate) struct FrozenReplica {
-    position: ReplicaHeader,
+    header: ReplicaHeader,
     write: WriteSnapshot,
 }
 
@@ -75,7 +86,7 @@ impl ReplicaState {
     pub(crate) fn new(
         new_state: &NewState,
         group: GroupId,
-        founders: GroupMembership,
+        initial_members: GroupMembership,
     ) -> Result<Self, String> {
         let (application, typed) = unpanicked(|| new_state(group))
             .map_err(|panic| format!("the function that creates its state panicked: {panic}"))?;
@@ -83,25 +94,30 @@ impl ReplicaState {
             return Err("its state has a clock, which groups do not have; put the time into commands".into());
         }
         let sessions = BTreeMap::new();
-        let position =
-            ReplicaHeader { applied: None, members_at: None, members: founders, sessions, is_sealed: false };
+        let header = ReplicaHeader {
+            applied: None,
+            members_at: None,
+            members: initial_members,
+            sessions,
+            is_sealed: false,
+        };
         Ok(Self {
             application,
             typed,
-            position: Mutex::new(position),
+            header: Mutex::new(header),
             is_sealed: AtomicBool::new(false),
             changed: Notify::new(),
         })
     }
 
-    pub(crate) fn position(&self) -> MutexGuard<'_, ReplicaHeader> {
-        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn header(&self) -> MutexGuard<'_, ReplicaHeader> {
+        self.header.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Places a state that was given to a new group.
-    pub(crate) fn begin(&self, last: LogId, founders: GroupMembership) {
-        let mut position = self.position();
-        (position.applied, position.members) = (Some(last), founders);
+    /// Sets the last log id and the membership of a group that starts from a given state.
+    pub(crate) fn begin(&self, last: LogId, initial_members: GroupMembership) {
+        let mut header = self.header();
+        (header.applied, header.members) = (Some(last), initial_members);
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -114,10 +130,10 @@ impl ReplicaState {
         entries: &[Bytes],
         outcomes: &mut Vec<(u64, CallOutcome)>,
     ) -> Result<(), String> {
-        let mut position = self.position();
+        let mut header = self.header();
         let applied = entries.iter().try_for_each(|entry| {
-            let index = quorate_core::log::next_index(position.applied.as_ref());
-            let outcome = self.apply_one(&mut position, index, entry);
+            let index = quorate_core::log::next_index(header.applied.as_ref());
+            let outcome = self.apply_one(&mut header, index, entry);
             let outcome = outcome.map_err(|cause| format!("cannot apply log entry {index}: {cause}"))?;
             outcomes.extend(outcome.map(|outcome| (index, outcome)));
             Ok(())
@@ -128,7 +144,7 @@ impl ReplicaState {
 
     fn apply_one(
         &self,
-        position: &mut ReplicaHeader,
+        header: &mut ReplicaHeader,
         index: u64,
         entry: &[u8],
     ) -> Result<Option<CallOutcome>, String> {
@@ -139,27 +155,27 @@ impl ReplicaState {
         let outcome = match kind {
             EntryKind::Blank => None,
             EntryKind::Members(members) => {
-                (position.members_at, position.members) = (Some(id), members);
+                (header.members_at, header.members) = (Some(id), members);
                 None
             }
-            EntryKind::Command { .. } => Some(self.apply_once(position, index, &decode(proposal)?)?),
+            EntryKind::Command { .. } => Some(self.apply_once(header, index, &decode(proposal)?)?),
             EntryKind::Seal => {
-                position.is_sealed = true;
+                header.is_sealed = true;
                 self.is_sealed.store(true, Ordering::Release);
                 Some(CallOutcome::Sealed)
             }
         };
-        position.applied = Some(id);
+        header.applied = Some(id);
         Ok(outcome)
     }
 
     fn apply_once(
         &self,
-        position: &mut ReplicaHeader,
+        header: &mut ReplicaHeader,
         index: u64,
         proposal: &GroupProposal,
     ) -> Result<CallOutcome, String> {
-        let session = position.sessions.entry(proposal.node).or_default();
+        let session = header.sessions.entry(proposal.node).or_default();
         if proposal.start > session.start {
             *session = NodeSession { start: proposal.start, ..NodeSession::default() };
         }
@@ -176,7 +192,7 @@ impl ReplicaState {
         if let Some(outcome) = session.outcomes.get(&proposal.number) {
             return Ok(outcome.clone());
         }
-        if position.is_sealed {
+        if header.is_sealed {
             return Ok(CallOutcome::Sealed);
         }
         let (version, reads) = (proposal.command.version, self.application.command_version());
@@ -199,8 +215,8 @@ impl ReplicaState {
     /// The numbers of their requests stay, so a late copy still has no effect; only its outcome is unknown. So each replica may do this at
     /// its own time, and the states stay equal, also beside replicas of earlier versions, which keep the responses.
     pub(crate) fn expire_responses(&self) {
-        let Ok(mut position) = self.position.try_lock() else { return };
-        for session in position.sessions.values_mut() {
+        let Ok(mut header) = self.header.try_lock() else { return };
+        for session in header.sessions.values_mut() {
             session.idle_checks = session.idle_checks.saturating_add(1);
             if session.idle_checks > IDLE_CHECKS_MAX {
                 session.outcomes.values_mut().for_each(|outcome| *outcome = CallOutcome::Lost);
@@ -209,23 +225,23 @@ impl ReplicaState {
     }
 
     pub(crate) fn freeze(&self) -> Result<FrozenReplica, String> {
-        let position = self.position();
+        let header = self.header();
         let write = unpanicked(|| self.application.freeze())
             .map_err(|panic| format!("the state machine panicked while it was frozen: {panic}"))?;
-        Ok(FrozenReplica { position: position.clone(), write })
+        Ok(FrozenReplica { header: header.clone(), write })
     }
 
     /// Replaces everything by a snapshot.
     pub(crate) fn install(&self, snapshot: &[u8]) -> Result<(), String> {
         let (installed, state) = ReplicaHeader::of(snapshot)?;
-        let mut position = self.position();
+        let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
         self.install_state(state)?;
-        *position = installed;
+        *header = installed;
         Ok(())
     }
 
-    /// Waits until the state is not being changed. Returns whether it is whole. Does not block, and needs no type.
+    /// Waits until the state is not being changed. Returns false if a panic has left it half changed. Does not block.
     pub(crate) async fn is_whole(&self) -> bool {
         loop {
             let changed = self.changed.notified();
@@ -250,7 +266,7 @@ impl ReplicaState {
 }
 
 impl ReplicaHeader {
-    /// Splits a snapshot into its position and the application's state.
+    /// Splits a snapshot into its header and the application's state.
     pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), String> {
         let split = without_format(snapshot).and_then(decode_first);
         split.map_err(|cause| format!("the snapshot cannot be read: {cause}"))
@@ -263,12 +279,12 @@ impl ReplicaHeader {
 
 impl FrozenReplica {
     pub(crate) fn applied(&self) -> Option<LogId> {
-        self.position.applied
+        self.header.applied
     }
 
     /// The snapshot for the disk and for other replicas.
     pub(crate) fn snapshot(self) -> Result<Vec<u8>, String> {
-        let head = extend(vec![FORMAT], &self.position);
+        let head = extend(vec![FORMAT], &self.header);
         self.write_after(head)
     }
 
@@ -316,7 +332,7 @@ mod tests {
         let machine = machine();
         let entries = [add(0, (1, 1, 1), 5), add(1, (1, 2, 2), 1), add(2, (1, 1, 1), 5)];
         assert_eq!(outcomes(&machine, &entries), [total(5), total(6), CallOutcome::Lost]);
-        assert_eq!(machine.position().sessions[&1].outcomes.len(), 1);
+        assert_eq!(machine.header().sessions[&1].outcomes.len(), 1);
         // The node has restarted, and counts from the beginning.
         assert_eq!(
             outcomes(&machine, &[add(3, (2, 1, 1), 1), add(4, (1, 2, 2), 1)]),

@@ -1,4 +1,6 @@
-//! How groups take turns: at the driver, at scarce resources, and at the threads for blocking work.
+//! The queues and limits by which the driver shares its time, scarce resources and worker threads among replicas.
+//!
+//! A replica cannot await. If a resource is exhausted, its key is queued there, and it gets another turn when the resource is free.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +15,7 @@ use super::entry::Key;
 use quorate_host::Host;
 
 /// How long jobs wait behind a slow one before another thread starts.
-const PATIENCE: Duration = Duration::from_millis(2);
+const SPAWN_DELAY: Duration = Duration::from_millis(2);
 
 /// Replicas in the order of their arrival, each at most once.
 #[derive(Debug, Default)]
@@ -41,7 +43,7 @@ impl ReplicaQueue {
         self.order.is_empty()
     }
 
-    /// Moves up to `count` replicas to the end of another line.
+    /// Moves up to `count` replicas to the end of another queue.
     pub(crate) fn pass(&mut self, count: usize, to: &mut Self) {
         std::iter::from_fn(|| self.pop()).take(count).for_each(|key| to.push(key));
     }
@@ -49,49 +51,49 @@ impl ReplicaQueue {
 
 /// A resource that a few replicas may use at once.
 pub(crate) struct ReplicaSemaphore {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     capacity: usize,
-    /// Places that stay empty at present.
+    /// Permits that are not given out at present.
     withheld: usize,
     waiting: ReplicaQueue,
 }
 
 impl ReplicaSemaphore {
-    pub(crate) fn new(places: usize) -> Self {
-        let capacity = places.clamp(1, 1 << 16);
+    pub(crate) fn new(permits: usize) -> Self {
+        let capacity = permits.clamp(1, 1 << 16);
         Self {
-            places: Arc::new(Semaphore::new(capacity)),
+            permits: Arc::new(Semaphore::new(capacity)),
             capacity,
             withheld: 0,
             waiting: ReplicaQueue::default(),
         }
     }
 
-    /// Admits a replica only while fewer than `limit` have a place. Those that have one keep it.
+    /// Admits a replica only while fewer than `limit` have a permit. Those that have one keep it.
     pub(crate) fn set_limit(&mut self, limit: usize) {
         self.withheld = self.capacity.saturating_sub(limit.max(1));
     }
 
     fn free(&self) -> usize {
-        self.places.available_permits().saturating_sub(self.withheld)
+        self.permits.available_permits().saturating_sub(self.withheld)
     }
 
-    /// A place, until the result is dropped. If none is free, the replica gets a turn later.
-    pub(crate) fn enter(&mut self, key: Key) -> Option<OwnedSemaphorePermit> {
-        let place = (self.free() > 0).then(|| self.places.clone().try_acquire_owned().ok()).flatten();
-        if place.is_none() {
+    /// Takes a permit. If none is free, the replica gets a turn later.
+    pub(crate) fn try_acquire(&mut self, key: Key) -> Option<OwnedSemaphorePermit> {
+        let permit = (self.free() > 0).then(|| self.permits.clone().try_acquire_owned().ok()).flatten();
+        if permit.is_none() {
             self.waiting.push(key);
         }
-        place
+        permit
     }
 
-    /// Puts a replica behind those that wait, also if a place is free.
+    /// Puts a replica behind those that wait, even if a permit is free.
     pub(crate) fn queue(&mut self, key: Key) {
         self.waiting.push(key);
     }
 
-    /// Gives a turn to as many waiting replicas as there are free places.
-    pub(crate) fn call_next(&mut self, ready: &mut ReplicaQueue) {
+    /// Gives a turn to as many waiting replicas as there are free permits.
+    pub(crate) fn wake_waiting(&mut self, ready: &mut ReplicaQueue) {
         self.waiting.pass(self.free(), ready);
     }
 }
@@ -108,13 +110,13 @@ impl LinkWindow {
         Self { in_flight: 0, max, waiting: ReplicaQueue::default() }
     }
 
-    /// Whether a replica may send. If not, it gets a turn when there is room.
-    pub(crate) fn has_room_for(&mut self, key: Key) -> bool {
-        let has_room = self.in_flight < self.max;
-        if !has_room {
+    /// Whether a replica may send. If not, it gets a turn when half of the window is free.
+    pub(crate) fn has_capacity_for(&mut self, key: Key) -> bool {
+        let has_capacity = self.in_flight < self.max;
+        if !has_capacity {
             self.waiting.push(key);
         }
-        has_room
+        has_capacity
     }
 
     pub(crate) fn take(&mut self, amount: u64) {
@@ -175,14 +177,14 @@ impl<T: Send + 'static> Workers<T> {
         if queue.begun != self.seen.0 {
             self.seen = (queue.begun, now);
         }
-        if queue.threads == 0 || now >= self.seen.1 + PATIENCE {
+        if queue.threads == 0 || now >= self.seen.1 + SPAWN_DELAY {
             (queue.threads, self.seen.1) = (queue.threads + 1, now);
             drop(queue);
             let (queue, results) = (self.queue.clone(), self.results.0.clone());
             // The work starts at the first poll, and goes on without its future.
             drop(host.blocking(move || work(&queue, &results)).now_or_never());
         }
-        Some(self.seen.1 + PATIENCE)
+        Some(self.seen.1 + SPAWN_DELAY)
     }
 
     /// Adds up to `count` results to `results`.

@@ -1,4 +1,4 @@
-//! Starts the groups of a node that runs already.
+//! The second half of a fleet's start, once the main group runs: opens the shared log and the replicas, and spawns the driver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use crate::node::start::when_free;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
 use crate::storage::join_file::is_returning;
 
-/// Maximum orders that wait for the driver. Further callers wait.
-const ORDERS_MAX: usize = 1024;
+/// Maximum callers' requests that wait for the driver. Further callers wait.
+const DRIVER_REQUESTS_MAX: usize = 1024;
 /// Pause before the next attempt to read the shared log.
 const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -66,7 +66,7 @@ pub(crate) async fn start(
         }
     };
 
-    let ((orders, received), (is_down, down)) = (mpsc::channel(ORDERS_MAX), watch::channel(false));
+    let ((requests, received), (is_down, down)) = (mpsc::channel(DRIVER_REQUESTS_MAX), watch::channel(false));
     let lifecycle = inner.local.lifecycle().clone();
     let driver =
         TokioRuntime::spawn(FleetDriver::new(setup.clone(), inner, catalog.clone(), opened, received).run());
@@ -82,7 +82,7 @@ pub(crate) async fn start(
         node,
         setup,
         catalog,
-        orders,
+        requests,
         limits: builder.limits,
         in_flight: Default::default(),
         down,

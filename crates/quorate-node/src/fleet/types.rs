@@ -1,4 +1,4 @@
-//! What applications tell a fleet, and what it tells them.
+//! The public data types of a fleet: placements, limits, snapshots and status. The names of serialized fields are part of the JSON API.
 
 use std::collections::BTreeSet;
 use std::{fmt, io};
@@ -24,8 +24,8 @@ pub struct Placement {
     /// Nodes that hold the state and serve reads, but do not vote.
     #[serde(default)]
     pub learners: BTreeSet<NodeId>,
-    /// The voter that should lead. Another leader hands over to it once it has caught up, but first leads for four election timeouts.
-    /// That time doubles with each of its recent handovers, up to 64 times.
+    /// The voter that should lead. Another leader transfers the leadership to it once it has caught up, but first leads for four election
+    /// timeouts. That time doubles with each of its recent leadership transfers, up to 64 times.
     #[serde(default)]
     pub preferred: Option<NodeId>,
 }
@@ -52,7 +52,7 @@ impl Placement {
     }
 
     /// Why no group can be placed like this.
-    pub(crate) fn condition(&self) -> Option<String> {
+    pub(crate) fn validation_error(&self) -> Option<String> {
         let count = self.nodes().count();
         if self.voters.is_empty() {
             Some("a group needs a voter".to_owned())
@@ -61,8 +61,8 @@ impl Placement {
         } else if let Some(node) = self.voters.intersection(&self.learners).next() {
             Some(format!("node {node} is a voter and a learner; choose one role"))
         } else {
-            let stranger = self.preferred.filter(|node| !self.voters.contains(node));
-            stranger.map(|node| format!("node {node} is preferred as the leader, but is no voter"))
+            let non_voter = self.preferred.filter(|node| !self.voters.contains(node));
+            non_voter.map(|node| format!("node {node} is preferred as the leader, but is no voter"))
         }
     }
 }
@@ -71,7 +71,7 @@ impl Placement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Size of the shared log, in bytes, above which groups take snapshots to make room. The default is 256 MiB.
+    /// Size of the shared log, in bytes, above which groups take snapshots to free space. The default is 256 MiB.
     pub log_bytes: u64,
     /// Quota of each group, in bytes. The default is 1 GiB.
     ///
@@ -137,9 +137,9 @@ pub struct FleetStatus {
     pub without_leader: usize,
     /// Replicas of groups that are being moved.
     pub moving: usize,
-    /// Replicas that need no timer and no heartbeat of their own.
+    /// Quiesced replicas: coalesced heartbeats cover them, so they need no timer and no heartbeat of their own.
     pub resting: usize,
-    /// Replicas with an [`HealthProblem`].
+    /// Unhealthy replicas: those with a [`HealthProblem`].
     pub ill_count: usize,
     /// The 100 worst of them, worst first.
     pub ill: Vec<GroupStatus>,
@@ -162,9 +162,9 @@ pub struct Counters {
     pub proposals: u64,
     /// Elections that it started.
     pub elections: u64,
-    /// Leaderships that it lost or handed over.
+    /// Leaderships that it lost or transferred.
     pub step_downs: u64,
-    /// Heartbeats that it sent for all groups together.
+    /// Coalesced heartbeats that it sent. Each stands for the heartbeats of many groups to one node.
     pub beats: u64,
     /// Heartbeats that it sent for single groups.
     pub heartbeats: u64,
@@ -209,7 +209,7 @@ pub struct GroupStatus {
     pub log_bytes: u64,
     /// Size of its newest snapshot, in bytes.
     pub snapshot_bytes: u64,
-    /// The worst that is wrong with it.
+    /// Its most severe health problem.
     pub illness: Option<HealthProblem>,
 }
 

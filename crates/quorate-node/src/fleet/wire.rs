@@ -1,6 +1,7 @@
-//! Messages between the fleets of two nodes. A frame of a pipe holds the version, and then messages in postcard.
+//! Messages between the drivers of two nodes. A frame holds the version, and then messages in postcard; add variants only at the end.
 //!
-//! The node that opened a pipe sends requests on it, and the other one responds. Each [`ReplicaRequest`] gets one [`ReplicaResponse`], or the pipe ends.
+//! The node that opened a frame stream sends requests on it, and the other one responds. Each [`ReplicaRequest`] gets one
+//! [`ReplicaResponse`], or the stream ends.
 
 use bytes::Bytes;
 use quorate_core::message::AppendReply;
@@ -16,32 +17,32 @@ pub(crate) const PROTOCOL: u8 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkRequest {
-    /// Repeats the last heartbeat of all listed groups.
-    Beat,
-    /// The leader `from` takes its group off the list.
-    Unlist {
+    /// Repeats the last heartbeat of each group in the coalesced set of this stream. See `replica/heartbeats.rs`.
+    CoalescedHeartbeat,
+    /// The leader `from` removes its group from the coalesced set.
+    StopCoalescing {
         to: Key,
         from: Key,
     },
-    Ask {
+    Replica {
         number: u64,
         to: Key,
-        ask: ReplicaRequest,
+        request: ReplicaRequest,
     },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkResponse {
-    /// Responds to the oldest beat, for the groups that are listed at this point of the pipe.
-    Beat,
-    /// The follower `from` takes its group off the list.
-    Unlist {
+    /// Acknowledges the oldest unacknowledged coalesced heartbeat, for the groups that are in the set at this point of the stream.
+    CoalescedHeartbeat,
+    /// The follower `from` removes its group from the coalesced set.
+    StopCoalescing {
         to: Key,
         from: Key,
     },
-    Answer {
+    Replica {
         number: u64,
-        answer: ReplicaResponse,
+        response: ReplicaResponse,
     },
 }
 
@@ -56,7 +57,7 @@ pub(crate) enum ReplicaRequest {
     Call(LeaderCall),
 }
 
-/// What a caller wants of the leader.
+/// A caller's request that only the leader can serve.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderCall {
     Propose { proposal: Bytes, frees_space: bool },
@@ -75,8 +76,8 @@ pub(crate) enum ReplicaResponse {
         is_granted: bool,
         last: Option<LogId>,
     },
-    /// The heartbeat succeeded, and the group is on the list from here on.
-    Listed,
+    /// The heartbeat succeeded, and the group is in the coalesced set from this point of the stream on.
+    Coalesced,
     Matched(Option<LogId>),
     Conflict,
     HigherVote(Vote),
@@ -107,24 +108,30 @@ pub(crate) enum CallOutcome {
 }
 
 impl LinkRequest {
-    /// Whether it is a beat, or changes what beats stand for. These are handled in their order, and before all other requests.
+    /// Whether it is a coalesced heartbeat, or may change the coalesced set. These are handled in their order, and before all other
+    /// requests.
     pub(crate) fn is_heartbeat(&self) -> bool {
         matches!(
             self,
-            Self::Beat | Self::Unlist { .. } | Self::Ask { ask: ReplicaRequest::Heartbeat { .. }, .. }
+            Self::CoalescedHeartbeat
+                | Self::StopCoalescing { .. }
+                | Self::Replica { request: ReplicaRequest::Heartbeat { .. }, .. }
         )
     }
 }
 
 impl LinkResponse {
-    /// Precedes each [`Beat`](Self::Beat) of a node whose disk is full. No request has the number 0, so nodes of earlier versions ignore it.
-    pub(crate) const DISK_FULL: Self = Self::Answer { number: 0, answer: ReplicaResponse::NO_SPACE };
+    /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0, so nodes
+    /// of earlier versions ignore it.
+    pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
     /// As [`LinkRequest::is_heartbeat`].
     pub(crate) fn is_heartbeat(&self) -> bool {
         matches!(
             self,
-            Self::Beat | Self::Unlist { .. } | Self::Answer { answer: ReplicaResponse::Listed, .. }
+            Self::CoalescedHeartbeat
+                | Self::StopCoalescing { .. }
+                | Self::Replica { response: ReplicaResponse::Coalesced, .. }
         ) || *self == Self::DISK_FULL
     }
 }
@@ -146,7 +153,7 @@ impl ReplicaResponse {
     /// The response to entries or a heartbeat, if this is one.
     pub(crate) fn into_append_reply(self) -> Option<AppendReply<LeaderId>> {
         match self {
-            Self::Listed => Some(AppendReply::Success(None)),
+            Self::Coalesced => Some(AppendReply::Success(None)),
             Self::Matched(matched) => Some(AppendReply::Success(matched)),
             Self::Conflict => Some(AppendReply::Conflict),
             Self::HigherVote(vote) => Some(AppendReply::HigherVote(vote)),

@@ -1,4 +1,6 @@
 //! Data directories for a new cluster that begins with a given state.
+//!
+//! Each member gets its identity, an empty log, and the same snapshot, which names all members as voters. So none bootstraps or joins.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -77,12 +79,12 @@ fn create_in<S: StateMachine>(
     for (id, addr) in members {
         identities.push((DirectoryIdentity::open(&member_dir(dir, *id), *id, true)?, *addr));
     }
-    let Some((founder, _)) = identities.first() else {
+    let Some((first, _)) = identities.first() else {
         return Err(StartError::Storage { cause: "a cluster needs a member".to_owned() });
     };
-    let cluster = founder.founding_cluster_id();
+    let cluster = first.founding_cluster_id();
     // Every node of the new cluster leads in a later term.
-    let last = LogId::new(LeaderId { term: 1, node_id: founder.node_id() }, index);
+    let last = LogId::new(LeaderId { term: 1, node_id: first.node_id() }, index);
     let nodes: BTreeMap<NodeId, Member> = identities
         .iter()
         .map(|(identity, addr)| (identity.node_id(), Member::new(identity.uid(), *addr)))

@@ -1,4 +1,6 @@
-//! The data of a stopped node, for an operator whose cluster has lost its majority.
+//! Reads the data directory of a stopped node, so that an operator can compare the survivors of a cluster that has lost its majority.
+//!
+//! `recover.rs` and `rejoin.rs` open directories through [`Stopped`] too.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -84,7 +86,8 @@ impl Stopped {
         log.read_as_blank(identity.skipped_checksums());
         let read = (|| {
             let of_snapshot = snapshots.newest().map(|newest| newest.position);
-            // Without its state machine, nobody knows what a state on disk holds in addition. The log has it too.
+            // A state on disk may be ahead of its recorded position, but only its state machine could read that. The log has those entries
+            // too.
             let of_state = StateFolders::of(dir).noted_position()?;
             let newest = of_snapshot.into_iter().chain(of_state).max_by_key(|position| position.applied);
             let (newest, state) = (newest.unwrap_or_default(), at_once(log.get_log_state())?);
@@ -169,9 +172,9 @@ impl Survivor {
     /// Number of entries in the log of `other` that this one lacks.
     pub(crate) fn lacks(&self, other: &Self) -> u64 {
         // Logs that share an entry share all entries before it.
-        let shared = self.ends.iter().filter_map(|(leader, end)| Some(*end.min(other.ends.get(leader)?)));
-        let shared = shared.max().map_or(0, |last| last.saturating_add(1));
+        let common = self.ends.iter().filter_map(|(leader, end)| Some(*end.min(other.ends.get(leader)?)));
+        let common = common.max().map_or(0, |last| last.saturating_add(1));
         let end = other.last_log.map_or(0, |last| last.index.saturating_add(1));
-        end.saturating_sub(shared)
+        end.saturating_sub(common)
     }
 }

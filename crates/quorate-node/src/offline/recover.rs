@@ -1,4 +1,8 @@
 //! Recovery of a cluster that has lost the majority of its voters permanently.
+//!
+//! It applies the whole log of one stopped survivor, and makes that node the only member of a new cluster. Entries that are not known to be
+//! committed are applied too, because the lost leader may have acknowledged them. The new log and state are written beside the old ones,
+//! and then replace them (`storage/replace.rs`), so the call can be repeated after a crash.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +17,7 @@ use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::status::LogPosition;
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::rejoin::recovered_id;
-use crate::offline::restore::{begin_anew, position_beyond};
+use crate::offline::restore::{begin_new_log, position_beyond};
 use crate::state::application::ApplicationState;
 use crate::state::apply::BATCH_ENTRIES_MAX;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
@@ -203,11 +207,11 @@ fn prepare<S: StateMachine>(
 ) -> Result<(DirectoryIdentity, Recovery), RecoverError> {
     let plan = RecoveryPlan::of(dir, &stopped, others, lose_entries)?;
     let state = ApplicationState::new(machine);
-    let shared = ReplicatedState::new(state.clone());
-    replay(dir, &mut stopped, &shared, u64::MAX)?;
-    let last = begin_anew(&state, &shared, plan.id, plan.member.clone(), plan.end)?;
+    let replicated = ReplicatedState::new(state.clone());
+    replay(dir, &mut stopped, &replicated, u64::MAX)?;
+    let last = begin_new_log(&state, &replicated, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
-        write_snapshot(&DirectoryPart::Snapshots.next(dir)?, shared.freeze())?;
+        write_snapshot(&DirectoryPart::Snapshots.next(dir)?, replicated.freeze())?;
         // The log of a fleet's catalog may lack the entry that has placed a replica here: a node applies entries before it has stored them.
         join_file::begin_return(dir)?;
         write_log(dir, Some(last), &identity)?;
@@ -230,8 +234,8 @@ fn prepare_state(
     let folders = Arc::new(StateFolders::of(dir));
     let place = StoreLocation { engines, folders: folders.clone(), owner: stopped.identity.uid() };
     let copied = copy_state(&place, &stopped).and_then(|copy| {
-        let (on_disk, shared) = ReplicatedState::on_disk(place, copy);
-        let applied = shared.position().applied;
+        let (on_disk, replicated) = ReplicatedState::on_disk(place, copy);
+        let applied = replicated.position().applied;
         let first = applied.map_or(0, |applied| applied.index.saturating_add(1));
         let mut batch = Vec::new();
         stopped.for_each_entry(first, |entry| {
@@ -239,10 +243,10 @@ fn prepare_state(
             if batch.len() < BATCH_ENTRIES_MAX {
                 return Ok(());
             }
-            shared.apply_batch(&on_disk, &std::mem::take(&mut batch), Duration::MAX).map(drop)
+            replicated.apply_batch(&on_disk, &std::mem::take(&mut batch), Duration::MAX).map(drop)
         })?;
-        shared.apply_batch(&on_disk, &batch, Duration::MAX)?;
-        let position = position.with_extras(shared.position().extras);
+        replicated.apply_batch(&on_disk, &batch, Duration::MAX)?;
+        let position = position.with_extras(replicated.position().extras);
         on_disk.restart(&position, last.index, |folder, note| folders.mark_recovered(folder, note))
     });
     let identity = copied.and_then(|()| close(stopped)).and_then(|identity| {
@@ -260,8 +264,8 @@ fn copy_state(place: &StoreLocation, stopped: &Stopped) -> io::Result<Prepared<N
     if let Some(state) = present
         && newest.as_ref().is_none_or(|newest| newest.position.applied <= state.position().applied)
     {
-        let (_, shared) = ReplicatedState::on_disk(place.clone(), state);
-        return place.read(&mut stopped.snapshots.write_unnamed(shared.freeze())?.read());
+        let (_, replicated) = ReplicatedState::on_disk(place.clone(), state);
+        return place.read(&mut stopped.snapshots.write_unnamed(replicated.freeze())?.read());
     }
     match newest {
         Some(newest) => place.read(&mut newest.read()),
@@ -362,8 +366,8 @@ fn check(
     let newest =
         others.iter().max_by_key(|other| other.last_log).filter(|other| other.last_log > survivor.last_log);
     let last = survivor.last_log.map_or(0, |last| last.index);
-    let unheld = survivor.committed.unwrap_or_default().saturating_sub(last);
-    let lacking = newest.map_or(0, |newest| survivor.lacks(newest)).max(unheld);
+    let missing_committed = survivor.committed.unwrap_or_default().saturating_sub(last);
+    let lacking = newest.map_or(0, |newest| survivor.lacks(newest)).max(missing_committed);
     if lacking <= lose_entries {
         return Ok(lacking);
     }
@@ -378,12 +382,12 @@ fn check(
 pub(super) fn replay(
     dir: &Path,
     stopped: &mut Stopped,
-    shared: &ReplicatedState,
+    replicated: &ReplicatedState,
     last: u64,
 ) -> Result<(), RecoverError> {
     let mut first = 0;
     if let Some(newest) = stopped.snapshots.newest() {
-        shared.install(newest.position.applied, &mut newest.read()).map_err(|error| {
+        replicated.install(newest.position.applied, &mut newest.read()).map_err(|error| {
             RecoverError::OtherProgram {
                 dir: dir.to_owned(),
                 cause: format!("the snapshot cannot be read: {error}"),
@@ -392,7 +396,7 @@ pub(super) fn replay(
         first = newest.position.applied.map_or(0, |applied| applied.index.saturating_add(1));
     }
     let applied = stopped.for_each_entry(first, |entry| match entry.log_id.index <= last {
-        true => shared.apply(entry, false).map(drop),
+        true => replicated.apply(entry, false).map(drop),
         false => Ok(()),
     });
     applied.map_err(|error| RecoverError::of(dir, &error))
@@ -468,9 +472,9 @@ mod tests {
                 let sums = Opener::new(Sum::open);
                 let folders = Arc::new(StateFolders::of(state));
                 let place = StoreLocation { engines: sums.clone(), folders, owner: identity.uid() };
-                let (_, shared) =
+                let (_, replicated) =
                     ReplicatedState::on_disk(place.clone(), place.open::<NodeConfig>().unwrap().unwrap());
-                assert!(shared.applied().unwrap() > 1_000_000_000);
+                assert!(replicated.applied().unwrap() > 1_000_000_000);
                 assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);
             }
             drop(identity);

@@ -28,7 +28,8 @@ use crate::storage::join_file;
 use crate::storage::log::write_snapshot;
 use crate::storage::replace::{DirectoryPart, Recovered, Recovery};
 
-/// See [`fleet::rejoin`](crate::fleet::rejoin). `catalog` is the state before any command, and `groups_log_bytes` the limit of the shared log.
+/// See [`fleet::rejoin`](crate::fleet::rejoin). `catalog` is the state before any command, and `groups_log_bytes` the limit of the shared
+/// log.
 pub(crate) fn rejoin<S: StateMachine>(
     dir: &Path,
     (cluster_id, last_log): (ClusterId, LogPosition),
@@ -55,22 +56,22 @@ pub(crate) fn rejoin<S: StateMachine>(
     }
     // An entry that the recovered log lacks must not delete a replica, so the kept catalog has only entries that are known to be
     // there or committed. A damaged catalog is not kept: without its mark, a later recovery would take it for complete.
-    let shared = ReplicatedState::new(ApplicationState::new(catalog));
+    let replicated = ReplicatedState::new(ApplicationState::new(catalog));
     if !is_damaged {
         let kept =
             if is_prefix { last_log.index } else { committed.unwrap_or(0).max(newest).min(last_log.index) };
-        replay(dir, &mut stopped, &shared, kept)?;
+        replay(dir, &mut stopped, &replicated, kept)?;
     }
     // The tombstones of its own earlier ids tell which further replicas are its own.
-    let mut tombstones = shared.members().tombstones.clone();
+    let mut tombstones = replicated.members().tombstones.clone();
     tombstones.retain(|_, gone| gone.uid == uid);
     let members = Arc::new(KnownMembers { tombstones, ..KnownMembers::default() });
-    let position = AppliedPosition { members, ..shared.position() };
+    let position = AppliedPosition { members, ..replicated.position() };
     let applied = position.applied;
-    shared.move_to(position);
+    replicated.move_to(position);
     let identity = close(stopped).and_then(|identity| {
         let snapshots = DirectoryPart::Snapshots.next(dir)?;
-        applied.map_or(Ok(()), |_| write_snapshot(&snapshots, shared.freeze()))?;
+        applied.map_or(Ok(()), |_| write_snapshot(&snapshots, replicated.freeze()))?;
         write_log(dir, applied, &identity)?;
         join_file::set_joining(dir, true)?;
         join_file::begin_return(dir)?;
@@ -99,8 +100,8 @@ fn newer_entries(stopped: &mut Stopped, last_log: LogPosition) -> io::Result<u64
     Ok(count.max(has_diverged.into()))
 }
 
-/// The index of the catalog's entry that has placed the newest replica on this node. That entry is committed, whatever the node's
-/// own log still tells.
+/// The index of the catalog's entry that has placed the newest replica on this node. That entry is committed, even if the node's
+/// own log no longer shows that.
 fn newest_replica(dir: &Path, owner: Uid, log_bytes: u64) -> Result<u64, StartError> {
     let storage = GroupStorage::open(dir, owner, log_bytes);
     let storage = storage.map_err(|error| StartError::Storage { cause: error.to_string() })?;

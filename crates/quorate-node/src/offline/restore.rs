@@ -1,4 +1,4 @@
-//! A new cluster that continues the state of another one.
+//! Restores a backup into the data directory of a new cluster. A recovery begins its new log in the same way.
 //!
 //! Clients of the old cluster may have seen later log indexes and terms than those known here. Indexes serve as
 //! revisions, and terms as fencing tokens, so none may be used twice. The new cluster begins far beyond both, at a random
@@ -84,18 +84,18 @@ pub fn restore<S: StateMachine>(
     machine: S,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let dir = dir.as_ref();
-    let (state, shared, info, meta) = load(file.as_ref(), machine)?;
-    let last = shared.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
+    let (state, replicated, info, meta) = load(file.as_ref(), machine)?;
+    let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let cluster_id = create_whole(dir, |dir| {
         let identity = DirectoryIdentity::open(dir, id, true)?;
         let failed = |error: io::Error| StartError::io("write", dir, &error);
         // The node announces its address when it starts.
         let member = Member::new(identity.uid(), "");
-        let last = begin_anew(&state, &shared, id, member, last)?;
+        let last = begin_new_log(&state, &replicated, id, member, last)?;
         let log = HostDirectory::open(dir.join(LOG)).map_err(failed)?;
         // The node leads in a later term than this one.
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
-        write_snapshot(&dir.join(SNAPSHOTS), shared.freeze()).map_err(failed)?;
+        write_snapshot(&dir.join(SNAPSHOTS), replicated.freeze()).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.founding_cluster_id(), false).map_err(failed)
@@ -113,8 +113,8 @@ pub fn read_backup<S: StateMachine>(
     file: impl AsRef<Path>,
     machine: S,
 ) -> Result<(S, BackupInfo), BackupError> {
-    let (state, shared, info, _) = load(file.as_ref(), machine)?;
-    drop(shared);
+    let (state, replicated, info, _) = load(file.as_ref(), machine)?;
+    drop(replicated);
     let unusable = || StartError::Storage { cause: "the state is still in use".to_owned() };
     Ok((state.into_inner().ok_or_else(unusable)?, info))
 }
@@ -199,17 +199,17 @@ type Loaded<S> = (Arc<ApplicationState<S>>, Arc<ReplicatedState>, BackupInfo, Ve
 fn load<S: StateMachine>(file: &Path, machine: S) -> Result<Loaded<S>, BackupError> {
     let (mut content, position, info) = open(file)?;
     let state = ApplicationState::new(machine);
-    let shared: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
-    let installed = shared.install(position.applied, &mut content);
+    let replicated: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
+    let installed = replicated.install(position.applied, &mut content);
     installed.map_err(|error| BackupError::Damaged { file: file.to_owned(), cause: error.to_string() })?;
-    Ok((state, shared, info, content.meta().to_vec()))
+    Ok((state, replicated, info, content.meta().to_vec()))
 }
 
 /// Moves the state to the beginning of a new log, with one member. `last` is the greatest known term and index of the old
 /// cluster. Returns the last log id that the new state covers.
-pub(crate) fn begin_anew<S: StateMachine>(
+pub(crate) fn begin_new_log<S: StateMachine>(
     state: &ApplicationState<S>,
-    shared: &ReplicatedState,
+    replicated: &ReplicatedState,
     id: NodeId,
     member: Member,
     last: (u64, u64),
@@ -217,13 +217,13 @@ pub(crate) fn begin_anew<S: StateMachine>(
     let own = member.uid;
     let (last, mut position) = position_beyond(id, member, last)?;
     // A directory that has joined again under a new id may still run replicas under its former one. Only the tombstone tells that.
-    let old = shared.members();
+    let old = replicated.members();
     let is_member = |uid| uid == own || old.membership.nodes().any(|(_, member)| member.uid == uid);
     let returned =
         old.tombstones.values().filter(|gone| is_member(gone.uid)).map(|gone| (gone.id, gone.clone()));
     Arc::make_mut(&mut position.members).tombstones.extend(returned);
     state.restored(last.index);
-    shared.move_to(position.with_extras(shared.position().extras));
+    replicated.move_to(position.with_extras(replicated.position().extras));
     Ok(last)
 }
 
@@ -235,7 +235,7 @@ pub(crate) fn position_beyond(
 ) -> Result<(LogId, AppliedPosition), StartError> {
     let beyond = |number: u64| {
         let cause =
-            || StartError::Storage { cause: format!("there is no room after index or term {number}") };
+            || StartError::Storage { cause: format!("index or term {number} is too large to continue from") };
         let gap = GAP_MIN.saturating_add(Host::default().random() % GAP_RANDOM);
         number.checked_add(gap).filter(|number| *number < u64::MAX / 2).ok_or_else(cause)
     };
@@ -243,7 +243,7 @@ pub(crate) fn position_beyond(
     let last = RawLogId::new(leader_id, beyond(last.1)?);
     let members = BTreeMap::from([(id, member)]);
     let membership = <StoredMembership>::new(Some(last), Membership::from(members));
-    // Ids are free again: nodes of the old cluster are rejected for its id.
+    // Node ids are free again: nodes of the old cluster are rejected by their cluster id.
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
     Ok((last, AppliedPosition { applied: Some(last), members, ..AppliedPosition::default() }))
 }
@@ -256,7 +256,7 @@ mod tests {
     fn next(last: (u64, u64)) -> (u64, u64) {
         let state = ApplicationState::new(7u64);
         let begun =
-            begin_anew(&state, &ReplicatedState::new(state.clone()), 1, Member::new(Uid(1), ""), last)
+            begin_new_log(&state, &ReplicatedState::new(state.clone()), 1, Member::new(Uid(1), ""), last)
                 .unwrap();
         (begun.leader_id.term, begun.index)
     }

@@ -1,16 +1,16 @@
 //! The file of a backup of many groups. It is written and read one group at a time.
 //!
-//! The file begins with [`MAGIC`] and the version. Records follow: a head, one for each group, and an end. Numbers are little-endian.
+//! The file begins with [`MAGIC`] and the version. Records follow: a header, one for each group, and an end. Numbers are little-endian.
 //!
 //! | bytes | part of a record |
 //! |--:|---|
 //! | 4, 8 | lengths of the description and of the data |
 //! | | the description: a [`BackupRecord`] in JSON |
-//! | | the data: the annex after the head, the state after a group |
+//! | | the data: the replicated metadata after the header, the state after a group |
 //! | 4 | crc32c of the file up to here, without earlier checksums. So records cannot be lost or swapped unnoticed |
 //!
-//! A partial backup ends with [`BackupRecord::Failed`] and [`BackupRecord::Partial`]. Earlier versions stop at the first of these, and report the
-//! file as incomplete, with its cause.
+//! A partial backup ends with [`BackupRecord::Failed`] and [`BackupRecord::Partial`]. Earlier versions stop at the first of these, and
+//! report the file as incomplete, with its cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -190,7 +190,7 @@ pub(crate) fn verify(path: &Path, file: File) -> Result<Verified, BackupError> {
 }
 
 impl Decoder {
-    /// Reads the head, and the annex.
+    /// Reads the header, and the replicated metadata.
     pub(crate) fn open(path: &Path, file: File) -> Result<(Self, BackupHeader, Bytes), BackupError> {
         let size = file.size().map_err(|error| BackupError::io("read", path, &error))?;
         let mut this = Self { path: path.to_owned(), file, size, offset: 0, checksum: 0 };

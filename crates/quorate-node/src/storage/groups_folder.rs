@@ -1,7 +1,7 @@
 //! The folder `groups` of a data directory: the shared log and the snapshots of the replicas of a fleet.
 //!
 //! The log holds the vote of each replica. A replica that started without it could vote twice in a term. So the file `fleet` in the data
-//! directory records how often the log was opened, and [`parts`] records that there was one. A folder that is missing, empty, a link
+//! directory records how often the log was opened, and [`folders`] records that there was one. A folder that is missing, empty, a link
 //! without a target, an older copy, or that of another data directory is refused: the right one may come back. To declare the replicas
 //! lost, the operator removes both the folder and the file `fleet`.
 //!
@@ -9,7 +9,7 @@
 //! empties the note if replicas may be missing. A log with only that empty note takes the place of one that is declared lost. The driver
 //! of the fleet repairs the replicas. A log that cannot be read is refused, because its bytes may be intact.
 //!
-//! Repair and recovery of the node's own log leave the folder as it is.
+//! Repair and recovery of the main group's log leave the folder as it is.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,7 @@ pub(crate) struct GroupStorage {
 }
 
 impl GroupStorage {
-    /// Opens or creates the folder, and runs the writer of its log on the site. Blocks.
+    /// Opens or creates the folder, and runs the writer of its log on the host. Blocks.
     pub(crate) fn open(data_dir: &Path, owner: Uid, log_bytes_max: u64) -> Result<Self, OpenError> {
         let (folder, openings) = (data_dir.join(GROUPS), openings(data_dir)?);
         let failed = |error: io::Error| StartError::io("open", &folder, &error);

@@ -86,7 +86,7 @@ pub async fn lines(fleet: &Fleet<Lines>, group: GroupId) -> Vec<String> {
 
 /// Repeats a call until its result is accepted, on virtual or real time. A failure shows the last result.
 pub async fn eventually<T: Debug>(call: impl AsyncFn() -> T, accept: impl Fn(&T) -> bool) -> T {
-    let pause = Duration::from_millis(if Host::default().is_simulated() { 20 } else { 5 });
+    let pause = Duration::from_millis(if !Host::default().has_threads() { 20 } else { 5 });
     let (mut ticks, end) = (interval(pause), Instant::now() + DEADLINE);
     loop {
         ticks.tick().await;
@@ -114,8 +114,8 @@ pub async fn no_replica(fleet: &Fleet<Lines>, group: GroupId) {
     _ = eventually(read, |read| matches!(read, Err(GroupError::NotHere { .. }))).await;
 }
 
-/// Waits until the status of this node names a group with an illness.
-pub async fn ill(fleet: &Fleet<Lines>, group: GroupId, accept: impl Fn(&HealthProblem) -> bool) {
+/// Waits until the status of this node names a group with a health problem.
+pub async fn unhealthy(fleet: &Fleet<Lines>, group: GroupId, accept: impl Fn(&HealthProblem) -> bool) {
     let is_it = |status: &GroupStatus| status.id == group && status.illness.as_ref().is_some_and(&accept);
     eventually(async || fleet.status().await.unwrap(), |status| status.ill.iter().any(is_it)).await;
 }

@@ -15,7 +15,7 @@ use crate::api::member::NodeId;
 use crate::fleet::Fleet;
 use crate::fleet::catalog::GroupPlan;
 use crate::fleet::error::GroupError;
-use crate::fleet::observe::survey::{Silence, SilentNodes};
+use crate::fleet::observe::survey::{QueryError, SilentNodes};
 use crate::fleet::types::{GroupId, GroupSnapshot, HealthProblem};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::storage::group_backup_file::Missing;
@@ -41,7 +41,7 @@ pub(crate) struct OrderedReads<'a> {
     backoff: SilentNodes,
 }
 
-/// What a group lacks that cannot be read now.
+/// The reason why a group cannot be read now.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     /// No majority of its voters runs.
@@ -63,11 +63,11 @@ impl<'a> OrderedReads<'a> {
         let mut plans = fleet.plans_after(0);
         for _ in 0..PASSES_MAX {
             let Some(newest) = plans.last().map(|(_, plan)| plan.generation) else { break };
-            let mut may_hand_over = false;
+            let mut may_have_moved_data = false;
             for (group, plan) in std::mem::take(&mut plans) {
-                may_hand_over |= reads.save(group, plan, writer).await?;
+                may_have_moved_data |= reads.save(group, plan, writer).await?;
             }
-            if may_hand_over {
+            if may_have_moved_data {
                 fleet.read_catalog().await.map_err(|error| error.to_string())?;
                 plans = fleet.plans_after(newest);
             }
@@ -79,7 +79,7 @@ impl<'a> OrderedReads<'a> {
         Ok((reads.saved.len() as u64, reads.missing))
     }
 
-    /// Saves one group, or notes why it is not saved. Returns whether it may have handed data to a newer group.
+    /// Saves one group, or records why it is not saved. Returns whether it may have moved data to a newer group.
     async fn save(
         &mut self,
         group: GroupId,
@@ -111,7 +111,7 @@ impl<'a> OrderedReads<'a> {
     /// The current state of a group. `None` if it is removed.
     async fn read(&mut self, group: GroupId, generation: u64) -> Result<Option<GroupSnapshot>, String> {
         let (fleet, mut causes) = (self.fleet, BTreeMap::new());
-        let mut patience = fleet.client.patience(fleet.timeout);
+        let mut budget = fleet.client.retry_budget(fleet.timeout);
         let mut is_last = false;
         loop {
             let Some(plan) = fleet.plan_of(group, generation) else { return Ok(None) };
@@ -123,13 +123,13 @@ impl<'a> OrderedReads<'a> {
                 obstacle = Some(self.keep_led(group, &plan, &mut nodes, &mut causes).await);
             }
             for node in nodes {
-                match self.backoff.ask(node, fleet.state_on(node, group, generation)).await {
+                match self.backoff.query(node, fleet.state_on(node, group, generation)).await {
                     Ok(snapshot) => return Ok(Some(snapshot)),
                     // The group is sealed, and its leader is about to take it out of the catalog.
-                    Err(Silence::Refused(GroupError::NotFound { .. })) => {
-                        let mut patience = fleet.client.patience(fleet.timeout);
+                    Err(QueryError::Refused(GroupError::NotFound { .. })) => {
+                        let mut budget = fleet.client.retry_budget(fleet.timeout);
                         while fleet.plan_of(group, generation).is_some() {
-                            if !patience.pause().await {
+                            if !budget.pause().await {
                                 return Err("its removal has begun, and does not finish".to_owned());
                             }
                         }
@@ -146,20 +146,21 @@ impl<'a> OrderedReads<'a> {
                 let no_member = || "its nodes were removed from the cluster".to_owned();
                 return Err(if causes.is_empty() { no_member() } else { causes.join(". ") });
             }
-            is_last = !patience.pause().await;
+            is_last = !budget.pause().await;
         }
     }
 
     /// The nodes to ask for a state: this one first, then the last known leader. Those that did not respond lately come last.
     fn sources(&self, plan: &GroupPlan) -> Vec<NodeId> {
         let mut nodes = Vec::from_iter(self.fleet.hosts(plan));
-        let (here, leader) = (self.fleet.client.setup.node, plan.last_leader().map(|seat| seat.node));
+        let (here, leader) =
+            (self.fleet.client.setup.node, plan.last_leader().map(|replica_id| replica_id.node));
         nodes.sort_by_key(|node| (self.backoff.is_paused(*node), *node != here, Some(*node) != leader));
         nodes
     }
 
-    /// Keeps the nodes whose replica knows a leader, and notes what is wrong with the others. Returns the obstacle for the case that
-    /// none of them delivers the state.
+    /// Keeps the nodes whose replica knows a leader, and records the problems of the others. Returns the obstacle to report if none of them
+    /// delivers the state.
     async fn keep_led(
         &self,
         group: GroupId,
@@ -167,17 +168,17 @@ impl<'a> OrderedReads<'a> {
         nodes: &mut Vec<NodeId>,
         causes: &mut BTreeMap<NodeId, String>,
     ) -> Obstacle {
-        let asked = std::mem::take(nodes).into_iter().map(|node| async move {
-            (node, self.backoff.ask(node, self.fleet.replica_on(node, group)).await)
+        let queries = std::mem::take(nodes).into_iter().map(|node| async move {
+            (node, self.backoff.query(node, self.fleet.replica_on(node, group)).await)
         });
         let mut electing = BTreeSet::new();
-        for (node, status) in join_all(asked).await {
+        for (node, status) in join_all(queries).await {
             match status {
                 Ok(status) if status.leader.is_some() => nodes.push(node),
                 Ok(status) => {
-                    let illness = status.illness.unwrap_or(HealthProblem::NoLeader);
-                    electing.extend((illness == HealthProblem::NoLeader).then_some(node));
-                    causes.insert(node, illness.to_string());
+                    let problem = status.illness.unwrap_or(HealthProblem::NoLeader);
+                    electing.extend((problem == HealthProblem::NoLeader).then_some(node));
+                    causes.insert(node, problem.to_string());
                 }
                 Err(error) => drop(causes.insert(node, error.to_string())),
             }
@@ -217,8 +218,8 @@ impl<'a> OrderedReads<'a> {
 /// Whether a group may have committed an entry after `index`. One that is removed since may have received data, and passed it on.
 async fn has_changed(fleet: &Fleet<()>, group: GroupId, generation: u64, index: u64) -> bool {
     let Some(plan) = fleet.plan_of(group, generation) else { return true };
-    let mut patience = fleet.client.patience(fleet.timeout);
-    match fleet.client.call(group, plan, &LeaderCall::ReadIndex { by_lease: false }, &mut patience).await {
+    let mut budget = fleet.client.retry_budget(fleet.timeout);
+    match fleet.client.call(group, plan, &LeaderCall::ReadIndex { by_lease: false }, &mut budget).await {
         Ok(CallOutcome::Index(committed)) => committed > index,
         Ok(_) | Err(_) => true,
     }

@@ -78,8 +78,8 @@ impl<S: StateMachine> Fleet<S> {
     /// and keep clients away until it is complete. After an error or a crash, call it again.
     ///
     /// A group keeps the nodes of its placement whose ids are members of this cluster. Members that respond take the places of missing
-    /// voters, spread over the zones, as far as there are any; missing learners are left out. The [annex](crate::Node::metadata) is restored last, unless this
-    /// cluster has one.
+    /// voters, spread over the zones, as far as there are any; missing learners are left out. The [replicated
+    /// metadata](crate::Node::metadata) is restored last, unless this cluster has one.
     ///
     /// A backup overwrites no state. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
     /// Only the file of a recovery, or of superseded replicas, replaces the group that it was taken from, if that has lost its quorum.
@@ -93,9 +93,9 @@ impl<S: StateMachine> Fleet<S> {
         self.restore_some(file.into(), None).await
     }
 
-    /// Like [`restore`](Self::restore), for these groups only, and without the annex. Use it to get a lost group back from an older backup:
-    /// `restore` would also create the groups that were removed since. Only your application knows whether the old state still fits
-    /// to the other groups, for example after a split.
+    /// Like [`restore`](Self::restore), for these groups only, and without the replicated metadata. Use it to get a lost group back from an
+    /// older backup: `restore` would also create the groups that were removed since. Only your application knows whether the old state
+    /// still fits to the other groups, for example after a split.
     ///
     /// # Errors
     ///
@@ -128,7 +128,7 @@ impl<S: StateMachine> Fleet<S> {
             fleet
                 .restore_metadata(metadata)
                 .await
-                .map_err(|error| not_restored("the annex".to_owned(), &error))?;
+                .map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
         }
         Ok(restored)
     }
@@ -216,8 +216,11 @@ impl Fleet<()> {
         let SavedGroup { id, index, .. } = saved;
         self.read_catalog().await?;
         let old = self.catalog().plan(id);
-        let seats = old.iter().flat_map(|plan| &plan.seats);
-        let unasked = seats.map(|seat| seat.node).filter(|node| self.host_of(*node).is_none()).collect();
+        let replica_ids = old.iter().flat_map(|plan| &plan.replica_ids);
+        let unasked = replica_ids
+            .map(|replica_id| replica_id.node)
+            .filter(|node| self.hosting_node(*node).is_none())
+            .collect();
         let mut truncated = Vec::new();
         if let Some(plan) = &old {
             match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
@@ -264,20 +267,20 @@ impl Fleet<()> {
         let members = members
             .filter(|(_, attributes)| !attributes.log_only)
             .map(|(node, attributes)| (node, attributes.zone));
-        // Without an answer, the next change of the catalog fails anyway.
-        let listed = self
+        // Without a response, the next change of the catalog fails anyway.
+        let fetched = self
             .node()
             .with_timeout(self.timeout)
             .fetch_members()
             .await
-            .map_or_else(|_| Vec::new(), |listed| listed.members);
-        let silent = listed.iter().filter(|it| {
+            .map_or_else(|_| Vec::new(), |fetched| fetched.members);
+        let silent = fetched.iter().filter(|it| {
             !it.leader && it.last_contact_ms.is_none_or(|ms| u128::from(ms) >= timeout.as_millis())
         });
         Candidates { members: members.collect(), silent: silent.map(|it| it.id).collect() }
     }
 
-    /// Sets the annex, unless the cluster has another one. Returns whether it has this one now. Not a stable API.
+    /// Sets the replicated metadata, unless the cluster has another one. Returns whether it has this one now. Not a stable API.
     #[doc(hidden)]
     pub async fn restore_metadata(&self, bytes: Bytes) -> Result<bool, GroupError> {
         self.read_catalog().await?;
@@ -332,17 +335,22 @@ pub(crate) enum RestoreVerdict {
 struct Candidates {
     /// With their zones, which may be empty.
     members: BTreeMap<NodeId, String>,
-    /// These keep their places, and get no new ones: a restore would wait for them.
+    /// Members that do not respond. They stay in placements that name them, and are added to no other: a restore would wait for them.
     silent: BTreeSet<NodeId>,
 }
 
-/// Whether a group is created from a state, and may never have reached a placement. Its first replica keeps its seat until then.
+/// Whether a group is created from a state, and may never have reached a placement. Its first replica stays in the plan until then.
 ///
 /// A later move of a group that still has this replica looks the same. So this is no proof that the group lacks a state.
 pub(crate) fn is_unfinished(plan: &GroupPlan) -> bool {
     plan.is_seeded
         && plan.is_moving
-        && plan.founders.voters.iter().flatten().all(|seat| plan.seats.contains(seat))
+        && plan
+            .initial_members
+            .voters
+            .iter()
+            .flatten()
+            .all(|replica_id| plan.replica_ids.contains(replica_id))
 }
 
 /// The placement that is closest to an old one. A new voter is from the zone with the fewest; among equals, the groups take turns.
@@ -456,6 +464,6 @@ mod tests {
         assert_eq!(on(0, &[2]), Placement::voters([2]).preferring(2));
         assert_eq!(on(0, &[6, 7, 8, 9]), Placement::voters([6, 7, 8]));
         assert_eq!(on(3, &[6, 7, 8, 9]), Placement::voters([9, 6, 7]));
-        assert!(on(1, &[]).condition().is_some());
+        assert!(on(1, &[]).validation_error().is_some());
     }
 }

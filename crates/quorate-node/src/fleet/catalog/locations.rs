@@ -1,8 +1,9 @@
-//! Which member runs the replica of a seat.
+//! Maps the node in a replica id to the member that runs the replica now.
 //!
-//! A seat names the node on which it was placed. If the disk of that node is mounted late, its machine joins with an empty directory
-//! under a new id, and the old id is removed. When the disk is back, it joins under a third id. It still holds the votes and the logs
-//! of its replicas, which may be the last copies. So these run again under their old seats, until their groups have moved to the new id.
+//! A replica id names the node on which the replica was placed. If the disk of that node is mounted late, its machine joins with an empty
+//! directory under a new node id, and the old one is removed. When the disk is back, it joins under a third node id. It still holds the
+//! votes and the logs of its replicas, which may be the last copies. So these run again under their old replica ids, until their groups
+//! have moved to the new node id.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::state::raft_types::KnownMembers;
 use crate::storage::identity::is_same_machine;
 
 /// The member that has the data directory of a node now, if any has it.
-pub(crate) fn host_of(members: &KnownMembers, node: NodeId) -> Option<NodeId> {
+pub(crate) fn hosting_node(members: &KnownMembers, node: NodeId) -> Option<NodeId> {
     if members.membership.get_node(&node).is_some() {
         return Some(node);
     }
@@ -33,5 +34,5 @@ pub(crate) fn directory_of(members: &KnownMembers, node: NodeId) -> Option<Uid> 
 
 /// The removed nodes whose data directories have joined again, with their present ids.
 pub(crate) fn renamed(members: &KnownMembers) -> BTreeMap<NodeId, NodeId> {
-    members.tombstones.keys().filter_map(|old| Some((*old, host_of(members, *old)?))).collect()
+    members.tombstones.keys().filter_map(|old| Some((*old, hosting_node(members, *old)?))).collect()
 }

@@ -1,4 +1,7 @@
-//! Tells the node which groups its members hold, where their replicas go when members leave, and whether its own have caught up.
+//! Implements [`Placements`], through which the lower layers of the node use the catalog without depending on the fleet.
+//!
+//! Membership changes of the main group need the groups that a member holds, and new placements for them before it leaves (a drain). The
+//! readiness check needs to know whether this node's replicas have caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate::watch;
 
-use super::locations::host_of;
+use super::locations::hosting_node;
 use super::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use crate::api::member::NodeId;
 use crate::cluster::members::fleet_hooks::{Drain, DrainPlan, Placements};
@@ -31,7 +34,9 @@ impl Placements for CatalogPlacements {
 
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<GroupId> {
         let groups = &self.catalog.lock().plans.groups;
-        let held = groups.iter().filter(|(_, plan)| plan.seats.iter().any(|seat| nodes.contains(&seat.node)));
+        let held = groups
+            .iter()
+            .filter(|(_, plan)| plan.replica_ids.iter().any(|replica_id| nodes.contains(&replica_id.node)));
         held.map(|(group, _)| *group).collect()
     }
 
@@ -56,7 +61,9 @@ impl Placements for CatalogPlacements {
     ) -> Option<String> {
         let Ok(CatalogCommand::Replace { unasked, .. }) = command.decode() else { return None };
         let logged = KnownMembers { membership: newest.clone(), ..applied.clone() };
-        let node = unasked.into_iter().find_map(|node| host_of(applied, node).or(host_of(&logged, node)))?;
+        let node = unasked
+            .into_iter()
+            .find_map(|node| hosting_node(applied, node).or(hosting_node(&logged, node)))?;
         Some(format!("node {node} has joined during the recovery, and may have a newer replica; try again"))
     }
 
@@ -68,7 +75,7 @@ impl Placements for CatalogPlacements {
         let (mut load, mut concerned) = (BTreeMap::new(), Vec::new());
         for (group, plan) in &self.catalog.lock().plans.groups {
             plan.placement.nodes().for_each(|node| *load.entry(node).or_default() += 1);
-            if plan.seats.iter().any(|seat| drain.from.contains(&seat.node)) {
+            if plan.replica_ids.iter().any(|replica_id| drain.from.contains(&replica_id.node)) {
                 concerned.push((*group, plan.clone()));
             }
         }
@@ -108,7 +115,7 @@ impl Placements for CatalogPlacements {
         let mut starting = self.starting.clone();
         Box::pin(async move {
             let is_done = |starting: &Starting| starting.as_ref().is_some_and(BTreeSet::is_empty);
-            // The value tells the result.
+            // After a timeout, the watched value still names the pending groups.
             drop(tokio::time::timeout(within, starting.wait_for(is_done)).await);
             let pending = starting.borrow().clone();
             let groups = pending.map_or_else(|| self.groups_on(&[self.node].into()), Vec::from_iter);
@@ -122,7 +129,7 @@ impl Placements for CatalogPlacements {
 /// A voter from before the move keeps its place, even if it is silent. It may only be restarting, and the move does not wait for it.
 fn failed_targets(plan: &GroupPlan, drain: &Drain) -> BTreeSet<NodeId> {
     let Some(before) = plan.before_move() else { return BTreeSet::new() };
-    let is_added = |node| before.voters.iter().flatten().all(|voter| Some(*voter) != plan.seat(node));
+    let is_added = |node| before.voters.iter().flatten().all(|voter| Some(*voter) != plan.replica_id(node));
     let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);
     plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
 }

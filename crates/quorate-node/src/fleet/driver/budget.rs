@@ -1,9 +1,9 @@
 //! How much work a round of the driver takes on.
 //!
-//! Beats leave and are answered only between rounds, and the round trip of one takes several rounds on both nodes. With little CPU
-//! time, rounds of a fixed size make that longer than a lease. Then all leases of the node end, each group needs a turn and heartbeats
-//! of its own, and the rounds stay long. So rounds shrink while they are slow. Large rounds are still the normal case, because they
-//! share a frame and a sync among more groups.
+//! Coalesced heartbeats leave and are answered only between rounds, and the round trip of one takes several rounds on both nodes. With
+//! little CPU time, rounds of a fixed size make that longer than a lease. Then all leases of the node end, each group needs a turn and
+//! heartbeats of its own, and the rounds stay long. So rounds shrink while they are slow. Large rounds are still the normal case, because
+//! they share a frame and a sync among more groups.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Maximum steps of a round for each kind of work: orders, messages, results of jobs, durable writes, and turns.
+    /// Maximum steps of a round for each kind of work: callers' requests, messages, results of jobs, durable writes, and turns.
     pub(super) fn steps(&self) -> usize {
         self.steps
     }
@@ -42,7 +42,7 @@ impl Budget {
         self.steps * 2
     }
 
-    /// Whether a round begins new work, for orders and timers, while this many turns and messages are `queued`.
+    /// Whether a round begins new work, for callers' requests and timers, while this many turns and messages are `queued`.
     ///
     /// An election needs several turns on each voter. If each of them waited behind the timers of thousands of groups, or behind the
     /// commands of all clients, the election would time out and begin again. So new work waits outside. Some rounds take it anyway,

@@ -1,11 +1,12 @@
 //! Creates and deletes the replicas of this node, as the catalog says.
 //!
-//! After a restart, the catalog is applied again from its last snapshot, and passes through old states. One of them may list a seat whose
-//! replica was deleted since, and which must not come back without its vote. So the log notes the revision by which it was last changed,
-//! and older ones are ignored.
+//! After a restart, the catalog is applied again from its last snapshot, and passes through old states. One of them may contain a replica
+//! that was deleted since, and which must not come back without its vote. Another may lack a replica that was created since, and which must
+//! not be deleted. So the shared log stores the revision of the catalog by which it was last changed (the [`Watermark`]), and older
+//! revisions are ignored.
 //!
-//! A replica is deleted only when its own seat has left the catalog: its group has committed a membership without it, or was removed or
-//! recovered. The id of this node does not matter: it changes when a disk is [mounted late](crate::fleet::catalog::locations).
+//! A replica is deleted only when its own replica id has left the catalog: its group has committed a membership without it, or was removed
+//! or recovered. The id of this node does not matter: it changes when a disk is [mounted late](crate::fleet::catalog::locations).
 
 use std::collections::BTreeMap;
 use std::task::Context;
@@ -31,12 +32,12 @@ pub(crate) struct OpenedReplicas {
     pub(super) orphans: Vec<Key>,
 }
 
-/// The note of the shared log: what a seat without a replica means.
+/// Decides whether a replica that is in the catalog, and not on the disk, may be created. Stored as the note of the shared log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Watermark {
     /// The revision of the catalog that replicas were last created or deleted by.
     revision: u64,
-    /// The revision up to which damage may have taken replicas, or 0. Such a replica may have voted, so it is not created again.
+    /// The revision up to which damage may have destroyed replicas, or 0. Such a replica may have voted, so it is not created again.
     lost: u64,
 }
 
@@ -65,7 +66,7 @@ impl OpenedReplicas {
                 Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
                 Err(transient @ ReplicaFailure::Transient(_)) => return Err(transient),
                 Err(failure) => {
-                    let absent = Absent::stopped((label.group, label.generation), label.seat, failure);
+                    let absent = Absent::stopped((label.group, label.generation), label.replica_id, failure);
                     let snapshot_bytes = setup.snapshots.file_bytes(stored.key).unwrap_or(0);
                     opened.absent.insert(stored.key, Absent { snapshot_bytes, ..absent });
                 }
@@ -93,7 +94,8 @@ impl Watermark {
         Ok(Some(Self { revision, lost }))
     }
 
-    /// Earlier versions read it unless replicas were lost. They would create those again.
+    /// `lost` is appended only if it is set. Earlier versions then refuse the note, as they must: they would create the lost replicas
+    /// again.
     fn encode(self) -> Vec<u8> {
         let note = extend(Vec::new(), &self.revision);
         if self.lost == 0 { note } else { extend(note, &self.lost) }
@@ -102,7 +104,7 @@ impl Watermark {
 
 impl FleetDriver {
     /// Whether [`follow_catalog`](Self::follow_catalog) has work. If not, the task is woken by the next change.
-    pub(super) fn has_catalog_news(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn has_catalog_changed(&self, cx: &Context<'_>) -> bool {
         let mut copy = self.catalog.lock();
         copy.driver.get_or_insert_with(|| cx.waker().clone());
         self.watermark.is_some_and(|watermark| copy.plans.revision >= watermark.revision)
@@ -116,7 +118,12 @@ impl FleetDriver {
             return Ok(());
         };
         let groups = copy.changed.replace(Default::default()).unwrap_or_else(|| {
-            self.seats.iter().map(|(group, _)| group).chain(copy.plans.groups.keys()).copied().collect()
+            self.keys_by_group
+                .iter()
+                .map(|(group, _)| group)
+                .chain(copy.plans.groups.keys())
+                .copied()
+                .collect()
         });
         let plans: Vec<_> =
             groups.into_iter().map(|group| (group, copy.plans.groups.get(&group).cloned())).collect();
@@ -124,46 +131,53 @@ impl FleetDriver {
             (Watermark { revision: copy.plans.revision, ..watermark }, copy.plans.restored);
         drop(copy);
         let (own, members) =
-            (self.shared.inner.local.member().uid, self.shared.inner.local.state().members());
-        let node = self.shared.setup.node;
-        let is_hosted = |seat: &&ReplicaId| {
-            seat.node == node || locations::directory_of(&members, seat.node) == Some(own)
+            (self.context.inner.local.member().uid, self.context.inner.local.state().members());
+        let node = self.context.setup.node;
+        let is_hosted = |replica_id: &&ReplicaId| {
+            replica_id.node == node || locations::directory_of(&members, replica_id.node) == Some(own)
         };
         for (group, plan) in plans {
-            let seats = plan.as_ref().map_or(&[][..], |plan| &plan.seats);
-            let present =
-                self.seats.range((group, 0)..=(group, Key::MAX)).filter_map(|(_, key)| self.seat_of(*key));
-            for seat in present.filter(|seat| !seats.contains(seat)).collect::<Vec<_>>() {
+            let replica_ids = plan.as_ref().map_or(&[][..], |plan| &plan.replica_ids);
+            let present = self
+                .keys_by_group
+                .range((group, 0)..=(group, Key::MAX))
+                .filter_map(|(_, key)| self.replica_id_of(*key));
+            for replica_id in
+                present.filter(|replica_id| !replica_ids.contains(replica_id)).collect::<Vec<_>>()
+            {
                 self.raise_watermark(watermark)?;
-                if !self.keep_superseded(seat.since) {
-                    self.delete(group, seat.since)?;
+                if !self.keep_superseded(replica_id.since) {
+                    self.delete(group, replica_id.since)?;
                 }
             }
             let Some(plan) = &plan else { continue };
-            for &seat in seats.iter().filter(is_hosted) {
-                if self.seats.insert((group, seat.since)) {
+            for &replica_id in replica_ids.iter().filter(is_hosted) {
+                if self.keys_by_group.insert((group, replica_id.since)) {
                     self.raise_watermark(watermark)?;
-                    self.create(plan, plan.label(group, seat), (restored, watermark.lost))?;
+                    self.create(plan, plan.label(group, replica_id), (restored, watermark.lost))?;
                 }
             }
-            for key in
-                self.seats.range((group, 0)..=(group, Key::MAX)).map(|(_, key)| *key).collect::<Vec<_>>()
+            for key in self
+                .keys_by_group
+                .range((group, 0)..=(group, Key::MAX))
+                .map(|(_, key)| *key)
+                .collect::<Vec<_>>()
             {
                 self.wake(key, |replica, _| replica.set_plan(plan.clone()));
             }
         }
-        if self.keeps_unlisted {
+        if self.keeps_superseded {
             return Ok(());
         }
         for key in std::mem::take(&mut self.orphans) {
             if !self.absent.contains_key(&key) {
-                self.delete_files(key, self.shared.setup.log.group(key).is_some())?;
+                self.delete_files(key, self.context.setup.log.group(key).is_some())?;
             }
         }
         Ok(())
     }
 
-    /// Takes a current revision of the catalog for the lost watermark. Any seat up to it may have had a replica here.
+    /// Replaces a lost watermark by a current revision of the catalog. Any replica that was placed up to it may have existed here.
     ///
     /// The end of this node's own log at its start is no such bound: it may have applied entries that it had not stored.
     pub(super) fn restore_watermark(&mut self, revision: u64) -> Result<(), LogError> {
@@ -173,77 +187,82 @@ impl FleetDriver {
         self.follow_catalog()
     }
 
-    /// Staged before the change that it explains, so it is durable no later.
+    /// Call this before the creation or deletion of a replica, so that the watermark is durable no later than that change.
     fn raise_watermark(&mut self, watermark: Watermark) -> Result<(), LogError> {
         if self.watermark.replace(watermark) != Some(watermark) {
-            self.shared.setup.log.set_note(&watermark.encode())?;
+            self.context.setup.log.set_note(&watermark.encode())?;
         }
         Ok(())
     }
 
-    fn seat_of(&self, key: Key) -> Option<ReplicaId> {
-        let running = self.replicas.get(&key).map(|replica| replica.seat());
-        running.or_else(|| self.absent.get(&key).map(|absent| absent.seat))
+    fn replica_id_of(&self, key: Key) -> Option<ReplicaId> {
+        let running = self.replicas.get(&key).map(|replica| replica.replica_id());
+        running.or_else(|| self.absent.get(&key).map(|absent| absent.replica_id))
     }
 
-    /// Creates an empty replica, unless its seat may have had one: before the catalog was `restored`, or before replicas were `lost`.
+    /// Creates an empty replica, unless its id may have been in use: before the catalog was `restored`, or before replicas were `lost`.
     fn create(
         &mut self,
         plan: &GroupPlan,
         label: Label,
         (restored, lost): (u64, u64),
     ) -> Result<(), LogError> {
-        let (Label { group, seat, .. }, setup) = (label.clone(), &self.shared.setup);
-        let founders = plan.founders.voters.first().into_iter().flatten();
-        let is_founder = founders.clone().any(|founder| *founder == seat);
-        let is_stored = setup.log.group(seat.since).is_some();
-        if is_stored || seat.since < restored || seat.since <= lost || plan.is_seeded && is_founder {
-            let illness = match is_stored || seat.since <= lost {
+        let (Label { group, replica_id, .. }, setup) = (label.clone(), &self.context.setup);
+        let initial_voters = plan.initial_members.voters.first().into_iter().flatten();
+        let is_initial_voter = initial_voters.clone().any(|voter| *voter == replica_id);
+        let is_stored = setup.log.group(replica_id.since).is_some();
+        if is_stored
+            || replica_id.since < restored
+            || replica_id.since <= lost
+            || plan.is_seeded && is_initial_voter
+        {
+            let problem = match is_stored || replica_id.since <= lost {
                 true => {
                     HealthProblem::Damaged { cause: "it was lost with a part of the shared log".to_owned() }
                 }
                 false => HealthProblem::NoReplica,
             };
-            self.absent.insert(seat.since, Absent { is_stored, ..Absent::missing(&label, illness) });
+            self.absent.insert(replica_id.since, Absent { is_stored, ..Absent::missing(&label, problem) });
             return Ok(());
         }
-        setup.log.create(seat.since, &label.encode())?;
-        match GroupReplica::empty(setup, self.shared.now, &label) {
+        setup.log.create(replica_id.since, &label.encode())?;
+        match GroupReplica::empty(setup, self.context.now, &label) {
             Ok(mut replica) => {
                 // Without a preference, the groups take turns in who leads first.
-                let turn = usize::try_from(group).unwrap_or(0).checked_rem(founders.clone().count());
-                let by_turn = founders.map(|founder| founder.node).nth(turn.unwrap_or(0));
-                if is_founder && plan.placement.preferred.or(by_turn) == Some(seat.node) {
-                    replica.found(self.shared.now);
+                let turn = usize::try_from(group).unwrap_or(0).checked_rem(initial_voters.clone().count());
+                let by_turn = initial_voters.map(|voter| voter.node).nth(turn.unwrap_or(0));
+                if is_initial_voter && plan.placement.preferred.or(by_turn) == Some(replica_id.node) {
+                    replica.schedule_first_campaign(self.context.now);
                 }
-                self.replicas.insert(seat.since, replica);
+                self.replicas.insert(replica_id.since, replica);
             }
-            Err(cause) => drop(
-                self.absent.insert(seat.since, Absent::stopped((group, plan.generation), seat, cause.into())),
-            ),
+            Err(cause) => drop(self.absent.insert(
+                replica_id.since,
+                Absent::stopped((group, plan.generation), replica_id, cause.into()),
+            )),
         }
         Ok(())
     }
 
     /// Creates the first replica of a group from a state, unless the group was removed in the meantime.
-    pub(super) fn plant(
+    pub(super) fn create_seeded(
         &mut self,
         InitialSnapshot { label, machine, snapshot }: InitialSnapshot,
     ) -> Result<(), LogError> {
         self.follow_catalog()?;
-        let (key, last) = (label.seat.since, snapshot.0);
+        let (key, last) = (label.replica_id.since, snapshot.0);
         let is_awaited =
-            self.absent.get(&key).is_some_and(|absent| absent.illness == HealthProblem::NoReplica);
+            self.absent.get(&key).is_some_and(|absent| absent.problem == HealthProblem::NoReplica);
         let Some(plan) = self.catalog.plan(label.group).filter(|_| is_awaited) else {
-            self.shared.delete_snapshot(key);
-            self.shared.dispose(key, machine);
+            self.context.delete_snapshot(key);
+            self.context.dispose(key, machine);
             return Ok(());
         };
-        let setup = &self.shared.setup;
+        let setup = &self.context.setup;
         setup.log.create(key, &label.encode())?;
         setup.log.purge(key, last.index, &extend(Vec::new(), &last))?;
         self.absent.remove(&key);
-        self.replicas.insert(key, GroupReplica::seeded(setup, self.shared.now, &label, machine, snapshot));
+        self.replicas.insert(key, GroupReplica::seeded(setup, self.context.now, &label, machine, snapshot));
         if plan.generation == label.generation {
             self.wake(key, |replica, _| replica.set_plan(plan));
         }
@@ -251,12 +270,12 @@ impl FleetDriver {
     }
 
     pub(super) fn delete(&mut self, group: GroupId, key: Key) -> Result<(), LogError> {
-        self.seats.remove(&(group, key));
+        self.keys_by_group.remove(&(group, key));
         if let Some(reception) = self.receptions.remove(&key) {
-            self.shared.dispose(key, reception);
+            self.context.dispose(key, reception);
         }
         if let Some(replica) = self.replicas.remove(&key) {
-            replica.end(&mut self.shared);
+            replica.end(&mut self.context);
         }
         let is_stored = self.absent.remove(&key).is_none_or(|absent| absent.is_stored);
         self.delete_files(key, is_stored)
@@ -264,10 +283,10 @@ impl FleetDriver {
 
     pub(super) fn delete_files(&mut self, key: Key, is_stored: bool) -> Result<(), LogError> {
         if is_stored {
-            let position = self.shared.setup.log.remove(key)?;
-            self.shared.unsynced.push_back((position, key, Synced::Removal));
+            let position = self.context.setup.log.remove(key)?;
+            self.context.unsynced.push_back((position, key, Synced::Removal));
         } else {
-            self.shared.delete_snapshot(key);
+            self.context.delete_snapshot(key);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Keeps the replicas that the catalog of a returning node does not list, until they are [saved](crate::fleet::recovery::superseded).
+//! Keeps the replicas of a returning node that are not in its catalog, until they are [saved](crate::fleet::recovery::superseded).
 
 use quorate_log::LogError;
 
@@ -10,18 +10,18 @@ use crate::fleet::types::HealthProblem;
 impl FleetDriver {
     /// Stops a replica that the catalog does not list. Returns whether its data must be kept.
     pub(super) fn keep_superseded(&mut self, key: Key) -> bool {
-        if self.keeps_unlisted {
+        if self.keeps_superseded {
             self.superseded.insert(key);
             self.end_replica(key, HealthProblem::Superseded);
-            self.absent.entry(key).and_modify(|absent| absent.illness = HealthProblem::Superseded);
+            self.absent.entry(key).and_modify(|absent| absent.problem = HealthProblem::Superseded);
         }
         self.superseded.contains(&key)
     }
 
-    /// The catalog is current, and the node is a member: a later removal means its replicas too. A recovery asks it for its
-    /// logs, or is refused if it has begun before.
+    /// Returns to deleting the replicas that leave the catalog. That is safe once the catalog is current and the node is a member: a later
+    /// recovery examines this node's logs, and one that began earlier is refused.
     pub(super) fn end_keeping(&mut self) {
-        if std::mem::take(&mut self.keeps_unlisted) {
+        if std::mem::take(&mut self.keeps_superseded) {
             let orphans = std::mem::take(&mut self.orphans);
             self.superseded.extend(orphans.into_iter().filter(|key| !self.absent.contains_key(key)));
         }
@@ -40,7 +40,7 @@ impl FleetDriver {
             if self.superseded.remove(&key) {
                 match self.absent.get(&key) {
                     Some(absent) => self.delete(absent.group, key)?,
-                    None => self.delete_files(key, self.shared.setup.log.group(key).is_some())?,
+                    None => self.delete_files(key, self.context.setup.log.group(key).is_some())?,
                 }
             }
         }

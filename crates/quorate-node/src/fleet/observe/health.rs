@@ -6,7 +6,7 @@ use super::survey::FleetSurvey;
 use crate::api::error::{GROUPS_NAMED_MAX, Groups};
 use crate::api::member::NodeId;
 use crate::fleet::Fleet;
-use crate::fleet::catalog::locations::host_of;
+use crate::fleet::catalog::locations::hosting_node;
 use crate::fleet::catalog::{Catalog, GroupPlan};
 use crate::fleet::types::GroupId;
 use crate::observe::quorum::explained_voters;
@@ -64,7 +64,7 @@ impl<S: StateMachine> Fleet<S> {
                 // Leaders of release acaaaa0 do not count the groups that lack a copy.
                 lines.insert(
                     0,
-                    "At present, some replicas are ill, and may not count; see `status`.".to_owned(),
+                    "At present, some replicas are unhealthy, and may not count; see `status`.".to_owned(),
                 );
             } else if lines.is_empty() && survey.groups > 0 {
                 lines.push("Each group survives the loss of any one node.".to_owned());
@@ -82,7 +82,7 @@ pub(crate) fn explain(
     members: &KnownMembers,
     responds: impl Fn(NodeId) -> bool,
 ) -> Vec<String> {
-    let running_on = |node| host_of(members, node).filter(|host| responds(*host));
+    let running_on = |node| hosting_node(members, node).filter(|host| responds(*host));
     // The driver needs the catalog in each round, so the lock is held only for the copy.
     let plans = catalog.lock().plans.groups.clone();
     let judged: Vec<_> = plans.iter().map(|(id, plan)| (*id, tolerance(plan, running_on))).collect();

@@ -58,7 +58,7 @@ impl Fleet<()> {
     }
 }
 
-/// The groups that have a seat on this node or on a predecessor, by a current catalog.
+/// The groups that have a replica on this node or on a predecessor, by a current catalog.
 async fn placed_here(fleet: &WeakFleet) -> Option<BTreeSet<GroupId>> {
     let (inner, timeout) = (fleet.upgrade()?.inner().clone(), fleet.timeout);
     inner.wait_linearizable(timeout).await.ok()?;
@@ -82,17 +82,21 @@ async fn claim_replicas(fleet: &WeakFleet) -> Option<()> {
 
 /// Whether the replica has all committed entries and has taken the place of those that it replaces, or is no longer placed here.
 ///
-/// A seat stays in the plan until its group has committed a membership without it. Until then, the quorum may count on that seat,
+/// A replica stays in the plan until its group has committed a membership without it. Until then, the quorum may count on that replica,
 /// although it is lost.
 async fn has_caught_up(fleet: &WeakFleet, group: GroupId) -> Option<bool> {
     let client = fleet.client.upgrade()?;
     let (own, members) = (client.setup.node, client.node.inner().local.state().members());
     let Some(plan) = client.catalog.plan(group) else { return Some(true) };
-    let seat = plan.seat(own);
-    let is_replaced =
-        |old: &ReplicaId| Some(*old) != seat && (old.node == own || is_predecessor(&members, old.node, own));
-    if plan.seats.iter().any(is_replaced) && (seat.is_none() || plan.is_moving) {
+    let replica_id = plan.replica_id(own);
+    let is_replaced = |old: &ReplicaId| {
+        Some(*old) != replica_id && (old.node == own || is_predecessor(&members, old.node, own))
+    };
+    if plan.replica_ids.iter().any(is_replaced) && (replica_id.is_none() || plan.is_moving) {
         return Some(false);
     }
-    Some(seat.is_none() || client.read(group, true, &mut client.patience(fleet.timeout)).await.is_ok())
+    Some(
+        replica_id.is_none()
+            || client.read(group, true, &mut client.retry_budget(fleet.timeout)).await.is_ok(),
+    )
 }

@@ -1,4 +1,6 @@
-//! Asks other nodes about their replicas, and answers them. Each question has a pipe of its own.
+//! Queries about the replicas on other nodes, both client and server. Surveys, backups and recoveries use them.
+//!
+//! Each query has a frame stream of its own, apart from the driver's links.
 //!
 //! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. That
 //! keeps a large state from filling the buffers of a slow link.
@@ -19,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use crate::api::member::NodeId;
 use crate::cluster::peers::StreamPurpose;
 use crate::fleet::catalog::GroupPlan;
-use crate::fleet::catalog::locations::host_of;
+use crate::fleet::catalog::locations::hosting_node;
 use crate::fleet::entry::ReplicaId;
 use crate::fleet::error::GroupError;
 use crate::fleet::recovery::rebuild::Rebuilt;
@@ -35,12 +37,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(50);
 /// Size of a piece of a state in bytes, and the maximum number of pieces in flight.
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 const PIECES_MAX: usize = 4;
-/// Maximum questions that are answered at once, and maximum states among them. Each state is held in memory.
-const ANSWERS_MAX: usize = 64;
+/// Maximum queries that are answered at once, and maximum states among them. Each state is held in memory.
+const QUERIES_MAX: usize = 64;
 pub(crate) const STATES_MAX: usize = 4;
 /// Maximum groups that a survey names.
 const NAMED_MAX: usize = 100;
-/// The pause of questions to a node that did not respond, as a multiple of the time that the failed question took.
+/// The pause of queries to a node that did not respond, as a multiple of the time that the failed query took.
 const BACKOFF_FACTOR: u32 = 10;
 
 /// The groups as all members see them. Its size does not depend on their number.
@@ -52,7 +54,7 @@ pub struct FleetSurvey {
     pub groups: usize,
     /// The status of each member that responded.
     pub nodes: BTreeMap<NodeId, FleetStatus>,
-    /// Groups without a replica on any of these members. No status lists them as ill.
+    /// Groups without a replica on any of these members. No status lists them as unhealthy.
     pub unseen_count: usize,
     /// Up to 100 of them.
     pub unseen: Vec<GroupId>,
@@ -70,10 +72,10 @@ pub struct GroupSurvey {
     pub replicas: BTreeMap<NodeId, Result<GroupStatus, String>>,
 }
 
-/// A node of an earlier version ignores unknown fields, and ends the pipe after an unknown variant.
+/// The first frame of a query, in JSON. A node of an earlier version ignores unknown fields, and ends the stream after an unknown variant.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Question {
+enum FleetQuery {
     Status,
     Replica(GroupId),
     /// Only earlier versions ask for a stale state, and name no generation.
@@ -82,17 +84,21 @@ enum Question {
         is_stale: bool,
         generation: Option<u64>,
     },
-    Seat {
+    #[serde(rename = "seat")]
+    Report {
         group: GroupId,
-        seat: ReplicaId,
+        #[serde(rename = "seat")]
+        replica_id: ReplicaId,
     },
     Rebuilt {
         group: GroupId,
-        seat: ReplicaId,
+        #[serde(rename = "seat")]
+        replica_id: ReplicaId,
     },
     Remains {
         group: GroupId,
-        seat: ReplicaId,
+        #[serde(rename = "seat")]
+        replica_id: ReplicaId,
     },
 }
 
@@ -113,9 +119,9 @@ struct AppliedSample {
 #[derive(Default)]
 pub(crate) struct SilentNodes(Mutex<BTreeMap<NodeId, (Instant, String)>>);
 
-/// Why a node gave no answer.
+/// Why a query failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Silence {
+pub(crate) enum QueryError {
     #[error(transparent)]
     Refused(#[from] GroupError),
     #[error("no response: {0}")]
@@ -123,18 +129,19 @@ pub(crate) enum Silence {
 }
 
 impl<S: StateMachine> Fleet<S> {
-    /// Asks all members for their [status](Self::status), to find the ill groups of the whole cluster. It needs no quorum, and
+    /// Asks all members for their [status](Self::status), to find the unhealthy groups of the whole cluster. It needs no quorum, and
     /// takes about a second at most.
     pub async fn survey(&self) -> FleetSurvey {
         let (fleet, members) = (&self.untyped(), self.inner().local.state().members());
-        let asked = members.membership.nodes().map(|(&node, _)| async move {
+        let queries = members.membership.nodes().map(|(&node, _)| async move {
             Some((node, timeout(STATUS_WITHIN, fleet.status_on(node)).await.ok()?.ok()?))
         });
-        let nodes: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
-        let is_seen =
-            |seat: &ReplicaId| host_of(&members, seat.node).is_some_and(|host| nodes.contains_key(&host));
+        let nodes: BTreeMap<_, _> = join_all(queries).await.into_iter().flatten().collect();
+        let is_seen = |replica_id: &ReplicaId| {
+            hosting_node(&members, replica_id.node).is_some_and(|host| nodes.contains_key(&host))
+        };
         let plans = &self.catalog().lock().plans.groups;
-        let unseen = plans.iter().filter(|(_, plan)| !plan.seats.iter().any(is_seen));
+        let unseen = plans.iter().filter(|(_, plan)| !plan.replica_ids.iter().any(is_seen));
         let unseen = unseen.map(|(id, _)| *id);
         let (unseen_count, unseen) = (unseen.clone().count(), unseen.take(NAMED_MAX).collect());
         FleetSurvey { groups: plans.len(), nodes, unseen_count, unseen }
@@ -148,78 +155,81 @@ impl<S: StateMachine> Fleet<S> {
     pub async fn survey_group(&self, id: GroupId) -> Result<GroupSurvey, GroupError> {
         let (fleet, plan) =
             (&self.untyped(), self.catalog().plan(id).ok_or(GroupError::NotFound { group: id })?);
-        let nodes: BTreeSet<_> =
-            plan.seats.iter().map(|seat| fleet.host_of(seat.node).unwrap_or(seat.node)).collect();
-        let asked = nodes.into_iter().map(|node| async move {
+        let nodes: BTreeSet<_> = plan
+            .replica_ids
+            .iter()
+            .map(|replica_id| fleet.hosting_node(replica_id.node).unwrap_or(replica_id.node))
+            .collect();
+        let queries = nodes.into_iter().map(|node| async move {
             let status = timeout(STATUS_WITHIN, fleet.replica_on(node, id)).await.unwrap_or_else(late);
             (node, status.map_err(|error| error.to_string()))
         });
-        let replicas = join_all(asked).await.into_iter().collect();
+        let replicas = join_all(queries).await.into_iter().collect();
         Ok(GroupSurvey { placement: plan.placement.clone(), is_moving: plan.is_moving, replicas })
     }
 }
 
 impl Fleet<()> {
     /// The member that has the data directory of a node now.
-    pub(crate) fn host_of(&self, node: NodeId) -> Option<NodeId> {
-        host_of(&self.inner().local.state().members(), node)
+    pub(crate) fn hosting_node(&self, node: NodeId) -> Option<NodeId> {
+        hosting_node(&self.inner().local.state().members(), node)
     }
 
-    /// The members that host a seat of a group.
+    /// The members that host a replica of a group.
     pub(crate) fn hosts(&self, plan: &GroupPlan) -> BTreeSet<NodeId> {
-        plan.seats.iter().filter_map(|seat| self.host_of(seat.node)).collect()
+        plan.replica_ids.iter().filter_map(|replica_id| self.hosting_node(replica_id.node)).collect()
     }
 
-    async fn status_on(&self, node: NodeId) -> Result<FleetStatus, Silence> {
+    async fn status_on(&self, node: NodeId) -> Result<FleetStatus, QueryError> {
         if node == self.inner().local.id() {
             return Ok(self.status().await?);
         }
-        Ok(self.ask(node, Question::Status).await?.0)
+        Ok(self.query(node, FleetQuery::Status).await?.0)
     }
 
-    pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, Silence> {
+    pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, QueryError> {
         if node == self.inner().local.id() {
             return Ok(self.group(group).status().await?);
         }
-        Ok(self.ask(node, Question::Replica(group)).await?.0)
+        Ok(self.query(node, FleetQuery::Replica(group)).await?.0)
     }
 
-    pub(crate) async fn seat_on(
+    pub(crate) async fn report_on(
         &self,
         node: NodeId,
         group: GroupId,
-        seat: ReplicaId,
-    ) -> Result<ReplicaReport, Silence> {
+        replica_id: ReplicaId,
+    ) -> Result<ReplicaReport, QueryError> {
         if node == self.inner().local.id() {
-            return Ok(self.seat_here(group, seat).await?);
+            return Ok(self.report_here(group, replica_id).await?);
         }
-        Ok(self.ask(node, Question::Seat { group, seat }).await?.0)
+        Ok(self.query(node, FleetQuery::Report { group, replica_id }).await?.0)
     }
 
-    /// A snapshot of the state that a node builds from all that it stores for a seat.
+    /// A snapshot of the state that a node builds from all that it stores for a replica.
     pub(crate) async fn rebuilt_on(
         &self,
         node: NodeId,
         group: GroupId,
-        seat: ReplicaId,
-    ) -> Result<(Rebuilt, Bytes), Silence> {
+        replica_id: ReplicaId,
+    ) -> Result<(Rebuilt, Bytes), QueryError> {
         if node == self.inner().local.id() {
-            return Ok(self.rebuilt_here(group, seat).await?);
+            return Ok(self.rebuilt_here(group, replica_id).await?);
         }
-        self.fetch(node, Question::Rebuilt { group, seat }).await
+        self.fetch(node, FleetQuery::Rebuilt { group, replica_id }).await
     }
 
-    /// The encoded [`Remains`](crate::fleet::recovery::merge::Remains) of a seat on a node.
+    /// The encoded [`Remains`](crate::fleet::recovery::merge::Remains) of a replica on a node.
     pub(crate) async fn remains_on(
         &self,
         node: NodeId,
         group: GroupId,
-        seat: ReplicaId,
-    ) -> Result<Bytes, Silence> {
+        replica_id: ReplicaId,
+    ) -> Result<Bytes, QueryError> {
         if node == self.inner().local.id() {
-            return Ok(self.remains_here(group, seat).await?);
+            return Ok(self.remains_here(group, replica_id).await?);
         }
-        Ok(self.fetch::<()>(node, Question::Remains { group, seat }).await?.1)
+        Ok(self.fetch::<()>(node, FleetQuery::Remains { group, replica_id }).await?.1)
     }
 
     /// The current state of one generation of a group, from the replica on a node.
@@ -228,12 +238,12 @@ impl Fleet<()> {
         node: NodeId,
         group: GroupId,
         generation: u64,
-    ) -> Result<GroupSnapshot, Silence> {
+    ) -> Result<GroupSnapshot, QueryError> {
         let (is_stale, generation) = (false, Some(generation));
         let (AppliedSample { index }, state) = if node == self.inner().local.id() {
             self.state_here(group, is_stale, generation).await?
         } else {
-            self.fetch(node, Question::State { group, is_stale, generation }).await?
+            self.fetch(node, FleetQuery::State { group, is_stale, generation }).await?
         };
         Ok(GroupSnapshot { index, state })
     }
@@ -253,54 +263,54 @@ impl Fleet<()> {
         Ok((AppliedSample { index: snapshot.index }, snapshot.state))
     }
 
-    /// Asks a question whose answer is followed by a state.
+    /// Sends a query whose response is followed by a state.
     async fn fetch<T: DeserializeOwned>(
         &self,
         node: NodeId,
-        question: Question,
-    ) -> Result<(T, Bytes), Silence> {
-        let (StateHead { about, size }, mut pipe) = self.ask(node, question).await?;
+        query: FleetQuery,
+    ) -> Result<(T, Bytes), QueryError> {
+        let (StateHead { about, size }, mut stream) = self.query(node, query).await?;
         let mut state = Vec::new();
         while state.len() < size {
-            state.extend_from_slice(&receive(&mut pipe).await?);
-            pipe.sender.send(Bytes::new());
+            state.extend_from_slice(&receive(&mut stream).await?);
+            stream.sender.send(Bytes::new());
         }
         Ok((about, state.into()))
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn query<T: DeserializeOwned>(
         &self,
         node: NodeId,
-        question: Question,
-    ) -> Result<(T, FrameStream), Silence> {
+        query: FleetQuery,
+    ) -> Result<(T, FrameStream), QueryError> {
         let member = self.inner().local.state().members().membership.get_node(&node).cloned();
         let member = member.ok_or_else(|| unreachable("the node is no member of the cluster"))?;
-        let mut pipe = self
+        let mut stream = self
             .inner()
             .peers
             .open_question(node, &member)
             .await
             .map_err(|error| unreachable(error.reason()))?;
-        send(&pipe, &question)?;
-        let answer: Result<T, GroupError> =
-            serde_json::from_slice(&receive(&mut pipe).await?).map_err(unreachable)?;
-        Ok((answer?, pipe))
+        send(&stream, &query)?;
+        let response: Result<T, GroupError> =
+            serde_json::from_slice(&receive(&mut stream).await?).map_err(unreachable)?;
+        Ok((response?, stream))
     }
 
-    /// Answers the questions of other nodes, until this one stops.
-    pub(crate) fn answer_members(&self) {
-        let (fleet, mut pipes) = (self.downgrade(), self.inner().peers.accept(StreamPurpose::Question));
+    /// Serves the queries of other nodes, until this one stops.
+    pub(crate) fn serve_queries(&self) {
+        let (fleet, mut streams) = (self.downgrade(), self.inner().peers.accept(StreamPurpose::Question));
         self.inner().local.lifecycle().spawn(async move {
             let (fleet, states) = (&fleet, &Semaphore::new(STATES_MAX));
-            let answered = stream::poll_fn(|cx| pipes.poll_recv(cx)).for_each_concurrent(
-                ANSWERS_MAX,
-                |(node, _, pipe)| async move {
-                    if let Err(error) = answer(fleet, states, pipe).await {
-                        tracing::debug!(node, %error, "a question about groups was not answered");
+            let served = stream::poll_fn(|cx| streams.poll_recv(cx)).for_each_concurrent(
+                QUERIES_MAX,
+                |(node, _, stream)| async move {
+                    if let Err(error) = serve_query(fleet, states, stream).await {
+                        tracing::debug!(node, %error, "cannot serve a query about groups");
                     }
                 },
             );
-            answered.await;
+            served.await;
         });
     }
 }
@@ -310,21 +320,21 @@ impl SilentNodes {
         self.pause(node).is_some()
     }
 
-    /// Awaits the answer of a node. During its pause, repeats its last failure instead.
-    pub(crate) async fn ask<T>(
+    /// Awaits the response of a node. During its pause, repeats its last failure instead.
+    pub(crate) async fn query<T>(
         &self,
         node: NodeId,
-        answer: impl Future<Output = Result<T, Silence>>,
-    ) -> Result<T, Silence> {
+        response: impl Future<Output = Result<T, QueryError>>,
+    ) -> Result<T, QueryError> {
         if let Some(cause) = self.pause(node) {
-            return Err(Silence::Unreachable(cause));
+            return Err(QueryError::Unreachable(cause));
         }
-        let (began, answer) = (Instant::now(), answer.await);
-        if let Err(Silence::Unreachable(cause)) = &answer {
+        let (began, response) = (Instant::now(), response.await);
+        if let Err(QueryError::Unreachable(cause)) = &response {
             let pause = began.elapsed().min(SILENCE_MAX).saturating_mul(BACKOFF_FACTOR);
             self.lock().insert(node, (Instant::now() + pause, cause.clone()));
         }
-        answer
+        response
     }
 
     fn pause(&self, node: NodeId) -> Option<String> {
@@ -336,37 +346,45 @@ impl SilentNodes {
     }
 }
 
-async fn answer(fleet: &WeakFleet, states: &Semaphore, mut pipe: FrameStream) -> Result<(), Silence> {
-    let question = serde_json::from_slice(&receive(&mut pipe).await?).map_err(unreachable)?;
+async fn serve_query(
+    fleet: &WeakFleet,
+    states: &Semaphore,
+    mut stream: FrameStream,
+) -> Result<(), QueryError> {
+    let query = serde_json::from_slice(&receive(&mut stream).await?).map_err(unreachable)?;
     let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
-    let _place = match question {
-        Question::Status | Question::Replica(_) => None,
+    let _permit = match query {
+        FleetQuery::Status | FleetQuery::Replica(_) => None,
         _ => Some(states.acquire().await),
     };
-    match question {
-        Question::Status => send(&pipe, &fleet.status().await),
-        Question::Replica(group) => send(&pipe, &fleet.group(group).status().await),
-        Question::Seat { group, seat } => send(&pipe, &fleet.seat_here(group, seat).await),
-        Question::Rebuilt { group, seat } => send_state(pipe, fleet.rebuilt_here(group, seat).await).await,
-        Question::Remains { group, seat } => {
-            send_state(pipe, fleet.remains_here(group, seat).await.map(|bytes| ((), bytes))).await
+    match query {
+        FleetQuery::Status => send(&stream, &fleet.status().await),
+        FleetQuery::Replica(group) => send(&stream, &fleet.group(group).status().await),
+        FleetQuery::Report { group, replica_id } => {
+            send(&stream, &fleet.report_here(group, replica_id).await)
         }
-        Question::State { group, is_stale, generation } => {
-            send_state(pipe, fleet.state_here(group, is_stale, generation).await).await
+        FleetQuery::Rebuilt { group, replica_id } => {
+            send_state(stream, fleet.rebuilt_here(group, replica_id).await).await
+        }
+        FleetQuery::Remains { group, replica_id } => {
+            send_state(stream, fleet.remains_here(group, replica_id).await.map(|bytes| ((), bytes))).await
+        }
+        FleetQuery::State { group, is_stale, generation } => {
+            send_state(stream, fleet.state_here(group, is_stale, generation).await).await
         }
     }
 }
 
 async fn send_state<T: Serialize>(
-    mut pipe: FrameStream,
+    mut stream: FrameStream,
     state: Result<(T, Bytes), GroupError>,
-) -> Result<(), Silence> {
-    send(&pipe, &state.as_ref().map(|(about, state)| StateHead { about, size: state.len() }))?;
+) -> Result<(), QueryError> {
+    send(&stream, &state.as_ref().map(|(about, state)| StateHead { about, size: state.len() }))?;
     for (number, piece) in pieces(state?.1).enumerate() {
         if number >= PIECES_MAX {
-            receive(&mut pipe).await?;
+            receive(&mut stream).await?;
         }
-        pipe.sender.send(piece);
+        stream.sender.send(piece);
     }
     Ok(())
 }
@@ -375,20 +393,20 @@ pub(crate) fn pieces(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(PIECE_BYTES))))
 }
 
-fn send(pipe: &FrameStream, value: &impl Serialize) -> Result<(), Silence> {
-    pipe.sender.send(serde_json::to_vec(value).map_err(unreachable)?.into());
+fn send(stream: &FrameStream, value: &impl Serialize) -> Result<(), QueryError> {
+    stream.sender.send(serde_json::to_vec(value).map_err(unreachable)?.into());
     Ok(())
 }
 
-async fn receive(pipe: &mut FrameStream) -> Result<Bytes, Silence> {
-    let frame = timeout(SILENCE_MAX, pipe.receiver.next()).await;
+async fn receive(stream: &mut FrameStream) -> Result<Bytes, QueryError> {
+    let frame = timeout(SILENCE_MAX, stream.receiver.next()).await;
     frame.map_or_else(late, |frame| frame.ok_or_else(|| unreachable("the connection broke")))
 }
 
-fn late<T>(_: tokio::time::error::Elapsed) -> Result<T, Silence> {
+fn late<T>(_: tokio::time::error::Elapsed) -> Result<T, QueryError> {
     Err(unreachable("the time is over"))
 }
 
-fn unreachable(cause: impl ToString) -> Silence {
-    Silence::Unreachable(cause.to_string())
+fn unreachable(cause: impl ToString) -> QueryError {
+    QueryError::Unreachable(cause.to_string())
 }

@@ -98,7 +98,7 @@ impl SparseLog {
             .filter_map(|entry| Some((EntryHeader::of(entry).ok()?.0.id, Some(entry.clone()))));
         let mut log = Self::default();
         for (id, entry) in survivor.purged.map(|id| (id, None)).into_iter().chain(entries) {
-            // Damage may have taken the truncation that has removed an entry.
+            // Damage may have destroyed the truncation that has removed an entry.
             if Some(id) > log.last() && id.index >= next_index(log.last().as_ref()) {
                 log.extend([(id, entry)]);
             }

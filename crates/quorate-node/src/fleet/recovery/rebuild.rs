@@ -26,7 +26,7 @@ pub(crate) struct StoredReplica {
     pub(crate) setup: Setup,
     pub(crate) group: GroupId,
     pub(crate) key: Key,
-    pub(crate) founders: GroupMembership,
+    pub(crate) initial_members: GroupMembership,
     /// Its state in memory, if it runs. That replaces a damaged snapshot, and damaged entries that it has applied.
     pub(crate) running: Option<Arc<ReplicaState>>,
 }
@@ -42,7 +42,7 @@ pub(crate) struct LogEnd {
     pub(crate) stored_last: Option<LogId>,
     /// The index after the last entry in its log, readable or not.
     pub(crate) stored_end: u64,
-    /// Whether damage may have taken its last entries.
+    /// Whether damage may have destroyed its last entries.
     pub(crate) has_lost_records: bool,
     /// Whether the replica is known to have stored nothing after `last`.
     pub(crate) is_whole: bool,
@@ -62,7 +62,7 @@ pub(crate) struct Rebuilt {
 pub(crate) struct StateReplay {
     pub(crate) new_state: NewState,
     pub(crate) group: GroupId,
-    pub(crate) founders: GroupMembership,
+    pub(crate) initial_members: GroupMembership,
 }
 
 impl StateReplay {
@@ -74,9 +74,9 @@ impl StateReplay {
         each_entry: impl Fn(Range<u64>, &mut dyn FnMut(&Bytes) -> bool) -> Result<(), String>,
     ) -> Result<ReplicaState, String> {
         loop {
-            let machine = ReplicaState::new(&self.new_state, self.group, self.founders.clone())?;
+            let machine = ReplicaState::new(&self.new_state, self.group, self.initial_members.clone())?;
             snapshot.map_or(Ok(()), |snapshot| machine.install(snapshot))?;
-            let (first, mut failure) = (next_index(machine.position().applied.as_ref()), None);
+            let (first, mut failure) = (next_index(machine.header().applied.as_ref()), None);
             each_entry(first..end, &mut |entry| {
                 failure = machine.apply(std::slice::from_ref(entry), &mut Vec::new()).err();
                 failure.is_none()
@@ -84,7 +84,7 @@ impl StateReplay {
             let Some(cause) = failure else { return Ok(machine) };
             // A panic leaves the state half changed. So build it again, and stop before this entry.
             tracing::warn!(group = self.group, cause, "the recovered state ends before this entry");
-            end = next_index(machine.position().applied.as_ref());
+            end = next_index(machine.header().applied.as_ref());
         }
     }
 }
@@ -92,7 +92,7 @@ impl StateReplay {
 impl Rebuilt {
     /// Describes a state, and takes its snapshot. It is whole if it has reached the entry `goal`.
     pub(crate) fn of(machine: &ReplicaState, goal: Option<LogId>) -> Result<(Self, Bytes), String> {
-        let last = machine.position().applied;
+        let last = machine.header().applied;
         let rebuilt = Self { last, is_whole: goal.is_some() && last == goal, is_sealed: machine.is_sealed() };
         Ok((rebuilt, machine.freeze()?.snapshot()?.into()))
     }
@@ -111,7 +111,7 @@ impl StoredReplica {
             let replay = StateReplay {
                 new_state: self.setup.new_state.clone(),
                 group: self.group,
-                founders: self.founders.clone(),
+                initial_members: self.initial_members.clone(),
             };
             let machine = replay.run(snapshot.as_deref(), end, |indexes, visit| {
                 self.each_entry(indexes.start, indexes.end, visit)
@@ -184,9 +184,9 @@ impl StoredReplica {
 
     /// Follows the log from a snapshot, or from its beginning.
     fn scan(&self, stored: &StoredGroup, snapshot: Option<&[u8]>) -> Result<LogEnd, String> {
-        let position = snapshot.map(ReplicaHeader::of).transpose()?.map(|(position, _)| position);
+        let header = snapshot.map(ReplicaHeader::of).transpose()?.map(|(header, _)| header);
         let (mut last, mut members) =
-            position.map_or((None, self.founders.clone()), |position| (position.applied, position.members));
+            header.map_or((None, self.initial_members.clone()), |header| (header.applied, header.members));
         // A snapshot of the leader can be durable before the log is truncated. Entries that follow another entry in the place of its
         // last one were never committed. If that entry is unreadable, only a successor from the same leader is known to fit.
         let mut is_linked = true;

@@ -1,12 +1,16 @@
-//! Saves the replicas that the catalog has given up while their node was no member.
+//! Saves superseded replicas: those that left the catalog while their node was no member. Such a node is called *returning*.
 //!
 //! A recovery asks only members for their logs. A survivor that rejoins after it, or a disk that returns after it under a new id, may
 //! hold acknowledged commands that the recovered group lacks, or the only copy of a group that was abandoned. A recovered catalog may also
 //! lack the entry that has placed a replica. Two histories cannot be merged. So such a node writes these superseded replicas to a file
 //! before it deletes them, and the operator chooses.
 //!
-//! The data directory is [marked](join_file::is_returning) while one of them is neither saved nor known to be dispensable. So after a crash,
-//! the node begins again.
+//! For example, A and B of the voters {A, B, C} commit a command. Both fail, the operator removes them, and recovers the group from C,
+//! which lacks the command. Then the disk of B returns. Its replica is not in the catalog, so the normal rule would delete the last copy of
+//! an acknowledged command, without any report.
+//!
+//! The data directory is [marked](join_file::is_returning) while one of them is neither saved nor known to be dispensable. So after a
+//! crash, the node begins again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -52,7 +56,7 @@ const PROBE_TIMEOUTS: u32 = 4;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Superseded {
     pub(crate) key: Key,
-    /// Its group and generation. `None` if damage has taken its label.
+    /// Its group and generation. `None` if damage has destroyed its label.
     pub(crate) group: Option<(GroupId, u64)>,
 }
 
@@ -92,7 +96,7 @@ impl Fleet<()> {
             while let Some(fleet) = fleet.upgrade() {
                 let mut wait = INTERVAL;
                 if is_returning && Instant::now() >= next_attempt {
-                    if let Some(head) = fleet.head_after_barrier().await {
+                    if let Some(head) = fleet.header_after_barrier().await {
                         unsaved = fleet
                             .end_return(&dir, head, &mut truncated)
                             .await
@@ -106,11 +110,11 @@ impl Fleet<()> {
                     }
                 }
                 drop(fleet);
-                let is_listed = find_file(dir.clone(), &mut saved).await.is_ok();
+                let has_read_dir = find_file(dir.clone(), &mut saved).await.is_ok();
                 let texts = unsaved.iter().chain(saved.iter().map(|(_, text)| text)).cloned();
                 *alarm.lock().unwrap_or_else(PoisonError::into_inner) =
                     texts.reduce(|one, two| format!("{one}. Also, {two}"));
-                if is_listed && saved.is_none() && !is_returning {
+                if has_read_dir && saved.is_none() && !is_returning {
                     return;
                 }
                 sleep(wait).await;
@@ -119,17 +123,17 @@ impl Fleet<()> {
     }
 
     /// Brings the catalog up to date, and returns the first record of a file.
-    async fn head_after_barrier(&self) -> Option<BackupHeader> {
+    async fn header_after_barrier(&self) -> Option<BackupHeader> {
         self.read_catalog().await.ok()?;
         self.pass_barrier().await.ok()?;
-        self.file_head(true).await.ok()
+        self.file_header(true).await.ok()
     }
 
     /// Waits until this node's catalog has all recoveries that did not see its return.
     ///
     /// A read is not enough: the leader may have accepted a recovery just before it saw this node's join, and ordered it after that.
     pub(crate) async fn pass_barrier(&self) -> Result<(), GroupError> {
-        self.client.change(&CatalogCommand::BARRIER, &self.client.patience(self.timeout)).await.map(drop)
+        self.client.change(&CatalogCommand::BARRIER, &self.client.retry_budget(self.timeout)).await.map(drop)
     }
 
     /// Saves and deletes as many superseded replicas as possible. Fails if one is left.
@@ -142,7 +146,7 @@ impl Fleet<()> {
         self.end_keeping().await;
         let replicas = self
             .client
-            .order(DriverRequest::Superseded)
+            .request(DriverRequest::Superseded)
             .await
             .ok_or_else(|| self.client.stopped().to_string())?;
         let replicas = replicas.into_iter().filter(|replica| !truncated.contains_key(&replica.key));
@@ -155,7 +159,7 @@ impl Fleet<()> {
             triage.causes.insert(at, error.to_string());
         }
         // If the driver has ended, the next start deletes them.
-        drop(self.client.orders.send(DriverRequest::DeleteSuperseded(triage.deletable)).await);
+        drop(self.client.requests.send(DriverRequest::DeleteSuperseded(triage.deletable)).await);
         truncated.append(&mut triage.truncated);
         let partly =
             |group| format!("group {group} is saved only up to an entry that cannot be read or applied");
@@ -172,8 +176,8 @@ impl Fleet<()> {
     /// Tells the driver that no further replica is superseded. This node's catalog must be up to date.
     pub(crate) async fn end_keeping(&self) {
         self.confirm_catalog().await;
-        // If the driver has ended, the caller's next order fails.
-        drop(self.client.orders.send(DriverRequest::EndKeeping).await);
+        // If the driver has ended, the caller's next request fails.
+        drop(self.client.requests.send(DriverRequest::EndKeeping).await);
     }
 
     async fn triage(&self, replicas: Vec<Superseded>) -> Triage {
@@ -197,7 +201,7 @@ impl Fleet<()> {
                     continue;
                 }
             };
-            // A group that has moved away, and has lost its quorum since, is recovered from its newest listed replica.
+            // A group that has moved away, and has lost its quorum since, is recovered from the newest replica in its plan.
             let is_covered = match self.plan_of(group, generation) {
                 Some(plan) if log.stored_last.is_some() => {
                     self.is_covered(group, &plan, log.stored_last, backoff).await
@@ -215,7 +219,8 @@ impl Fleet<()> {
         triage
     }
 
-    /// Whether the same generation of the group has a leader with a quorum. That leader has every entry that the replica knows to be committed.
+    /// Whether the same generation of the group has a leader with a quorum. That leader has every entry that the replica knows to be
+    /// committed.
     async fn runs_elsewhere(&self, replica: Superseded) -> bool {
         let Some((group, generation)) = replica.group else { return false };
         let Some(plan) = self.plan_of(group, generation) else { return false };
@@ -282,7 +287,7 @@ impl Fleet<()> {
             return Err("the disk has no space for it".to_owned());
         }
         let voters: BTreeSet<_> =
-            log.members.voters.last().into_iter().flatten().map(|seat| seat.node).collect();
+            log.members.voters.last().into_iter().flatten().map(|replica_id| replica_id.node).collect();
         let placement =
             Placement::voters(if voters.is_empty() { [self.client.setup.node].into() } else { voters });
         writer.write_rebuilt((group, *generation), placement, &snapshot).await?;
@@ -298,7 +303,7 @@ impl Fleet<()> {
             setup,
             group,
             key,
-            founders: label.map(|label| label.founders).unwrap_or_default(),
+            initial_members: label.map(|label| label.initial_members).unwrap_or_default(),
             running: None,
         }
     }

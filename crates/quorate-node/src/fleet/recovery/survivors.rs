@@ -2,6 +2,9 @@
 //!
 //! A replica is lost if no member has its data directory, or if its data is damaged or gone. One whose node is down, or that has stopped
 //! until a restart, could return and continue the old group. So a group is recovered only if no election can ever succeed.
+//!
+//! Otherwise, two of three voters could be behind a partition, and still commit commands, while the group is recovered from the third. Both
+//! generations would accept writes, and those of the old one would be deleted when the partition ends.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,16 +25,16 @@ use crate::fleet::catalog::GroupPlan;
 use crate::fleet::driver::DriverRequest;
 use crate::fleet::entry::{LogId, ReplicaId, extend};
 use crate::fleet::error::GroupError;
-use crate::fleet::observe::survey::{STATES_MAX, Silence, SilentNodes};
+use crate::fleet::observe::survey::{QueryError, STATES_MAX, SilentNodes};
 use crate::fleet::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::state::command::decode;
 use crate::storage::group_backup_file::BackupTrailer;
 
-/// Maximum attempts to examine a group whose seats change.
+/// Maximum attempts to examine a group whose replicas change.
 const ATTEMPTS_MAX: usize = 3;
 
-/// What the host of a seat reports about its replica.
+/// A member's report about one of its replicas. It is sent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ReplicaReport {
     /// Whether the replica runs, or may run again.
@@ -39,14 +42,15 @@ pub(crate) struct ReplicaReport {
     /// Whether it is known never to have had a state.
     is_empty: bool,
     /// Whether it still waits for the first state of its group, which `create_from` stores.
-    is_unplanted: bool,
+    #[serde(rename = "is_unplanted")]
+    awaits_seed: bool,
     log: LogEnd,
 }
 
 /// A replica of a group without a quorum.
 struct SurvivingReplica {
     host: NodeId,
-    seat: ReplicaId,
+    replica_id: ReplicaId,
     log: LogEnd,
     /// Whether it is known never to have had a state, for example because its node has only taken the id of a lost one.
     is_empty: bool,
@@ -114,11 +118,11 @@ impl Fleet<()> {
         let mut best: Option<(Rebuilt, Bytes)> = None;
         let reached = |best: &Option<(Rebuilt, Bytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
         // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
-        for &SurvivingReplica { host, seat, ref log, .. } in &survivors {
+        for &SurvivingReplica { host, replica_id, ref log, .. } in &survivors {
             if reached(&best) >= log.last {
                 break;
             }
-            let rebuilt = self.rebuilt_on(host, group, seat).await;
+            let rebuilt = self.rebuilt_on(host, group, replica_id).await;
             let (mut rebuilt, snapshot) = rebuilt.map_err(|error| format!("node {host}: {error}"))?;
             rebuilt.is_whole &= best.as_ref().is_none_or(|(newer, _)| newer.is_whole);
             if best.is_none() || rebuilt.last > reached(&best) {
@@ -147,14 +151,14 @@ impl Fleet<()> {
         survivors: &[SurvivingReplica],
     ) -> Result<(Rebuilt, Bytes), String> {
         let mut remains = Vec::new();
-        for &SurvivingReplica { host, seat, .. } in survivors {
-            let read = self.remains_on(host, group, seat).await;
+        for &SurvivingReplica { host, replica_id, .. } in survivors {
+            let read = self.remains_on(host, group, replica_id).await;
             remains.push(read.map_err(|error| format!("node {host}: {error}"))?);
         }
-        let (setup, founders) = (self.client.setup.clone(), plan.founders.clone());
+        let (setup, initial_members) = (self.client.setup.clone(), plan.initial_members.clone());
         let merged = self.on_blocking_thread(group, move || {
             let remains = remains.into_iter().map(|bytes| decode(&bytes)).collect::<Result<Vec<_>, _>>()?;
-            merge::rebuild(&StateReplay { new_state: setup.new_state, group, founders }, &remains)
+            merge::rebuild(&StateReplay { new_state: setup.new_state, group, initial_members }, &remains)
         });
         merged.await.map_err(|error| error.to_string())
     }
@@ -191,11 +195,15 @@ impl Fleet<()> {
     /// Whether the replica that was to get the first state of a group is known to be empty, and no other one reports a state.
     async fn is_unseeded(&self, group: GroupId, plan: &GroupPlan, backoff: &SilentNodes) -> bool {
         let mut reports = BTreeMap::new();
-        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
-            let report = backoff.ask(host, self.seat_on(host, group, seat)).await;
-            reports.extend(report.map(|report| (seat, report)));
+        for (replica_id, host) in plan
+            .replica_ids
+            .iter()
+            .filter_map(|replica_id| Some((*replica_id, self.hosting_node(replica_id.node)?)))
+        {
+            let report = backoff.query(host, self.report_on(host, group, replica_id)).await;
+            reports.extend(report.map(|report| (replica_id, report)));
         }
-        reports.keys().any(|seat| is_initial_voter(plan, seat)) && are_stateless(plan, &reports)
+        reports.keys().any(|replica_id| is_initial_voter(plan, replica_id)) && are_stateless(plan, &reports)
     }
 
     /// Whether a replica that the catalog lists has a log that is at least as new as one that ends with `last`.
@@ -206,9 +214,13 @@ impl Fleet<()> {
         last: Option<LogId>,
         backoff: &SilentNodes,
     ) -> bool {
-        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
+        for (replica_id, host) in plan
+            .replica_ids
+            .iter()
+            .filter_map(|replica_id| Some((*replica_id, self.hosting_node(replica_id.node)?)))
+        {
             if backoff
-                .ask(host, self.seat_on(host, group, seat))
+                .query(host, self.report_on(host, group, replica_id))
                 .await
                 .is_ok_and(|report| report.log.last >= last)
             {
@@ -218,21 +230,21 @@ impl Fleet<()> {
         false
     }
 
-    /// Whether no seat of a group has ever had a state. Fails if one that cannot be asked may have the only one.
+    /// Whether no replica of a group has ever had a state. Fails if one that cannot be asked may have the only one.
     pub(crate) async fn has_no_state(&self, group: GroupId, plan: &GroupPlan) -> Result<bool, String> {
         let (mut removed, mut reports) = (None, BTreeMap::new());
-        for &seat in &plan.seats {
-            let Some(host) = self.host_of(seat.node) else {
-                removed = Some(seat.node);
+        for &replica_id in &plan.replica_ids {
+            let Some(host) = self.hosting_node(replica_id.node) else {
+                removed = Some(replica_id.node);
                 continue;
             };
-            let report = self.seat_on(host, group, seat).await.map_err(|error| {
+            let report = self.report_on(host, group, replica_id).await.map_err(|error| {
                 format!("node {host}: {error}; start it with this version, or remove it with `member remove --force`")
             })?;
             if report.log.last.is_some() && !report.is_empty {
                 return Ok(false);
             }
-            reports.insert(seat, report);
+            reports.insert(replica_id, report);
         }
         if !are_stateless(plan, &reports) {
             return Ok(false);
@@ -257,9 +269,9 @@ impl Fleet<()> {
             if matches!(survivors, Ok(None)) {
                 return survivors;
             }
-            // A healthy group may have moved to seats that were not asked, and would look as if these were lost.
+            // A healthy group may have moved to replicas that were not asked, and would look as if these were lost.
             self.read_catalog().await.map_err(|error| error.to_string())?;
-            if self.plan_of(group, plan.generation).is_some_and(|now| now.seats == plan.seats) {
+            if self.plan_of(group, plan.generation).is_some_and(|now| now.replica_ids == plan.replica_ids) {
                 return survivors;
             }
         }
@@ -275,7 +287,7 @@ impl Fleet<()> {
         // This is cheap, settles almost all groups, and is understood by nodes of earlier versions.
         let (mut responding, mut has_leader) = (BTreeSet::new(), false);
         for host in self.hosts(plan) {
-            if let Ok(status) = backoff.ask(host, self.replica_on(host, group)).await {
+            if let Ok(status) = backoff.query(host, self.replica_on(host, group)).await {
                 responding.insert(host);
                 has_leader |= status.leader.is_some();
             }
@@ -285,23 +297,27 @@ impl Fleet<()> {
             return Ok(None);
         }
         let (mut reports, mut silent, mut survivors) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        for (seat, host) in plan.seats.iter().filter_map(|seat| Some((*seat, self.host_of(seat.node)?))) {
-            match backoff.ask(host, self.seat_on(host, group, seat)).await {
+        for (replica_id, host) in plan
+            .replica_ids
+            .iter()
+            .filter_map(|replica_id| Some((*replica_id, self.hosting_node(replica_id.node)?)))
+        {
+            match backoff.query(host, self.report_on(host, group, replica_id)).await {
                 Ok(report) => {
                     let log = report.log.clone();
-                    survivors.push(SurvivingReplica { host, seat, log, is_empty: report.is_empty });
-                    reports.insert(seat, report);
+                    survivors.push(SurvivingReplica { host, replica_id, log, is_empty: report.is_empty });
+                    reports.insert(replica_id, report);
                 }
-                Err(Silence::Refused(error)) => return Err(format!("node {host}: {error}")),
+                Err(QueryError::Refused(error)) => return Err(format!("node {host}: {error}")),
                 Err(error) if responding.contains(&host) => {
                     return Err(format!(
                         "node {host} does not report its log ({error}); if it runs an earlier version, upgrade it"
                     ));
                 }
-                Err(error) => drop(silent.insert(seat, (host, error))),
+                Err(error) => drop(silent.insert(replica_id, (host, error))),
             }
         }
-        if has_winner(&reports, |seat| silent.contains_key(seat)) {
+        if has_winner(&reports, |replica_id| silent.contains_key(replica_id)) {
             return Ok(None);
         }
         survivors.sort_by_key(|survivor| Reverse((survivor.log.last, survivor.log.is_whole)));
@@ -309,10 +325,11 @@ impl Fleet<()> {
         let Some((host, error)) = silent.values().next() else { return Ok(Some(survivors)) };
         let voters = match survivors.first().filter(|newest| newest.log.last.is_some()) {
             Some(newest) => newest.log.members.voters.clone(),
-            None => vec![plan.seats_of(&plan.placement.voters)],
+            None => vec![plan.replica_ids_of(&plan.placement.voters)],
         };
-        let may_vote =
-            |seat: &ReplicaId| reports.get(seat).map_or(silent.contains_key(seat), |report| report.may_vote);
+        let may_vote = |replica_id: &ReplicaId| {
+            reports.get(replica_id).map_or(silent.contains_key(replica_id), |report| report.may_vote)
+        };
         if is_quorum(&voters, may_vote) {
             return Ok(None);
         }
@@ -321,32 +338,35 @@ impl Fleet<()> {
 
     /// Whether a quorum confirms a leader of this generation of a group in time.
     pub(crate) async fn has_quorum(&self, group: GroupId, plan: Arc<GroupPlan>, within: Duration) -> bool {
-        let (read, mut patience) = (LeaderCall::ReadIndex { by_lease: false }, self.client.patience(within));
-        matches!(self.client.call(group, plan, &read, &mut patience).await, Ok(CallOutcome::Index(_)))
+        let (read, mut budget) =
+            (LeaderCall::ReadIndex { by_lease: false }, self.client.retry_budget(within));
+        matches!(self.client.call(group, plan, &read, &mut budget).await, Ok(CallOutcome::Index(_)))
     }
 
     /// Reports on a replica that this node hosts.
-    pub(crate) async fn seat_here(
+    pub(crate) async fn report_here(
         &self,
         group: GroupId,
-        seat: ReplicaId,
+        replica_id: ReplicaId,
     ) -> Result<ReplicaReport, GroupError> {
-        let (plan, stored) = self.stored_replica(group, seat).await?;
-        let status = self.client.order(|caller| DriverRequest::GroupStatus(seat.since, caller)).await;
-        if self.client.orders.is_closed() {
+        let (plan, stored) = self.stored_replica(group, replica_id).await?;
+        let status = self.client.request(|caller| DriverRequest::GroupStatus(replica_id.since, caller)).await;
+        if self.client.requests.is_closed() {
             return Err(self.client.stopped());
         }
         let restored = self.catalog().lock().plans.restored;
         // `create_from` was interrupted. It may have left a snapshot, which no replica has ever used.
-        let is_unplanted = seat.since >= restored
+        let awaits_seed = replica_id.since >= restored
             && status.as_ref().is_some_and(|it| it.illness == Some(HealthProblem::NoReplica));
         let may_vote = match status.as_ref().map(|status| &status.illness) {
             // `create_from` may be about to store the first state.
-            Some(Some(HealthProblem::NoReplica)) => is_unfinished(&plan) && seat.since >= restored,
+            Some(Some(HealthProblem::NoReplica)) => is_unfinished(&plan) && replica_id.since >= restored,
             Some(Some(HealthProblem::Damaged { .. })) => false,
             Some(_) => true,
             // The driver has not opened or created it yet.
-            None => seat.node == stored.setup.node || stored.setup.log.group(seat.since).is_some(),
+            None => {
+                replica_id.node == stored.setup.node || stored.setup.log.group(replica_id.since).is_some()
+            }
         };
         let log = self.on_blocking_thread(group, move || stored.log_end()).await?;
         // A replica that has stopped may have had more than can be read.
@@ -354,42 +374,47 @@ impl Fleet<()> {
             matches!(status.illness, Some(HealthProblem::NoReplica | HealthProblem::NoLeader) | None)
         };
         let is_empty =
-            is_unplanted || log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
-        Ok(ReplicaReport { may_vote, is_empty, is_unplanted, log })
+            awaits_seed || log.last.is_none() && log.stored_end == 0 && status.is_none_or(is_sound);
+        Ok(ReplicaReport { may_vote, is_empty, awaits_seed, log })
     }
 
     /// Builds the state of a replica that this node hosts.
     pub(crate) async fn rebuilt_here(
         &self,
         group: GroupId,
-        seat: ReplicaId,
+        replica_id: ReplicaId,
     ) -> Result<(Rebuilt, Bytes), GroupError> {
-        let (_, stored) = self.stored_replica(group, seat).await?;
+        let (_, stored) = self.stored_replica(group, replica_id).await?;
         self.on_blocking_thread(group, move || stored.rebuild()).await
     }
 
     /// The encoded [`Remains`](merge::Remains) of a replica that this node hosts.
-    pub(crate) async fn remains_here(&self, group: GroupId, seat: ReplicaId) -> Result<Bytes, GroupError> {
-        let (_, stored) = self.stored_replica(group, seat).await?;
+    pub(crate) async fn remains_here(
+        &self,
+        group: GroupId,
+        replica_id: ReplicaId,
+    ) -> Result<Bytes, GroupError> {
+        let (_, stored) = self.stored_replica(group, replica_id).await?;
         self.on_blocking_thread(group, move || Ok(extend(Vec::new(), &stored.remains()?).into())).await
     }
 
     async fn stored_replica(
         &self,
         group: GroupId,
-        seat: ReplicaId,
+        replica_id: ReplicaId,
     ) -> Result<(Arc<GroupPlan>, StoredReplica), GroupError> {
-        let plan = self.client.fresh_plan(group, &self.client.patience(self.timeout)).await?;
-        if !plan.seats.contains(&seat) {
+        let plan = self.client.fresh_plan(group, &self.client.retry_budget(self.timeout)).await?;
+        if !plan.replica_ids.contains(&replica_id) {
             return Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() });
         }
-        let (setup, key, founders) = (self.client.setup.clone(), seat.since, plan.founders.clone());
+        let (setup, key, initial_members) =
+            (self.client.setup.clone(), replica_id.since, plan.initial_members.clone());
         let running = self
             .client
-            .order(|reader| DriverRequest::Read { key, end: 0, reader })
+            .request(|reader| DriverRequest::Read { key, end: 0, reader })
             .await
             .and_then(Result::ok);
-        Ok((plan, StoredReplica { setup, group, key, founders, running }))
+        Ok((plan, StoredReplica { setup, group, key, initial_members, running }))
     }
 
     pub(crate) async fn on_blocking_thread<T: Send + 'static>(
@@ -405,38 +430,49 @@ impl Fleet<()> {
 
 /// Whether none of these replicas has ever had a state.
 ///
-/// A replica that damage has taken whole cannot tell. But it can have got a state only from the initial voter. So it had none if that
-/// voter still waits for its own. Otherwise, an interrupted recovery could not be completed after the loss of an empty learner.
+/// A replica whose data is lost completely cannot report that. But it can have got a state only from the initial voter. So it had none if
+/// that voter still waits for its own. Otherwise, an interrupted recovery could not be completed after the loss of an empty learner.
 fn are_stateless(plan: &GroupPlan, reports: &BTreeMap<ReplicaId, ReplicaReport>) -> bool {
-    let is_unplanted = is_unfinished(plan)
-        && reports.iter().any(|(seat, report)| report.is_unplanted && is_initial_voter(plan, seat));
+    let awaits_seed = is_unfinished(plan)
+        && reports
+            .iter()
+            .any(|(replica_id, report)| report.awaits_seed && is_initial_voter(plan, replica_id));
     reports.values().all(|ReplicaReport { is_empty, log, .. }| {
-        *is_empty || is_unplanted && log.last.is_none() && log.stored_end == 0
+        *is_empty || awaits_seed && log.last.is_none() && log.stored_end == 0
     })
 }
 
-fn is_initial_voter(plan: &GroupPlan, seat: &ReplicaId) -> bool {
-    plan.founders.voters.iter().any(|voters| voters.contains(seat))
+fn is_initial_voter(plan: &GroupPlan, replica_id: &ReplicaId) -> bool {
+    plan.initial_members.voters.iter().any(|voters| voters.contains(replica_id))
 }
 
 /// Whether a replica can win an election if all that may vote return: a voter grants its vote unless its own log is newer (section
 /// 3.6.1). Where a log is not known to its end, the vote counts as granted.
 fn has_winner(reports: &BTreeMap<ReplicaId, ReplicaReport>, is_silent: impl Fn(&ReplicaId) -> bool) -> bool {
     // A learner may have the newest log, but never campaigns. A former voter does while another replica still asks for its vote.
-    let campaigns = |seat: &ReplicaId| {
-        reports.values().flat_map(|report| &report.log.members.voters).any(|voters| voters.contains(seat))
+    let campaigns = |replica_id: &ReplicaId| {
+        reports
+            .values()
+            .flat_map(|report| &report.log.members.voters)
+            .any(|voters| voters.contains(replica_id))
     };
-    reports.iter().filter(|(seat, candidate)| candidate.may_vote && campaigns(seat)).any(|(_, candidate)| {
-        let grants = |voter: &ReplicaReport| {
-            voter.may_vote && (voter.log.last <= candidate.log.last || !candidate.log.is_whole)
-        };
-        is_quorum(&candidate.log.members.voters, |seat| reports.get(seat).map_or(is_silent(seat), grants))
-    })
+    reports.iter().filter(|(replica_id, candidate)| candidate.may_vote && campaigns(replica_id)).any(
+        |(_, candidate)| {
+            let grants = |voter: &ReplicaReport| {
+                voter.may_vote && (voter.log.last <= candidate.log.last || !candidate.log.is_whole)
+            };
+            is_quorum(&candidate.log.members.voters, |replica_id| {
+                reports.get(replica_id).map_or(is_silent(replica_id), grants)
+            })
+        },
+    )
 }
 
 /// In a joint configuration, the old and the new voters each need a majority.
 fn is_quorum(voters: &[BTreeSet<ReplicaId>], counts: impl Fn(&ReplicaId) -> bool) -> bool {
-    voters.iter().all(|voters| voters.iter().filter(|seat| counts(seat)).count() > voters.len() / 2)
+    voters
+        .iter()
+        .all(|voters| voters.iter().filter(|replica_id| counts(replica_id)).count() > voters.len() / 2)
 }
 
 #[cfg(test)]
@@ -444,15 +480,15 @@ mod tests {
     use super::*;
     use crate::fleet::entry::{GroupMembership, LeaderId};
 
-    fn seat(node: NodeId) -> ReplicaId {
+    fn replica_id(node: NodeId) -> ReplicaId {
         ReplicaId { node, since: 1 }
     }
 
     /// Whether one of the replicas can be elected. Each has a node, a last index and the voters that it knows.
     fn elects(replicas: &[(NodeId, u64, &[&[NodeId]])], silent: &[NodeId]) -> bool {
         let report = |(node, index, voters): &(NodeId, u64, &[&[NodeId]])| {
-            let voters = voters.iter().map(|nodes| nodes.iter().copied().map(seat).collect()).collect();
-            let last = Some(LogId::new(LeaderId { term: 1, node_id: seat(1) }, *index));
+            let voters = voters.iter().map(|nodes| nodes.iter().copied().map(replica_id).collect()).collect();
+            let last = Some(LogId::new(LeaderId { term: 1, node_id: replica_id(1) }, *index));
             let log = LogEnd {
                 last,
                 members: GroupMembership { voters, ..GroupMembership::default() },
@@ -461,10 +497,10 @@ mod tests {
                 has_lost_records: false,
                 is_whole: true,
             };
-            (seat(*node), ReplicaReport { may_vote: true, is_empty: false, is_unplanted: false, log })
+            (replica_id(*node), ReplicaReport { may_vote: true, is_empty: false, awaits_seed: false, log })
         };
         let reports: BTreeMap<_, _> = replicas.iter().map(report).collect();
-        has_winner(&reports, |seat| silent.contains(&seat.node))
+        has_winner(&reports, |replica_id| silent.contains(&replica_id.node))
     }
 
     #[test]

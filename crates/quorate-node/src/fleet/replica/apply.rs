@@ -1,4 +1,6 @@
-//! The jobs of a replica's state machine. It has one at a time, on a worker's thread.
+//! Schedules the jobs of a replica's state machine: to install a snapshot, to freeze the state for one, or to apply committed entries.
+//!
+//! A replica has one such job at a time. It runs on a worker's thread, so a slow state machine does not delay the driver.
 
 use quorate_core::log::next_index;
 
@@ -12,24 +14,24 @@ use quorate_host::HostDirectory;
 
 impl GroupReplica {
     /// Gives the state machine its next job, if it has none.
-    pub(super) fn work(&mut self, shared: &mut DriverContext) {
-        if let Some(again) = self.apply_again.take_if(|again| again.0 <= shared.now) {
-            self.apply(shared, again.1);
+    pub(super) fn work(&mut self, context: &mut DriverContext) {
+        if let Some(again) = self.apply_again.take_if(|again| again.0 <= context.now) {
+            self.apply(context, again.1);
         }
         if self.busy_since.is_some() {
             return;
         }
-        if self.install(shared) || self.freeze(shared) {
-            self.busy_since = Some(shared.now);
+        if self.install(context) || self.freeze(context) {
+            self.busy_since = Some(context.now);
         } else if let Some(apply) = self.core.next_apply() {
-            self.busy_since = Some(shared.now);
-            self.apply(shared, apply.last);
+            self.busy_since = Some(context.now);
+            self.apply(context, apply.last);
         }
     }
 
-    fn apply(&self, shared: &mut DriverContext, last: LogId) {
-        let (key, log, machine) = (self.key(), shared.setup.log.clone(), self.machine.clone());
-        shared.run(key, move || {
+    fn apply(&self, context: &mut DriverContext, last: LogId) {
+        let (key, log, machine) = (self.key(), context.setup.log.clone(), self.machine.clone());
+        context.run(key, move || {
             let mut outcomes = Vec::new();
             match apply_up_to(&log, key, &machine, last.index, &mut outcomes) {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
@@ -44,7 +46,7 @@ impl GroupReplica {
 
     pub(super) fn applied(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         last: LogId,
         outcomes: Vec<(u64, CallOutcome)>,
         is_complete: bool,
@@ -53,16 +55,16 @@ impl GroupReplica {
             self.busy_since = None;
             self.core.applied_to(last);
         } else {
-            self.apply_again = Some(Box::new((shared.now + self.core.options().heartbeat_interval, last)));
+            self.apply_again = Some(Box::new((context.now + self.core.options().heartbeat_interval, last)));
         }
-        let is_over_quota = self.snapshots.bytes > shared.setup.limits.group_bytes;
+        let is_over_quota = self.snapshots.bytes > context.setup.limits.group_bytes;
         if !outcomes.is_empty()
-            && (is_over_quota || self.snapshots.bytes > 0 && !shared.setup.log.has_space())
+            && (is_over_quota || self.snapshots.bytes > 0 && !context.setup.log.has_space())
         {
             // These commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
             self.compact();
         }
-        self.tell_proposers(shared, outcomes);
+        self.complete_proposals(context, outcomes);
     }
 
     pub(crate) fn has_applied(&self, index: u64) -> bool {
@@ -83,7 +85,7 @@ fn apply_up_to(
     last: u64,
     outcomes: &mut Vec<(u64, CallOutcome)>,
 ) -> Result<(), ReplicaFailure> {
-    let mut next = next_index(machine.position().applied.as_ref());
+    let mut next = next_index(machine.header().applied.as_ref());
     while next <= last {
         let entries = log.read(key, next..last.saturating_add(1), APPEND_BYTES_MAX)?;
         if entries.is_empty() {

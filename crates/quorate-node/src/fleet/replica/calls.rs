@@ -1,4 +1,6 @@
-//! What callers want of a replica: commands and reads on the leader, and the state on any.
+//! Serves callers: proposals and ReadIndex requests on the leader, and access to the local state on any replica.
+//!
+//! A call here is one attempt, and ends with a [`CallOutcome`]. `fleet/client.rs` retries.
 
 use bytes::Bytes;
 use quorate_core::Refusal;
@@ -16,30 +18,30 @@ pub(super) const WAITING_MAX: u64 = 8192;
 const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
 impl GroupReplica {
-    pub(crate) fn call(&mut self, shared: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
+    pub(crate) fn call(&mut self, context: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
         match call {
-            LeaderCall::Propose { proposal, frees_space } => match self.refusal(shared, frees_space) {
-                Some(refusal) => shared.tell(caller, refusal),
-                None => self.propose(shared, EntryKind::Command { frees_space }, &proposal, caller),
+            LeaderCall::Propose { proposal, frees_space } => match self.refusal(context, frees_space) {
+                Some(refusal) => context.complete_call(caller, refusal),
+                None => self.propose(context, EntryKind::Command { frees_space }, &proposal, caller),
             },
-            LeaderCall::Seal => self.propose(shared, EntryKind::Seal, &Bytes::new(), caller),
-            LeaderCall::ReadIndex { by_lease } => self.read(shared, by_lease, caller),
+            LeaderCall::Seal => self.propose(context, EntryKind::Seal, &Bytes::new(), caller),
+            LeaderCall::ReadIndex { by_lease } => self.read(context, by_lease, caller),
         }
     }
 
     /// Why this replica accepts no command now.
-    fn refusal(&mut self, shared: &DriverContext, frees_space: bool) -> Option<CallOutcome> {
-        if let Some(refusal) = self.core.refusal(shared.now) {
+    fn refusal(&mut self, context: &DriverContext, frees_space: bool) -> Option<CallOutcome> {
+        if let Some(refusal) = self.core.refusal(context.now) {
             return Some(outcome_of(&refusal));
         }
-        let (log, max) = (&shared.setup.log, shared.setup.limits.group_bytes);
+        let (log, max) = (&context.setup.log, context.setup.limits.group_bytes);
         let (bytes, in_log) = (self.snapshots.bytes, log.bytes_of(self.key()));
-        // Only a snapshot tells the size of the state. Close to the quota, not each command causes one.
+        // Only a snapshot measures the state. Close to the quota, wait for a sixteenth of it in the log, or each command would cause one.
         if bytes > max || bytes.saturating_add(in_log) > max && in_log > max / 16 {
             self.compact();
         }
         let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));
-        if shared.is_stalled {
+        if context.is_stalled {
             Some(CallOutcome::NotLeader(None))
         } else if unapplied >= WAITING_MAX || log.queued_bytes() >= QUEUED_BYTES_MAX {
             Some(CallOutcome::Busy)
@@ -48,28 +50,32 @@ impl GroupReplica {
         } else if bytes > max {
             Some(CallOutcome::OverQuota { bytes, max })
         } else {
-            self.space_refusal(shared)
+            self.space_refusal(context)
         }
     }
 
-    fn propose(&mut self, shared: &mut DriverContext, kind: EntryKind, proposal: &[u8], caller: CallOrigin) {
-        match self.core.propose(shared.now, 1) {
+    fn propose(&mut self, context: &mut DriverContext, kind: EntryKind, proposal: &[u8], caller: CallOrigin) {
+        match self.core.propose(context.now, 1) {
             Ok(id) => {
-                shared.counters.proposals += 1;
+                context.counters.proposals += 1;
                 self.unwritten.push_back(EntryHeader { id, kind }.entry(proposal));
                 self.proposers.push_back((id.index, caller));
             }
-            Err(refusal) => shared.tell(caller, outcome_of(&refusal)),
+            Err(refusal) => context.complete_call(caller, outcome_of(&refusal)),
         }
     }
 
     /// Sends the outcomes of applied entries to their callers. The index identifies a caller, because a step down removes all callers.
-    pub(super) fn tell_proposers(&mut self, shared: &mut DriverContext, outcomes: Vec<(u64, CallOutcome)>) {
+    pub(super) fn complete_proposals(
+        &mut self,
+        context: &mut DriverContext,
+        outcomes: Vec<(u64, CallOutcome)>,
+    ) {
         for (index, outcome) in outcomes {
             if self.proposers.front().is_some_and(|(awaited, _)| *awaited == index)
                 && let Some((_, caller)) = self.proposers.pop_front()
             {
-                shared.tell(caller, outcome);
+                context.complete_call(caller, outcome);
             }
         }
         if self.proposers.is_empty() {
@@ -77,14 +83,16 @@ impl GroupReplica {
         }
     }
 
-    fn read(&mut self, shared: &mut DriverContext, by_lease: bool, caller: CallOrigin) {
+    fn read(&mut self, context: &mut DriverContext, by_lease: bool, caller: CallOrigin) {
         match self.core.read() {
-            Err(refusal) => shared.tell(caller, outcome_of(&refusal)),
-            Ok(read) if by_lease && self.core.read_leased(shared.now, None) => {
+            Err(refusal) => context.complete_call(caller, outcome_of(&refusal)),
+            Ok(read) if by_lease && self.core.read_leased(context.now, None) => {
                 self.core.pass_commit_on();
-                shared.tell(caller, CallOutcome::Index(read.log_id.index));
+                context.complete_call(caller, CallOutcome::Index(read.log_id.index));
             }
-            Ok(_) if self.reads.len() as u64 >= WAITING_MAX => shared.tell(caller, CallOutcome::Busy),
+            Ok(_) if self.reads.len() as u64 >= WAITING_MAX => {
+                context.complete_call(caller, CallOutcome::Busy)
+            }
             Ok(read) => {
                 // A reader on a follower waits until that knows of the commit.
                 self.core.pass_commit_on();
@@ -102,15 +110,15 @@ impl GroupReplica {
         self.readers.push((end, reader));
     }
 
-    pub(super) fn serve_reads(&mut self, shared: &mut DriverContext) {
+    pub(super) fn serve_reads(&mut self, context: &mut DriverContext) {
         while let Some((read, _)) = self.reads.front() {
             let outcome = match self.core.read_confirmed(read) {
                 Some(true) => CallOutcome::Index(read.log_id.index),
-                Some(false) if self.core.lease_is_valid(shared.now) => break,
+                Some(false) if self.core.lease_is_valid(context.now) => break,
                 _ => CallOutcome::NotLeader(None),
             };
             if let Some((_, caller)) = self.reads.pop_front() {
-                shared.tell(caller, outcome);
+                context.complete_call(caller, outcome);
             }
         }
         let applied = next_index(self.core.applied());
@@ -123,7 +131,7 @@ impl GroupReplica {
 
 fn outcome_of(refusal: &Refusal<LeaderId>) -> CallOutcome {
     match refusal {
-        Refusal::NotLeader(leader) => CallOutcome::NotLeader(leader.map(|seat| seat.node)),
+        Refusal::NotLeader(leader) => CallOutcome::NotLeader(leader.map(|replica_id| replica_id.node)),
         Refusal::Transferring(to) => CallOutcome::NotLeader(Some(to.node)),
         Refusal::LeaseExpired => CallOutcome::NotLeader(None),
         Refusal::LogFull => CallOutcome::NoSpace,

@@ -39,7 +39,9 @@ pub(super) struct Elections {
 }
 
 impl GroupReplica {
-    /// When the timer of the protocol is due.
+    /// When the timer of the core is due, after the delays of the three rules above.
+    ///
+    /// These only postpone a campaign, which is always safe. The replica still responds to the vote requests of others.
     pub(super) fn deadline(&self) -> Option<Time> {
         let (deadline, elections) = (self.core.deadline()?, &self.elections);
         let awaited = if elections.unanswered.is_empty() { Time::ZERO } else { elections.awaited_until };
@@ -47,24 +49,27 @@ impl GroupReplica {
     }
 
     /// Sends the vote requests of a campaign to the voters that can be reached, once it is this replica's turn.
-    pub(super) fn campaign(&mut self, shared: &mut DriverContext) {
+    pub(super) fn campaign(&mut self, context: &mut DriverContext) {
         self.elections.is_queued = false;
-        if self.leads() || self.listed.is_some() {
+        if self.leads() || self.coalesced.is_some() {
             return;
         }
         let (key, mut voters) = (self.key(), self.core.effective_membership().membership.voters());
         voters.retain(|voter| {
-            *voter != self.seat() && shared.links.to(voter.node).is_some() && self.core.peer_ready(voter).ask
+            *voter != self.replica_id()
+                && context.links.to(voter.node).is_some()
+                && self.core.peer_ready(voter).ask
         });
         if voters.is_empty() {
             return;
         }
         let elections = &mut self.elections;
-        if shared.now >= elections.awaited_until && elections.permit.take().is_some() {
-            // Otherwise the groups that wait for a hanging voter would keep all permits.
-            shared.campaigning.queue(key);
+        if context.now >= elections.awaited_until && elections.permit.take().is_some() {
+            // The responses are overdue, so go to the end of the queue. Otherwise, the groups that wait for a voter with a hanging disk
+            // would keep all permits from one attempt to the next, and groups with healthy voters could not campaign.
+            context.campaigning.queue(key);
         } else if elections.permit.is_none() {
-            elections.permit = shared.campaigning.enter(key);
+            elections.permit = context.campaigning.try_acquire(key);
         }
         elections.is_queued = elections.permit.is_none();
         if elections.is_queued {
@@ -72,16 +77,19 @@ impl GroupReplica {
         }
         let timeout = self.core.options().election_timeout_max.saturating_mul(RESPONSE_TIMEOUTS_MAX);
         (elections.unanswered, elections.awaited_until) =
-            (voters.iter().copied().collect(), shared.now + timeout);
-        voters.into_iter().for_each(|voter| self.send_ask(shared, voter));
+            (voters.iter().copied().collect(), context.now + timeout);
+        voters.into_iter().for_each(|voter| self.send_election_request(context, voter));
     }
 
-    /// No response to a vote request comes from these voters any more.
+    /// Stops waiting for these voters: they have responded, or their link has ended.
     pub(super) fn stop_awaiting(&mut self, is_settled: impl Fn(&ReplicaId) -> bool) {
         self.elections.unanswered.retain(|voter| !is_settled(voter));
     }
 
-    /// Lets the next replica campaign, unless this one waits for responses, or for its own vote to be durable before it asks.
+    /// Releases the permit, unless this replica waits for responses, or for its own vote to be durable.
+    ///
+    /// The second case is the gap between a successful pre-vote and the vote requests. A candidate that lost its permit there would wait
+    /// behind all other groups, with its term already raised.
     pub(super) fn release_campaign(&mut self, now: Time) {
         let is_waiting =
             !self.elections.unanswered.is_empty() || self.core.vote_write() > self.core.flushed_seq();
@@ -91,16 +99,16 @@ impl GroupReplica {
     }
 
     /// Delays the election after the one that begins now. The first repetition is not delayed.
-    pub(super) fn back_off(&mut self, shared: &DriverContext) {
+    pub(super) fn back_off(&mut self, context: &DriverContext) {
         let timeouts =
             2_u32.saturating_pow(self.elections.attempts).saturating_sub(1).min(BACKOFF_TIMEOUTS_MAX);
-        let permille = u32::try_from(shared.setup.host.random() % 1000).unwrap_or(0);
+        let permille = u32::try_from(context.setup.host.random() % 1000).unwrap_or(0);
         let delay = (self.core.options().election_timeout_max / 1000).saturating_mul(timeouts * permille);
         self.elections.attempts = self.elections.attempts.saturating_add(1);
-        self.elections.not_before = shared.now + delay;
+        self.elections.not_before = context.now + delay;
     }
 
-    /// The group has a leader, or this replica ends.
+    /// Resets the back-off and releases the permit, when the group has a leader or this replica ends.
     pub(super) fn end_campaign(&mut self) {
         self.elections = Elections::default();
     }

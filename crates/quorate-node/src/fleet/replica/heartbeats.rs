@@ -1,21 +1,50 @@
-//! One heartbeat for all groups of a pair of nodes.
+//! Coalesced heartbeats: one heartbeat between two nodes stands for those of all their groups.
 //!
-//! A follower that acknowledges a heartbeat puts its group on the list of that pipe. From then on, each beat on the pipe repeats the
-//! heartbeat, and each response to a beat repeats the acknowledgement. The protocol does not know of this: a group hears its leader as
-//! often as before, and never sleeps. A replica looks at the time of the last beat before each step, so a beat costs the same for any
-//! number of groups.
+//! With a heartbeat for each group, thousands of idle groups would keep their nodes busy. So a follower that acknowledges an ordinary
+//! heartbeat joins the *coalesced set* of the frame stream on which it arrived. From then on, each coalesced heartbeat on the stream
+//! repeats that heartbeat, and each acknowledgement repeats the follower's response. The links only record the times of these messages, and
+//! a replica reads them before its next step. So a coalesced heartbeat costs the same for any number of groups.
 //!
-//! The list is nothing but a mark at each end of the group. Changes travel in order with the beats. These rules keep leases honest:
+//! A replica that needs no timer is *quiesced*. The core does not know of this: it sees ordinary heartbeats, and leases stay valid.
 //!
-//! 1. A follower hears all beats that it has acknowledged before it handles anything else.
-//! 2. A follower leaves the list in the step in which its vote changes. So the leader learns that before the next response to a beat.
-//! 3. A leader counts a beat from the time at which it was sent, and only for a follower that is listed for this leadership.
-//! 4. A beat confirms no read that arrived after the heartbeat that it repeats.
+//! The set is never sent or stored as a whole. It is a mark at the leader ([`Follower`]) and one at the follower ([`Coalesced`]). Changes
+//! travel on the control stream, in order with the coalesced heartbeats, so both ends agree on what an acknowledgement covers.
 //!
-//! These let the others elect a new leader:
+//! # Safety
 //!
-//! 5. A leader leaves the list when it would send no heartbeat: it steps down, hands over, falls silent, fails, or its disk hangs.
-//! 6. The list ends with its pipe, and a pipe ends when its node is silent for a lease. That is before any election is due.
+//! An acknowledgement promises that the follower votes for no other candidate for a lease, and the leader serves reads on that promise.
+//! Here the follower's node makes the promise without stepping the follower. Four rules keep it true.
+//!
+//! **Rule 1. Before a follower handles any input, it accounts for each coalesced heartbeat that its node has acknowledged.** Otherwise, the
+//! core of a follower that was idle for a minute would take its leader for silent since then, and grant a vote. The new leader would commit
+//! writes, while the old one still has a lease and serves stale reads.
+//!
+//! **Rule 2. A follower leaves the set in the step in which its vote changes.** Suppose that the stream stalls for more than a lease, the
+//! follower helps to elect another leader, and the stream resumes. An ordinary heartbeat would be rejected for its term. A coalesced one
+//! has no term, so its acknowledgement would renew the lease of the deposed leader. With the rule, [`LinkResponse::StopCoalescing`] reaches
+//! that leader before the acknowledgement.
+//!
+//! **Rule 3. A leader counts a coalesced heartbeat from the time at which it was sent, once it is acknowledged, and only for a follower
+//! that joined the set in this leadership.** The follower's promise begins when the heartbeat arrives. If the acknowledgement is delayed, a
+//! lease that began with its arrival would outlast the promise by that delay. And a node acknowledges whether or not a given group is in
+//! the set, so the acknowledgement proves nothing about a follower outside it.
+//!
+//! **Rule 4. A coalesced heartbeat confirms no read that arrived after the heartbeat that it repeats.** ReadIndex needs responses to
+//! requests that were sent after the read arrived. Otherwise: an acknowledgement is delayed, another leader is elected and commits a write,
+//! a read reaches the old leader, and the late acknowledgement confirms it. So [`Ticket::repeated_at`] changes only the time of the ticket,
+//! and a leader with waiting reads sends ordinary heartbeats.
+//!
+//! # Liveness
+//!
+//! A coalesced follower has no election timer. Two rules start it again.
+//!
+//! **Rule 5. A leader leaves the set when it would send no heartbeat:** it steps down, transfers its leadership, falls silent for lack of a
+//! quorum, fails, or its disk hangs. Its node still sends coalesced heartbeats then. If the group stayed in the set, the followers would
+//! take those for a working leader, and never elect another one.
+//!
+//! **Rule 6. The set ends with its stream, and a stream ends when its node is silent for a lease.** A node that loses power closes no
+//! connection, so its followers would otherwise keep waiting. Their election timers count from the last heartbeat, not from the end of the
+//! stream, so the detection does not add to the election timeout.
 
 use quorate_core::Time;
 use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
@@ -30,92 +59,101 @@ use crate::fleet::wire::LinkResponse;
 
 /// Another member, as its leader sees it.
 pub(super) struct Follower {
-    pub(super) seat: ReplicaId,
-    /// The number of the first heartbeat that may have put the group on the list.
+    pub(super) replica_id: ReplicaId,
+    /// The request number of the first heartbeat that may have added the follower to the coalesced set.
     pub(super) offered: Option<u64>,
-    /// The heartbeat that beats repeat, with the time of the last one that was acknowledged.
-    listed: Option<Ticket>,
+    /// The heartbeat that the coalesced ones repeat, with the send time of the last one that was acknowledged.
+    coalesced: Option<Ticket>,
     /// Its link has ended since the last step.
     has_lost_link: bool,
     /// The peer has refused entries or a snapshot. It gets none until the first heartbeat after this time.
     pub(super) paused_until: Option<Time>,
-    /// The last thing that it was sent did not fit on its disk, and how often in a row that has happened.
+    /// Whether the peer had no space for the last entries or snapshot, and how often in a row that has happened.
     pub(super) lacks_space: bool,
     pub(super) refusals: u32,
 }
 
-/// A follower's place on a list.
-pub(super) struct Listed {
-    pipe: StreamId,
+/// A follower's membership in the coalesced set of a stream, for the leader with this vote.
+pub(super) struct Coalesced {
+    stream: StreamId,
     vote: Vote,
-    /// The last beat that the replica has heard.
+    /// The arrival time of the last heartbeat that was passed to the core.
     heard: Time,
-    /// The last beat of the pipe, if that has ended.
-    last_beat: Option<Time>,
+    /// Set when the stream has ended: the arrival time of its last coalesced heartbeat.
+    final_heartbeat: Option<Time>,
 }
 
 impl Follower {
-    pub(super) fn is_listed(&self) -> bool {
-        self.listed.is_some()
+    pub(super) fn is_coalesced(&self) -> bool {
+        self.coalesced.is_some()
     }
 
-    /// Takes the group of the leader `key` off the list.
-    pub(super) fn unlist(&mut self, shared: &mut DriverContext, key: Key) {
-        self.listed = None;
+    /// Removes this follower of the leader `key` from the coalesced set.
+    pub(super) fn stop_coalescing(&mut self, context: &mut DriverContext, key: Key) {
+        self.coalesced = None;
         if self.offered.take().is_some() {
-            shared.links.unlist(self.seat, key);
+            context.links.stop_coalescing(self.replica_id, key);
         }
     }
 }
 
 impl GroupReplica {
-    /// Lets the protocol hear the last beat, or the last response to one, and then that their pipe has ended. Rules 1, 3, 4 and 6.
-    pub(super) fn hear_beats(&mut self, shared: &mut DriverContext) {
-        if let Some(listed) = &mut self.listed
-            && let Some(heard) = listed.last_beat.or_else(|| shared.links.heard(listed.pipe))
-            && heard > listed.heard
+    /// Passes the newest coalesced heartbeat to the core, or on a leader the newest acknowledgements. Rules 1, 3, 4 and 6.
+    ///
+    /// A follower handles the end of its stream only after the last heartbeat on it, because the leader may count that one for its lease.
+    pub(super) fn process_coalesced_heartbeats(&mut self, context: &mut DriverContext) {
+        if let Some(coalesced) = &mut self.coalesced
+            && let Some(heard) = coalesced.final_heartbeat.or_else(|| context.links.heard(coalesced.stream))
+            && heard > coalesced.heard
         {
-            listed.heard = heard;
+            coalesced.heard = heard;
             let (entries, memberships) = (EntryIds::empty(0), Vec::new());
-            self.core
-                .append(heard, &Append { vote: listed.vote, prev: None, entries, memberships, commit: None });
+            self.core.append(
+                heard,
+                &Append { vote: coalesced.vote, prev: None, entries, memberships, commit: None },
+            );
         }
-        self.listed.take_if(|listed| listed.last_beat.is_some());
+        self.coalesced.take_if(|coalesced| coalesced.final_heartbeat.is_some());
         for peer in &mut self.peers {
             if std::mem::take(&mut peer.has_lost_link) {
-                self.core.stream_lost(&peer.seat, self.core.peer_ready(&peer.seat).session);
-                self.core.heartbeats_lost(&peer.seat, true);
+                self.core.stream_lost(&peer.replica_id, self.core.peer_ready(&peer.replica_id).session);
+                self.core.heartbeats_lost(&peer.replica_id, true);
             }
-            if let Some(ticket) = &mut peer.listed
-                && let Some(link) = shared.links.to(peer.seat.node)
+            if let Some(ticket) = &mut peer.coalesced
+                && let Some(link) = context.links.to(peer.replica_id.node)
                 && link.acked > ticket.sent()
             {
                 *ticket = ticket.repeated_at(link.acked);
-                self.core.heartbeat_answer(shared.now, &peer.seat, ticket, Some(&AppendReply::Success(None)));
+                self.core.heartbeat_answer(
+                    context.now,
+                    &peer.replica_id,
+                    ticket,
+                    Some(&AppendReply::Success(None)),
+                );
             }
         }
     }
 
-    /// Leaves the lists on which this replica must not stay. Rules 2 and 5.
-    pub(super) fn tend_lists(&mut self, shared: &mut DriverContext) {
-        if self.listed.as_ref().is_some_and(|listed| listed.vote != *self.core.vote()) {
-            self.leave_list(shared);
+    /// Leaves the coalesced sets in which this replica must not stay (rules 2 and 5), and updates `peers` to the membership.
+    pub(super) fn update_coalescing(&mut self, context: &mut DriverContext) {
+        if self.coalesced.as_ref().is_some_and(|coalesced| coalesced.vote != *self.core.vote()) {
+            self.leave_coalesced_set(context);
         }
-        let (key, sends_heartbeats) = (self.key(), self.sends_heartbeats(shared));
+        let (key, sends_heartbeats) = (self.key(), self.sends_heartbeats(context));
         let Some(leader) = self.core.leading() else { return };
         self.peers.retain_mut(|peer| {
-            let is_member = leader.peers().any(|(seat, _)| *seat == peer.seat);
+            let is_member = leader.peers().any(|(replica_id, _)| *replica_id == peer.replica_id);
             if !is_member || !sends_heartbeats {
-                peer.unlist(shared, key);
+                peer.stop_coalescing(context, key);
             }
             is_member
         });
-        for (&seat, _) in leader.peers() {
-            if self.peer_at(seat).is_none() {
+        for (&replica_id, _) in leader.peers() {
+            if self.peer_at(replica_id).is_none() {
                 self.peers.push(Follower {
-                    seat,
+                    replica_id,
                     offered: None,
-                    listed: None,
+                    coalesced: None,
                     has_lost_link: false,
                     paused_until: None,
                     lacks_space: false,
@@ -125,102 +163,120 @@ impl GroupReplica {
         }
     }
 
-    pub(super) fn sends_heartbeats(&self, shared: &DriverContext) -> bool {
-        let leader = self.core.leading().filter(|_| !shared.is_stalled);
+    pub(super) fn sends_heartbeats(&self, context: &DriverContext) -> bool {
+        let leader = self.core.leading().filter(|_| !context.is_stalled);
         leader.is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
     }
 
-    /// Whether the beats and the state of the links tell this replica all that its timer would.
-    pub(super) fn is_resting(&self, shared: &mut DriverContext) -> bool {
+    /// Whether this replica needs no timer: coalesced heartbeats maintain the lease, and no other work depends on the time.
+    pub(super) fn is_quiesced(&self, context: &mut DriverContext) -> bool {
         if self.core.leading().is_none() {
-            return self.listed.is_some();
+            return self.coalesced.is_some();
         }
-        let is_listed =
-            |seat: &ReplicaId| self.peers.iter().any(|peer| peer.seat == *seat && peer.is_listed());
+        let is_coalesced = |replica_id: &ReplicaId| {
+            self.peers.iter().any(|peer| peer.replica_id == *replica_id && peer.is_coalesced())
+        };
         let members = &self.core.effective_membership().membership;
-        let preferred = self.plan.as_ref().and_then(|plan| plan.seat(plan.placement.preferred?));
+        let preferred = self.plan.as_ref().and_then(|plan| plan.replica_id(plan.placement.preferred?));
         // A link that comes up gives all its groups a turn.
         let mut needs_no_heartbeat =
-            |peer: &Follower| peer.is_listed() || shared.links.to(peer.seat.node).is_none();
+            |peer: &Follower| peer.is_coalesced() || context.links.to(peer.replica_id.node).is_none();
         self.peers.iter().all(|peer| peer.paused_until.is_none() && needs_no_heartbeat(peer))
-            && members.is_quorum(Quorum::Write, |seat| seat == self.core.id() || is_listed(seat))
-            && self.sends_heartbeats(shared)
-            && !preferred.is_some_and(|seat| is_listed(&seat))
-            && !self.has_business()
+            && members.is_quorum(Quorum::Write, |replica_id| {
+                replica_id == self.core.id() || is_coalesced(replica_id)
+            })
+            && self.sends_heartbeats(context)
+            && !preferred.is_some_and(|replica_id| is_coalesced(&replica_id))
+            && !self.has_plan_work()
             && !self.core.has_commit_to_pass_on()
             && self.reads.is_empty()
     }
 
     // --- The leader's end.
 
-    fn peer_at(&self, seat: ReplicaId) -> Option<usize> {
-        self.peers.iter().position(|peer| peer.seat == seat)
+    fn peer_at(&self, replica_id: ReplicaId) -> Option<usize> {
+        self.peers.iter().position(|peer| peer.replica_id == replica_id)
     }
 
-    pub(super) fn peer(&mut self, seat: ReplicaId) -> Option<&mut Follower> {
-        self.peers.iter_mut().find(|peer| peer.seat == seat)
+    pub(super) fn peer(&mut self, replica_id: ReplicaId) -> Option<&mut Follower> {
+        self.peers.iter_mut().find(|peer| peer.replica_id == replica_id)
     }
 
-    /// The heartbeat with this number has put the group on the list, unless this leader has taken it off since.
-    pub(super) fn note_listed(&mut self, seat: ReplicaId, number: u64, ticket: Ticket) {
-        if let Some(peer) = self.peer(seat).filter(|peer| peer.offered.is_some_and(|first| first <= number)) {
-            peer.listed = Some(ticket);
+    /// Records that the heartbeat with this request number has added a follower to the coalesced set.
+    ///
+    /// The response may be outdated: the leader sends a heartbeat, then stops coalescing, and then receives the response. The follower has
+    /// joined the set and left it again, so to count it would break rule 3. `offered` excludes the heartbeats from before the stop.
+    pub(super) fn note_coalesced(&mut self, replica_id: ReplicaId, number: u64, ticket: Ticket) {
+        if let Some(peer) =
+            self.peer(replica_id).filter(|peer| peer.offered.is_some_and(|first| first <= number))
+        {
+            peer.coalesced = Some(ticket);
         }
     }
 
-    /// The follower with this key on the node `host` has left the list.
-    pub(crate) fn note_unlisted(&mut self, links: &Links, host: NodeId, key: Key) {
-        let is_it = |peer: &&mut Follower| peer.seat.since == key && links.host(peer.seat.node) == host;
+    /// The follower with this key on the node `host` has left the coalesced set.
+    pub(crate) fn follower_stopped_coalescing(&mut self, links: &Links, host: NodeId, key: Key) {
+        let is_it = |peer: &&mut Follower| {
+            peer.replica_id.since == key && links.hosting_node(peer.replica_id.node) == host
+        };
         if let Some(peer) = self.peers.iter_mut().find(is_it) {
-            peer.listed = None;
+            peer.coalesced = None;
         }
     }
 
-    /// The link to a node ends, and with it the list and all requests in flight. Rule 6. Returns whether that concerns this replica;
-    /// its next step then tells the protocol.
+    /// The link to a node ends, and with it the coalesced set and all requests in flight. Rule 6. Returns whether that concerns this
+    /// replica; its next step then notifies the core.
     pub(crate) fn lose_link(&mut self, links: &Links, node: NodeId) -> bool {
-        self.stop_awaiting(|voter| links.host(voter.node) == node);
-        for peer in self.peers.iter_mut().filter(|peer| links.host(peer.seat.node) == node) {
-            (peer.offered, peer.listed, peer.has_lost_link) = (None, None, true);
+        self.stop_awaiting(|voter| links.hosting_node(voter.node) == node);
+        for peer in self.peers.iter_mut().filter(|peer| links.hosting_node(peer.replica_id.node) == node) {
+            (peer.offered, peer.coalesced, peer.has_lost_link) = (None, None, true);
         }
-        self.may_ask(links, node)
+        self.may_send_to(links, node)
     }
 
     /// Whether this replica may have requests for a node.
-    pub(crate) fn may_ask(&self, links: &Links, node: NodeId) -> bool {
+    pub(crate) fn may_send_to(&self, links: &Links, node: NodeId) -> bool {
         let members = &self.core.effective_membership().membership;
-        let mut seats = members.configs().iter().flatten().chain(members.learners());
-        self.listed.is_none() && seats.any(|seat| links.host(seat.node) == node)
+        let mut replica_ids = members.configs().iter().flatten().chain(members.learners());
+        self.coalesced.is_none() && replica_ids.any(|replica_id| links.hosting_node(replica_id.node) == node)
     }
 
     // --- The follower's end.
 
-    /// Joins the list of the pipe on which a heartbeat of the current leader has just arrived.
-    pub(super) fn join_list(&mut self, shared: &mut DriverContext, pipe: StreamId) {
+    /// Joins the coalesced set of the stream on which a heartbeat of the current leader has just arrived.
+    pub(super) fn join_coalesced_set(&mut self, context: &mut DriverContext, stream: StreamId) {
         let vote = *self.core.vote();
-        if self.listed.as_ref().is_some_and(|listed| (listed.pipe, listed.vote) != (pipe, vote)) {
-            self.leave_list(shared);
+        if self
+            .coalesced
+            .as_ref()
+            .is_some_and(|coalesced| (coalesced.stream, coalesced.vote) != (stream, vote))
+        {
+            self.leave_coalesced_set(context);
         }
-        self.listed = Some(Listed { pipe, vote, heard: shared.now, last_beat: None });
+        self.coalesced = Some(Coalesced { stream, vote, heard: context.now, final_heartbeat: None });
         self.end_campaign();
     }
 
-    pub(super) fn leave_list(&mut self, shared: &mut DriverContext) {
-        if let Some(Listed { pipe, vote, .. }) = self.listed.take() {
-            shared
-                .links
-                .respond(pipe, &LinkResponse::Unlist { to: vote.leader_id.node_id.since, from: self.key() });
+    pub(super) fn leave_coalesced_set(&mut self, context: &mut DriverContext) {
+        if let Some(Coalesced { stream, vote, .. }) = self.coalesced.take() {
+            context.links.respond(
+                stream,
+                &LinkResponse::StopCoalescing { to: vote.leader_id.node_id.since, from: self.key() },
+            );
         }
     }
 
-    /// The leader with this key has taken the group off the list of a pipe.
-    pub(crate) fn lose_list(&mut self, pipe: StreamId, leader: Key) {
-        self.listed.take_if(|listed| (listed.pipe, listed.vote.leader_id.node_id.since) == (pipe, leader));
+    /// The leader with this key has removed the group from the coalesced set of a stream.
+    pub(crate) fn leader_stopped_coalescing(&mut self, stream: StreamId, leader: Key) {
+        self.coalesced.take_if(|coalesced| {
+            (coalesced.stream, coalesced.vote.leader_id.node_id.since) == (stream, leader)
+        });
     }
 
-    /// A pipe ends, whose last beat arrived at `heard`. Returns whether this follower is on its list; its next step then leaves it.
-    pub(crate) fn lose_pipe(&mut self, pipe: StreamId, heard: Time) -> bool {
-        let listed = self.listed.as_mut().filter(|listed| listed.pipe == pipe);
-        listed.map(|listed| listed.last_beat = Some(heard)).is_some()
+    /// A stream ends, whose last coalesced heartbeat arrived at `heard`. Returns whether this follower is in its coalesced set; its next
+    /// step then leaves the set.
+    pub(crate) fn lose_stream(&mut self, stream: StreamId, heard: Time) -> bool {
+        let coalesced = self.coalesced.as_mut().filter(|coalesced| coalesced.stream == stream);
+        coalesced.map(|coalesced| coalesced.final_heartbeat = Some(heard)).is_some()
     }
 }

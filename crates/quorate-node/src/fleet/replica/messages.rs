@@ -1,4 +1,6 @@
-//! The requests of the protocol: those that a replica sends, their answers, and those that it receives.
+//! Translates between the core and the [wire](crate::fleet::wire): votes, leadership transfers, heartbeats and appends, in both directions.
+//!
+//! A response that depends on a write waits until that write is durable. Snapshots are in `snapshots.rs`.
 
 use std::time::Duration;
 
@@ -13,117 +15,126 @@ use super::GroupReplica;
 use crate::fleet::context::{APPEND_BYTES_MAX, CallOrigin, DriverContext, JobResult};
 use crate::fleet::entry::{EntryHeader, EntryKind, LeaderId, LogId, Placed, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::links::{Asker, PendingRequest, SentRequest};
+use crate::fleet::links::{PendingRequest, ResponseTarget, SentRequest};
 use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
 
-/// Answers that may wait for the disk before further heartbeats and vote requests are refused. The leader's window limits the others.
-const ANSWERS_WAITING_MAX: usize = 64;
+/// Responses that may wait for the disk before further heartbeats and vote requests are refused. The leader's window limits the others.
+const RESPONSES_WAITING_MAX: usize = 64;
 
 impl GroupReplica {
     // --- Sending.
 
     /// Sends the requests that are ready, and of the entries one request for each peer.
-    pub(super) fn send(&mut self, shared: &mut DriverContext) {
-        self.campaign(shared);
+    pub(super) fn send(&mut self, context: &mut DriverContext) {
+        self.campaign(context);
         for at in 0..self.peers.len() {
             let Some((peer, is_paused)) =
-                self.peers.get(at).map(|peer| (peer.seat, peer.paused_until.is_some()))
+                self.peers.get(at).map(|peer| (peer.replica_id, peer.paused_until.is_some()))
             else {
                 break;
             };
-            if shared.is_stalled || shared.links.to(peer.node).is_none() {
+            if context.is_stalled || context.links.to(peer.node).is_none() {
                 continue;
             }
             let ready = self.core.peer_ready(&peer);
             if ready.ask {
-                self.send_ask(shared, peer);
+                self.send_election_request(context, peer);
             }
             if ready.heartbeat {
-                self.send_heartbeat(shared, peer);
+                self.send_heartbeat(context, peer);
             }
             if ready.append && !is_paused {
-                self.send_append(shared, peer);
+                self.send_append(context, peer);
             }
             if !is_paused && self.core.peer_ready(&peer).snapshot {
-                self.send_snapshot(shared, peer);
+                self.send_snapshot(context, peer);
             }
         }
     }
 
-    pub(super) fn ask(
+    pub(super) fn send_request(
         &self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         peer: ReplicaId,
-        ask: ReplicaRequest,
-        request: SentRequest,
+        request: ReplicaRequest,
+        sent: SentRequest,
     ) -> Option<u64> {
-        shared.links.ask(peer, ask, PendingRequest::Raft { key: self.key(), peer, request })
+        context.links.send_request(peer, request, PendingRequest::Raft { key: self.key(), peer, sent })
     }
 
-    pub(super) fn send_ask(&mut self, shared: &mut DriverContext, peer: ReplicaId) {
+    pub(super) fn send_election_request(&mut self, context: &mut DriverContext, peer: ReplicaId) {
         let (request, is_pre_vote) = match self.core.next_ask(&peer) {
             None => return,
             Some(work::Ask::PreVote(request)) => (request, true),
             Some(work::Ask::Vote(request)) => (request, false),
             Some(work::Ask::Transfer(Transfer { from, to, last })) => {
-                self.ask(shared, peer, ReplicaRequest::Transfer { from, to, last }, SentRequest::Transfer);
+                self.send_request(
+                    context,
+                    peer,
+                    ReplicaRequest::Transfer { from, to, last },
+                    SentRequest::Transfer,
+                );
                 return;
             }
         };
         let VoteRequest { vote, last, transfer: is_transfer } = request;
-        self.ask(
-            shared,
+        self.send_request(
+            context,
             peer,
             ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer },
             SentRequest::Vote { vote, is_pre_vote },
         );
     }
 
-    fn send_heartbeat(&mut self, shared: &mut DriverContext, seat: ReplicaId) {
-        let (key, is_coalesced) =
-            (self.key(), self.reads.is_empty() && self.peer(seat).is_some_and(|peer| peer.is_listed()));
-        if !is_coalesced && !shared.links.to(seat.node).is_some_and(|link| link.heartbeats.has_room_for(key))
+    fn send_heartbeat(&mut self, context: &mut DriverContext, replica_id: ReplicaId) {
+        let (key, is_coalesced) = (
+            self.key(),
+            self.reads.is_empty() && self.peer(replica_id).is_some_and(|peer| peer.is_coalesced()),
+        );
+        if !is_coalesced
+            && !context.links.to(replica_id.node).is_some_and(|link| link.heartbeats.has_capacity_for(key))
         {
             return;
         }
-        let Some(heartbeat) = self.core.next_heartbeat(shared.now, &seat) else { return };
+        let Some(heartbeat) = self.core.next_heartbeat(context.now, &replica_id) else { return };
         if is_coalesced {
-            self.core.heartbeats_lost(&seat, false);
+            self.core.heartbeats_lost(&replica_id, false);
             return;
         }
-        shared.counters.heartbeats += 1;
-        let ask = ReplicaRequest::Heartbeat {
+        context.counters.heartbeats += 1;
+        let request = ReplicaRequest::Heartbeat {
             vote: heartbeat.vote,
             prev: heartbeat.prev,
             commit: heartbeat.commit,
         };
-        let number = self.ask(shared, seat, ask, SentRequest::Heartbeat(heartbeat.ticket));
-        if let Some(peer) = self.peer(seat) {
+        let number =
+            self.send_request(context, replica_id, request, SentRequest::Heartbeat(heartbeat.ticket));
+        if let Some(peer) = self.peer(replica_id) {
             peer.offered = peer.offered.or(number);
         }
     }
 
-    fn send_append(&mut self, shared: &mut DriverContext, peer: ReplicaId) {
+    fn send_append(&mut self, context: &mut DriverContext, peer: ReplicaId) {
         let key = self.key();
-        if !shared.links.to(peer.node).is_some_and(|link| link.entries.has_room_for(key)) {
+        if !context.links.to(peer.node).is_some_and(|link| link.entries.has_capacity_for(key)) {
             return;
         }
-        let Some(append) = self.core.next_append(shared.now, &peer) else { return };
-        let (range, log) = (append.first..append.end, &shared.setup.log);
+        let Some(append) = self.core.next_append(context.now, &peer) else { return };
+        let (range, log) = (append.first..append.end, &context.setup.log);
         let read = if range.is_empty() {
             Ok(Some(Vec::new()))
         } else {
             log.read_memory(key, range.clone(), APPEND_BYTES_MAX)
         };
         match read {
-            Ok(Some(entries)) => self.send_entries(shared, peer, &append, entries),
+            Ok(Some(entries)) => self.send_entries(context, peer, &append, entries),
             Ok(None) => {
                 let (log, append) = (log.clone(), Box::new(append));
-                shared.run(key, move || {
+                context.run(key, move || {
                     let (ticket, first) = (append.ticket, Some(append.first));
                     Ok(match log.read(key, range, APPEND_BYTES_MAX) {
                         Ok(entries) => JobResult::Read { peer, append, entries },
-                        Err(error) => JobResult::Unread { peer, ticket, first, failure: error.into() },
+                        Err(error) => JobResult::ReadFailed { peer, ticket, first, failure: error.into() },
                     })
                 });
             }
@@ -132,14 +143,14 @@ impl GroupReplica {
     }
 
     /// Handles entries from the index `first` on, or with `None` a snapshot, that could not be read for a peer.
-    pub(super) fn unread(
+    pub(super) fn read_failed(
         &mut self,
-        shared: &DriverContext,
+        context: &DriverContext,
         (peer, ticket): (ReplicaId, Ticket),
         first: Option<u64>,
         failure: ReplicaFailure,
     ) {
-        self.pause(shared, peer, &ticket, &ReplicaResponse::Refused);
+        self.pause(context, peer, &ticket, &ReplicaResponse::Refused);
         match failure {
             ReplicaFailure::Transient(cause) => {
                 tracing::debug!(group = self.group, cause, "cannot read for a peer; trying again")
@@ -151,7 +162,7 @@ impl GroupReplica {
 
     pub(super) fn send_entries(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         peer: ReplicaId,
         append: &SendAppend<LeaderId>,
         entries: Vec<Bytes>,
@@ -159,66 +170,70 @@ impl GroupReplica {
         let SendAppend { ticket, vote, prev, first, commit, .. } = *append;
         // A follower without space uses its reserve only for entries that it takes to be uncommitted. If the group waits for this one,
         // it needs all entries that it lacks.
-        let commit = if self.is_blocked_by_space(shared) { commit.min(prev) } else { commit };
+        let commit = if self.is_blocked_by_space(context) { commit.min(prev) } else { commit };
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
         if !self.core.sent(&peer, &ticket, first + entries.len() as u64, bytes) {
             return;
         }
-        self.ask(
-            shared,
+        self.send_request(
+            context,
             peer,
             ReplicaRequest::Append { vote, prev, commit, entries },
             SentRequest::Append { ticket, prev, bytes },
         );
         if self.core.peer_ready(&peer).append {
-            shared.ready.push(self.key());
+            context.ready.push(self.key());
         }
     }
 
-    /// Takes the answer to the request with this number.
-    pub(crate) fn answered(
+    /// Takes the response to the request with this number.
+    pub(crate) fn take_response(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         (peer, number): (ReplicaId, u64),
-        request: SentRequest,
-        answer: ReplicaResponse,
+        sent: SentRequest,
+        response: ReplicaResponse,
     ) {
-        let now = shared.now;
-        match &request {
+        let now = context.now;
+        match &sent {
             SentRequest::Vote { .. } => self.stop_awaiting(|voter| *voter == peer),
             // A probe without entries, or a part of a snapshot, says nothing about the peer's space.
-            SentRequest::Append { bytes: 1.., .. } if matches!(answer, ReplicaResponse::Matched(_)) => {
+            SentRequest::Append { bytes: 1.., .. } if matches!(response, ReplicaResponse::Matched(_)) => {
                 self.note_stored(peer)
             }
-            SentRequest::Snapshot(_) if matches!(answer, ReplicaResponse::Installed(_)) => {
+            SentRequest::Snapshot(_) if matches!(response, ReplicaResponse::Installed(_)) => {
                 self.note_stored(peer)
             }
             _ => {}
         }
-        match (request, answer) {
+        match (sent, response) {
             (
-                SentRequest::Vote { vote: asked, is_pre_vote },
+                SentRequest::Vote { vote: requested, is_pre_vote },
                 ReplicaResponse::Vote { vote, is_granted, last },
             ) => {
                 let reply = VoteReply { vote, granted: is_granted, last };
                 if is_pre_vote {
-                    self.core.pre_vote_answer(now, shared.setup.host.random(), &peer, &asked, &reply);
+                    self.core.pre_vote_answer(now, context.setup.host.random(), &peer, &requested, &reply);
                 } else {
-                    self.core.vote_answer(now, &peer, &asked, &reply);
+                    self.core.vote_answer(now, &peer, &requested, &reply);
                 }
             }
             (SentRequest::Vote { .. } | SentRequest::Transfer, _) => {}
-            (SentRequest::Heartbeat(ticket), answer) => {
-                if answer == ReplicaResponse::Listed {
-                    self.note_listed(peer, number, ticket);
+            (SentRequest::Heartbeat(ticket), response) => {
+                if response == ReplicaResponse::Coalesced {
+                    self.note_coalesced(peer, number, ticket);
                 }
-                self.core.heartbeat_answer(now, &peer, &ticket, answer.into_append_reply().as_ref());
+                self.core.heartbeat_answer(now, &peer, &ticket, response.into_append_reply().as_ref());
             }
-            (SentRequest::Append { ticket, prev, .. }, answer) => match answer.clone().into_append_reply() {
-                Some(reply) => self.core.append_answer(now, &peer, &ticket, prev.as_ref(), &reply),
-                None => self.pause(shared, peer, &ticket, &answer),
-            },
-            (SentRequest::Snapshot(sending), answer) => self.part_answered(shared, peer, sending, &answer),
+            (SentRequest::Append { ticket, prev, .. }, response) => {
+                match response.clone().into_append_reply() {
+                    Some(reply) => self.core.append_answer(now, &peer, &ticket, prev.as_ref(), &reply),
+                    None => self.pause(context, peer, &ticket, &response),
+                }
+            }
+            (SentRequest::Snapshot(sending), response) => {
+                self.take_part_response(context, peer, sending, &response)
+            }
         }
     }
 
@@ -227,23 +242,23 @@ impl GroupReplica {
     /// Space does not come back soon, and each attempt may send a whole snapshot. So the wait for it doubles.
     pub(super) fn pause(
         &mut self,
-        shared: &DriverContext,
-        seat: ReplicaId,
+        context: &DriverContext,
+        replica_id: ReplicaId,
         ticket: &Ticket,
-        answer: &ReplicaResponse,
+        response: &ReplicaResponse,
     ) {
-        self.core.peer_lost(&seat, ticket);
-        let Some(peer) = self.peer(seat).filter(|peer| peer.paused_until.is_none()) else { return };
+        self.core.peer_lost(&replica_id, ticket);
+        let Some(peer) = self.peer(replica_id).filter(|peer| peer.paused_until.is_none()) else { return };
         let mut wait = Duration::ZERO;
-        if *answer == ReplicaResponse::NO_SPACE {
-            wait = shared.setup.backoff(peer.refusals);
+        if *response == ReplicaResponse::NO_SPACE {
+            wait = context.setup.backoff(peer.refusals);
             (peer.lacks_space, peer.refusals) = (true, peer.refusals.saturating_add(1));
         }
-        peer.paused_until = Some(shared.now + wait);
+        peer.paused_until = Some(context.now + wait);
     }
 
-    fn note_stored(&mut self, seat: ReplicaId) {
-        if let Some(peer) = self.peer(seat) {
+    fn note_stored(&mut self, replica_id: ReplicaId) {
+        if let Some(peer) = self.peer(replica_id) {
             (peer.lacks_space, peer.refusals) = (false, 0);
         }
     }
@@ -251,12 +266,17 @@ impl GroupReplica {
     // --- Receiving.
 
     /// Handles a request of another node. The driver collects the parts of snapshots.
-    pub(crate) fn receive(&mut self, shared: &mut DriverContext, asker: Asker, ask: ReplicaRequest) {
-        let now = shared.now;
-        match ask {
+    pub(crate) fn receive(
+        &mut self,
+        context: &mut DriverContext,
+        requester: ResponseTarget,
+        request: ReplicaRequest,
+    ) {
+        let now = context.now;
+        match request {
             // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.
-            ReplicaRequest::Vote { .. } if shared.is_stalled => {
-                shared.answer(asker, ReplicaResponse::Refused)
+            ReplicaRequest::Vote { .. } if context.is_stalled => {
+                context.respond(requester, ReplicaResponse::Refused)
             }
             ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer } => {
                 let request = VoteRequest { vote, last, transfer: is_transfer };
@@ -264,66 +284,66 @@ impl GroupReplica {
                     true => Reply { message: self.core.pre_vote(now, &request), after: 0 },
                     false => self.core.vote_request(now, &request),
                 };
-                self.answer_after(
-                    shared,
+                self.respond_after(
+                    context,
                     after,
-                    asker,
+                    requester,
                     ReplicaResponse::Vote { vote, is_granted: granted, last },
                 );
             }
             ReplicaRequest::Transfer { from, to, last } => {
                 let transfer = Transfer { from, to, last };
                 self.core.transfer_request(&transfer);
-                if to == self.seat() && !shared.is_leaving {
+                if to == self.replica_id() && !context.is_leaving {
                     self.taking_over =
                         Some(Box::new((transfer, now + self.core.options().election_timeout_min)));
                 }
-                shared.answer(asker, ReplicaResponse::Received);
+                context.respond(requester, ReplicaResponse::Received);
             }
             ReplicaRequest::Heartbeat { vote, prev, commit } => {
                 let (entries, memberships) = (EntryIds::empty(next_index(prev.as_ref())), Vec::new());
                 let reply = self.core.append(now, &Append { vote, prev, entries, memberships, commit }).reply;
                 if matches!(reply.message, AppendReply::Success(_)) && reply.after <= self.core.flushed_seq()
                 {
-                    self.join_list(shared, asker.pipe);
-                    shared.answer(asker, ReplicaResponse::Listed);
+                    self.join_coalesced_set(context, requester.stream);
+                    context.respond(requester, ReplicaResponse::Coalesced);
                 } else {
-                    self.answer_after(shared, reply.after, asker, reply.message.into());
+                    self.respond_after(context, reply.after, requester, reply.message.into());
                 }
             }
             ReplicaRequest::Append { vote, prev, commit, entries } => {
-                match self.append(shared, vote, prev, commit, entries) {
-                    // The leader matches answers to its requests by their order.
-                    Ok(reply) => self.answers.push_back((reply.after, asker, reply.message.into())),
-                    Err(refusal) => shared.answer(asker, refusal),
+                match self.append(context, vote, prev, commit, entries) {
+                    // Queue it even if it waits for no write: the leader expects the responses to appends in the order of its requests.
+                    Ok(reply) => self.responses.push_back((reply.after, requester, reply.message.into())),
+                    Err(refusal) => context.respond(requester, refusal),
                 }
             }
-            ReplicaRequest::Snapshot { .. } => shared.answer(asker, ReplicaResponse::Refused),
-            ReplicaRequest::Call(call) => self.call(shared, call, CallOrigin::There(asker)),
+            ReplicaRequest::Snapshot { .. } => context.respond(requester, ReplicaResponse::Refused),
+            ReplicaRequest::Call(call) => self.call(context, call, CallOrigin::There(requester)),
         }
     }
 
-    /// Answers once a write is durable.
-    pub(super) fn answer_after(
+    /// Responds once a write is durable.
+    pub(super) fn respond_after(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         after: WriteSeq,
-        asker: Asker,
-        answer: ReplicaResponse,
+        requester: ResponseTarget,
+        response: ReplicaResponse,
     ) {
         if after <= self.core.flushed_seq() {
-            shared.answer(asker, answer);
-        } else if self.answers.len() < ANSWERS_WAITING_MAX {
-            self.answers.push_back((after, asker, answer));
+            context.respond(requester, response);
+        } else if self.responses.len() < RESPONSES_WAITING_MAX {
+            self.responses.push_back((after, requester, response));
         } else {
-            shared.answer(asker, ReplicaResponse::Refused);
+            context.respond(requester, ReplicaResponse::Refused);
         }
     }
 
     /// Takes a leader's entries. Refuses them if they cannot be read, or if there is no space for them.
     fn append(
         &mut self,
-        shared: &DriverContext,
+        context: &DriverContext,
         vote: Vote,
         prev: Option<LogId>,
         commit: Option<LogId>,
@@ -343,11 +363,11 @@ impl GroupReplica {
             }
         }
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
-        if needs_space && !self.has_space_for(shared, bytes, first..ids.end(), commit.as_ref()) {
+        if needs_space && !self.has_space_for(context, bytes, first..ids.end(), commit.as_ref()) {
             return Err(ReplicaResponse::NO_SPACE);
         }
         let appended =
-            self.core.append(shared.now, &Append { vote, prev, entries: ids, memberships, commit });
+            self.core.append(context.now, &Append { vote, prev, entries: ids, memberships, commit });
         if let Some(new_from) = appended.new_from {
             let known = usize::try_from(new_from.saturating_sub(first)).unwrap_or(usize::MAX);
             self.unwritten.extend(entries.into_iter().skip(known));

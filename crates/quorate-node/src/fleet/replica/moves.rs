@@ -1,10 +1,16 @@
-//! A leader brings its group to the placement in the catalog, and tells the catalog when that is committed.
+//! Moves: a leader changes the membership of its group to the placement in the catalog, and reports when that is committed.
 //!
-//! New members first catch up as learners. Then the voters change through a joint configuration. The catalog deletes the replicas that
-//! have left only after the report, so a move can be interrupted anywhere, or be replaced by another one.
+//! New members first catch up as learners. As voters, they could block commits until they have received a snapshot. Then the voters change
+//! through a joint configuration. Each step is computed from the plan and the current membership alone, so any later leader can continue a
+//! move, and a new placement can replace it at any point.
 //!
-//! Each membership names the revision of the plan that it follows, and a leader whose catalog is older changes nothing. Otherwise it
-//! could go back to an earlier placement, whose replicas are deleted.
+//! The catalog keeps the old replicas until the leader reports [`CatalogCommand::Settle`] for the newest revision of the plan. In a move
+//! from {A, B, C} to {A, D, E}, the joint configuration needs a majority of the old voters. If B and C were deleted when the move begins,
+//! or on the late report of an earlier move, the group would lose its quorum permanently.
+//!
+//! Each membership names the revision of the plan that it follows, and a leader whose catalog is older changes nothing. Suppose that a move
+//! to {A, D, E} is replaced by one back to {A, B, C}, which settles. Then A is elected while the catalogs of A, D and E still have the
+//! first move. Without the rule, A would make D and E voters, and their nodes would delete them as soon as their catalogs catch up.
 
 use std::sync::Arc;
 
@@ -26,13 +32,15 @@ impl GroupReplica {
         self.set_preference();
     }
 
-    /// Only the leader knows whom the plan prefers. Followers would wait longer before they campaign, also if that voter is dead.
+    /// Gives the preferred voter a priority, but only in the leader's core. Followers that knew of it would wait longer before they
+    /// campaign, even if that voter is dead.
     pub(super) fn set_preference(&mut self) {
         let plan = self.plan.as_ref().filter(|_| self.core.leading().is_some());
-        let preferred = plan.and_then(|plan| plan.seat(plan.placement.preferred?));
-        let other = preferred.filter(|seat| seat != self.core.id());
-        self.core
-            .set_voter_attributes(other.map(|seat| (seat, VoterAttributes { log_only: false, priority: 1 })));
+        let preferred = plan.and_then(|plan| plan.replica_id(plan.placement.preferred?));
+        let other = preferred.filter(|replica_id| replica_id != self.core.id());
+        self.core.set_voter_attributes(
+            other.map(|replica_id| (replica_id, VoterAttributes { log_only: false, priority: 1 })),
+        );
     }
 
     pub(super) fn note_followed(&mut self, members_at: Option<LogId>, plan: u64) {
@@ -42,24 +50,24 @@ impl GroupReplica {
     }
 
     /// Whether a leader has work in [`follow_plan`](Self::follow_plan), now or later.
-    pub(super) fn has_business(&self) -> bool {
+    pub(super) fn has_plan_work(&self) -> bool {
         let is_leaving = !self.core.effective_membership().membership.is_voter(self.core.id());
         is_leaving || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
 
-    pub(super) fn follow_plan(&mut self, shared: &mut DriverContext) {
+    pub(super) fn follow_plan(&mut self, context: &mut DriverContext) {
         if self.core.leading().is_none() {
             return;
         }
         if self.machine.is_sealed() {
             // The caller that sealed the group may be gone.
             return self
-                .report(shared, CatalogCommand::Remove { group: self.group, generation: self.generation });
+                .report(context, CatalogCommand::Remove { group: self.group, generation: self.generation });
         }
         // The core lets a leader that has become a learner go on leading.
         let learners = self.core.effective_membership().membership.learners();
         if learners.contains(self.core.id()) && !self.core.is_changing() {
-            self.hand_over(shared);
+            self.transfer_leadership(context);
         }
         let Some(plan) = self.plan.clone().filter(|plan| plan.is_moving) else { return };
         let effective = self.core.effective_membership().clone();
@@ -72,34 +80,35 @@ impl GroupReplica {
         let (voters, learners) =
             (effective.membership.configs().to_vec(), effective.membership.learners().clone());
         let current = GroupMembership { voters, learners, plan: followed };
-        let next = self.next_members(shared, &plan, &current);
+        let next = self.next_members(context, &plan, &current);
         if next != current {
-            if let Ok(id) = self.core.propose_membership(shared.now, next.membership(), None) {
+            if let Ok(id) = self.core.propose_membership(context.now, next.membership(), None) {
                 self.note_followed(Some(id), next.plan);
                 self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Members(next) }.entry(&[]));
             }
-        } else if next.voters == [plan.seats_of(&plan.placement.voters)] {
-            self.report(shared, CatalogCommand::Settle { group: self.group, revision: plan.revision });
+        } else if next.voters == [plan.replica_ids_of(&plan.placement.voters)] {
+            self.report(context, CatalogCommand::Settle { group: self.group, revision: plan.revision });
         }
     }
 
     /// The next step towards the plan. The current members if there is none, or none yet.
     fn next_members(
         &self,
-        shared: &DriverContext,
+        context: &DriverContext,
         plan: &GroupPlan,
         current: &GroupMembership,
     ) -> GroupMembership {
-        let wanted = plan.seats_of(&plan.placement.voters);
+        let wanted = plan.replica_ids_of(&plan.placement.voters);
         let with_voters = |voters: Vec<_>| {
-            let all = wanted.iter().copied().chain(plan.seats_of(&plan.placement.learners));
-            let learners = all.filter(|seat| !voters.iter().flatten().any(|voter| voter == seat)).collect();
+            let all = wanted.iter().copied().chain(plan.replica_ids_of(&plan.placement.learners));
+            let learners =
+                all.filter(|replica_id| !voters.iter().flatten().any(|voter| voter == replica_id)).collect();
             GroupMembership { voters, learners, plan: plan.revision }
         };
         let voters = current.voters.last().cloned().unwrap_or_default();
         let uniform = with_voters(vec![voters.clone()]);
-        let ready = |seat: &&ReplicaId| self.is_ready(shared, **seat);
-        let may_change = wanted.difference(&voters).all(|seat| ready(&seat))
+        let ready = |replica_id: &&ReplicaId| self.is_ready(context, **replica_id);
+        let may_change = wanted.difference(&voters).all(|replica_id| ready(&replica_id))
             && wanted.iter().filter(ready).count() > wanted.len() / 2;
         if uniform == *current && voters != wanted && may_change {
             return with_voters(vec![voters, wanted.clone()]);
@@ -111,52 +120,55 @@ impl GroupReplica {
     ///
     /// It must have the last membership, which is newer than the plan. Otherwise a learner that died just before its promotion was
     /// ordered would count, and the joint configuration could wait for it permanently.
-    fn is_ready(&self, shared: &DriverContext, seat: ReplicaId) -> bool {
+    fn is_ready(&self, context: &DriverContext, replica_id: ReplicaId) -> bool {
         let members_at = self.core.effective_membership().log_id;
         let mut peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
-        seat == self.seat()
+        replica_id == self.replica_id()
             || peers.any(|(peer, progress)| {
-                *peer == seat
+                *peer == replica_id
                     && progress.mode() == Mode::Stream
                     && progress.matched().is_some_and(|matched| Some(*matched) >= members_at)
                     && next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index()
                     && progress
                         .acked_time()
-                        .is_some_and(|acked| shared.now < acked + self.core.options().lease)
+                        .is_some_and(|acked| context.now < acked + self.core.options().lease)
             })
     }
 
     /// Proposes a change to the catalog in the background, at most once in an election timeout.
-    fn report(&mut self, shared: &DriverContext, change: CatalogCommand) {
-        if shared.now < self.report_at {
+    fn report(&mut self, context: &DriverContext, change: CatalogCommand) {
+        if context.now < self.report_at {
             return;
         }
-        let (within, inner) = (self.core.options().election_timeout_max, shared.inner.clone());
-        self.report_at = shared.now + within;
+        let (within, inner) = (self.core.options().election_timeout_max, context.inner.clone());
+        self.report_at = context.now + within;
         let Ok(command) = LogCommand::of::<CatalogMachine<()>>(&change, false) else { return };
-        shared.inner.local.lifecycle().spawn(async move {
+        context.inner.local.lifecycle().spawn(async move {
             if let Err(error) = inner.propose(command, None, within).await {
                 tracing::debug!(%error, ?change, "cannot report to the catalog; trying again");
             }
         });
     }
 
-    /// Hands leadership to the best voter. Returns whether a handover is in progress.
-    pub(crate) fn hand_over(&mut self, shared: &DriverContext) -> bool {
+    /// Transfers the leadership to a ready voter, preferably one with disk space and the longest log. Returns whether a transfer is in
+    /// progress.
+    pub(crate) fn transfer_leadership(&mut self, context: &DriverContext) -> bool {
         let Some(leader) = self.core.leading() else { return false };
         if leader.transferring_to().is_some() {
             return true;
         }
         let members = &self.core.effective_membership().membership;
-        let ready =
-            leader.peers().filter(|(seat, _)| members.is_voter(seat) && self.is_ready(shared, **seat));
+        let ready = leader
+            .peers()
+            .filter(|(replica_id, _)| members.is_voter(replica_id) && self.is_ready(context, **replica_id));
         // Among equals, the groups spread over the nodes.
-        let spread = |seat: &ReplicaId| (seat.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let best = ready.max_by_key(|(seat, progress)| {
-            (!shared.links.is_full(seat.node), next_index(progress.matched()), spread(seat))
+        let spread =
+            |replica_id: &ReplicaId| (replica_id.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let best = ready.max_by_key(|(replica_id, progress)| {
+            (!context.links.is_full(replica_id.node), next_index(progress.matched()), spread(replica_id))
         });
-        let Some((&heir, _)) = best else { return false };
-        self.core.transfer(shared.now, heir);
+        let Some((&target, _)) = best else { return false };
+        self.core.transfer(context.now, target);
         true
     }
 }

@@ -1,4 +1,6 @@
-//! Makes a replica: a new one, or one from its snapshot and its part of the shared log.
+//! Constructs a replica: an empty one, one with an initial state, or after a restart one from its snapshot and its part of the shared log.
+//!
+//! Snapshot and log become durable independently, so this also reconciles them after a crash.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,7 +34,7 @@ struct RecoveredLog {
 impl GroupReplica {
     /// A replica without vote and entries.
     pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
-        let machine = ReplicaState::new(&setup.new_state, label.group, label.founders.clone())?;
+        let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
         Ok(Self::new(setup, now, label, machine, RecoveredLog::default()))
     }
 
@@ -61,7 +63,7 @@ impl GroupReplica {
         if stored.vote.as_deref() == Some(DAMAGED) {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
-        let machine = ReplicaState::new(&setup.new_state, label.group, label.founders.clone())?;
+        let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
         let loaded = match setup.snapshots.load(stored.key) {
@@ -71,7 +73,7 @@ impl GroupReplica {
         };
         if let Some(snapshot) = loaded {
             machine.install(&snapshot)?;
-            found.snapshot = machine.position().applied.map(|last| (last, snapshot.len() as u64));
+            found.snapshot = machine.header().applied.map(|last| (last, snapshot.len() as u64));
         }
         let snapshot = found.snapshot.map(|(last, _)| last);
         let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
@@ -100,7 +102,7 @@ impl GroupReplica {
                     (purged, ids) = (Some(last), EntryIds::empty(covered));
                     break;
                 }
-                let EntryHeader { id, kind } = head_of(&entry)?;
+                let EntryHeader { id, kind } = header_of(&entry)?;
                 if Some(id) <= purged || ids.push(id).is_err() {
                     return Err(ReplicaFailure::Damage(format!(
                         "entry {id} of its log does not follow the one before"
@@ -121,9 +123,9 @@ impl GroupReplica {
     }
 
     fn new(setup: &Setup, now: Time, label: &Label, machine: ReplicaState, found: RecoveredLog) -> Box<Self> {
-        let position = machine.position();
-        let (applied, of_state) = (position.applied, (position.members_at, position.members.clone()));
-        drop(position);
+        let header = machine.header();
+        let (applied, of_state) = (header.applied, (header.members_at, header.members.clone()));
+        drop(header);
         let mut members = found.members;
         let effective = members.pop();
         // A membership is proposed only when the one before is committed.
@@ -145,7 +147,7 @@ impl GroupReplica {
             group: label.group,
             generation: label.generation,
             core: quorate_core::Replica::new(
-                label.seat,
+                label.replica_id,
                 setup.options.clone(),
                 stored,
                 now,
@@ -155,18 +157,18 @@ impl GroupReplica {
             plan: None,
             followed: followed.collect(),
             report_at: Time::ZERO,
-            escape_at: Time::ZERO,
+            space_transfer_at: Time::ZERO,
             unwritten: VecDeque::new(),
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             busy_since: None,
             apply_again: None,
             snapshots,
             refused_at: None,
             elections: Default::default(),
             peers: Vec::new(),
-            listed: None,
+            coalesced: None,
             taking_over: None,
-            founding: None,
+            first_campaign: None,
             armed: None,
             proposers: VecDeque::new(),
             reads: VecDeque::new(),
@@ -183,15 +185,15 @@ impl GroupReplica {
 fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Result<bool, ReplicaFailure> {
     let range = last.index..stored.end.min(last.index.saturating_add(2));
     match setup.log.read(stored.key, range, u64::MAX)?.as_slice() {
-        [entry, ..] if entry != DAMAGED => Ok(head_of(entry)?.id == last),
+        [entry, ..] if entry != DAMAGED => Ok(header_of(entry)?.id == last),
         // That entry is lost. Only a successor from the same leader is known to fit, but any other may be committed too.
-        [_, next] if head_of(next)?.id.leader_id == last.leader_id => Ok(true),
+        [_, next] if header_of(next)?.id.leader_id == last.leader_id => Ok(true),
         [_, _] => Err(lost_entry()),
         _ => Ok(false),
     }
 }
 
-fn head_of(entry: &[u8]) -> Result<EntryHeader, ReplicaFailure> {
+fn header_of(entry: &[u8]) -> Result<EntryHeader, ReplicaFailure> {
     match entry {
         DAMAGED => Err(lost_entry()),
         _ => Ok(EntryHeader::of(entry)?.0),

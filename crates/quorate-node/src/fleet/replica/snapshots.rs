@@ -7,10 +7,10 @@ use quorate_log::LogError;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GroupReplica;
-use crate::fleet::context::{DriverContext, JobResult, Unstored};
+use crate::fleet::context::{DriverContext, JobResult, SnapshotWriteError};
 use crate::fleet::entry::{Key, LogId, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::links::{Asker, OutgoingSnapshot, SentRequest, StreamId};
+use crate::fleet::links::{OutgoingSnapshot, ResponseTarget, SentRequest, StreamId};
 use crate::fleet::replica_state::{FrozenReplica, ReplicaHeader};
 use crate::fleet::types::GroupId;
 use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
@@ -33,12 +33,12 @@ pub(super) struct ReplicaSnapshots {
     pub(super) lacks_space: bool,
     /// One that waits for its installation, and who sent it.
     received: Option<Vec<u8>>,
-    pub(super) sender: Option<Asker>,
+    pub(super) sender: Option<ResponseTarget>,
 }
 
 /// A snapshot that is arriving.
 pub(crate) struct Reception {
-    pub(crate) pipe: StreamId,
+    pub(crate) stream: StreamId,
     pub(crate) vote: Vote,
     pub(crate) bytes: Vec<u8>,
     /// When its last part arrived.
@@ -90,51 +90,51 @@ impl GroupReplica {
     }
 
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
-    pub(super) fn freeze(&mut self, shared: &mut DriverContext) -> bool {
-        let is_due = self.core.ready().build && shared.now >= self.snapshots.not_before;
-        let place = is_due.then(|| shared.building.enter(self.key())).flatten();
-        let Some(place) = place.filter(|_| self.core.next_build()) else { return false };
+    pub(super) fn freeze(&mut self, context: &mut DriverContext) -> bool {
+        let is_due = self.core.ready().build && context.now >= self.snapshots.not_before;
+        let permit = is_due.then(|| context.building.try_acquire(self.key())).flatten();
+        let Some(permit) = permit.filter(|_| self.core.next_build()) else { return false };
         let machine = self.machine.clone();
         self.snapshots.is_writing = true;
-        shared.run(self.key(), move || Ok(JobResult::Frozen(Box::new(machine.freeze()?), place)));
+        context.run(self.key(), move || Ok(JobResult::Frozen(Box::new(machine.freeze()?), permit)));
         true
     }
 
     /// Writes a snapshot, while further entries are applied.
     pub(super) fn build(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         frozen: FrozenReplica,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) {
         self.busy_since = None;
-        let (group, key, snapshots) = (self.group, self.key(), shared.setup.snapshots.clone());
-        shared.run(key, move || {
+        let (group, key, snapshots) = (self.group, self.key(), context.setup.snapshots.clone());
+        context.run(key, move || {
             let last = frozen.applied();
             let written = frozen.snapshot().map_err(|error| {
                 tracing::warn!(group, error, "no snapshot; the log is kept");
-                Unstored::Other
+                SnapshotWriteError::Other
             });
             let saved = written.and_then(|bytes| save(&snapshots, (group, key), &bytes));
-            drop(place);
+            drop(permit);
             Ok(JobResult::Built(saved.map(|bytes| (last, bytes))))
         });
     }
 
     pub(super) fn built(
         &mut self,
-        shared: &mut DriverContext,
-        built: Result<(Option<LogId>, u64), Unstored>,
+        context: &mut DriverContext,
+        built: Result<(Option<LogId>, u64), SnapshotWriteError>,
     ) {
         let snapshots = &mut self.snapshots;
-        (snapshots.is_writing, snapshots.lacks_space) = (false, built == Err(Unstored::NoSpace));
+        (snapshots.is_writing, snapshots.lacks_space) = (false, built == Err(SnapshotWriteError::NoSpace));
         self.core.built(built.ok().and_then(|(last, _)| last));
         let Ok((last, bytes)) = built else {
             snapshots.failures = snapshots.failures.saturating_add(1);
-            snapshots.not_before = shared.now + shared.setup.backoff(snapshots.failures);
+            snapshots.not_before = context.now + context.setup.backoff(snapshots.failures);
             return self.core.snapshot_now();
         };
-        shared.counters.snapshots_built += 1;
+        context.counters.snapshots_built += 1;
         (snapshots.bytes, snapshots.failures) = (bytes, 0);
         if let Some(last) = last.filter(|_| std::mem::take(&mut snapshots.is_compacting)) {
             self.core.purge_unneeded(last.index);
@@ -143,23 +143,23 @@ impl GroupReplica {
 
     // --- Sending.
 
-    pub(super) fn send_snapshot(&mut self, shared: &mut DriverContext, peer: ReplicaId) {
-        // A peer that does not respond would keep others from their turn.
-        if !self.peer(peer).is_some_and(|peer| peer.is_listed()) {
+    pub(super) fn send_snapshot(&mut self, context: &mut DriverContext, peer: ReplicaId) {
+        // Send only to a peer that acknowledges heartbeats. One that does not respond would hold a permit that other groups need.
+        if !self.peer(peer).is_some_and(|peer| peer.is_coalesced()) {
             return;
         }
-        let (key, snapshots) = (self.key(), shared.setup.snapshots.clone());
-        let Some(place) = shared.sending.enter(key) else { return };
-        let Some(work) = self.core.next_snapshot(shared.now, &peer) else { return };
+        let (key, snapshots) = (self.key(), context.setup.snapshots.clone());
+        let Some(permit) = context.sending.try_acquire(key) else { return };
+        let Some(work) = self.core.next_snapshot(context.now, &peer) else { return };
         let session = self.core.peer_ready(&peer).session;
-        shared.run(key, move || {
+        context.run(key, move || {
             let (ticket, vote) = (work.ticket, work.vote);
             let loaded = snapshots.load(key).map_err(ReplicaFailure::from);
             let rest = match loaded
                 .and_then(|bytes| bytes.ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned())))
             {
                 Ok(bytes) => bytes,
-                Err(failure) => return Ok(JobResult::Unread { peer, ticket, first: None, failure }),
+                Err(failure) => return Ok(JobResult::ReadFailed { peer, ticket, first: None, failure }),
             };
             let last = ReplicaHeader::of(&rest)?.0.applied;
             let sending = Box::new(OutgoingSnapshot {
@@ -169,7 +169,7 @@ impl GroupReplica {
                 last,
                 offset: 0,
                 rest,
-                place: Some(place),
+                permit: Some(permit),
             });
             Ok(JobResult::Loaded { peer, sending })
         });
@@ -177,7 +177,7 @@ impl GroupReplica {
 
     pub(super) fn send_part(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         peer: ReplicaId,
         mut sending: Box<OutgoingSnapshot>,
     ) {
@@ -188,33 +188,33 @@ impl GroupReplica {
         let (vote, offset, is_last) = (sending.vote, sending.offset, sending.rest.is_empty());
         sending.offset += bytes.len() as u64;
         if is_last {
-            // The installation takes as long as the peer's state machine likes.
-            (sending.rest, sending.place) = (Bytes::new(), None);
-            shared.counters.snapshots_sent += 1;
+            // Release the permit now: the response waits for the peer's state machine, which may take any time.
+            (sending.rest, sending.permit) = (Bytes::new(), None);
+            context.counters.snapshots_sent += 1;
         }
-        self.ask(
-            shared,
+        self.send_request(
+            context,
             peer,
             ReplicaRequest::Snapshot { vote, offset, bytes, is_last },
             SentRequest::Snapshot(sending),
         );
     }
 
-    pub(super) fn part_answered(
+    pub(super) fn take_part_response(
         &mut self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         peer: ReplicaId,
         sending: Box<OutgoingSnapshot>,
-        answer: &ReplicaResponse,
+        response: &ReplicaResponse,
     ) {
-        match answer {
-            ReplicaResponse::Received if !sending.rest.is_empty() => self.send_part(shared, peer, sending),
+        match response {
+            ReplicaResponse::Received if !sending.rest.is_empty() => self.send_part(context, peer, sending),
             ReplicaResponse::Installed(vote) if sending.rest.is_empty() => {
-                self.core.snapshot_answer(shared.now, &peer, &sending.ticket, sending.last.as_ref(), vote);
+                self.core.snapshot_answer(context.now, &peer, &sending.ticket, sending.last.as_ref(), vote);
             }
             _ => {
-                self.pause(shared, peer, &sending.ticket, answer);
-                shared.dispose(self.key(), sending.rest);
+                self.pause(context, peer, &sending.ticket, response);
+                context.dispose(self.key(), sending.rest);
             }
         }
     }
@@ -222,32 +222,42 @@ impl GroupReplica {
     // --- Installing.
 
     /// Offers a snapshot that has arrived whole.
-    pub(crate) fn offer(&mut self, shared: &mut DriverContext, asker: Asker, reception: Reception) {
+    pub(crate) fn offer(
+        &mut self,
+        context: &mut DriverContext,
+        requester: ResponseTarget,
+        reception: Reception,
+    ) {
         let Reception { vote, bytes, .. } = reception;
-        let Ok((position @ ReplicaHeader { applied: Some(last), .. }, _)) = ReplicaHeader::of(&bytes) else {
-            return shared.answer(asker, ReplicaResponse::Refused);
+        let Ok((header @ ReplicaHeader { applied: Some(last), .. }, _)) = ReplicaHeader::of(&bytes) else {
+            return context.respond(requester, ReplicaResponse::Refused);
         };
-        match self.core.install(shared.now, &vote, &last, position.placed()) {
+        match self.core.install(context.now, &vote, &last, header.placed()) {
             Install::Accepted => {
-                self.note_followed(position.members_at, position.members.plan);
-                (self.snapshots.received, self.snapshots.sender) = (Some(bytes), Some(asker));
+                self.note_followed(header.members_at, header.members.plan);
+                (self.snapshots.received, self.snapshots.sender) = (Some(bytes), Some(requester));
             }
             Install::Covered(reply) | Install::HigherVote(reply) => {
-                self.answer_after(shared, reply.after, asker, ReplicaResponse::Installed(reply.message));
+                self.respond_after(
+                    context,
+                    reply.after,
+                    requester,
+                    ReplicaResponse::Installed(reply.message),
+                );
             }
-            Install::Busy | Install::Impossible(_) => shared.answer(asker, ReplicaResponse::Refused),
+            Install::Busy | Install::Impossible(_) => context.respond(requester, ReplicaResponse::Refused),
         }
     }
 
     /// Starts the job that installs the received snapshot, if that is due.
-    pub(super) fn install(&mut self, shared: &mut DriverContext) -> bool {
+    pub(super) fn install(&mut self, context: &mut DriverContext) -> bool {
         if self.snapshots.is_writing || self.core.next_install().is_none() {
             return false;
         }
         let bytes = self.snapshots.received.take().unwrap_or_default();
         let (group, key) = (self.group, self.key());
-        let (snapshots, machine) = (shared.setup.snapshots.clone(), self.machine.clone());
-        shared.run(key, move || {
+        let (snapshots, machine) = (context.setup.snapshots.clone(), self.machine.clone());
+        context.run(key, move || {
             let saved = save(&snapshots, (group, key), &bytes);
             if saved.is_ok() {
                 machine.install(&bytes)?;
@@ -257,30 +267,43 @@ impl GroupReplica {
         true
     }
 
-    pub(super) fn installed(&mut self, shared: &mut DriverContext, bytes: Result<u64, Unstored>) {
+    pub(super) fn installed(&mut self, context: &mut DriverContext, bytes: Result<u64, SnapshotWriteError>) {
         self.busy_since = None;
         let reply = bytes.ok().and_then(|_| self.core.installed());
         self.core.install_failed();
         self.snapshots.bytes = bytes.unwrap_or(self.snapshots.bytes);
-        shared.counters.snapshots_installed += u64::from(reply.is_some());
+        context.counters.snapshots_installed += u64::from(reply.is_some());
         debug_assert!(reply.is_none() || next_index(self.core.applied()) == self.core.log().first_index());
         match (self.snapshots.sender.take(), reply) {
-            (Some(asker), Some(reply)) => {
-                self.answer_after(shared, reply.after, asker, ReplicaResponse::Installed(reply.message));
+            (Some(requester), Some(reply)) => {
+                self.respond_after(
+                    context,
+                    reply.after,
+                    requester,
+                    ReplicaResponse::Installed(reply.message),
+                );
             }
-            (Some(asker), None) if bytes == Err(Unstored::NoSpace) => {
-                shared.answer(asker, ReplicaResponse::NO_SPACE)
+            (Some(requester), None) if bytes == Err(SnapshotWriteError::NoSpace) => {
+                context.respond(requester, ReplicaResponse::NO_SPACE)
             }
-            (Some(asker), None) => shared.answer(asker, ReplicaResponse::Refused),
+            (Some(requester), None) => context.respond(requester, ReplicaResponse::Refused),
             (None, _) => {}
         }
     }
 }
 
 /// Stores the snapshot of a replica, and returns its size. Blocks.
-fn save(snapshots: &GroupSnapshots, (group, key): (GroupId, Key), bytes: &[u8]) -> Result<u64, Unstored> {
+fn save(
+    snapshots: &GroupSnapshots,
+    (group, key): (GroupId, Key),
+    bytes: &[u8],
+) -> Result<u64, SnapshotWriteError> {
     snapshots.save(key, bytes).map(|()| bytes.len() as u64).map_err(|error| {
         tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
-        if matches!(error, LogError::NoSpace { .. }) { Unstored::NoSpace } else { Unstored::Other }
+        if matches!(error, LogError::NoSpace { .. }) {
+            SnapshotWriteError::NoSpace
+        } else {
+            SnapshotWriteError::Other
+        }
     })
 }

@@ -1,4 +1,4 @@
-//! What a replica does when disks are full.
+//! Admission of commands on leaders and followers while disks are full.
 //!
 //! The ways out of a full disk are entries: commands that free space, changes of the members, and the removal of the group. They cannot be
 //! committed behind a command that the followers refuse. So a leader accepts other commands only while a quorum has space for them, and a
@@ -15,26 +15,26 @@ use crate::fleet::entry::{LogId, ReplicaId};
 use crate::fleet::wire::CallOutcome;
 use crate::state::quorums::lacks_space;
 
-/// Election timeouts between two handovers of a leader whose disk is full.
-const ESCAPE_TIMEOUTS: u32 = 4;
+/// Election timeouts between two leadership transfers of a leader whose disk is full.
+const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
 
 impl GroupReplica {
     /// Why a leader has no space for a command that frees none.
-    pub(super) fn space_refusal(&mut self, shared: &DriverContext) -> Option<CallOutcome> {
-        if self.quorum_lacks_space(shared) {
+    pub(super) fn space_refusal(&mut self, context: &DriverContext) -> Option<CallOutcome> {
+        if self.quorum_lacks_space(context) {
             Some(CallOutcome::NoSpace)
         } else {
-            (!self.has_space(shared)).then(|| self.escape(shared))
+            (!self.has_space(context)).then(|| self.transfer_for_space(context))
         }
     }
 
     /// A node whose lack of space harms this group.
-    pub(super) fn node_without_space(&self, shared: &DriverContext) -> Option<NodeId> {
-        let has_refused = self.peers.iter().find(|peer| peer.lacks_space).map(|peer| peer.seat.node);
+    pub(super) fn node_without_space(&self, context: &DriverContext) -> Option<NodeId> {
+        let has_refused = self.peers.iter().find(|peer| peer.lacks_space).map(|peer| peer.replica_id.node);
         let is_full =
-            || self.peers.iter().map(|peer| peer.seat.node).find(|node| shared.links.is_full(*node));
-        let is_own = self.snapshots.lacks_space.then_some(shared.setup.node);
-        is_own.or(has_refused).or_else(|| is_full().filter(|_| self.quorum_lacks_space(shared)))
+            || self.peers.iter().map(|peer| peer.replica_id.node).find(|node| context.links.is_full(*node));
+        let is_own = self.snapshots.lacks_space.then_some(context.setup.node);
+        is_own.or(has_refused).or_else(|| is_full().filter(|_| self.quorum_lacks_space(context)))
     }
 
     /// Whether a follower stores commands that free no space. They take `bytes` bytes, and have these indexes.
@@ -43,12 +43,12 @@ impl GroupReplica {
     /// quorum, and the commands block the log. Only then they get the reserve of the disk, which all groups share.
     pub(super) fn has_space_for(
         &mut self,
-        shared: &DriverContext,
+        context: &DriverContext,
         bytes: u64,
         indexes: Range<u64>,
         commit: Option<&LogId>,
     ) -> bool {
-        if self.has_space(shared) {
+        if self.has_space(context) {
             self.refused_at = None;
             return true;
         }
@@ -58,46 +58,47 @@ impl GroupReplica {
         }
         let committed = next_index(commit);
         let is_blocking = self.refused_at.replace(committed) == Some(committed) && indexes.end > committed;
-        is_blocking && shared.setup.log.has_reserve_for(bytes)
+        is_blocking && context.setup.log.has_reserve_for(bytes)
     }
 
     /// Whether a leader has entries that it cannot commit without a follower that has refused entries for lack of space.
-    pub(super) fn is_blocked_by_space(&self, shared: &DriverContext) -> bool {
+    pub(super) fn is_blocked_by_space(&self, context: &DriverContext) -> bool {
         self.peers.iter().any(|peer| peer.lacks_space)
             && self.core.committed() < self.core.log().last()
-            && self.quorum_lacks_space(shared)
+            && self.quorum_lacks_space(context)
     }
 
     /// The log of a group whose snapshot does not fit is never purged. If it grew, it would fill the disk for all groups.
-    fn has_space(&self, shared: &DriverContext) -> bool {
-        !self.snapshots.lacks_space && shared.setup.log.has_space()
+    fn has_space(&self, context: &DriverContext) -> bool {
+        !self.snapshots.lacks_space && context.setup.log.has_space()
     }
 
-    fn quorum_lacks_space(&self, shared: &DriverContext) -> bool {
-        let is_full = |seat: &ReplicaId| {
-            shared.links.is_full(seat.node)
-                || self.peers.iter().any(|peer| peer.seat == *seat && peer.lacks_space)
+    fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
+        let is_full = |replica_id: &ReplicaId| {
+            context.links.is_full(replica_id.node)
+                || self.peers.iter().any(|peer| peer.replica_id == *replica_id && peer.lacks_space)
         };
-        let Some(leader) = self.core.leading().filter(|_| self.peers.iter().any(|peer| is_full(&peer.seat)))
+        let Some(leader) =
+            self.core.leading().filter(|_| self.peers.iter().any(|peer| is_full(&peer.replica_id)))
         else {
             return false;
         };
-        lacks_space(&self.core.effective_membership().membership, |seat| {
-            if seat == self.core.id() {
-                return Some(self.has_space(shared));
+        lacks_space(&self.core.effective_membership().membership, |replica_id| {
+            if replica_id == self.core.id() {
+                return Some(self.has_space(context));
             }
-            let (_, progress) = leader.peers().find(|(peer, _)| *peer == seat)?;
-            self.is_recent(shared.now, progress.acked_time()).then(|| !is_full(seat))
+            let (_, progress) = leader.peers().find(|(peer, _)| *peer == replica_id)?;
+            self.is_recent(context.now, progress.acked_time()).then(|| !is_full(replica_id))
         })
     }
 
-    /// Lets another voter lead, whose disk may have space. If that one hands back, none has.
-    fn escape(&mut self, shared: &DriverContext) -> CallOutcome {
-        if shared.now < self.escape_at || !self.hand_over(shared) {
+    /// Transfers the leadership to a voter whose disk may have space. If the leadership returns soon, commands are refused instead.
+    fn transfer_for_space(&mut self, context: &DriverContext) -> CallOutcome {
+        if context.now < self.space_transfer_at || !self.transfer_leadership(context) {
             return CallOutcome::NoSpace;
         }
-        self.escape_at =
-            shared.now + self.core.options().election_timeout_max.saturating_mul(ESCAPE_TIMEOUTS);
+        self.space_transfer_at =
+            context.now + self.core.options().election_timeout_max.saturating_mul(SPACE_TRANSFER_TIMEOUTS);
         CallOutcome::NotLeader(None)
     }
 }

@@ -1,4 +1,4 @@
-//! How a replica is. Computed when somebody asks.
+//! The status and the health problem of one replica. Both are computed on request, so an idle replica does no work for them.
 
 use quorate_core::Time;
 use quorate_core::log::next_index;
@@ -13,37 +13,37 @@ impl GroupReplica {
     /// Adds this replica to the counts, and returns what is wrong with it.
     pub(crate) fn count(
         &self,
-        shared: &mut DriverContext,
+        context: &mut DriverContext,
         status: &mut FleetStatus,
     ) -> Option<HealthProblem> {
         if self.leads() {
-            let has_quorum = self.core.lease_is_valid(shared.now);
+            let has_quorum = self.core.lease_is_valid(context.now);
             status.leading += 1;
             status.leading_without_quorum += usize::from(!has_quorum);
-            status.under_replicated += usize::from(has_quorum && self.lacks_copy(shared.now));
+            status.under_replicated += usize::from(has_quorum && self.lacks_copy(context.now));
         }
-        status.without_leader += usize::from(self.leader(shared.now).is_none());
+        status.without_leader += usize::from(self.leader(context.now).is_none());
         status.moving += usize::from(self.is_moving());
-        status.resting += usize::from(self.is_resting(shared));
-        self.illness(shared)
+        status.resting += usize::from(self.is_quiesced(context));
+        self.problem(context)
     }
 
-    pub(crate) fn status(&self, shared: &DriverContext) -> GroupStatus {
+    pub(crate) fn status(&self, context: &DriverContext) -> GroupStatus {
         let members = &self.core.effective_membership().membership;
         GroupStatus {
             id: self.group,
             generation: self.generation,
-            leader: self.leader(shared.now),
+            leader: self.leader(context.now),
             term: self.core.vote().leader_id.term,
-            voters: members.voters().iter().map(|seat| seat.node).collect(),
-            learners: members.learners().iter().map(|seat| seat.node).collect(),
+            voters: members.voters().iter().map(|replica_id| replica_id.node).collect(),
+            learners: members.learners().iter().map(|replica_id| replica_id.node).collect(),
             is_moving: self.is_moving(),
             last_index: self.core.log().last().map(|id| id.index),
             committed: self.core.committed().map(|id| id.index),
             applied: self.core.applied().map(|id| id.index),
-            log_bytes: shared.setup.log.bytes_of(self.key()),
+            log_bytes: context.setup.log.bytes_of(self.key()),
             snapshot_bytes: self.snapshots.bytes,
-            illness: self.illness(shared),
+            illness: self.problem(context),
         }
     }
 
@@ -57,17 +57,17 @@ impl GroupReplica {
 
     fn leader(&self, now: Time) -> Option<NodeId> {
         let is_there = self.core.lease_is_valid(now) || self.is_recent(now, self.core.leader_heard());
-        self.core.leader().filter(|_| is_there).map(|seat| seat.node)
+        self.core.leader().filter(|_| is_there).map(|replica_id| replica_id.node)
     }
 
-    fn illness(&self, shared: &DriverContext) -> Option<HealthProblem> {
-        let now = shared.now;
+    fn problem(&self, context: &DriverContext) -> Option<HealthProblem> {
+        let now = context.now;
         let entries = next_index(self.core.committed()).saturating_sub(next_index(self.core.applied()));
         if self.leader(now).is_none() {
             Some(HealthProblem::NoLeader)
-        } else if self.snapshots.bytes > shared.setup.limits.group_bytes {
+        } else if self.snapshots.bytes > context.setup.limits.group_bytes {
             Some(HealthProblem::OverQuota)
-        } else if let Some(node) = self.node_without_space(shared) {
+        } else if let Some(node) = self.node_without_space(context) {
             Some(HealthProblem::NoSpace { node })
         } else if entries >= WAITING_MAX / 2
             || self.busy_since.is_some() && !self.is_recent(now, self.busy_since)
@@ -85,6 +85,8 @@ impl GroupReplica {
     /// On a leader: a member that does not respond.
     fn member_away(&self, now: Time) -> Option<NodeId> {
         let mut peers = self.core.leading()?.peers();
-        peers.find(|(_, progress)| !self.is_recent(now, progress.acked_time())).map(|(seat, _)| seat.node)
+        peers
+            .find(|(_, progress)| !self.is_recent(now, progress.acked_time()))
+            .map(|(replica_id, _)| replica_id.node)
     }
 }
