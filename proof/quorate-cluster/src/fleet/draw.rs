@@ -64,8 +64,7 @@ impl Draw {
                 self.add(Verb::Serve, &[]);
             }
             1 => {
-                let end = self.random.pick([Verb::Halt, Verb::PowerFail]);
-                self.add(end, &[leader]);
+                self.add_one_of([Verb::Halt, Verb::PowerFail], &[leader]);
                 self.add(Verb::Serve, &[3000]);
             }
             // A halted follower keeps its link to the leader, and votes for another one when it continues.
@@ -117,8 +116,7 @@ impl Draw {
         if self.chance(2) {
             self.changes();
         }
-        let end = self.random.pick([Verb::Heal, Verb::Heal, Verb::Heal, Verb::Check]);
-        self.add(end, &[]);
+        self.add_one_of([Verb::Heal, Verb::Heal, Verb::Heal, Verb::Check], &[]);
         self.pass();
     }
 
@@ -147,9 +145,7 @@ impl Draw {
                 self.add(Verb::Start, &[victim]);
             }
             6..12 => {
-                let verb =
-                    self.random.pick([Verb::Kill, Verb::Stop, Verb::Halt, Verb::PowerFail, Verb::Fill]);
-                self.add(verb, &[victim]);
+                self.add_one_of([Verb::Kill, Verb::Stop, Verb::Halt, Verb::PowerFail, Verb::Fill], &[victim]);
             }
             _ => {
                 let [fault, _] = faults::draw(&mut SeededRng(self.random.below(u64::MAX)), victim, other);
@@ -180,8 +176,7 @@ impl Draw {
     }
 
     fn replace(&mut self, group: u64) {
-        let removal = self.random.pick([Verb::RemoveGroup, Verb::RemoveGroup, Verb::Abandon]);
-        self.add(removal, &[group]);
+        self.add_one_of([Verb::RemoveGroup, Verb::RemoveGroup, Verb::Abandon], &[group]);
         self.add(Verb::Wait, &[]);
         if self.chance(2) {
             self.place(Verb::Create, group);
@@ -308,6 +303,10 @@ impl Draw {
         self.random.below(one_in) == 0
     }
 
+    fn add_one_of<const N: usize>(&mut self, verbs: [Verb; N], numbers: &[u64]) {
+        self.acts.push(Act::new(self.random.pick(verbs), numbers));
+    }
+
     fn add(&mut self, verb: Verb, numbers: &[u64]) {
         self.acts.push(Act::new(verb, numbers));
     }
@@ -317,9 +316,8 @@ impl Draw {
 impl Draw {
     fn operation(&mut self) {
         let (node, group, flag) = (self.node(), self.group(), self.random.below(2));
-        let load = self.random.pick([Verb::Clients, Verb::Clients, Verb::Rest]);
         self.add(Verb::Check, &[]);
-        self.add(load, &[]);
+        self.add_one_of([Verb::Clients, Verb::Clients, Verb::Rest], &[]);
         match self.random.below(if self.has_machine_ids { 24 } else { 19 }) {
             0 | 1 => self.decommission(node, group),
             2 | 3 if self.last_node < 9 => {

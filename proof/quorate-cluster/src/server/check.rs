@@ -107,19 +107,12 @@ impl World {
     fn late_repair(&mut self) -> Result<Late, Trouble> {
         let healing = self.model.must_heal(&self.fit_uids(Room::Plenty));
         for number in self.awake() {
-            if self.disk(number).has_only_state
-                && self.report(number)?.is_some_and(|report| report.is_repairing())
-            {
-                return Ok(Some((
-                    Promise::Heals,
-                    number,
-                    "has given up a state that no other voter has".to_owned(),
-                )));
+            let late = |what: &str| Ok(Some((Promise::Heals, number, what.to_owned())));
+            if self.disk(number).has_only_state && self.report(number)?.is_some_and(|it| it.is_repairing()) {
+                return late("has given up a state that no other voter has");
             }
-            if self.is_among(number, &healing)
-                && self.report(number)?.is_none_or(|report| report.is_repairing())
-            {
-                return Ok(Some((Promise::Heals, number, "does not repair itself".to_owned())));
+            if self.is_among(number, &healing) && self.report(number)?.is_none_or(|it| it.is_repairing()) {
+                return late("does not repair itself");
             }
         }
         Ok(None)
@@ -178,7 +171,8 @@ impl World {
     fn late_truth(&mut self) -> Result<Late, Trouble> {
         for number in self.awake() {
             let must_answer = self.must_answer(number).is_some();
-            let is_ready = self.answers(number, "/readyz");
+            let is_ready =
+                self.ask(number, "GET", "/readyz", "", ANSWER_MAX).is_ok_and(|it| it.status == 200);
             let report = self.report(number)?;
             if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
                 self.note_caught_up(report);
@@ -197,10 +191,6 @@ impl World {
             }
         }
         Ok(None)
-    }
-
-    fn answers(&mut self, number: u8, path: &str) -> bool {
-        self.ask(number, "GET", path, "", ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
     }
 
     fn has_metrics(&mut self, number: u8) -> Result<bool, Trouble> {
@@ -301,11 +291,8 @@ impl World {
                 continue;
             };
             if !self.read_rotten(number, &key)? {
-                return Ok(Some((
-                    Promise::Heals,
-                    number,
-                    format!("does not fetch its damaged value of {key}"),
-                )));
+                let what = format!("does not fetch its damaged value of {key}");
+                return Ok(Some((Promise::Heals, number, what)));
             }
         }
         Ok(None)

@@ -82,21 +82,11 @@ impl World {
 
     /// Reads the keys that begin with `k`, from `start` on. `option` may allow a stale read.
     pub(crate) fn read_page(&mut self, number: u8, start: &str, option: &str) -> Result<Response, Silence> {
-        match self.terms.workload != Workload::Server {
-            true => self.send(
-                number,
-                ("POST", &self.route(&format!("query?{option}")), r#""k""#),
-                JSON,
-                ANSWER_MAX,
-            ),
-            false => self.ask(
-                number,
-                "GET",
-                &format!("/v1/range?prefix=k&limit=1000&start={start}&{option}"),
-                "",
-                ANSWER_MAX,
-            ),
-        }
+        let (method, path, body, headers) = match self.terms.workload != Workload::Server {
+            true => ("POST", self.route(&format!("query?{option}")), r#""k""#, JSON),
+            false => ("GET", format!("/v1/range?prefix=k&limit=1000&start={start}&{option}"), "", ""),
+        };
+        self.send(number, (method, &path, body), headers, ANSWER_MAX)
     }
 
     /// The path of a route of the [notebook](super::notebook).

@@ -239,6 +239,6 @@ impl World {
     /// A new place in the folder of a machine.
     fn aside(&mut self, number: u8, name: &str) -> PathBuf {
         let name = format!("{name}-{}", self.next());
-        self.machine(number).aside(&name)
+        self.machine(number).volume().join(name)
     }
 }

@@ -199,15 +199,8 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     let (is_busy, is_calm) = (is_rich && rng.chance(1, 2), is_rich && rng.chance(2, 3));
     let weights = if is_calm { CALM } else { STORMY }.to_vec();
     let common = weights.len();
-    let mut draft = Draft {
-        rng,
-        acts: Vec::new(),
-        machines: Default::default(),
-        weights,
-        is_rich,
-        is_busy,
-        megabytes: 0,
-    };
+    let (acts, machines, megabytes) = Default::default();
+    let mut draft = Draft { rng, acts, machines, weights, is_rich, is_busy, megabytes };
     for _ in 0..=draft.rng.below(KINDS_MAX) {
         let kinds = if is_rich && draft.rng.chance(3, 5) { FAULTS } else { SOMETIMES };
         draft.weights.extend(draft.rng.pick(kinds).copied().unwrap_or_default());
@@ -494,66 +487,40 @@ fn one_of(machines: &[Sketch], rng: &mut SeededRng, fits: impl Fn(&Sketch) -> bo
 
 /// Machines for an act, or `None` if it would do nothing.
 fn choose(verb: Verb, machines: &[Sketch], rng: &mut SeededRng) -> Option<[u8; 2]> {
+    use Verb::*;
     let one = |rng: &mut SeededRng, fits: fn(&Sketch) -> bool| one_of(machines, rng, fits);
     let is_down = |machine: &Sketch| machine.has_node && !machine.runs;
-    let hits_leader = matches!(
-        verb,
-        Verb::Remove
-            | Verb::StopTwo
-            | Verb::Bridge
-            | Verb::Expire
-            | Verb::Without
-            | Verb::Load
-            | Verb::Fill
-            | Verb::Halt
-    );
+    let hits_leader = matches!(verb, Remove | StopTwo | Bridge | Expire | Without | Load | Fill | Halt);
     let leader = one(rng, |machine| machine.is_preferred && machine.runs)
         .or_else(|| one(rng, |machine| machine.leads));
     let leader = leader.filter(|_| hits_leader && rng.chance(2, 3));
     let first = match verb {
         _ if leader.is_some() => leader?,
-        Verb::Rule => return Some([rng.pick(&[1, 2, 3, 3, 4, 4]).copied()?, 0]),
-        Verb::Rot => one(rng, |machine| machine.is_on_disk && machine.leads)
+        Rule => return Some([rng.pick(&[1, 2, 3, 3, 4, 4]).copied()?, 0]),
+        Rot => one(rng, |machine| machine.is_on_disk && machine.leads)
             .or_else(|| one(rng, |machine| machine.is_on_disk && machine.runs))?,
-        Verb::EmptyState | Verb::LoseState | Verb::StateApart => {
-            one(rng, |machine| machine.is_on_disk && machine.has_node)?
-        }
-        Verb::Fix | Verb::Free | Verb::Renew => one(rng, |machine| machine.has_fault)?,
-        Verb::Replace if rng.chance(1, 2) => one(rng, |machine| machine.is_log_only && machine.has_node)?,
+        EmptyState | LoseState | StateApart => one(rng, |machine| machine.is_on_disk && machine.has_node)?,
+        Fix | Free | Renew => one(rng, |machine| machine.has_fault)?,
+        Replace if rng.chance(1, 2) => one(rng, |machine| machine.is_log_only && machine.has_node)?,
         // Time costs nothing while no node runs.
-        Verb::Sleep if machines.iter().all(|machine| !machine.runs) => rng.pick(&[3, 30, 250]).copied()?,
-        Verb::Sleep => rng.pick(&[1, 1, 2, 8]).copied()?,
-        Verb::ClockAhead | Verb::ClockBack | Verb::ClockRight => one(rng, |machine| machine.has_node)?,
-        Verb::Write
-        | Verb::Read
-        | Verb::WriteIf
-        | Verb::Watch
-        | Verb::Load
-        | Verb::Backup
-        | Verb::Transact
-        | Verb::DeletePrefix
-        | Verb::Lock
-        | Verb::Prolong
-        | Verb::Unlock => one(rng, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?,
-        Verb::StartAll => return one(rng, is_down).map(|_| [0, 0]),
-        Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => {
+        Sleep if machines.iter().all(|machine| !machine.runs) => rng.pick(&[3, 30, 250]).copied()?,
+        Sleep => rng.pick(&[1, 1, 2, 8]).copied()?,
+        ClockAhead | ClockBack | ClockRight => one(rng, |machine| machine.has_node)?,
+        Write | Read | WriteIf | Watch | Load | Backup | Transact | DeletePrefix | Lock | Prolong
+        | Unlock => one(rng, |machine| machine.runs && !machine.is_halted && !machine.is_log_only)?,
+        StartAll => return one(rng, is_down).map(|_| [0, 0]),
+        StopAll | KillAll | PowerFailAll => {
             return one(rng, |machine| machine.runs).map(|_| [0, 0]);
         }
-        Verb::Check | Verb::AtOnce | Verb::Mend | Verb::AwaitExpiry => return Some([0, 0]),
-        Verb::Interrupt => return Some([u8::try_from(1 + rng.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
-        Verb::Start | Verb::LoseLog | Verb::EmptyLog | Verb::LoseSnapshots | Verb::LoseDisk | Verb::Copy => {
-            one(rng, is_down)?
-        }
-        Verb::Only => one(rng, |machine| machine.has_node)?,
-        Verb::Return => one(rng, |machine| machine.has_lost)?,
-        Verb::Older => one(rng, |machine| machine.has_copy && !machine.runs)?,
-        Verb::Resume => one(rng, |machine| machine.is_halted)?,
-        Verb::Restore | Verb::Clone | Verb::Recover | Verb::RecoverCut | Verb::Replace => {
-            one(rng, |machine| machine.has_node)?
-        }
-        Verb::Join | Verb::JoinCut | Verb::Add | Verb::Learn | Verb::ReplaceUnknown => {
-            one(rng, |machine| !machine.runs)?
-        }
+        Check | AtOnce | Mend | AwaitExpiry => return Some([0, 0]),
+        Interrupt => return Some([u8::try_from(1 + rng.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
+        Start | LoseLog | EmptyLog | LoseSnapshots | LoseDisk | Copy => one(rng, is_down)?,
+        Only => one(rng, |machine| machine.has_node)?,
+        Return => one(rng, |machine| machine.has_lost)?,
+        Older => one(rng, |machine| machine.has_copy && !machine.runs)?,
+        Resume => one(rng, |machine| machine.is_halted)?,
+        Restore | Clone | Recover | RecoverCut | Replace => one(rng, |machine| machine.has_node)?,
+        Join | JoinCut | Add | Learn | ReplaceUnknown => one(rng, |machine| !machine.runs)?,
         _ => one(rng, is_awake)?,
     };
     Some([first, choose_second(verb, first, machines, rng)?])
@@ -579,45 +546,39 @@ fn choose_second(verb: Verb, first: u8, machines: &[Sketch], rng: &mut SeededRng
 
 /// What an act probably does.
 fn change(verb: Verb, [first, second]: [u8; 2], machines: &mut [Sketch]) {
+    use Verb::*;
     for (number, machine) in (1..).zip(machines) {
         let is_first = number == first;
         match verb {
-            Verb::Form => {
+            Form => {
                 (machine.has_node, machine.runs, machine.leads) =
                     (number <= first, number <= first, number == 1)
             }
-            Verb::StartAll => machine.runs = machine.has_node,
-            Verb::StopAll | Verb::KillAll | Verb::PowerFailAll => machine.runs = false,
+            StartAll => machine.runs = machine.has_node,
+            StopAll | KillAll | PowerFailAll => machine.runs = false,
             // All survivors are stopped first.
-            Verb::Recover | Verb::RecoverCut => (machine.runs, machine.leads) = (is_first, is_first),
-            Verb::Only => machine.runs = machine.has_node && (is_first || number == second),
-            Verb::Without => machine.runs = machine.has_node && !is_first,
-            Verb::StopTwo if is_first || number == second => machine.runs = false,
-            Verb::Transfer => machine.leads = is_first,
-            Verb::Prefer => machine.is_preferred = is_first,
-            Verb::Clone | Verb::Replace if number == second => begin(machine),
+            Recover | RecoverCut => (machine.runs, machine.leads) = (is_first, is_first),
+            Only => machine.runs = machine.has_node && (is_first || number == second),
+            Without => machine.runs = machine.has_node && !is_first,
+            StopTwo if is_first || number == second => machine.runs = false,
+            Transfer => machine.leads = is_first,
+            Prefer => machine.is_preferred = is_first,
+            Clone | Replace if number == second => begin(machine),
             _ if !is_first => {}
-            Verb::Start => machine.runs = true,
-            Verb::Stop | Verb::Kill | Verb::PowerFail => (machine.runs, machine.is_halted) = (false, false),
-            Verb::Halt => machine.is_halted = true,
-            Verb::Resume => machine.is_halted = false,
-            Verb::LoseLog
-            | Verb::EmptyLog
-            | Verb::LoseSnapshots
-            | Verb::LoseDisk
-            | Verb::EmptyState
-            | Verb::LoseState => {
+            Start => machine.runs = true,
+            Stop | Kill | PowerFail => (machine.runs, machine.is_halted) = (false, false),
+            Halt => machine.is_halted = true,
+            Resume => machine.is_halted = false,
+            LoseLog | EmptyLog | LoseSnapshots | LoseDisk | EmptyState | LoseState => {
                 (machine.runs, machine.has_lost) = (false, true);
             }
-            Verb::Return => (machine.runs, machine.has_lost) = (false, false),
-            Verb::Copy => machine.has_copy = true,
-            Verb::Restore | Verb::Join | Verb::JoinCut | Verb::Add | Verb::Learn | Verb::ReplaceUnknown => {
-                begin(machine)
-            }
-            Verb::OnDisk => machine.is_on_disk = true,
-            Verb::LogOnly => machine.is_log_only = true,
-            Verb::Hang | Verb::Fill | Verb::Cramp | Verb::Expire => machine.has_fault = true,
-            Verb::Remove => machine.leads = false,
+            Return => (machine.runs, machine.has_lost) = (false, false),
+            Copy => machine.has_copy = true,
+            Restore | Join | JoinCut | Add | Learn | ReplaceUnknown => begin(machine),
+            OnDisk => machine.is_on_disk = true,
+            LogOnly => machine.is_log_only = true,
+            Hang | Fill | Cramp | Expire => machine.has_fault = true,
+            Remove => machine.leads = false,
             _ => {}
         }
         machine.leads &= machine.runs;

@@ -93,11 +93,6 @@ impl Machine {
         self.volume().join("data")
     }
 
-    /// Another place on its disk, for what is not in use.
-    pub(crate) fn aside(&self, name: &str) -> PathBuf {
-        self.volume().join(name)
-    }
-
     pub(crate) fn has_data(&self) -> bool {
         self.backend.exists(&self.data())
     }

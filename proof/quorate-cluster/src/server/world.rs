@@ -10,8 +10,7 @@ use quorate_check::runner::is_interrupted;
 
 use crate::acts::Workload;
 use crate::faults::Faults;
-use crate::promise::Promise;
-use crate::promise::{Trouble, broken};
+use crate::promise::{Promise, Trouble, broken};
 use crate::server::MACHINES;
 use crate::server::backend::{Backend, Outcome, Process};
 use crate::server::clients::Watch;
@@ -193,18 +192,14 @@ impl World {
 
     /// The machine with this number, which is in range: the acts are parsed.
     pub(crate) fn machine(&mut self, number: u8) -> &mut Machine {
-        let last = self.machines.len().saturating_sub(1);
-        let place = usize::from(number).saturating_sub(1).min(last);
         #[expect(clippy::indexing_slicing, reason = "the place is limited, and there are machines")]
-        &mut self.machines[place]
+        &mut self.machines[usize::from(number.clamp(1, MACHINES) - 1)]
     }
 
     /// The directory of this machine.
     pub(crate) fn disk(&mut self, number: u8) -> &mut Disk {
-        let last = self.disks.len().saturating_sub(1);
-        let place = usize::from(number).saturating_sub(1).min(last);
         #[expect(clippy::indexing_slicing, reason = "the place is limited, and there are machines")]
-        &mut self.disks[place]
+        &mut self.disks[usize::from(number.clamp(1, MACHINES) - 1)]
     }
 
     /// A number that was not used before, for keys and files.

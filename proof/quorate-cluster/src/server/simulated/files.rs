@@ -68,7 +68,7 @@ impl Files for Sites {
             return self.copy(from, to).and_then(|()| self.remove(from));
         }
         self.unmount_below(from)?;
-        self.at(from, || fs::rename(from, to).and_then(|()| sync_above(to)))
+        self.at(from, || fs::rename(from, to).and_then(|()| fs::sync_parent(to)))
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -100,7 +100,7 @@ fn store(top: &Path, tree: Tree) -> io::Result<()> {
     for (path, content) in tree {
         let path: PathBuf = top.iter().chain(&path).collect();
         content.map_or_else(|| fs::create_dir_all(&path), |content| fs::write(&path, content))?;
-        fs::sync(&path).and_then(|()| sync_above(&path))?;
+        fs::sync(&path).and_then(|()| fs::sync_parent(&path))?;
     }
     Ok(())
 }
@@ -111,9 +111,5 @@ fn remove(path: &Path) -> io::Result<()> {
         Ok(_) => fs::remove_file(path)?,
         Err(_) => return Ok(()),
     }
-    sync_above(path)
-}
-
-fn sync_above(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::sync)
+    fs::sync_parent(path)
 }
