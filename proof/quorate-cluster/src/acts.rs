@@ -106,6 +106,7 @@ verbs! {
     Free "free" 1 NO,
     Expire "expire" 1 NO,
     Renew "renew" 1 NO,
+    TokenRevoke "token-revoke" 1 NO,
     Sleep "sleep" 1 NO,
     Busy "busy" 0 NO,
     DelayResponses "delay-responses" 2 NO,

@@ -88,6 +88,7 @@ const SETUP: &[(Verb, u64, &[Weights])] = &[
 /// What often follows an act, because a fault shows only when something needs the part that it hit. Each has a chance in ten.
 ///
 /// A second word chooses the machine: the `same` as in the first act, that of the `last` act, the `leader`, or a `follower` that runs.
+/// A number stands for itself, and `|` separates alternatives.
 const SEQUELS: &[(Verb, u64, &str)] = &[
     (Verb::Rot, 5, "join, check"),
     (Verb::Rot, 4, "stop same, start same, touch same"),
@@ -126,6 +127,25 @@ const LAST_COPIES: &[&str] = &[
     "stop follower, lose-log last, without leader",
     "stop follower, lose-log last, start last, check, without leader",
     "stop follower, older last, without leader",
+];
+
+/// Situations that need a certain setup, size and order of acts, which independent choices rarely combine. Each has the required part of
+/// the setup, the cluster sizes, and the first acts in the form of [`SEQUELS`]. `same` is machine 2.
+const SCENARIOS: &[(&[Verb], &[u8], &str)] = &[
+    // The voters that are left can commit, but may be too few for an election.
+    (&[], &[5], "rule 3, check, kill follower, stop follower, check, transfer follower|remove leader, check"),
+    // Members change under a rule that names zones.
+    (&[Verb::Zones], &[3, 4, 5], "rule 4, join|join|add, check"),
+    // The leader leaves under load.
+    (&[], &[3, 4, 5], "busy, remove leader|remove leader|stop-two leader"),
+    // A state has a disk of its own, or no other voter has a state.
+    (&[Verb::OnDisk], &[3, 4], "state-apart, fill last|fill last|power-fail last, check"),
+    (&[Verb::OnDisk, Verb::LogOnly], &[2], "lose-state leader|empty-state leader, start last, check"),
+    // A log-only voter has one of the last two copies. Without acts, [`LAST_COPIES`] provides them.
+    (&[Verb::LogOnly, Verb::SnapshotOften], &[3], ""),
+    (&[Verb::LogOnly, Verb::SnapshotOften], &[3], ""),
+    // A follower misses the revocation of a token.
+    (&[], &[3, 4], "token, token, write same, deafen same|hang same, token-revoke leader, write same, heal"),
 ];
 
 /// Acts of clients with transactions and leases. Half of the sequences with a setup have some of them between their other acts.
@@ -195,7 +215,10 @@ struct Draft {
 /// The sequence of a seed.
 pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     let mut rng = SeededRng(seed);
-    let is_rich = rng.chance(3, 4);
+    // With a generator of its own, a change of the scenarios leaves the sequences of all other seeds as they are.
+    let mut own = SeededRng::of(seed, 0, 1);
+    let scenario = own.pick(SCENARIOS).filter(|_| workload != Workload::ServiceFleet && own.chance(1, 8));
+    let is_rich = rng.chance(3, 4) || scenario.is_some();
     let (is_busy, is_calm) = (is_rich && rng.chance(1, 2), is_rich && rng.chance(2, 3));
     let weights = if is_calm { CALM } else { STORMY }.to_vec();
     let common = weights.len();
@@ -213,9 +236,12 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     let needs_more =
         draft.weights.iter().any(|(verb, _)| matches!(verb, Verb::Rule | Verb::Bridge | Verb::StopTwo));
     let sizes: &[u8] = if needs_more { &[3, 4, 5, 5] } else { &[3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 1, 1, 2, 2] };
+    let (required, sizes, first) = scenario.copied().unwrap_or((&[], sizes, ""));
     let nodes = draft.rng.pick(sizes).copied().unwrap_or(3);
-    draft.form(nodes);
-    if is_rich && nodes == 3 && draft.rng.chance(1, 4) {
+    draft.form(nodes, required);
+    if !first.is_empty() {
+        draft.push_all(first, 2);
+    } else if scenario.is_some() || is_rich && nodes == 3 && draft.rng.chance(1, 4) {
         draft.endanger_copies();
     } else if is_rich {
         // Most is promised while the cluster is whole, so a rare act comes first.
@@ -236,10 +262,10 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
 
 impl Draft {
     /// Draws the setup, and forms the cluster.
-    fn form(&mut self, nodes: u8) {
+    fn form(&mut self, nodes: u8, required: &[Verb]) {
         let mut later = Vec::new();
         for (verb, chance, kinds) in SETUP {
-            if !self.is_rich || !self.rng.chance(*chance, 12) {
+            if !self.is_rich || !self.rng.chance(*chance, 12) && !required.contains(verb) {
                 continue;
             }
             if self.rng.chance(2, 3) {
@@ -305,13 +331,16 @@ impl Draft {
     fn push_all(&mut self, acts: &str, same: u8) -> Option<()> {
         let mut last = same;
         for act in acts.split_terminator(", ") {
+            let act = if act.contains('|') { *self.rng.pick(&Vec::from_iter(act.split('|')))? } else { act };
             let (name, whom) = act.split_once(' ').unwrap_or((act, ""));
             let (verb, machines, rng) = (name.parse::<Act>().ok()?.verb, &self.machines, &mut self.rng);
             let first = match whom {
                 "" => choose(verb, machines, rng)?[0],
                 "same" => same,
                 "last" => last,
-                _ => one_of(machines, rng, |machine| machine.runs && machine.leads == (whom == "leader"))?,
+                "leader" => one_of(machines, rng, |machine| machine.runs && machine.leads)?,
+                "follower" => one_of(machines, rng, |machine| machine.runs && !machine.leads)?,
+                number => number.parse().ok()?,
             };
             let second = choose_second(verb, first, machines, rng)?;
             self.push(Act::on(verb, &[first, second]));
@@ -417,7 +446,8 @@ impl Draft {
         if verb == Verb::Replace && is_log_only && self.rng.chance(3, 4) {
             self.push(Act::on(Verb::LogOnly, &[other]));
         }
-        if self.is_busy && (HANDOVERS.contains(&verb) || SUDDEN.contains(&verb)) && self.rng.chance(2, 3) {
+        let may_be_busy = self.is_busy && self.acts.last().is_none_or(|last| last.verb != Verb::Busy);
+        if may_be_busy && (HANDOVERS.contains(&verb) || SUDDEN.contains(&verb)) && self.rng.chance(2, 3) {
             self.acts.push(Act::on(Verb::Busy, &[]));
         }
         change(verb, act.machines(), &mut self.machines);
@@ -512,7 +542,7 @@ fn choose(verb: Verb, machines: &[Sketch], rng: &mut SeededRng) -> Option<[u8; 2
         StopAll | KillAll | PowerFailAll => {
             return one(rng, |machine| machine.runs).map(|_| [0, 0]);
         }
-        Check | AtOnce | Mend | AwaitExpiry => return Some([0, 0]),
+        Check | AtOnce | Busy | Heal | Mend | AwaitExpiry => return Some([0, 0]),
         Interrupt => return Some([u8::try_from(1 + rng.below(HUNDREDTHS_MAX)).unwrap_or(1), 0]),
         Start | LoseLog | EmptyLog | LoseSnapshots | LoseDisk | Copy => one(rng, is_down)?,
         Only => one(rng, |machine| machine.has_node)?,
@@ -621,13 +651,11 @@ mod tests {
 
     #[test]
     fn sequels_have_known_words() {
-        let sequels = SEQUELS.iter().map(|(.., acts)| acts).chain(LAST_COPIES);
-        for act in sequels.flat_map(|acts| acts.split(", ")) {
+        let sequels = SEQUELS.iter().map(|it| &it.2).chain(SCENARIOS.iter().map(|it| &it.2));
+        for act in sequels.chain(LAST_COPIES).flat_map(|it| it.split_terminator([',', '|'])).map(str::trim) {
             let (name, whom) = act.split_once(' ').unwrap_or((act, "same"));
-            assert!(
-                name.parse::<Act>().is_ok() && ["same", "last", "leader", "follower"].contains(&whom),
-                "{act}"
-            );
+            let is_word = ["same", "last", "leader", "follower"].contains(&whom);
+            assert!(if is_word { name } else { act }.parse::<Act>().is_ok(), "{act}");
         }
     }
 

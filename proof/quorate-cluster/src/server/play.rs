@@ -181,6 +181,7 @@ impl World {
             Verb::Init => self.init(number),
             Verb::TokenWrong => self.create_token(number, "no/such/folder/token").map(|_| true),
             Verb::Token => self.create_token(number, "token"),
+            Verb::TokenRevoke => self.revoke_token(number),
             Verb::TokenLost => self.replace_token(number),
             Verb::Interrupt => self.hurry(Haste::Interrupt(Duration::from_millis(10 * u64::from(number)))),
             Verb::AtOnce => self.hurry(Haste::AtOnce),

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use quorate_server::secret::Secret;
+
 use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::http::{Request, Response};
@@ -30,22 +32,36 @@ impl World {
         Ok(done.is_ok())
     }
 
-    /// Once a cluster has a token, no member accepts a write without one, also if it has not heard of that token yet.
+    /// Revokes the token that clients used before the present one.
+    pub(crate) fn revoke_token(&mut self, number: u8) -> Result<bool, Trouble> {
+        let Some((_, cluster)) = self.identity(number)? else { return Ok(false) };
+        let files = self.tokens.get(&cluster).into_iter().flatten().rev();
+        let former = files.filter_map(|file| Secret::parse(&self.read_token(file)?).ok()).nth(1);
+        let Some(former) = former else { return Ok(false) };
+        let done = self.command(&["token", "revoke", &former.digest().id().to_string()], &[number])?;
+        self.revoked.extend(done.is_ok().then(|| (cluster, former.reveal().to_owned())));
+        Ok(done.is_ok())
+    }
+
+    /// Once a cluster has a token, no member accepts a write without one or with a revoked one, also if it lags.
     pub(crate) fn write_without_token(&mut self, number: u8) -> Result<(), Trouble> {
         let uid = self.disk(number).uid.clone().unwrap_or_default();
         let cluster = self.model.directory(&uid).cluster.unwrap_or_default();
         if !self.guarded.contains(&cluster) || self.model.is_given_up(&cluster) {
             return Ok(());
         }
-        let ((method, path, body), address) =
-            (self.put_request("unauthorized"), self.machine(number).addresses[0]);
-        let answer =
-            self.backend.network().exchange(&Request::new(address, (method, &path, &body), JSON, ANSWER_MAX));
-        match Response::of(answer).map(|answer| answer.status) {
-            Ok(200) if self.identity(number)? == Some((uid, cluster)) => {
-                return broken(Promise::Guards, format!("machine {number} accepts a write without a token"));
+        // A member that receives nothing can forward a write, but not acknowledge it. So reads must not find the key either.
+        let key = format!("k-{cluster}-unauthorized");
+        self.model.rejected(&cluster, &key);
+        let ((method, path, body), address) = (self.put_request(&key), self.machine(number).addresses[0]);
+        let revoked = self.revoked.get(&cluster).map(|token| format!("authorization: Bearer {token}\r\n"));
+        for token in revoked.into_iter().chain([String::new()]) {
+            let request = Request::new(address, (method, &path, &body), &(token + JSON), ANSWER_MAX);
+            let status = Response::of(self.backend.network().exchange(&request)).map(|answer| answer.status);
+            if status == Ok(200) && self.identity(number)? == Some((uid.clone(), cluster.clone())) {
+                return broken(Promise::Guards, format!("machine {number} accepts an unauthorized write"));
             }
-            status => self.tally.add("writes refused without a token", (status == Ok(401)).into()),
+            self.tally.add("writes refused without a token", (status == Ok(401)).into());
         }
         Ok(())
     }

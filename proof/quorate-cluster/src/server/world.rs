@@ -125,6 +125,8 @@ pub(crate) struct World {
     pub(crate) tokens: BTreeMap<ClusterId, Vec<PathBuf>>,
     /// The clusters that certainly have a token.
     pub(crate) guarded: BTreeSet<ClusterId>,
+    /// The token that each cluster has revoked last.
+    pub(crate) revoked: BTreeMap<ClusterId, String>,
     /// The cluster that began last.
     pub(crate) newest: ClusterId,
     /// How the next command of the operator runs.
@@ -173,6 +175,7 @@ impl World {
             next_id: u64::from(MACHINES),
             tokens: BTreeMap::new(),
             guarded: BTreeSet::new(),
+            revoked: BTreeMap::new(),
             newest: ClusterId::new(),
             haste: None,
             at_once: Vec::new(),
