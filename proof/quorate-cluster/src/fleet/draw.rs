@@ -45,6 +45,10 @@ pub(crate) fn draw(seed: u64) -> Acts {
     // Last, because each later check would have to visit the crowd.
     if draw.chance(16) {
         draw.failover();
+    } else if draw.chance(4) {
+        draw.power_failure_of_new_group();
+    } else if draw.nodes.len() > 4 && draw.chance(2) {
+        draw.decommission_beside_silent_voter();
     }
     Acts(draw.acts)
 }
@@ -247,6 +251,19 @@ impl Draw {
         self.add(Verb::Check, &[]);
     }
 
+    /// The power fails during the first writes of a group. It mostly has one voter, because other voters would hide a loss.
+    fn power_failure_of_new_group(&mut self) {
+        let (node, group, sync_ms) = (self.node(), self.groups + 1, self.random.pick([0, 10, 50]));
+        let second = if self.chance(4) { self.other(node) } else { 0 };
+        self.add(Verb::Check, &[]);
+        self.add(Verb::Create, &[group, second * 10 + node]);
+        self.add(Verb::Wait, &[]);
+        self.add(Verb::Slow, &[node, sync_ms]);
+        self.add(Verb::Burst, &[group, 10]);
+        self.pass();
+        self.add(Verb::PowerFailAll, &[]);
+    }
+
     fn crowd(&mut self) {
         let (leader, voters) = (self.node(), self.nodes.iter().fold(0, |all, node| all * 10 + node));
         self.add(Verb::Crowd, &[30, voters, leader]);
@@ -377,6 +394,16 @@ impl Draw {
         if self.nodes.len() > 3 {
             self.nodes.retain(|other| *other != node);
         }
+    }
+
+    /// One voter of a group is removed while another one is silent, and there are spare nodes for both.
+    fn decommission_beside_silent_voter(&mut self) {
+        let (leader, group, ms) = (self.node(), self.group(), 2000 + self.random.below(2000));
+        self.add(Verb::Check, &[]);
+        let [silent, removed] = self.lead(leader, group);
+        self.add_one_of([Verb::Kill, Verb::Halt, Verb::Isolate], &[silent]);
+        self.add(Verb::Pass, &[ms]);
+        self.add(Verb::Decommission, &[removed]);
     }
 
     fn lose(&mut self, node: u64, replaces_first: u64) {
