@@ -11,9 +11,10 @@
 //!
 //! With another quorum rule, voters that can elect a leader take the place of a majority.
 //!
-//! **What nobody can know.** An older copy looks like the directory did at that time. Only a member that has met a later
+//! **Undetectable copies.** An older copy looks like the directory did at that time. Only a member that has met a later
 //! start of it can tell. If a majority runs that needs the copy, and none of it has met a later start, then it goes on from
-//! the old state. No program can prevent that, so nothing is promised for this cluster either.
+//! the old state, so nothing is promised for this cluster either. The same holds if the copy has counted more starts than they have
+//! met, without being refused: the product compares only these numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -65,6 +66,8 @@ pub(crate) struct Directory {
     pub(crate) heals: bool,
     /// The version of the copy, if it is an older one.
     pub(crate) older: Option<u64>,
+    /// Its starts since it was put back, except those that ended by themselves.
+    pub(crate) starts_as_copy: usize,
     /// Why its node is no part of the cluster any more, for good.
     pub(crate) out: Option<String>,
     /// Whether another node, maybe of another cluster, has taken its place, as far as other members can see.
@@ -80,6 +83,8 @@ pub(crate) struct Model {
     revisions: BTreeMap<(ClusterId, u64), String>,
     /// The latest version of other directories that the node of each directory has met.
     met: BTreeMap<Uid, BTreeMap<Uid, u64>>,
+    /// The version with which each start of a directory began.
+    starts: BTreeSet<(Uid, u64)>,
     /// The leader of each term of a family.
     leaders: BTreeMap<(ClusterId, u64), (ClusterId, Uid)>,
     /// All directories that have ever been seen as voters.
@@ -384,8 +389,17 @@ impl Model {
 
     /// An older copy of a directory was put back. `version` is that of the copy.
     pub(crate) fn older(&mut self, uid: &str, version: u64, why: &str) {
-        self.directories.entry(uid.to_owned()).or_default().older = Some(version);
+        let directory = self.directories.entry(uid.to_owned()).or_default();
+        (directory.older, directory.starts_as_copy) = (Some(version), 0);
         self.damaged(uid, why);
+    }
+
+    /// A node starts with this version of its directory. With `None`, it has ended by itself; a refused copy must stay refused.
+    pub(crate) fn count_start(&mut self, uid: &str, version: Option<u64>) {
+        self.starts.extend(version.map(|version| (uid.to_owned(), version)));
+        if let Some(Directory { starts_as_copy: starts, .. }) = self.directories.get_mut(uid) {
+            *starts = starts.saturating_add_signed(version.map_or(-1, |_| 1));
+        }
     }
 
     /// The node of `uid` has met the other one, which runs on this version of its directory.
@@ -396,7 +410,7 @@ impl Model {
     /// These nodes run. Gives up clusters that go on with an older copy that none of them can recognize.
     pub(crate) fn runs(&mut self, running: &BTreeSet<Uid>) {
         for uid in running {
-            let Some(Directory { older: Some(version), cluster: Some(cluster), .. }) =
+            let Some(Directory { older: Some(version), starts_as_copy, cluster: Some(cluster), .. }) =
                 self.directories.get(uid)
             else {
                 continue;
@@ -409,7 +423,9 @@ impl Model {
             };
             let running: BTreeSet<&Uid> = running.iter().filter(is_member).collect();
             let has_met = |other: &Uid| {
-                self.met.get(other).and_then(|met| met.get(uid)).is_some_and(|met| met > version)
+                let later = |met| self.starts.range((uid.clone(), version + 1)..=(uid.clone(), met)).count();
+                let met = self.met.get(other).and_then(|met| met.get(uid));
+                met.is_some_and(|met| met > version && later(*met).max(1) >= *starts_as_copy)
             };
             let Some(cluster) = self.clusters.get_mut(cluster) else { continue };
             let is_needed = cluster.voters.iter().any(|voters| {
@@ -573,10 +589,13 @@ mod tests {
 
     #[test]
     fn an_older_copy_is_recognized_by_members_that_have_met_a_later_start() {
-        for (witness, is_promised) in [("b", true), ("c", false), ("a", false)] {
+        for (witness, starts, is_promised) in
+            [("b", 1, true), ("b", 2, false), ("c", 1, false), ("a", 1, false)]
+        {
             let mut model = model(&["a", "b", "c"]);
             model.met(witness, "a", 2);
             model.older("a", 1, "an older copy");
+            (3..).take(starts).for_each(|version| model.count_start("a", Some(version)));
             model.runs(&set(&["a"]));
             model.runs(&set(&["a", "b"]));
             assert_eq!(model.read("c", "b", &writes(&[])).is_err(), is_promised, "{witness}");

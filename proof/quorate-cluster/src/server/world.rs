@@ -298,6 +298,7 @@ impl World {
         let disk = self.disk(number);
         disk.unproven = Some(std::mem::replace(&mut disk.version, version));
         if let Some(uid) = disk.uid.clone() {
+            self.model.count_start(&uid, Some(version));
             self.disk(number).latest_before = self.latest.insert(uid, version);
         }
         // Before it says anything: what it says is judged by what can be known.
@@ -367,6 +368,7 @@ impl World {
         let is_too_old = self.machine(number).is_older && words.contains("start the node with their program");
         let excuse = excuse.or_else(|| is_too_old.then(|| "it runs an older build".to_owned()));
         let uid = self.disk(number).uid.clone().unwrap_or_default();
+        self.model.count_start(&uid, None);
         let is_displaced =
             self.model.directory(&uid).is_replaced && words.contains("removed from the cluster");
         let excuse = excuse.or_else(|| is_displaced.then(|| "a new voter has had its address".to_owned()));
