@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
+use quorate_core::Membership;
+use quorate_core::quorum::Quorum;
 
 use super::{BackupWriter, SavedGroup};
 use crate::api::member::NodeId;
@@ -183,10 +185,10 @@ impl<'a> OrderedReads<'a> {
                 Err(error) => drop(causes.insert(node, error.to_string())),
             }
         }
-        let voters = &plan.placement.voters;
+        let members = Membership::new(vec![plan.placement.voters.clone()], []);
         match () {
             () if !nodes.is_empty() => Obstacle::State,
-            () if voters.intersection(&electing).count() > voters.len() / 2 => Obstacle::Leader,
+            () if members.is_quorum(Quorum::Election, |node| electing.contains(node)) => Obstacle::Leader,
             () => Obstacle::Quorum,
         }
     }

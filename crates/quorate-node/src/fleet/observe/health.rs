@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_core::quorum;
+
 use super::survey::FleetSurvey;
 use crate::api::error::{GROUPS_NAMED_MAX, Groups};
 use crate::api::member::NodeId;
@@ -116,7 +118,7 @@ fn tolerance(plan: &GroupPlan, running_on: impl Fn(NodeId) -> Option<NodeId>) ->
     let hosts: Vec<_> = voters.iter().filter_map(|node| running_on(*node)).collect();
     // A member that came back under a new id may run two voters of a group. They fail together.
     let distinct = hosts.iter().collect::<BTreeSet<_>>().len();
-    match voters.len() / 2 + 1 {
+    match quorum::majority(voters.len()) {
         majority if hosts.len() < majority => Tolerance::NoQuorum,
         majority if distinct <= majority => Tolerance::NoSpareVoter,
         _ => Tolerance::AnyOneNode,

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
+use quorate_core::Membership;
+use quorate_core::quorum::Quorum;
 use serde::{Deserialize, Serialize};
 
 use super::merge;
@@ -468,11 +470,9 @@ fn has_winner(reports: &BTreeMap<ReplicaId, ReplicaReport>, is_silent: impl Fn(&
     )
 }
 
-/// In a joint configuration, the old and the new voters each need a majority.
+/// Whether the voters that count can elect a leader. Without a voter set, nothing proves that they cannot.
 fn is_quorum(voters: &[BTreeSet<ReplicaId>], counts: impl Fn(&ReplicaId) -> bool) -> bool {
-    voters
-        .iter()
-        .all(|voters| voters.iter().filter(|replica_id| counts(replica_id)).count() > voters.len() / 2)
+    voters.is_empty() || Membership::new(voters.to_vec(), []).is_quorum(Quorum::Election, counts)
 }
 
 #[cfg(test)]

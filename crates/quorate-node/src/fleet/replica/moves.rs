@@ -15,7 +15,8 @@
 use std::sync::Arc;
 
 use quorate_core::log::next_index;
-use quorate_core::{Mode, VoterAttributes};
+use quorate_core::quorum::Quorum;
+use quorate_core::{Membership, Mode, VoterAttributes};
 
 use super::GroupReplica;
 use crate::fleet::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
@@ -107,9 +108,11 @@ impl GroupReplica {
         };
         let voters = current.voters.last().cloned().unwrap_or_default();
         let uniform = with_voters(vec![voters.clone()]);
-        let ready = |replica_id: &&ReplicaId| self.is_ready(context, **replica_id);
-        let may_change = wanted.difference(&voters).all(|replica_id| ready(&replica_id))
-            && wanted.iter().filter(ready).count() > wanted.len() / 2;
+        let ready = |replica_id: &ReplicaId| self.is_ready(context, *replica_id);
+        // A joint configuration takes effect when it is appended. Without a quorum of the new voters, the group could commit nothing
+        // more, not even the way back.
+        let may_change = wanted.difference(&voters).all(ready)
+            && Membership::new(vec![wanted.clone()], []).is_quorum(Quorum::Write, ready);
         if uniform == *current && voters != wanted && may_change {
             return with_voters(vec![voters, wanted.clone()]);
         }
