@@ -10,7 +10,7 @@ use crate::machine::KeyValue;
 /// Results of the scheduled backups of a node, for its metrics and alarms.
 #[derive(Debug, Default)]
 pub struct Backups {
-    pub(crate) shared: Arc<quorate_service::backups::Backups>,
+    pub(crate) shared: Arc<quorate_service::extension::Backups>,
 }
 
 impl Backups {

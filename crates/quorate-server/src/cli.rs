@@ -22,10 +22,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
-use quorate_service::cli::{self as service, Reach, admin, backup, exit, files, help, output, parse};
+use clap::{Parser, Subcommand};
+use quorate_service::extension::cli::{self as service, Reach, TOOL, output};
+use quorate_service::{Command, Failure, Global};
 
-use crate::cli::exit::Failure;
 use crate::client::Client;
 use crate::node::KeyValueApplication;
 
@@ -34,18 +34,18 @@ use crate::node::KeyValueApplication;
 #[command(name = "quorate", version, subcommand_help_heading = "Keys and values")]
 struct ServerCli {
     #[command(flatten)]
-    global: service::Global,
+    global: Global,
     #[command(subcommand)]
     command: ServerCommand,
 }
 
 /// Options for requests to a cluster.
-struct ServerGlobal(service::Global);
+struct ServerGlobal(Global);
 
 #[derive(Debug, Subcommand)]
 enum ServerCommand {
     #[command(flatten)]
-    Service(service::Command),
+    Service(Command),
     /// Set a key
     Put(kv::PutArgs),
     /// Print the value of a key
@@ -74,13 +74,13 @@ enum ServerCommand {
     /// Set the keys in a text file that `dump` printed
     Load(dump::LoadArgs),
     /// Measure write throughput and latency
-    #[command(display_order = help::TOOL)]
+    #[command(display_order = TOOL)]
     Bench(bench::BenchArgs),
     /// Move the data of an openraft cluster to new data directories
-    #[command(display_order = help::TOOL)]
+    #[command(display_order = TOOL)]
     Migrate(migrate::MigrateArgs),
     /// Start a cluster on this machine, load real data, kill the leader, and check that nothing was lost
-    #[command(display_order = help::TOOL)]
+    #[command(display_order = TOOL)]
     Demo(demo::DemoArgs),
 }
 
@@ -104,16 +104,16 @@ impl ServerGlobal {
 }
 
 impl Deref for ServerGlobal {
-    type Target = service::Global;
+    type Target = Global;
 
-    fn deref(&self) -> &service::Global {
+    fn deref(&self) -> &Global {
         &self.0
     }
 }
 
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {
-    let cli: ServerCli = parse::main(ServerCli::command());
+    let cli: ServerCli = quorate_service::parse();
     service::finish(cli.global.json, run(cli))
 }
 
@@ -147,6 +147,8 @@ async fn carry_out(global: &ServerGlobal, command: ServerCommand) -> Result<(), 
 mod tests {
     use std::collections::BTreeMap;
 
+    use clap::CommandFactory as _;
+
     use super::*;
 
     #[test]
@@ -158,7 +160,7 @@ mod tests {
     fn servers_and_flags_stand_before_or_after_the_command() {
         let cli =
             ServerCli::try_parse_from(["quorate", "get", "k", "--stale", "-s", "a:1,b:2", "--json"]).unwrap();
-        assert_eq!(cli.global.server, ["a:1", "b:2"]);
+        assert_eq!(cli.global.client(Duration::ZERO).servers(), ["a:1", "b:2"]);
         assert!(cli.global.json);
         assert!(matches!(cli.command, ServerCommand::Get(_)));
         assert!(ServerCli::try_parse_from(["quorate", "--timeout", "0", "status"]).is_err());
@@ -186,7 +188,7 @@ mod tests {
             ("snapshot -s a:1,b:1", "--server"),
         ] {
             let cli = ServerCli::try_parse_from(["quorate"].into_iter().chain(line.split(' '))).unwrap();
-            let warnings = service::ignored::of_command(&cli.global, cli.command.reach());
+            let warnings = cli.global.ignored_options(cli.command.reach());
             let names: Vec<_> = warnings.iter().filter_map(|warning| warning.split(' ').next()).collect();
             assert_eq!(names.join(" "), ignored, "{line}");
         }

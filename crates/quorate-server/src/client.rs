@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
-use quorate_service::client::http::{HttpResponse, NoResponse};
-use quorate_service::client::{self as service, Attempt, Call, CallKind, decode};
 pub use quorate_service::client::{BackupStream, ClientError};
+use quorate_service::extension::client::{Attempt, Call, CallKind, HttpResponse, NoResponse, decode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -30,13 +29,16 @@ use crate::machine::{Command, Expect, KEY_BYTES_MAX, KeyError, Value};
 /// Maximum size of the parameters in a URL, in bytes. It leaves room for headers in the head of a request.
 const QUERY_BYTES_MAX: usize = 62 * 1024;
 
+/// The error codes with which the state machine rejects a write. They hold for all attempts of that write.
+const FINAL_CODES: &[&str] = &["mismatch", "no_lease", "lease_limit"];
+
 /// Client for one cluster. Clones share their connections and the known leader.
 ///
 /// A write is sent at once if no other one is in flight. Otherwise, concurrent writes to a server are sent together, and
 /// so are linearizable reads. Each has its own result and its own timeout. So share one client instead of creating several.
 #[derive(Debug, Clone)]
 pub struct Client {
-    service: service::Client,
+    service: quorate_service::Client,
     lanes: Lanes,
 }
 
@@ -65,16 +67,16 @@ pub struct RangeQuery {
 impl Client {
     /// Creates a client for these servers, each `host:port`. `timeout` limits each request, including retries.
     pub fn new(servers: impl IntoIterator<Item = String>, timeout: Duration) -> Self {
-        Self::over(service::Client::new(servers, timeout))
+        Self::over(quorate_service::Client::new(servers, timeout))
     }
 
     /// A client that sends its own batches.
-    pub(crate) fn over(service: service::Client) -> Self {
-        Self { service, lanes: Lanes::default() }
+    pub(crate) fn over(service: quorate_service::Client) -> Self {
+        Self { service: service.with_final_codes(FINAL_CODES), lanes: Lanes::default() }
     }
 
     /// The client for what is not about keys.
-    pub(crate) fn service(&self) -> &service::Client {
+    pub(crate) fn service(&self) -> &quorate_service::Client {
         &self.service
     }
 
@@ -88,7 +90,7 @@ impl Client {
         let body = Some((value, "application/octet-stream"));
         let (method, path, query) = (Method::PUT, "/v1/kv", vec![("key", key)]);
         self.json(
-            &Call { method, path, query, body, kind: CallKind::Write },
+            &Call::new(method, path, CallKind::Write).with_query(query).with_body(body),
             Some(BatchOperation::Write(&write)),
         )
         .await
@@ -103,7 +105,7 @@ impl Client {
         let write = Command::Delete { key: key.to_owned() };
         let (method, path, query) = (Method::DELETE, "/v1/kv", vec![("key", key)]);
         self.json(
-            &Call { method, path, query, body: None, kind: CallKind::Write },
+            &Call::new(method, path, CallKind::Write).with_query(query),
             Some(BatchOperation::Write(&write)),
         )
         .await
@@ -130,7 +132,7 @@ impl Client {
         let mut query = vec![("key", key)];
         query.extend(consistency.param());
         let operation = (consistency == Consistency::Linearizable).then_some(BatchOperation::Read(key));
-        let call = Call { method: Method::GET, path: "/v1/kv", query, body: None, kind: CallKind::Read };
+        let call = Call::new(Method::GET, "/v1/kv", CallKind::Read).with_query(query);
         let read = |_: &str, response: HttpResponse| {
             if let Some(revision) = response.header(REVISION_HEADER).and_then(|value| value.parse().ok()) {
                 return Ok(Value { bytes: response.content(), revision });
@@ -192,7 +194,8 @@ impl Client {
             true => (Method::GET, query, None),
             false => (Method::POST, Vec::new(), Some((form.into(), "application/x-www-form-urlencoded"))),
         };
-        self.json(&Call { method, path: "/v1/range", query, body, kind: CallKind::Read }, None).await
+        self.json(&Call::new(method, "/v1/range", CallKind::Read).with_query(query).with_body(body), None)
+            .await
     }
 
     /// Watches changes to keys with a prefix: those after the given revision, or from now on if `None`.

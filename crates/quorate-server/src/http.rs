@@ -22,9 +22,6 @@ use std::sync::Arc;
 
 use quorate_node::Node;
 use quorate_node::tls::ServerTls;
-use quorate_service::http::{
-    self as service, ClientPort, RETRY_AFTER_MS, UNBUFFERED, closed, headers, json, memory,
-};
 use tokio::net::TcpListener;
 
 pub(crate) use self::routes::PROFILE;
@@ -38,18 +35,18 @@ use crate::node::KeyValueNode;
 /// the process is alive and the node is starting.
 #[derive(Debug)]
 pub struct Server {
-    service: service::Server,
+    service: quorate_service::Server,
 }
 
 impl Server {
     /// Serves clients on this socket, over HTTP.
     pub fn start(listener: TcpListener) -> Self {
-        Self { service: service::Server::start_with(ClientPort::Tcp(listener), None, &PROFILE) }
+        Self { service: quorate_service::Server::start_with(listener, None, &PROFILE) }
     }
 
     /// Serves clients on this socket, over HTTPS.
     pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self { service: service::Server::start_with(ClientPort::Tcp(listener), Some(tls), &PROFILE) }
+        Self { service: quorate_service::Server::start_with(listener, Some(tls), &PROFILE) }
     }
 
     /// Passes requests to the node from now on. Only the first call has an effect.

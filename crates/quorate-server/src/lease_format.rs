@@ -7,9 +7,10 @@ use std::io::{self, Read, Write};
 
 use quorate_node::Time;
 
+use crate::encoding::{array, invalid, length};
 use crate::leases::{ExpiringKey, ExpiringUsage, KeyLifetime, Lease, Leases};
 use crate::machine::KEY_BYTES_MAX;
-use crate::tokens::{TokenId, array, invalid, length};
+use crate::tokens::TokenId;
 
 /// Whether the owners are part of a format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 //! The command `quorate` is in this crate too. Each server node is a [`machine::KeyValue`], or the same
 //! state on disk, behind a [`quorate_node::Node`], served over [`http`]. What is not about keys and values comes from [`quorate_service`].
 //! The [`client`] sends requests to a cluster of such nodes, and
-//! [a page](docs::http) describes them for programs in other languages. The manual for operators is [`docs::production`]
-//! and [`docs::trouble`].
+//! [a page](docs::http) describes them for programs in other languages. The manual for operators is [`quorate_service::docs`].
+//! [`docs::production`] and [`docs::trouble`] add what concerns keys.
 // `cli::output` escapes what is printed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -13,6 +13,7 @@ pub mod access;
 pub mod api;
 #[cfg(feature = "http")]
 pub mod backups;
+mod budget;
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub mod cli;
@@ -23,7 +24,7 @@ pub mod client;
 pub mod descriptors {
     /// Raises the soft descriptor limit to what a server with all its connections needs, as far as the hard limit allows.
     pub fn raise_limit() {
-        quorate_service::descriptors::raise_limit();
+        quorate_service::extension::raise_descriptor_limit();
     }
 }
 #[cfg(feature = "disk")]
@@ -39,14 +40,17 @@ pub mod docs {
     #[doc = include_str!("../docs/limits.md")]
     pub mod limits {}
 
-    /// Running the server in production: quorums, disks, memory, certificates, access tokens, monitoring.
+    /// Keys and leases in production.
+    ///
     #[doc = include_str!("../docs/production.md")]
     pub mod production {}
 
-    /// When things go wrong: backups, and lost disks, nodes, majorities and clusters.
+    /// When things go wrong with keys and locks.
+    ///
     #[doc = include_str!("../docs/trouble.md")]
     pub mod trouble {}
 }
+mod encoding;
 #[cfg(feature = "http")]
 pub mod http;
 mod lease_format;
@@ -66,6 +70,6 @@ mod snapshot;
 mod transaction;
 pub mod watch;
 
-use quorate_service::{access as tokens, budget};
+use quorate_service::access as tokens;
 #[cfg(feature = "http")]
 pub use quorate_service::{config, secret};

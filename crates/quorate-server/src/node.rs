@@ -18,8 +18,8 @@ use quorate_node::{
 };
 #[cfg(feature = "disk")]
 use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, recover_on_disk, restore_on_disk};
-use quorate_service::application::{Application, Hosted, Profile};
 pub use quorate_service::config::StatePlace;
+use quorate_service::extension::{Application, Hosted, Profile};
 #[cfg(feature = "disk")]
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;

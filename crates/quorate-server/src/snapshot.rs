@@ -8,10 +8,11 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+use crate::encoding::{array, invalid, length};
 use crate::lease_format::{self, Owners};
 use crate::leases::Leases;
 use crate::machine::{KEY_BYTES_MAX, SNAPSHOT_VERSION, VALUE_BYTES_MAX, Value, check_key};
-use crate::tokens::{Tokens, array, invalid, length};
+use crate::tokens::Tokens;
 
 /// First bytes of a snapshot, to detect other files.
 const MAGIC: [u8; 8] = *b"quoratkv";

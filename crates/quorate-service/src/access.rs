@@ -1,7 +1,7 @@
 //! Access tokens: which client may read and write, and who may change the cluster.
 //!
 //! Until the first token exists, every client may do everything. The tokens are replicated, so each node checks requests by
-//! itself. Only the key-value server has tokens with a prefix.
+//! itself. Only an [extension](crate::extension) can have tokens with a prefix.
 //!
 //! The cluster holds only the SHA-256 digest of a token. A token has 256 random bits, so it cannot be found from its digest
 //! or guessed, and attempts to do so need no limit.
@@ -182,7 +182,10 @@ impl Tokens {
     }
 
     /// Adds a token.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// If the token exists, is an admin with a prefix, is the first and no admin, or exceeds [`TOKENS_MAX`].
     pub fn create(&mut self, token: Token) -> Result<(), AccessError> {
         let id = token.digest.id();
         if token.role == TokenRole::Admin && !token.prefix.is_empty() {
@@ -200,7 +203,10 @@ impl Tokens {
     }
 
     /// Removes a token. Without any, every client may do everything again.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// If the token does not exist, or is the last admin while other tokens exist.
     pub fn revoke(&mut self, id: TokenId) -> Result<(), AccessError> {
         let token = self.get(id).ok_or(AccessError::NoSuchToken(id))?;
         let admins = self.iter().filter(|token| token.role == TokenRole::Admin).count();
@@ -212,7 +218,10 @@ impl Tokens {
     }
 
     /// Writes the tokens to a snapshot: their number; then for each token: digest, role, length of the prefix, prefix.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// Those of `out`.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&length(self.0.len())?.to_le_bytes())?;
         for token in self.iter() {
@@ -225,7 +234,10 @@ impl Tokens {
     }
 
     /// Reads what [`write`](Self::write) wrote.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// If `input` fails, ends early, or has another format.
     pub fn read(input: &mut dyn Read) -> io::Result<Self> {
         let mut tokens = OrdMap::new();
         for _ in 0..u32::from_le_bytes(array(input)?) {
@@ -300,20 +312,17 @@ impl fmt::Debug for Digest {
     }
 }
 
-#[doc(hidden)]
-pub fn array<const N: usize>(input: &mut dyn Read) -> io::Result<[u8; N]> {
+fn array<const N: usize>(input: &mut dyn Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     input.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
-#[doc(hidden)]
-pub fn length(bytes: usize) -> io::Result<u32> {
+fn length(bytes: usize) -> io::Result<u32> {
     u32::try_from(bytes).map_err(|_| invalid("a value of more than 4 GiB cannot be written"))
 }
 
-#[doc(hidden)]
-pub fn invalid(message: impl Into<String>) -> io::Error {
+pub(crate) fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 

@@ -1,5 +1,4 @@
-//! What the command line and the HTTP server need from an application. The key-value server implements these traits itself,
-//! because its state holds its access tokens.
+//! What the command line and the HTTP server need from an application. `Service` implements these traits for most programs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ pub trait Application: Send + Sync + 'static {
     /// The name of the command.
     fn name(&self) -> &'static str;
 
+    /// The texts and headers that are specific to this application.
     fn profile(&self) -> &'static Profile;
 
     /// Whether its nodes run many groups.
@@ -39,6 +39,7 @@ pub trait Application: Send + Sync + 'static {
     /// Where a node can keep its state. The first place is the default.
     fn places(&self) -> &'static [StatePlace];
 
+    /// Starts the node. `builder` has the options of `serve`, and `place` is one of [`places`](Self::places).
     fn start(
         &self,
         builder: Builder,
@@ -60,6 +61,7 @@ pub trait Application: Send + Sync + 'static {
 
 /// An application with a running node.
 pub trait Hosted: Send + Sync + 'static {
+    /// The node, as [`Node::untyped`] returns it.
     fn node(&self) -> &Node<()>;
 
     /// The groups on the node, if it runs many.
@@ -70,7 +72,7 @@ pub trait Hosted: Send + Sync + 'static {
     /// The routes of the application, each behind a [`guard`](crate::http::routes::guard).
     fn routes(&self, app: &App) -> Router;
 
-    /// The source must not keep the node running, because the node holds it.
+    /// The source of the access tokens. It must not keep the node running, because the node holds it.
     fn tokens(&self) -> TokenSource;
 
     /// Maximum number of access tokens.
@@ -79,19 +81,21 @@ pub trait Hosted: Send + Sync + 'static {
     }
 
     /// Changes the access tokens, if the tokens of that moment allow it.
+    /// The inner error is their refusal. The outer one is any other failure, such as a missing leader.
     fn change_tokens(
         &self,
         request: TokenRequest,
     ) -> BoxFuture<'_, Result<Result<(), AccessError>, ApiError>>;
 
-    /// The number of keys and the revision, if the state has keys.
+    /// The number of items in the state and its revision, for the status. With `None`, the status reports 0 and the last applied log
+    /// index. Must not block.
     fn size(&self) -> Option<(u64, u64)> {
         None
     }
 
-    /// The number of leases and of keys that expire, if the state has them.
-    fn expiring(&self) -> Option<(u64, u64)> {
-        None
+    /// The metrics of the application, for `/metrics`. Must not block.
+    fn gauges(&self) -> Vec<Gauge> {
+        Vec::new()
     }
 
     /// Runs the background work of the application. Returns only if that fails, with the cause.
@@ -100,14 +104,30 @@ pub trait Hosted: Send + Sync + 'static {
     }
 }
 
+/// A metric of the application, with its current value.
+#[derive(Debug, Clone, Copy)]
+pub struct Gauge {
+    pub(crate) name: &'static str,
+    pub(crate) help: &'static str,
+    pub(crate) value: u64,
+}
+
+impl Gauge {
+    /// Creates the gauge `quorate_{name}`. `name` consists of letters, digits and underscores, and `help` is one line.
+    pub fn new(name: &'static str, help: &'static str, value: u64) -> Self {
+        Self { name, help, value }
+    }
+}
+
 /// Returns the access tokens as this node has applied them. After a linearizable read, they are at least as new as that.
 pub type TokenSource = Arc<dyn Fn() -> Tokens + Send + Sync>;
 
-/// How the interface of an application differs from that of others.
+/// How the interface of an application differs from that of others. Start with [`PLAIN`](Self::PLAIN), and set fields.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Profile {
-    /// Whether the state has keys, which the status counts.
-    pub has_keys: bool,
+    /// Heading of the column in which the command `status` shows the number of [items](Hosted::size). `None` omits the column.
+    pub size_heading: Option<&'static str>,
     /// The routes of the application, in the error for an unknown path.
     pub paths: &'static str,
     /// Its routes with server-sent events.
@@ -123,9 +143,9 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// The profile of an application without keys.
+    /// The profile of a [`Service`](crate::Service).
     pub const PLAIN: Self = Self {
-        has_keys: false,
+        size_heading: None,
         paths: "beside the routes of the application, there are /v1/command, /v1/query, /v1/feed",
         event_paths: &[],
         url_advice: ": send long parameters in the body",
@@ -135,7 +155,7 @@ impl Profile {
     };
 
     /// The profile of an application with many groups.
-    pub const GROUPS: Self = Self {
+    pub(crate) const GROUPS: Self = Self {
         paths: "beside the routes of the application, there are /v1/groups, /v1/groups/ID",
         ..Self::PLAIN
     };
@@ -143,17 +163,25 @@ impl Profile {
 
 /// A change of the access tokens, and who asks for it.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct TokenRequest {
+    /// The change.
     pub change: TokenChange,
     /// The token of the client.
     pub by: Option<TokenId>,
+    /// The request id, with which a retry is applied only once.
     pub id: Option<RequestId>,
+    /// The timeout of the request.
     pub within: Duration,
 }
 
+/// A change of the access tokens. An application rejects a variant that it does not know.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub enum TokenChange {
+    /// Adds a token, as [`Tokens::create`] does.
     Create(Token),
+    /// Removes a token, as [`Tokens::revoke`] does.
     Revoke(TokenId),
     /// Creates a token with the role admin, without permission. Only for the operator who started the node.
     AddAdmin(Digest),

@@ -5,58 +5,51 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 /// The least memory for which the buffers are sized, in bytes. With less, the largest request would not fit.
-pub const MEMORY_MIN: u64 = 256 * 1024 * 1024;
+pub(crate) const MEMORY_MIN: u64 = 256 * 1024 * 1024;
 
 /// The memory that the process may use, in bytes. Only the command `serve` sets it: other programs have their own use for theirs.
 static MEMORY: OnceLock<u64> = OnceLock::new();
 
-/// A buffer that clients can fill.
+/// The share of the memory of the process that one buffer may use.
+///
+/// The command `serve` reads the memory limit of the container or the machine, and assumes at least 256 MiB. In any other process,
+/// each buffer gets its maximum. The service takes up to 7/16 for connections, requests and proposals.
 #[derive(Debug, Clone, Copy)]
-pub enum Buffer {
-    /// Requests in progress, and their responses.
-    Requests,
-    /// What all client connections need by themselves.
-    Connections,
-    /// Commands that are not applied yet.
-    Proposals,
-    /// Recent changes, for watches.
-    History,
-    /// Events that watches have not sent yet.
-    Events,
-    /// Values that are being read from the disk.
-    DiskReads,
-    /// Blocks of the files of a state.
-    DiskCache,
-    /// Changes that wait for these files.
-    DiskChanges,
-    /// The revisions of the keys in these files.
-    DiskKeys,
+pub struct MemoryShare {
+    parts: u64,
 }
 
-impl Buffer {
-    /// The size of this buffer in bytes: `bytes_max`, or its part of the memory if that is less.
+impl MemoryShare {
+    /// What all client connections need by themselves.
+    pub(crate) const CONNECTIONS: Self = Self::one_in(4);
+    /// Requests in progress, and their responses.
+    pub(crate) const REQUESTS: Self = Self::one_in(8);
+    /// Commands that are not applied yet.
+    pub(crate) const PROPOSALS: Self = Self::one_in(16);
+
+    /// One of `parts` equal parts of the memory. 0 counts as 1.
+    pub const fn one_in(parts: u64) -> Self {
+        Self { parts: if parts == 0 { 1 } else { parts } }
+    }
+
+    /// The size of the buffer in bytes: `bytes_max`, or its part of the memory if that is less.
+    #[inline]
     pub fn bytes(self, bytes_max: usize) -> usize {
         MEMORY.get().map_or(bytes_max, |memory| self.bytes_within(*memory, bytes_max))
     }
 
-    /// The number of items in this buffer, which each take `item_bytes`.
+    /// The number of items in the buffer, which each take `item_bytes`.
     pub fn items(self, items_max: usize, item_bytes: usize) -> usize {
-        self.bytes(items_max.saturating_mul(item_bytes)) / item_bytes
+        self.bytes(items_max.saturating_mul(item_bytes)).checked_div(item_bytes).unwrap_or(items_max)
     }
 
     fn bytes_within(self, memory: u64, bytes_max: usize) -> usize {
-        let parts = match self {
-            Self::Connections => 4,
-            Self::Requests | Self::DiskKeys => 8,
-            Self::Proposals | Self::DiskReads | Self::DiskCache | Self::DiskChanges => 16,
-            Self::History | Self::Events => 32,
-        };
-        usize::try_from(memory.max(MEMORY_MIN) / parts).map_or(bytes_max, |part| part.min(bytes_max))
+        usize::try_from(memory.max(MEMORY_MIN) / self.parts).map_or(bytes_max, |part| part.min(bytes_max))
     }
 }
 
 /// Sizes the buffers that are created from now on by the memory that this process may use. Returns that in bytes, if it is known.
-pub fn follow_limit() -> Option<u64> {
+pub(crate) fn follow_limit() -> Option<u64> {
     let memory = limit(Path::new("/"), physical_memory())?;
     // One byte in use keeps a whole huge page in memory, which adds up to a tenth of a small container.
     #[cfg(all(target_os = "linux", feature = "http"))]
@@ -163,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_buffer_shrinks_with_the_memory_down_to_a_minimum() {
-        let requests = |mib| Buffer::Requests.bytes_within(mib * MIB, 128 << 20) >> 20;
+        let requests = |mib| MemoryShare::REQUESTS.bytes_within(mib * MIB, 128 << 20) >> 20;
         assert_eq!([0, 256, 512, 1024, 1 << 30].map(requests), [32, 32, 64, 128, 128]);
     }
 }

@@ -1,17 +1,17 @@
 //! The commands that every application has: they run a node, or send requests to a cluster.
 
-pub mod admin;
-pub mod backup;
-pub mod exit;
-pub mod files;
+pub(crate) mod admin;
+pub(crate) mod backup;
+pub(crate) mod exit;
+pub(crate) mod files;
 mod first_token;
 pub(crate) mod group;
-pub mod help;
-pub mod ignored;
+pub(crate) mod help;
+mod ignored;
 mod logger;
 pub mod output;
-pub mod parse;
-pub mod progress;
+pub(crate) mod parse;
+pub(crate) mod progress;
 mod recover;
 mod serve;
 #[cfg(feature = "testing")]
@@ -58,8 +58,7 @@ pub struct Global {
         long, short, global = true, value_name = "HOST:PORT", value_delimiter = ',',
         value_parser = server_in_list, help_heading = REQUESTS, display_order = 800
     )]
-    #[doc(hidden)]
-    pub server: Vec<String>,
+    server: Vec<String>,
     /// Connect over HTTPS, to servers with a certificate of the authorities in this file [default: QUORATE_CA]
     #[arg(long, global = true, value_name = "FILE", value_parser = authorities, value_hint = ValueHint::FilePath)]
     #[arg(help_heading = REQUESTS, display_order = 801)]
@@ -120,6 +119,7 @@ pub enum Command {
 
 /// What a command works on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reach {
     /// It runs a node.
     Serve,
@@ -139,8 +139,8 @@ impl Reach {
     }
 }
 
-#[doc(hidden)]
 impl Command {
+    /// What this command works on, for [`run`].
     pub fn reach(&self) -> Reach {
         match self {
             Self::Serve(_) => Reach::Serve,
@@ -151,6 +151,11 @@ impl Command {
         }
     }
 
+    /// Executes this command for an application. Call it inside [`run`].
+    ///
+    /// # Errors
+    ///
+    /// If the command fails.
     pub async fn carry_out(self, global: &Global, application: Arc<dyn Application>) -> Result<(), Failure> {
         match self {
             Self::Serve(args) => serve::run(&*application, *args).await,
@@ -182,7 +187,9 @@ impl Global {
     }
 
     /// Creates a client for `--server`. Its request timeout is `--timeout`, or `default` if that is not given.
-    #[doc(hidden)]
+    ///
+    /// Call it on the options that [`run`] passes to a command: only those include the environment variables and the access token.
+    /// Elsewhere, use [`connect`](Self::connect).
     pub fn client(&self, default: Duration) -> Client {
         self.typed_client(default)
     }
@@ -235,7 +242,12 @@ impl Global {
         Ok(())
     }
 
-    #[doc(hidden)]
+    /// Returns a warning for each given option that a command with this reach ignores. [`run`] prints them.
+    pub fn ignored_options(&self, reach: Reach) -> Vec<String> {
+        ignored::of_command(self, reach)
+    }
+
+    /// Returns `--timeout`, or `default` if that is not given.
     pub fn timeout(&self, default: Duration) -> Duration {
         self.timeout.map_or(default, Duration::from_secs)
     }
@@ -293,8 +305,9 @@ fn place(
 }
 
 /// Runs a command as the whole work of this process, and reports its failure.
+/// It starts a runtime, so call it from a plain `main`. `json` is [`Global::json`].
 pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
-    descriptors::raise_limit();
+    descriptors::raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => {
@@ -312,6 +325,12 @@ pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) ->
 }
 
 /// Runs a command. Says which options it ignores, and what it is waiting for if it takes long.
+///
+/// A `command` that sends requests gets the options with the environment variables and the access token filled in.
+///
+/// # Errors
+///
+/// If the options are invalid, or the command fails.
 pub async fn run<F: Future<Output = Result<(), Failure>>>(
     mut global: Global,
     reach: Reach,
@@ -319,7 +338,7 @@ pub async fn run<F: Future<Output = Result<(), Failure>>>(
 ) -> Result<(), Failure> {
     // With --json, scripts read standard error as one value. That of a node is a log in any case.
     if !global.json || reach == Reach::Serve {
-        for warning in ignored::of_command(&global, reach) {
+        for warning in global.ignored_options(reach) {
             output::note(&format!("warning: {warning}"));
         }
     }

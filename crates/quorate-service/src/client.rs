@@ -2,11 +2,10 @@
 //! applied once, however often it is sent.
 
 mod backup;
+pub(crate) mod call;
 mod connect;
-#[doc(hidden)]
-pub mod http;
-#[doc(hidden)]
-pub mod route;
+pub(crate) mod http;
+mod route;
 mod state;
 mod tokens;
 
@@ -17,13 +16,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::header::{self, HeaderValue};
-use hyper::{Method, Request, StatusCode};
+use hyper::header::HeaderValue;
+use hyper::{Method, StatusCode};
 use quorate_node::fleet::{GroupId, GroupSurvey};
 use quorate_node::sessions;
-use quorate_node::sessions::RequestId;
 use quorate_node::tls::ClientTls;
 use quorate_node::{NodeId, QuorumStatus};
 use rand::RngExt as _;
@@ -32,12 +28,10 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub use self::backup::BackupStream;
-use self::http::{Http, HttpResponse, NoResponse, unsent};
+pub(crate) use self::call::{Attempt, Call, CallKind, decode, served_within};
+use self::http::{Http, HttpResponse, NoResponse};
 use self::route::Route;
-use crate::api::{
-    CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REQUEST_HEADER, StatusReply,
-    TIMEOUT_HEADER,
-};
+use crate::api::{CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, StatusReply};
 
 /// Upper limit for the timeout of a request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
@@ -45,10 +39,6 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 /// Maximum time for a read or a write on one server before another one is tried. It doubles once all were tried, because
 /// the request may only take long: a large value over a slow link, for example.
 const ATTEMPT_MAX: Duration = Duration::from_secs(3);
-
-/// Maximum margin between the timeouts of server and client. The server gives up a tenth of the time earlier, so that
-/// its error response still arrives.
-const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(500);
 
 /// Minimum and maximum pause between two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -68,6 +58,7 @@ pub struct Client<S = ()> {
     timeout: Duration,
     unreachable_max: Duration,
     attempt_max: Duration,
+    final_codes: &'static [&'static str],
     state: PhantomData<fn() -> S>,
 }
 
@@ -115,38 +106,6 @@ pub enum ClientError {
         /// What is wrong with the response.
         cause: String,
     },
-}
-
-/// A request, which may be sent several times.
-#[doc(hidden)]
-pub struct Call<'a> {
-    pub method: Method,
-    pub path: &'a str,
-    pub query: Vec<(&'a str, &'a str)>,
-    pub body: Option<(Bytes, &'static str)>,
-    pub kind: CallKind,
-}
-
-/// One attempt to send a request.
-#[doc(hidden)]
-pub struct Attempt {
-    pub id: Option<RequestId>,
-    pub server: String,
-    pub deadline: Instant,
-}
-
-/// Whether a request may be sent again, and whether its response ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
-pub enum CallKind {
-    /// Changes nothing; may be sent again.
-    Read,
-    /// Changes data. It has an id, so it may be sent again.
-    Write,
-    /// Changes the cluster; idempotent, so it may be sent again.
-    Change,
-    /// Changes nothing, and has an endless response.
-    Stream,
 }
 
 /// How an attempt failed, and whether to retry.
@@ -211,6 +170,7 @@ impl<S> Client<S> {
             timeout,
             unreachable_max: Duration::MAX,
             attempt_max: ATTEMPT_MAX,
+            final_codes: &[],
             state: PhantomData,
         }
     }
@@ -221,9 +181,17 @@ impl<S> Client<S> {
     }
 
     /// Returns a client that tries the next server after at most this time, with the same request id.
-    #[doc(hidden)]
     pub fn with_attempt_max(&self, attempt_max: Duration) -> Self {
         Self { attempt_max: attempt_max.min(ATTEMPT_MAX), ..self.clone() }
+    }
+
+    /// Sets the error codes with which the state machine itself rejects a write.
+    ///
+    /// Suppose that a write is applied, its response is lost, and the retry is rejected because the access token was revoked in
+    /// between. That rejection says nothing about the first attempt, so the client reports [`ClientError::OutcomeUnknown`]. A
+    /// response of the state machine is the same for all attempts with one request id. So these codes stay [`ClientError::Refused`].
+    pub fn with_final_codes(self, final_codes: &'static [&'static str]) -> Self {
+        Self { final_codes, ..self }
     }
 
     /// Returns a client that gives up after this time if no server can be reached, once it has tried all that it was given.
@@ -263,9 +231,12 @@ impl<S> Client<S> {
 
     /// Learns the members as the leader knows them, and forgets former ones. Returns a client that only this cluster serves.
     ///
-    /// An address may later belong to another cluster, such as one that was restored from a backup. There, the id of a lease would
-    /// name the lease of another client.
-    #[doc(hidden)]
+    /// An address may later belong to another cluster, such as one that was restored from a backup. There, an id that this cluster has
+    /// issued could name the resource of another client.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`status`](Self::status).
     pub async fn bound_to_cluster(&self) -> Result<Self, ClientError> {
         let status = self.status(true).await?;
         let cluster = status.node.cluster_id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
@@ -279,7 +250,6 @@ impl<S> Client<S> {
     }
 
     /// Whether both clients are [bound](Self::bound_to_cluster) to the same cluster, or to none.
-    #[doc(hidden)]
     pub fn has_cluster_of(&self, other: &Self) -> bool {
         self.http.only_cluster == other.http.only_cluster
     }
@@ -374,7 +344,10 @@ impl<S> Client<S> {
     ///
     /// `read` gets the server and its successful response. If it fails, another program may have that address by now, while the nodes
     /// at the others are only away. So the request goes on there.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`]. After [`ClientError::OutcomeUnknown`], the request may have been applied, or may still be.
     pub async fn send_with<T, F: Future<Output = Result<HttpResponse, NoResponse>>>(
         &self,
         call: &Call<'_>,
@@ -410,7 +383,9 @@ impl<S> Client<S> {
                         || self.servers().iter().all(|known| attempts.foreign.contains_key(known));
                     (stage, cause)
                 }
-                Err(AttemptFailure::Final(error)) => return Err(error.after(write.as_ref())),
+                Err(AttemptFailure::Final(error)) => {
+                    return Err(error.after(write.as_ref(), self.final_codes));
+                }
                 Err(AttemptFailure::Expired { index, cause }) => {
                     self.applied.fetch_max(index, Ordering::Relaxed);
                     if write.as_mut().is_some_and(|write| write.expired(index)) && begun < deadline {
@@ -427,7 +402,7 @@ impl<S> Client<S> {
                 write.unanswered();
             }
             if is_final {
-                return Err(protocol(&server, cause).after(write.as_ref()));
+                return Err(protocol(&server, cause).after(write.as_ref(), self.final_codes));
             }
             let is_in_doubt =
                 write.as_ref().map_or(call.kind == CallKind::Change, sessions::Request::is_in_doubt);
@@ -521,10 +496,9 @@ impl<S> Client<S> {
     }
 
     /// Sends the request once.
-    #[doc(hidden)]
     pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<HttpResponse, NoResponse> {
         let within = served_within(attempt.deadline.saturating_duration_since(Instant::now()));
-        let request = call.request(attempt.id, &attempt.server, within).map_err(unsent)?;
+        let request = call.request(attempt.id, &attempt.server, within).map_err(NoResponse::unsent)?;
         self.http.send(request, attempt.deadline, call.kind == CallKind::Stream).await
     }
 
@@ -571,12 +545,21 @@ impl<S> Client<S> {
         Instant::now() + self.timeout.min(TIMEOUT_MAX)
     }
 
-    #[doc(hidden)]
-    pub fn route(&self) -> MutexGuard<'_, Route> {
+    /// Switches from this server to the next one, unless another request already did. Call it when a stream falls silent.
+    pub fn leave(&self, server: &str) {
+        self.route().leave(server);
+    }
+
+    /// Whether a long-lived client should [learn the members](Self::bound_to_cluster) again. True for one caller in each interval.
+    pub fn take_members_due(&self) -> bool {
+        self.route().take_members_due()
+    }
+
+    fn route(&self) -> MutexGuard<'_, Route> {
         self.route.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    #[doc(hidden)]
+    /// The connections of this client, for requests without retries.
     pub fn http(&self) -> &Http {
         &self.http
     }
@@ -603,10 +586,10 @@ impl<S> fmt::Debug for Client<S> {
 impl ClientError {
     /// The error for a write. If an earlier copy may have been applied, the refusal of this one does not count, unless the
     /// state machine decided it for all.
-    fn after(self, write: Option<&sessions::Request<'_>>) -> Self {
+    fn after(self, write: Option<&sessions::Request<'_>>, final_codes: &[&str]) -> Self {
         match self {
             Self::Refused(body)
-                if !["mismatch", "no_lease", "lease_limit"].contains(&&*body.code)
+                if !final_codes.contains(&&*body.code)
                     && write.is_some_and(sessions::Request::is_in_doubt) =>
             {
                 Self::OutcomeUnknown { cause: body.error }
@@ -625,48 +608,6 @@ impl AttemptStage {
     /// Whether the request may have had an effect.
     fn is_in_doubt(self) -> bool {
         matches!(self, Self::Silent | Self::Answered { in_doubt: true, .. })
-    }
-}
-
-impl<'a> Call<'a> {
-    /// A request with a body in JSON.
-    pub fn post(path: &'a str, body: &impl Serialize, kind: CallKind) -> Result<Self, ClientError> {
-        let json = serde_json::to_vec(body).map_err(|error| {
-            let (code, error) = ("invalid".to_owned(), format!("the request has no form in JSON: {error}"));
-            let body =
-                ErrorBody { code, outcome: Outcome::NotAccepted, error, retry_after_ms: None, index: None };
-            ClientError::Refused(body.into())
-        })?;
-        let body = Some((json.into(), "application/json"));
-        Ok(Self { method: Method::POST, path, query: Vec::new(), body, kind })
-    }
-
-    /// The request for one server, which is to respond within the given time.
-    fn request(
-        &self,
-        id: Option<RequestId>,
-        server: &str,
-        within: Duration,
-    ) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
-        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.query).finish();
-        let mark = if query.is_empty() { "" } else { "?" };
-        let mut request = Request::builder()
-            .method(&self.method)
-            .uri(format!("http://{server}{}{mark}{query}", self.path))
-            .header(TIMEOUT_HEADER, within.as_millis().to_string());
-        if let Some(id) = id {
-            request = request.header(REQUEST_HEADER, id.to_string());
-        }
-        if self.kind == CallKind::Stream {
-            // Tells a watch from that of an older client, which cannot follow a revision with several changes.
-            request = request.header(header::USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
-        }
-        let mut bytes = Bytes::new();
-        if let Some((body, content_type)) = &self.body {
-            request = request.header(header::CONTENT_TYPE, *content_type);
-            bytes = body.clone();
-        }
-        request.body(Full::new(bytes))
     }
 }
 
@@ -714,18 +655,6 @@ impl AttemptResults {
     }
 }
 
-/// Reads the JSON in the response of a server.
-#[doc(hidden)]
-pub fn decode<T: DeserializeOwned>(response: &HttpResponse) -> Result<T, String> {
-    serde_json::from_slice(&response.content()).map_err(|error| misread(&error))
-}
-
-/// The time that a server gets for a request, of the time that its client has left.
-#[doc(hidden)]
-pub fn served_within(left: Duration) -> Duration {
-    left.saturating_sub((left / 10).min(ANSWER_MARGIN_MAX))
-}
-
 /// Describes the number of attempts and their total time, if there was more than one.
 fn asked(attempts: u32, waited: Duration) -> String {
     if attempts > 1 {
@@ -744,8 +673,7 @@ fn doubt(kind: CallKind, server: &str, cause: &str) -> String {
     format!("outcome unknown: {server}: {cause}; {advice}")
 }
 
-#[doc(hidden)]
-pub fn protocol(server: &str, cause: String) -> ClientError {
+pub(crate) fn protocol(server: &str, cause: String) -> ClientError {
     ClientError::Protocol { server: server.to_owned(), cause }
 }
 
@@ -791,10 +719,4 @@ fn backoff(rounds: u32) -> Duration {
 
 fn jitter(pause: Duration) -> Duration {
     pause.mul_f64(rand::rng().random_range(0.5..=1.0))
-}
-
-/// Describes a response that cannot be parsed. Names the field if a node of another version sent it.
-#[doc(hidden)]
-pub fn misread(error: &serde_json::Error) -> String {
-    if error.is_data() { error.to_string() } else { "it is not JSON".to_owned() }
 }

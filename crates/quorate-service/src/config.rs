@@ -37,8 +37,7 @@ const MACHINE_MAX: u64 = 1_000_000_000;
 /// Number of scheduled backups to keep, by default.
 const BACKUPS_KEPT: usize = 24;
 
-/// Maximum size of a command. Must be the same on every node. Two of the largest values of the key-value server fit, with a key.
-#[doc(hidden)]
+/// Maximum size of a command, in bytes: 2 MiB of data and 17 KiB beside it. Must be the same on every node.
 pub const COMMAND_BYTES_MAX: usize = 2065 * 1024;
 
 /// Invalid address.
@@ -657,8 +656,7 @@ fn schedule(
     }
 }
 
-/// Parses a number with a unit: seconds, minutes, hours or days.
-#[doc(hidden)]
+/// Parses a number with a unit, such as `90s`, `5m`, `1h` or `7d`.
 pub fn interval(text: &str) -> Option<Duration> {
     let (at, unit) = text.char_indices().next_back()?;
     let seconds = match unit {

@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::budget::Buffer;
+use crate::budget::MemoryShare;
 
 /// Maximum number of client connections, if the descriptor limit allows as many.
 const CONNECTIONS_MAX: usize = 8192;
@@ -20,7 +20,7 @@ const REFUSED_PART: usize = 4;
 const WANTED: u64 = (CONNECTIONS_MAX + RESERVED) as u64;
 
 /// Raises the soft descriptor limit to what a server with all its connections needs, as far as the hard limit allows.
-pub fn raise_limit() {
+pub fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = limit.maximum.map_or(WANTED, |maximum| maximum.min(WANTED));
     if limit.current.is_some_and(|current| current < raised) {
@@ -47,8 +47,9 @@ impl Connections {
 
     fn within(limit: usize) -> Self {
         let reserved = RESERVED.min(limit / 2);
-        let served =
-            limit.saturating_sub(reserved).min(Buffer::Connections.items(CONNECTIONS_MAX, CONNECTION_BYTES));
+        let served = limit
+            .saturating_sub(reserved)
+            .min(MemoryShare::CONNECTIONS.items(CONNECTIONS_MAX, CONNECTION_BYTES));
         Self { served, refused: (reserved / REFUSED_PART).max(1) }
     }
 }

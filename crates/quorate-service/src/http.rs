@@ -6,24 +6,24 @@
 
 mod admin;
 mod admit;
-pub mod app;
-pub mod authorize;
+pub(crate) mod app;
+pub(crate) mod authorize;
 mod backup;
 mod body;
 mod delegated_auth;
-pub mod error;
+pub(crate) mod error;
 mod groups;
 mod head;
-pub mod headers;
-pub mod json;
+pub(crate) mod headers;
+pub(crate) mod json;
 mod listener;
-pub mod memory;
+pub(crate) mod memory;
 mod metrics;
 mod pace;
 mod page;
-pub mod query;
+pub(crate) mod query;
 mod reconnect;
-pub mod routes;
+pub(crate) mod routes;
 mod websites;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +36,7 @@ use axum::middleware::from_fn;
 use axum::routing::get;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_host::Listener;
 use quorate_node::tls::ServerTls;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -45,7 +46,6 @@ use tokio::task::JoinHandle;
 use self::app::App;
 use self::authorize::Authorizer;
 use self::error::ApiError;
-pub use self::listener::ClientPort;
 use self::listener::ConnectionLimits;
 use self::memory::Memory;
 use self::websites::OriginGuard;
@@ -91,18 +91,23 @@ struct Routes {
 impl Server {
     /// Serves clients on this socket, over HTTP.
     pub fn start(listener: TcpListener) -> Self {
-        Self::start_with(ClientPort::Tcp(listener), None, &Profile::PLAIN)
+        Self::start_with(listener, None, &Profile::PLAIN)
     }
 
     /// Serves clients on this socket, over HTTPS.
     pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self::start_with(ClientPort::Tcp(listener), Some(tls), &Profile::PLAIN)
+        Self::start_with(listener, Some(tls), &Profile::PLAIN)
     }
 
-    #[doc(hidden)]
-    pub fn start_with(listener: ClientPort, tls: Option<ServerTls>, profile: &'static Profile) -> Self {
+    /// Serves the clients of an [extension](crate::extension) on this socket, over HTTPS if `tls` is given. Pass the node to
+    /// [`host`](Self::host) when it runs.
+    pub fn start_with(listener: TcpListener, tls: Option<ServerTls>, profile: &'static Profile) -> Self {
+        Self::start_on(Listener::for_clients(listener), tls, profile)
+    }
+
+    pub(crate) fn start_on(listener: Listener, tls: Option<ServerTls>, profile: &'static Profile) -> Self {
         let routes = Arc::new(Routes::new(profile));
-        let is_local = listener.address().is_ok_and(|address| address.ip().is_loopback());
+        let is_local = listener.address.ip().is_loopback();
         let closing = Sender::new(false);
         let limits = ConnectionLimits::default();
         let memory = Memory::allowed();
@@ -114,7 +119,7 @@ impl Server {
     }
 
     /// Passes requests to the node from now on. Only the first call has an effect.
-    #[doc(hidden)]
+    /// The caller runs [`Hosted::work`].
     pub fn host(&self, hosted: Arc<dyn Hosted>) {
         self.routes.node.get_or_init(|| {
             let guard = OriginGuard::new(&hosted.node().member().client_addr, self.is_local);
@@ -182,7 +187,6 @@ impl Server {
     }
 
     /// The results of scheduled backups, which the metrics show.
-    #[doc(hidden)]
     pub fn backups(&self) -> Arc<Backups> {
         self.backups.clone()
     }
@@ -246,7 +250,7 @@ impl Routes {
     }
 }
 
-pub async fn closed(mut closing: Receiver<bool>) {
+pub(crate) async fn closed(mut closing: Receiver<bool>) {
     // An error means that the sender was dropped, which also closes the server.
     let _ = closing.wait_for(|closing| *closing).await;
 }

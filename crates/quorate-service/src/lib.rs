@@ -1,4 +1,5 @@
-//! Command line, HTTP interface and client for any application of `quorate-node`. Start with `Service`.
+//! Command line, HTTP interface and client for any application of `quorate-node`. Start with `Service`. A program that
+//! needs more control builds on [`extension`].
 //!
 #![cfg_attr(feature = "http", doc = include_str!("../docs/guide.md"))]
 // `cli::output` escapes what is printed.
@@ -8,28 +9,37 @@ pub mod access;
 #[cfg(feature = "http")]
 pub mod api;
 #[cfg(feature = "http")]
-#[doc(hidden)]
-pub mod application;
+mod application;
 #[cfg(feature = "http")]
-#[doc(hidden)]
-pub mod backups;
-#[doc(hidden)]
-pub mod budget;
+mod backups;
+#[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only `serve` reads the memory limit"))]
+mod budget;
 #[cfg(feature = "http")]
-#[doc(hidden)]
-pub mod cli;
+mod cli;
 #[cfg(feature = "http")]
 pub mod client;
 #[cfg(feature = "http")]
 pub mod config;
 #[cfg(feature = "http")]
-#[doc(hidden)]
-pub mod descriptors;
+mod descriptors;
+/// The operator's manual, for every program that is built on this crate.
+#[cfg(feature = "http")]
+pub mod docs {
+    /// Running a cluster in production: quorums, disks, memory, certificates, access tokens, monitoring.
+    ///
+    #[doc = include_str!("../docs/production.md")]
+    pub mod production {}
+
+    /// When things go wrong: backups, and lost disks, nodes, majorities and clusters.
+    ///
+    #[doc = include_str!("../docs/trouble.md")]
+    pub mod trouble {}
+}
+pub mod extension;
 #[cfg(feature = "http")]
 mod groups;
 #[cfg(feature = "http")]
-#[doc(hidden)]
-pub mod http;
+mod http;
 #[cfg(feature = "http")]
 pub mod secret;
 #[cfg(feature = "http")]

@@ -161,7 +161,6 @@ fn bare(text: &str) -> &str {
 }
 
 /// A message of serde without the value that it repeats, because the file may be that of a token or a key.
-#[doc(hidden)]
 pub fn without_value(message: &str) -> String {
     if let Some((name, rest)) =
         message.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected "))

@@ -10,7 +10,7 @@ use quorate_node::{Batch, Disk, DiskStateMachine, Failed, Feed, Node, StateMachi
 use quorate_service::axum::extract::State;
 use quorate_service::axum::routing::{get, post};
 use quorate_service::axum::{Json, Router};
-use quorate_service::cli::simulated::Console;
+use quorate_service::extension::cli::simulated::Console;
 use quorate_service::{ApiError, Client, Service};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};

@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use hdrhistogram::Histogram;
+use quorate_service::Failure;
 use rand::{Rng as _, RngExt as _};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::load::{self, LoadProgress, milliseconds};
 use crate::cli::ServerGlobal;
-use crate::cli::exit::Failure;
 use crate::cli::output::{self, thousands};
 use crate::client::Consistency;
 use crate::machine::VALUE_BYTES_MAX;

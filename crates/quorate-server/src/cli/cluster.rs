@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use quorate_service::Failure;
+use quorate_service::extension::cli::promote_when_ready;
 use serde_json::json;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use super::admin::promote_when_ready;
 use crate::api::{Done, JoinRequest};
-use crate::cli::exit::Failure;
 use crate::client::Client;
 
 /// Maximum time until a process responds.

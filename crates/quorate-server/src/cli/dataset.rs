@@ -6,11 +6,12 @@ use std::path::Path;
 use bytes::Bytes;
 use quorate_node::input;
 use quorate_node::secret::shown_file;
+use quorate_service::Failure;
+use quorate_service::extension::cli::Exit;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::api::Blob;
-use crate::cli::exit::{Exit, Failure};
 use crate::cli::table::CsvRows;
 use crate::machine::{VALUE_BYTES_MAX, check_key};
 use crate::secret::without_value;

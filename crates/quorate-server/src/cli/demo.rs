@@ -10,6 +10,7 @@ use bytes::Bytes;
 use clap::Args;
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
+use quorate_service::Failure;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -20,7 +21,6 @@ use super::dataset::Dataset;
 use super::load::{self, LoadProgress, milliseconds};
 use crate::api::RANGE_LIMIT_MAX;
 use crate::cli::ServerGlobal;
-use crate::cli::exit::Failure;
 use crate::cli::output::{self, thousands};
 use crate::client::{Client, Consistency, RangeQuery};
 

@@ -13,14 +13,14 @@ use clap::Args;
 use quorate_node::input::Lines;
 use quorate_node::read_backup_with;
 use quorate_node::secret::shown_file;
-use quorate_service::cli::progress::{self, ProgressLine};
+use quorate_service::Failure;
+use quorate_service::extension::cli::{
+    Exit, OutputFile, PRIVATE, PROGRESS_INTERVAL, ProgressLine, download, no_copy, temporary,
+};
 use serde_json::json;
 
 use crate::api::{Blob, Pair};
-use crate::cli::backup::download;
 use crate::cli::dataset::parse_pair;
-use crate::cli::exit::{Exit, Failure};
-use crate::cli::files::{OutputFile, PRIVATE, no_copy, temporary};
 use crate::cli::load::{self, LoadProgress};
 use crate::cli::{ServerGlobal, output};
 use crate::client::Consistency;
@@ -161,7 +161,7 @@ pub(crate) async fn load(global: &ServerGlobal, args: LoadArgs) -> Result<(), Fa
                 output::note(&format!("waiting after {set} of {all} keys: {cause}"));
                 is_told = true;
             }
-            () = tokio::time::sleep(progress::INTERVAL) => {}
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
     }
     line.erase();

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_node::input::Lines;
 use quorate_node::secret::shown_file;
+use quorate_service::Failure;
+use quorate_service::extension::cli::Exit;
 use quorate_service::secret::without_value;
 
 use crate::access::TokenId;
 use crate::api::{Blob, EventId, KeyInfoPage, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
-use crate::cli::exit::{Exit, Failure};
 use crate::cli::leases::ExpiryArgs;
 use crate::cli::{ServerGlobal, output};
 use crate::client::{Consistency, RangeQuery};

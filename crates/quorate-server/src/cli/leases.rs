@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use futures_util::{StreamExt as _, stream};
+use quorate_service::Failure;
+use quorate_service::extension::cli::Exit;
 use serde_json::json;
 
 use crate::access::TokenId;
 use crate::api::{Pair, RANGE_LIMIT_MAX, RangePage, TTL_MS_MAX, TransactionRequest};
-use crate::cli::exit::{Exit, Failure};
 use crate::cli::kv::TIMEOUT;
 use crate::cli::{ServerGlobal, output};
 use crate::client::{Client, ClientError, Consistency, RangeQuery};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use quorate_service::Failure;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::cli::exit::Failure;
 use crate::client::{Client, ClientError};
 
 /// Pause before a failed write is retried.

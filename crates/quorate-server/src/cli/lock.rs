@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_node::show::message;
+use quorate_service::Failure;
+use quorate_service::extension::cli::Exit;
 use rustix::process::Signal;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::api::KeyInfo;
-use crate::cli::exit::{Exit, Failure};
 use crate::cli::kv::{TIMEOUT, checked};
 use crate::cli::leases::seconds;
 use crate::cli::process_group::{Guard, ProcessGroup};

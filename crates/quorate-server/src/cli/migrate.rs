@@ -7,9 +7,10 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::show::quoted;
 use quorate_node::{NodeId, create_cluster};
+use quorate_service::Failure;
+use quorate_service::extension::cli::Exit;
 use serde_json::json;
 
-use crate::cli::exit::{Exit, Failure};
 use crate::cli::{ServerGlobal, output};
 use crate::config::server_address;
 use crate::machine::KeyValue;

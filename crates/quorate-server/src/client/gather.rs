@@ -17,8 +17,7 @@ use hyper::{Request, StatusCode};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::sessions::RequestId;
-use quorate_service::client::http::{Http, HttpResponse, NO_RESPONSE, NoResponse, unsent};
-use quorate_service::client::served_within;
+use quorate_service::extension::client::{Http, HttpResponse, NoResponse, served_within};
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -158,7 +157,7 @@ impl BatchQueue {
         deadline: Instant,
     ) -> Answer {
         let (reply, answer) = oneshot::channel();
-        let offer = PendingOperation::new(operation.json().map_err(unsent)?);
+        let offer = PendingOperation::new(operation.json().map_err(NoResponse::unsent)?);
         let _withdrawn = OperationGuard(&offer);
         let waiting =
             QueuedOperation { operation: offer.clone(), id, since: Instant::now(), deadline, reply };
@@ -166,8 +165,8 @@ impl BatchQueue {
         match timeout_at(deadline, answered).await {
             Ok(Some(answer)) => answer,
             _ if offer.take().is_some() => Err(too_late()),
-            Ok(None) => Err(NoResponse { is_unseen: false, cause: "the client has stopped".to_owned() }),
-            Err(_) => Err(NoResponse { is_unseen: false, cause: NO_RESPONSE.to_owned() }),
+            Ok(None) => Err(NoResponse::lost("the client has stopped")),
+            Err(_) => Err(NoResponse::timed_out()),
         }
     }
 }
@@ -245,7 +244,7 @@ impl RequestBatch {
         let Some((first, last)) = self.deadlines else { return };
         let within = served_within(first.saturating_duration_since(Instant::now()));
         let answered = async {
-            let request = target.request(within, &self.body, &self.ids).map_err(unsent)?;
+            let request = target.request(within, &self.body, &self.ids).map_err(NoResponse::unsent)?;
             let response = http.send(request, last, false).await?;
             let (status, mut headers) = (response.status, response.headers.clone());
             // The others describe the body.
@@ -253,7 +252,7 @@ impl RequestBatch {
                 .into_iter()
                 .filter_map(|name| Some((HeaderName::from_static(name), headers.remove(name)?)))
                 .collect();
-            let body = response.bytes().await.map_err(|cause| NoResponse { is_unseen: false, cause })?;
+            let body = response.bytes().await.map_err(NoResponse::lost)?;
             Ok::<_, NoResponse>((status, headers, body))
         };
         let (status, headers, body) = match answered.await {
@@ -284,7 +283,7 @@ impl RequestBatch {
 
 /// The error for an operation that was not sent, because earlier requests took too long.
 fn too_late() -> NoResponse {
-    NoResponse { is_unseen: true, cause: "it did not respond to earlier requests in time".to_owned() }
+    NoResponse::unsent("it did not respond to earlier requests in time")
 }
 
 impl BatchTarget {

@@ -52,7 +52,7 @@ impl Client {
             Expiry::Lease(id) => ("lease", id.to_string()),
         };
         let (query, body) = (vec![("key", key), (name, &number)], Some((value, "application/octet-stream")));
-        self.json(&Call { method: Method::PUT, path: "/v1/kv", query, body, kind: CallKind::Write }, None)
+        self.json(&Call::new(Method::PUT, "/v1/kv", CallKind::Write).with_query(query).with_body(body), None)
             .await
     }
 
@@ -87,8 +87,7 @@ impl Client {
     /// As [`put`](Self::put).
     pub async fn renew_lease(&self, id: u64) -> Result<bool, ClientError> {
         let path = format!("/v1/leases/{id}/renew");
-        let call =
-            Call { method: Method::POST, path: &path, query: Vec::new(), body: None, kind: CallKind::Write };
+        let call = Call::new(Method::POST, &path, CallKind::Write);
         let read = |_: &str, response: HttpResponse| {
             check_sender(&response).and_then(|()| decode::<Done>(&response))
         };
@@ -123,11 +122,7 @@ impl Client {
         let (start, token) = (start.to_string(), token.map(|token| token.to_string()));
         let query =
             [("start", &*start)].into_iter().chain(token.as_deref().map(|token| ("token", token))).collect();
-        self.json(
-            &Call { method: Method::GET, path: "/v1/leases", query, body: None, kind: CallKind::Read },
-            None,
-        )
-        .await
+        self.json(&Call::new(Method::GET, "/v1/leases", CallKind::Read).with_query(query), None).await
     }
 
     /// Returns how many leases and keys that expire there are, and which tokens hold them. Needs an admin.
@@ -136,17 +131,7 @@ impl Client {
     ///
     /// As [`get`](Self::get).
     pub async fn lease_usage(&self) -> Result<LeaseUsage, ClientError> {
-        self.json(
-            &Call {
-                method: Method::GET,
-                path: "/v1/lease-usage",
-                query: Vec::new(),
-                body: None,
-                kind: CallKind::Read,
-            },
-            None,
-        )
-        .await
+        self.json(&Call::new(Method::GET, "/v1/lease-usage", CallKind::Read), None).await
     }
 
     /// Sends a request without a body. Returns `None` if the lease has ended.
@@ -156,7 +141,7 @@ impl Client {
         path: &str,
     ) -> Result<Option<T>, ClientError> {
         let kind = if method == Method::GET { CallKind::Read } else { CallKind::Write };
-        unless_ended(self.json(&Call { method, path, query: Vec::new(), body: None, kind }, None).await)
+        unless_ended(self.json(&Call::new(method, path, kind), None).await)
     }
 }
 

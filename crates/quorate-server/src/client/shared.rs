@@ -62,7 +62,7 @@ impl Client {
 
     /// Learns the members again in the background, if that is due. A lease or a watch may outlast all that were known at its start.
     pub(super) fn refresh_members(&self) {
-        if self.service.route().take_members_due() {
+        if self.service.take_members_due() {
             let client = self.clone();
             TokioRuntime::spawn(async move { drop(client.bound_to_cluster().await) });
         }

@@ -117,7 +117,7 @@ impl WatchStream {
             Ok(Ok(None)) => "the server closed the connection".to_owned(),
             Ok(Err(cause)) => cause,
             Err(_) => {
-                self.client.service.route().leave(server);
+                self.client.service.leave(server);
                 "no progress events".to_owned()
             }
         };
@@ -131,7 +131,7 @@ impl WatchStream {
         let after = self.position().map(|after| after.to_string());
         let mut query = vec![("prefix", self.prefix.as_str())];
         query.extend(after.as_deref().map(|after| ("after", after)));
-        let call = Call { method: Method::GET, path: "/v1/watch", query, body: None, kind: CallKind::Stream };
+        let call = Call::new(Method::GET, "/v1/watch", CallKind::Stream).with_query(query);
         let call = &call;
         let read = |server: &str, response: HttpResponse| {
             let period = response.header(PROGRESS_HEADER).and_then(|value| value.parse::<u32>().ok());

@@ -15,8 +15,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::disk::files::lock;
 use crate::disk::tables::{Put, Row, Rows, Store, Stored};
+use crate::encoding::invalid;
 use crate::machine::TooLarge;
-use crate::tokens::invalid;
 
 /// The size of the value of a deleted row.
 const DELETED: u64 = u64::MAX;

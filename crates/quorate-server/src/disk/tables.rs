@@ -16,10 +16,11 @@ use lsm_tree::Slice;
 
 use crate::disk::files::{TreeFolder, lock};
 use crate::disk::tree::Tree;
+use crate::encoding::invalid;
 use crate::lease_format::{self, Owners, damaged};
 use crate::leases::Leases;
 use crate::machine::TooLarge;
-use crate::tokens::{Tokens, invalid};
+use crate::tokens::Tokens;
 use crate::watch::Change;
 
 /// The newest version of what is stored. Version 1 has no leases, and is written while nothing expires. Version 2 has all of them in

@@ -22,8 +22,8 @@ use crate::disk::files::{Files, TreeFolder};
 use crate::disk::filter::{Control, Filters};
 use crate::disk::merges::{LARGE_VALUES_FILE_BYTES, LARGE_VALUES_PART, Merges};
 use crate::disk::tables::{Put, Row, Rows, Store, Stored};
+use crate::encoding::invalid;
 use crate::machine::TooLarge;
-use crate::tokens::invalid;
 
 /// Memory for blocks of the files, in bytes. The system caches further ones.
 const CACHE_BYTES: usize = 64 * 1024 * 1024;

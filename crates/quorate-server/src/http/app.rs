@@ -8,10 +8,9 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use futures_util::future::BoxFuture;
 use quorate_node::Node;
-use quorate_service::application::{Hosted, TokenChange, TokenRequest, TokenSource};
-use quorate_service::http::app::{self as service, time_limit};
-pub(super) use quorate_service::http::app::{Requested, request_id};
-use tokio::sync::watch::Receiver;
+use quorate_service::extension::http::{self as service, time_limit};
+pub(super) use quorate_service::extension::http::{Requested, request_id};
+use quorate_service::extension::{Gauge, Hosted, TokenChange, TokenRequest, TokenSource};
 
 use super::authorize::WatchAuthorizer;
 use super::error::ApiError;
@@ -31,7 +30,6 @@ pub(super) struct KvAppInner {
     pub(super) node: KeyValueNode,
     pub(super) authorizer: WatchAuthorizer,
     pub(super) watches: KeyWatches,
-    pub(super) closing: Receiver<bool>,
 }
 
 impl Hosted for KeyValueNode {
@@ -51,7 +49,6 @@ impl Hosted for KeyValueNode {
             node: self.clone(),
             authorizer: WatchAuthorizer::new(self),
             watches,
-            closing: service.closing.clone(),
         })))
     }
 
@@ -78,6 +75,7 @@ impl Hosted for KeyValueNode {
                 }
                 TokenChange::Revoke(id) => Command::RevokeToken(id),
                 TokenChange::AddAdmin(digest) => Command::AddAdmin(digest),
+                _ => return Err(ApiError::invalid("this server does not know this change of access tokens")),
             };
             if let Some(token) = request.by {
                 command = Command::As { token, command: Box::new(command) };
@@ -94,8 +92,15 @@ impl Hosted for KeyValueNode {
         Some(KeyValueNode::size(self))
     }
 
-    fn expiring(&self) -> Option<(u64, u64)> {
-        Some(self.lease_usage().leases_and_keys())
+    fn gauges(&self) -> Vec<Gauge> {
+        let (keys, revision) = KeyValueNode::size(self);
+        let (leases, expiring) = self.lease_usage().leases_and_keys();
+        vec![
+            Gauge::new("keys", "Keys in the state machine.", keys),
+            Gauge::new("revision", "The revision of the state machine.", revision),
+            Gauge::new("leases", "Leases, also those of locks and of their waiters.", leases),
+            Gauge::new("expiring_keys", "Keys with a time to live or a lease.", expiring),
+        ]
     }
 }
 

@@ -2,7 +2,7 @@
 
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
-pub(super) use quorate_service::http::error::ApiError;
+pub(super) use quorate_service::ApiError;
 
 use crate::api::{BlobError, RANGE_BYTES_MAX};
 use crate::machine::{KeyError, VALUE_BYTES_MAX};

@@ -8,16 +8,14 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use quorate_node::{Node, Time};
+use quorate_service::extension::http::{JsonBody, Reserved, wants_json};
 use serde::Serialize;
 
 use super::app::{KvCaller, Requested, request_id};
 use super::authorize::KvGrant;
 use super::conditions::{Conditions, ReadVerdict, entity_tag};
 use super::error::{ApiError, response_full, unreceived};
-use super::headers::wants_json;
-use super::json::JsonBody;
 use super::leases::{expiry, remaining_ms, token_of};
-use super::memory::Reserved;
 use super::query::{Params, key};
 use super::transaction::rejected;
 use crate::access::{AccessError, View};

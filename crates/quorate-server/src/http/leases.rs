@@ -5,11 +5,11 @@ use std::cmp::Reverse;
 use axum::Json;
 use axum::http::Uri;
 use quorate_node::{Node, Time};
+use quorate_service::extension::http::JsonBody;
 
 use super::app::{KvCaller, Requested};
 use super::authorize::KvGrant;
 use super::error::ApiError;
-use super::json::JsonBody;
 use super::query::Params;
 use super::transaction::{refusal, rejected};
 use crate::access::{AccessError, TokenId};

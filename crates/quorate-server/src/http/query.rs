@@ -1,8 +1,8 @@
 //! The key in a request line.
 
 use axum::http::Uri;
-pub(super) use quorate_service::http::query::Params;
-use quorate_service::http::query::decode;
+pub(super) use quorate_service::extension::http::Params;
+use quorate_service::extension::http::percent_decode;
 
 use super::error::ApiError;
 use crate::machine::check_key;
@@ -15,7 +15,7 @@ pub(super) fn key(uri: &Uri, params: &mut Params) -> Result<String, ApiError> {
             return Err(ApiError::invalid("the key is given in the path and as a parameter: give it once"));
         }
         Some(key) => key,
-        None => decode(in_path, false)?,
+        None => percent_decode(in_path, false)?,
     };
     check_key(&key)?;
     Ok(key)

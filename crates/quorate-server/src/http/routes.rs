@@ -4,8 +4,8 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use axum::routing::{get, post};
-use quorate_service::application::Profile;
-use quorate_service::http::routes::{JSON_BYTES_MAX, Terms, guard, strict};
+use quorate_service::extension::Profile;
+use quorate_service::extension::http::{JSON_BYTES_MAX, Terms, guard, strict};
 
 use super::app::KvApp;
 use super::{kv, leases, transaction, watch};
@@ -14,15 +14,18 @@ use crate::api::{BATCH_FORMAT, BATCH_HEADER};
 use crate::config::COMMAND_BYTES_MAX;
 use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
-pub(crate) static PROFILE: Profile = Profile {
-    has_keys: true,
-    paths: "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \
-            /v1/leases, /v1/lease-usage, /v1/watch",
-    event_paths: &["/v1/watch"],
-    url_advice: ", and 16384 bytes for a key: use a shorter key, or send the parameters of a range as the body of POST /v1/range",
-    condition_advice: "write one key with PUT or DELETE, or give the condition to /v1/cas as \"expect\"",
-    header: Some((BATCH_HEADER, BATCH_FORMAT)),
-    description: Some(include_str!("../../docs/openapi.json")),
+pub(crate) static PROFILE: Profile = {
+    let mut profile = Profile::PLAIN;
+    profile.size_heading = Some("keys");
+    profile.paths = "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \
+            /v1/leases, /v1/lease-usage, /v1/watch";
+    profile.event_paths = &["/v1/watch"];
+    profile.url_advice = ", and 16384 bytes for a key: use a shorter key, or send the parameters of a range as the body of POST /v1/range";
+    profile.condition_advice =
+        "write one key with PUT or DELETE, or give the condition to /v1/cas as \"expect\"";
+    profile.header = Some((BATCH_HEADER, BATCH_FORMAT));
+    profile.description = Some(include_str!("../../docs/openapi.json"));
+    profile
 };
 
 const _: () = assert!(KEY_BYTES_MAX == 16_384, "the advice for long URLs names this limit");
@@ -42,11 +45,10 @@ pub(super) fn terms(method: &Method, route: &str) -> Terms {
         "/v1/leases" | "/v1/leases/{id}" | "/v1/leases/{id}/renew" => TokenRole::Write,
         _ => TokenRole::Admin,
     };
-    Terms {
-        body_max: if route.starts_with("/v1/kv") { VALUE_BYTES_MAX } else { JSON_BYTES_MAX },
-        is_read: is_read || ["/v1/read", "/v1/range"].contains(&route),
-        ..Terms::new(method, Some(role))
-    }
+    let mut terms = Terms::new(method, Some(role));
+    terms.body_max = if route.starts_with("/v1/kv") { VALUE_BYTES_MAX } else { JSON_BYTES_MAX };
+    terms.is_read = is_read || ["/v1/read", "/v1/range"].contains(&route);
+    terms
 }
 
 pub(super) fn router(app: KvApp) -> Router {

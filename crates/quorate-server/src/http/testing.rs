@@ -2,10 +2,10 @@
 
 use axum::Json;
 use axum::http::Uri;
+use quorate_service::extension::http::without_mark;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
-use super::json::without_mark;
 use super::kv::{cas_command, range_of, wanted};
 use super::query::Params;
 use super::transaction::transaction_command;

@@ -2,11 +2,11 @@
 
 use axum::Json;
 use axum::http::StatusCode;
+use quorate_service::extension::http::JsonBody;
 
 use super::app::{KvCaller, Requested};
 use super::authorize::KvGrant;
 use super::error::ApiError;
-use super::json::JsonBody;
 use super::kv::{check_value, unexpected};
 use super::leases::expiry;
 use crate::machine::{

@@ -19,13 +19,13 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, Stream};
 use quorate_node::Node;
+use quorate_service::extension::http::{RETRY_AFTER_MS, UNBUFFERED};
 
 use super::app::{KvApp, KvCaller};
 use super::authorize::KvGrant;
 use super::error::ApiError;
 use super::events::{EventPage, EventText, UnreadEvents, cut, revisions};
 use super::query::Params;
-use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
 use crate::access::{AccessError, TokenId};
 use crate::api::{EventId, PROGRESS_HEADER, TIMEOUT_HEADER};
 use crate::leases::SHARE_TIMES;
@@ -219,7 +219,7 @@ impl WatchEvents {
             let unread = self.app.watches.unread.clone();
             let pages = tokio::select! {
                 biased;
-                () = closed(self.app.closing.clone()) => return Some(self.stop()),
+                () = self.app.service.closed() => return Some(self.stop()),
                 error = self.app.authorizer.revoked(&self.grant) => return Some(self.end(error)),
                 _ = self.app.node.stopped() => return Some(self.stop()),
                 changes = self.watcher.next() => match changes {

@@ -105,7 +105,7 @@ pub enum MemberCommand {
     },
 }
 
-pub async fn init(global: &Global) -> Result<(), Failure> {
+pub(crate) async fn init(global: &Global) -> Result<(), Failure> {
     let client = this_node(global)?;
     let before = client.status(false).await?.node;
     let patient = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
@@ -117,7 +117,7 @@ pub async fn init(global: &Global) -> Result<(), Failure> {
     done(global, &format!("node {} {what}", before.id))
 }
 
-pub async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {
+pub(crate) async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {
     let client = this_node(global)?;
     let before = client.status(false).await?;
     let id = before.node.id;
@@ -131,7 +131,7 @@ pub async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {
     done(global, &format!("node {id} {what} a {}", kind(&client, id).await?))
 }
 
-pub async fn member(global: &Global, has_groups: bool, command: MemberCommand) -> Result<(), Failure> {
+pub(crate) async fn member(global: &Global, has_groups: bool, command: MemberCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     match command {
         MemberCommand::List => status::list(global).await,
@@ -235,12 +235,12 @@ async fn set(client: &Client, SetArgs { id, zone, priority }: SetArgs) -> Result
     Ok(format!("node {id} has {zone} and the priority {priority}{note}"))
 }
 
-pub async fn transfer_leader(global: &Global, IdArgs { id }: IdArgs) -> Result<(), Failure> {
+pub(crate) async fn transfer_leader(global: &Global, IdArgs { id }: IdArgs) -> Result<(), Failure> {
     let Done { .. } = global.client(TIMEOUT).admin("transfer-leader", &MemberId { id }).await?;
     done(global, &format!("node {id} is the leader"))
 }
 
-pub async fn snapshot(global: &Global) -> Result<(), Failure> {
+pub(crate) async fn snapshot(global: &Global) -> Result<(), Failure> {
     let SnapshotReply { index } = this_node(global)?.admin("snapshot", &json!({})).await?;
     if global.json {
         output::json(&SnapshotReply { index })
@@ -304,7 +304,7 @@ async fn describe(client: &Client, address: &str) -> Result<NewMember, Failure> 
 }
 
 /// Returns a client for the first node in `--server`, even if it is not the leader.
-pub fn this_node(global: &Global) -> Result<Client, Failure> {
+pub(crate) fn this_node(global: &Global) -> Result<Client, Failure> {
     let client = global.client(TIMEOUT);
     let first = global.server.first().map_or("", String::as_str);
     Ok(client.pinned(first))

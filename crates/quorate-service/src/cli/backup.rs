@@ -49,7 +49,11 @@ pub struct RestoreArgs {
     state: Option<StatePlace>,
 }
 
-pub async fn backup(global: &Global, application: &dyn Application, args: BackupArgs) -> Result<(), Failure> {
+pub(crate) async fn backup(
+    global: &Global,
+    application: &dyn Application,
+    args: BackupArgs,
+) -> Result<(), Failure> {
     let failed = |error: io::Error| unwritable(&args.to, &error);
     let is_partial = args.partial && application.has_groups();
     // Returns the file that was written, and what it lacks.
@@ -146,7 +150,7 @@ pub(super) async fn download_from<T>(
     }
 }
 
-pub async fn restore(
+pub(crate) async fn restore(
     global: &Global,
     application: Arc<dyn Application>,
     args: RestoreArgs,

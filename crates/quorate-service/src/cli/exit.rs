@@ -9,7 +9,7 @@ use crate::config::ConfigError;
 use crate::secret::SecretError;
 
 /// The exit codes, for `--help`.
-pub const CODES: &str = "\
+pub(crate) const CODES: &str = "\
 Exit codes:
   0  success
   1  failed, or rejected by the cluster
@@ -38,19 +38,28 @@ pub struct Failure {
 
 /// The exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Exit {
+    /// The command failed, or the cluster rejected it.
     Failed = 1,
+    /// Invalid usage or configuration.
     Usage = 2,
+    /// Another process has the identity of this node, or its data is an outdated copy.
     Fenced = 3,
+    /// What the command names does not exist, or is not as expected.
     NotFound = 4,
+    /// Nothing has changed, and it is safe to try again.
     NotAccepted = 5,
+    /// The change may have been made.
     OutcomeUnknown = 6,
+    /// No server could be reached.
     Unavailable = 7,
+    /// This node is no longer a member.
     NoMember = 8,
 }
 
 impl Failure {
-    #[doc(hidden)]
+    /// Creates a failure. `code` is for scripts that use `--json`, and `message` is for people.
     pub fn new(exit: Exit, code: &str, message: impl ToString) -> Self {
         Self { exit, code: code.to_owned(), message: message.to_string(), details: Vec::new(), status: None }
     }
@@ -61,7 +70,6 @@ impl Failure {
     }
 
     /// Adds a hint on what to do next, unless the cluster rejected the request.
-    #[doc(hidden)]
     pub fn with_hint(mut self, hint: Option<String>) -> Self {
         if let Some(hint) = hint.filter(|_| self.exit != Exit::Failed) {
             self.message = format!("{}; {hint}", self.message);
@@ -70,32 +78,27 @@ impl Failure {
     }
 
     /// Ends with another exit code, for a command that wraps a program. Without a message, nothing is printed.
-    #[doc(hidden)]
     pub fn with_status(self, status: u8) -> Self {
         Self { status: Some(status), ..self }
     }
 
     /// What went wrong, and what to do.
-    #[doc(hidden)]
     pub fn message(&self) -> &str {
         &self.message
     }
 
     /// Adds what else went wrong.
-    #[doc(hidden)]
     pub fn with_note(self, note: &str) -> Self {
         Self { message: format!("{}; {note}", self.message), ..self }
     }
 
     /// Adds lines below the message. A line break in a text would be escaped.
-    #[doc(hidden)]
     pub fn with_details(self, details: impl IntoIterator<Item = impl ToString>) -> Self {
         Self { details: details.into_iter().map(|line| line.to_string()).collect(), ..self }
     }
 
     /// Prints the failure, and returns the exit code.
-    #[doc(hidden)]
-    pub fn report(&self, json: bool) -> u8 {
+    pub(crate) fn report(&self, json: bool) -> u8 {
         let (message, status) = (show::message(&self.message), self.status.unwrap_or(self.exit as u8));
         if message.is_empty() && self.status.is_some() {
             return status;

@@ -16,20 +16,20 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::output;
 
 /// Mode of files that everyone may read.
-pub const PUBLIC: u32 = 0o644;
+pub(crate) const PUBLIC: u32 = 0o644;
 
 /// Mode of files that only their owner may read.
 pub const PRIVATE: u32 = 0o600;
 
 /// The name for standard output.
-pub const STDOUT: &str = "-";
+pub(crate) const STDOUT: &str = "-";
 
 /// Maximum number of links that lead to a file that does not exist yet. Linux follows as many.
 const LINKS_MAX: usize = 40;
 
 /// What a name refers to.
 #[derive(Debug)]
-pub enum FileTarget {
+pub(crate) enum FileTarget {
     /// A regular file that exists, or can be created. It is not a link.
     Regular(PathBuf),
     /// Standard output, or something else that is open for writing and must not be replaced.
@@ -71,7 +71,7 @@ struct Unnamed {
 
 impl FileTarget {
     /// Looks up a name. Blocks until someone reads, if it is a named pipe.
-    pub fn of(name: &Path) -> io::Result<Self> {
+    pub(crate) fn of(name: &Path) -> io::Result<Self> {
         // Only the operating system has links, pipes and devices.
         let Some(name) = Host::default().native_path(name) else { return Ok(Self::Regular(name.to_owned())) };
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
@@ -114,12 +114,12 @@ fn folder(path: &Path) -> &Path {
 }
 
 /// Makes the name of a file durable.
-pub fn sync_folder(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_folder(path: &Path) -> io::Result<()> {
     quorate_host::fs::sync(folder(path))
 }
 
 impl OutputFile {
-    /// Reserves the place for a file with this mode. [`STDOUT`] is standard output.
+    /// Reserves the place for a file with this mode. The name `-` is standard output.
     pub fn create(name: &Path, mode: u32) -> Result<Self, Failure> {
         let content = FileTarget::of(name).and_then(|place| match place {
             FileTarget::Stream { file, is_stdout } => Ok(Content::Stream { file, is_stdout }),
@@ -138,15 +138,16 @@ impl OutputFile {
     }
 
     /// Whether everything is seen as soon as it is written, and cannot be taken back.
-    pub fn is_stream(&self) -> bool {
+    pub(crate) fn is_stream(&self) -> bool {
         matches!(self.content, Content::Stream { .. })
     }
 
     /// Whether this is standard output, which then must hold nothing else.
-    pub fn is_stdout(&self) -> bool {
+    pub(crate) fn is_stdout(&self) -> bool {
         matches!(self.content, Content::Stream { is_stdout: true, .. })
     }
 
+    /// Appends bytes.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let written = match &mut self.content {
             Content::New { file, .. } => file.file.write_all(bytes),
@@ -162,7 +163,7 @@ impl OutputFile {
     }
 
     /// Makes what was written durable, but does not replace an older file yet.
-    pub fn sync(&self) -> Result<(), Failure> {
+    pub(crate) fn sync(&self) -> Result<(), Failure> {
         let synced = match &self.content {
             Content::New { file, .. } => file.file.sync_all(),
             // Pipes and terminals cannot be synced.
@@ -180,7 +181,7 @@ impl OutputFile {
     }
 
     /// As [`finish`](Self::finish), but leaves a file as it is that was created since.
-    pub fn finish_first(self) -> Result<(), Failure> {
+    pub(crate) fn finish_first(self) -> Result<(), Failure> {
         // Some file systems have no hard links.
         let rename = |new: &Path, path: &Path| {
             TempPath::try_from_path(new)?.persist_noclobber(path).map_err(|error| error.error)
@@ -215,20 +216,20 @@ pub fn temporary() -> Result<TempDir, Failure> {
     tempfile::tempdir().map_err(|error| no_copy(&error))
 }
 
-/// Why such a copy could not be written.
+/// The failure for a copy in a [`temporary`] folder that could not be written.
 pub fn no_copy(error: &io::Error) -> Failure {
     let message = format!("cannot make a temporary copy: {error}; TMPDIR can name another folder for it");
     Failure::new(Exit::Failed, "io", message)
 }
 
 /// Replaces the content of a file at once, so that a running node never reads a part of it.
-pub fn write(name: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+pub(crate) fn write(name: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let mut file = OutputFile::create(name, mode)?;
     file.write(text.as_bytes())?;
     file.finish()
 }
 
-pub fn unwritable(name: &Path, error: &io::Error) -> Failure {
+pub(crate) fn unwritable(name: &Path, error: &io::Error) -> Failure {
     Failure::new(Exit::Failed, "io", format!("cannot write {}: {error}", name.display()))
 }
 

@@ -4,7 +4,7 @@ use crate::cli::{Global, Reach};
 use crate::config::{Options, StatePlace};
 
 /// The warnings about the options that all commands accept.
-pub fn of_command(global: &Global, reach: Reach) -> Vec<String> {
+pub(super) fn of_command(global: &Global, reach: Reach) -> Vec<String> {
     const OFFLINE: &str = "this command sends no request to a running cluster";
     let is_serve = reach == Reach::Serve;
     let is_offline = !reach.uses_servers();

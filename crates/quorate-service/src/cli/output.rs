@@ -25,7 +25,7 @@ pub fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<(), Fai
 }
 
 /// As [`lines`], for a process that keeps running when its reader is gone.
-pub fn announce(texts: impl IntoIterator<Item = impl AsRef<str>>) {
+pub(crate) fn announce(texts: impl IntoIterator<Item = impl AsRef<str>>) {
     let _ = print(false, joined(texts).as_bytes());
 }
 
@@ -35,7 +35,7 @@ pub fn note(text: &str) {
 }
 
 /// Prints a line about a file that was written: on standard error, if standard output is that file.
-pub fn about(is_stdout: bool, text: &str) -> Result<(), Failure> {
+pub(crate) fn about(is_stdout: bool, text: &str) -> Result<(), Failure> {
     if !is_stdout {
         return line(text);
     }
@@ -43,7 +43,7 @@ pub fn about(is_stdout: bool, text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints keys and values with tabs between them. A pipe gets them unchanged, a terminal as one line.
+/// Prints cells with tabs between them. A pipe gets them unchanged, a terminal as one line.
 pub fn row(cells: &[&[u8]]) -> Result<(), Failure> {
     let is_terminal = io::stdout().is_terminal();
     let cell = |cell: &&[u8]| if is_terminal { escaped_bytes(cell).into_bytes() } else { cell.to_vec() };
@@ -52,7 +52,8 @@ pub fn row(cells: &[&[u8]]) -> Result<(), Failure> {
     bytes(&row)
 }
 
-/// Prints bytes [as they suit](suited) standard output. If the reader closes the pipe, as `head` does, exits without an error.
+/// Prints bytes. On a terminal, control characters other than line breaks and tabs are escaped. If the reader closes the pipe, as `head`
+/// does, the process exits without an error.
 pub fn bytes(bytes: &[u8]) -> Result<(), Failure> {
     match print(false, &suited(&io::stdout(), bytes)) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
@@ -69,7 +70,7 @@ fn print(is_error: bool, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// The bytes unchanged for a file or a pipe. For a terminal, control characters other than line breaks and tabs are escaped.
-pub fn suited<'a>(to: &impl IsTerminal, bytes: &'a [u8]) -> Cow<'a, [u8]> {
+pub(crate) fn suited<'a>(to: &impl IsTerminal, bytes: &'a [u8]) -> Cow<'a, [u8]> {
     if to.is_terminal() { on_terminal(bytes).into_bytes().into() } else { bytes.into() }
 }
 

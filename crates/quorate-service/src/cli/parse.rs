@@ -10,7 +10,7 @@ use quorate_node::show;
 use crate::cli::{help, output};
 
 /// Parses the arguments of this process. Ends the process after an error, the help, or a script for completions.
-pub fn main<T: FromArgMatches>(command: Command) -> T {
+pub(crate) fn main<T: FromArgMatches>(command: Command) -> T {
     let mut command = help::with_completions(command);
     let arguments: Vec<_> = std::env::args_os().collect();
     let matches = matches(&command, &arguments).unwrap_or_else(|error| error.exit());
@@ -22,13 +22,9 @@ pub fn main<T: FromArgMatches>(command: Command) -> T {
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
 }
 
-pub fn parse<T: FromArgMatches>(mut command: Command, arguments: &[OsString]) -> Result<T, clap::Error> {
-    T::from_arg_matches(&matches(&command, arguments)?).map_err(|error| error.format(&mut command))
-}
-
 /// The error of the parser repeats arguments, whole or in pieces. So the error that is shown comes from a second attempt, in
 /// which the parser never sees a secret, a control character or a long text. The help is such an error too.
-fn matches(command: &Command, arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+pub(super) fn matches(command: &Command, arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
     command.clone().try_get_matches_from(arguments).map_err(|_| {
         let mut command = help::grouped(command.clone());
         let error = command.try_get_matches_from_mut(arguments.iter().map(without_secret)).err();

@@ -11,13 +11,13 @@ use tokio::time::Instant;
 use crate::cli::Global;
 use crate::cli::output::thousands;
 
-/// Minimum time between two counts.
+/// Minimum time between two counts that a [`ProgressLine`] shows.
 pub const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time after which the rate is known well enough for an estimate.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(2);
 
-/// Shows nothing with `--json`, or if standard error is no terminal.
+/// The progress of a long command, as one line on standard error. Shows nothing with `--json`, or without a terminal.
 #[derive(Debug)]
 pub struct ProgressLine {
     is_shown: bool,
@@ -29,6 +29,7 @@ pub struct ProgressLine {
 }
 
 impl ProgressLine {
+    /// Creates a line that is still empty.
     pub fn new(global: &Global) -> Self {
         let is_shown = !global.json && Host::default().has_terminal();
         Self { is_shown, width: 0, step: Instant::now(), counted: None }

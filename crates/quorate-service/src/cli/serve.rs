@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::stream::{Stream, StreamExt as _, poll_fn};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_host::Listener;
 use quorate_node::show::quoted;
 use quorate_node::tls::ServerTls;
 use quorate_node::{AlarmKind, Builder, JoinError, Node, StartError, StopReason};
@@ -21,13 +22,13 @@ use tracing::{info, warn};
 
 use crate::application::{Application, Hosted};
 use crate::backups::Backups;
-use crate::budget::{self, Buffer};
+use crate::budget::{self, MemoryShare};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output, place};
 use crate::config::{Options, Settings};
-use crate::http::{ClientPort, Server};
+use crate::http::Server;
 use crate::threads::ProtocolThread;
 
 /// Number of attempts to listen on a port that is in use or a name that does not resolve, and the pause between them.
@@ -154,7 +155,7 @@ async fn serve(
         listener = bind(&settings.listen) => listener?,
         () = &mut end => return Ok(None),
     };
-    let local = listener.address()?;
+    let local = listener.address;
     let client_addr = client_addr(settings, local);
     // Start the server before the node: reading a long log takes minutes, and health checks must work during that time.
     let https = tokio::select! {
@@ -208,7 +209,7 @@ async fn serve(
 }
 
 fn builder(settings: &Settings, client_addr: &str, https: Option<ServerTls>, may_block: bool) -> Builder {
-    let proposals_bytes = Buffer::Proposals.bytes(PROPOSALS_BYTES_MAX);
+    let proposals_bytes = MemoryShare::PROPOSALS.bytes(PROPOSALS_BYTES_MAX);
     let mut builder = settings.builder(client_addr).in_flight_max(PROPOSALS_MAX, proposals_bytes);
     if let Some(tls) = https {
         builder = builder.client_tls(tls);
@@ -244,7 +245,7 @@ fn follow_memory_limit() {
 
 fn serve_clients(
     application: &dyn Application,
-    listener: ClientPort,
+    listener: Listener,
     local: SocketAddr,
     https: Option<ServerTls>,
 ) -> Server {
@@ -253,7 +254,7 @@ fn serve_clients(
             "clients connect without TLS: others can read data and access tokens on the way; use --cert and --key"
         );
     }
-    Server::start_with(listener, https, application.profile())
+    Server::start_on(listener, https, application.profile())
 }
 
 /// Reads the certificate for clients, if there is one.
@@ -350,10 +351,10 @@ fn client_addr(settings: &Settings, local: SocketAddr) -> String {
     settings.advertise.clone().unwrap_or_else(|| format!("{host}:{}", local.port()))
 }
 
-async fn bind(address: &str) -> Result<ClientPort, Failure> {
+async fn bind(address: &str) -> Result<Listener, Failure> {
     let mut attempt = 0_u32;
     loop {
-        let error = match ClientPort::bind(address).await {
+        let error = match quorate_host::Host::default().listen_for_clients(address).await {
             Ok(listener) => return Ok(listener),
             Err(error) => error,
         };

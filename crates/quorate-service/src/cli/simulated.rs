@@ -1,10 +1,13 @@
-//! Commands in a process of a simulated machine. Not a stable API.
+//! Commands in a process of a simulated machine. For tests.
 
+use std::ffi::OsString;
 use std::sync::{Mutex, PoisonError};
 
+use clap::{Command, FromArgMatches};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::parse::matches;
 
 /// What the operating system gives to a real process.
 pub struct Console {
@@ -22,6 +25,11 @@ type Signals = (oneshot::Receiver<()>, mpsc::UnboundedReceiver<()>);
 tokio::task_local! {
     static PRINT: Box<dyn Fn(bool, &[u8]) + Send + Sync>;
     static SIGNALS: Mutex<Option<Signals>>;
+}
+
+/// As [`parse`](crate::parse), but takes the arguments, and returns an error instead of ending the process.
+pub fn parse<T: FromArgMatches>(mut command: Command, arguments: &[OsString]) -> Result<T, clap::Error> {
+    T::from_arg_matches(&matches(&command, arguments)?).map_err(|error| error.format(&mut command))
 }
 
 /// Runs a parsed command, and returns its exit code. The flag is that of `--json`. The caller collects the events of `tracing`.

@@ -88,7 +88,7 @@ pub(crate) async fn run(
     if global.json {
         output::json(&cluster)?
     } else {
-        print(&cluster, application.profile().has_keys, has_groups)?
+        print(&cluster, application.profile().size_heading, has_groups)?
     }
     match no_leader.or(no_groups) {
         Some(error) => Err(error.into()),
@@ -199,11 +199,11 @@ async fn ask(client: &Client, member: &MemberStatus, is_log_only: bool) -> Seen 
     Seen { member: member.clone(), answer, error }
 }
 
-fn print(cluster: &ClusterOverview, has_keys: bool, has_groups: bool) -> Result<(), Failure> {
+fn print(cluster: &ClusterOverview, size_heading: Option<&str>, has_groups: bool) -> Result<(), Failure> {
     let rows: Vec<Vec<String>> = cluster.nodes.iter().map(row).collect();
     let mut head = vec!["node", "role", "votes", "client address", "term", "applied", "lag", "last contact"];
     // Cells without a heading are left out.
-    head.extend(has_keys.then_some("keys"));
+    head.extend(size_heading);
     output::bytes(output::table(&head, &rows).as_bytes())?;
     output::lines(cluster.groups.iter().flat_map(GroupsReply::problems))?;
     let is_plain =

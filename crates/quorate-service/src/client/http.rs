@@ -19,7 +19,7 @@ use crate::api::CLUSTER_HEADER;
 use crate::secret::Secret;
 
 /// Maximum time to establish a connection.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time after which the client closes an idle connection. Servers close theirs later, so that no request is sent on a
 /// connection that the server is closing. Those of older versions wait for a minute.
@@ -29,7 +29,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 const CLUSTERS_MAX: usize = 128;
 
 /// Error text for a server that accepted the connection but did not respond.
-pub const NO_RESPONSE: &str = "it accepts connections, but did not respond in time";
+pub(crate) const NO_RESPONSE: &str = "it accepts connections, but did not respond in time";
 
 /// Connections to servers. Clones share them.
 #[derive(Debug, Clone)]
@@ -47,7 +47,9 @@ pub struct Http {
 /// A response whose body is still to be read.
 #[derive(Debug)]
 pub struct HttpResponse {
+    /// The status code.
     pub status: StatusCode,
+    /// The headers.
     pub headers: HeaderMap,
     body: Either<Incoming, Full<Bytes>>,
     /// When the body must be there; `None` if it is endless.
@@ -56,30 +58,32 @@ pub struct HttpResponse {
 
 /// Why there is no response.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct NoResponse {
     /// Whether the server has certainly not seen the request.
     pub is_unseen: bool,
+    /// What failed, for the error message.
     pub cause: String,
 }
 
 impl Http {
-    pub fn new(tls: Option<ClientTls>, token: Option<HeaderValue>) -> Self {
+    pub(crate) fn new(tls: Option<ClientTls>, token: Option<HeaderValue>) -> Self {
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_MAX);
         let connections = builder.build(Connect::new(tls.clone(), token.is_some()));
         Self { connections, tls, token, clusters: Arc::default(), only_cluster: None }
     }
 
-    pub fn with_tls(&self, tls: ClientTls) -> Self {
+    pub(crate) fn with_tls(&self, tls: ClientTls) -> Self {
         Self::new(Some(tls), self.token.clone())
     }
 
-    pub fn with_token(&self, secret: &Secret) -> Self {
+    pub(crate) fn with_token(&self, secret: &Secret) -> Self {
         Self::new(self.tls.clone(), secret.header())
     }
 
     /// Sets the cluster that a server belongs to; `None` if it is unknown.
-    pub fn assign(&self, server: &str, cluster: Option<HeaderValue>) {
+    pub(crate) fn assign(&self, server: &str, cluster: Option<HeaderValue>) {
         let mut clusters = self.clusters();
         match cluster {
             Some(cluster) if clusters.len() < CLUSTERS_MAX => {
@@ -122,7 +126,7 @@ impl Http {
                 Err(NoResponse { is_unseen: true, cause })
             }
             Ok(Err(error)) => Err(NoResponse { is_unseen: false, cause: root_cause(&error) }),
-            Err(_) => Err(NoResponse { is_unseen: false, cause: NO_RESPONSE.to_owned() }),
+            Err(_) => Err(NoResponse::timed_out()),
         }
     }
 }
@@ -142,7 +146,7 @@ impl HttpResponse {
         self.headers.keys().any(|name| name.as_str().starts_with("quorate-"))
     }
 
-    /// The body of a [complete](Self::complete) response.
+    /// The body, if it was read already; otherwise empty. [`Client::send_with`](crate::Client::send_with) reads it, except for streams.
     pub fn content(&self) -> Bytes {
         match &self.body {
             Either::Left(_) => Bytes::new(),
@@ -151,7 +155,7 @@ impl HttpResponse {
     }
 
     /// Waits for the whole body.
-    pub async fn complete(self) -> Result<Self, String> {
+    pub(crate) async fn complete(self) -> Result<Self, String> {
         let (status, headers) = (self.status, self.headers.clone());
         let body = Either::Right(Full::new(self.bytes().await?));
         Ok(Self { status, headers, body, deadline: None })
@@ -184,9 +188,21 @@ impl HttpResponse {
     }
 }
 
-/// The error for a request that cannot be built.
-pub fn unsent(error: impl ToString) -> NoResponse {
-    NoResponse { is_unseen: true, cause: error.to_string() }
+impl NoResponse {
+    /// The request has certainly not reached the server.
+    pub fn unsent(cause: impl ToString) -> Self {
+        Self { is_unseen: true, cause: cause.to_string() }
+    }
+
+    /// The request may have reached the server.
+    pub fn lost(cause: impl ToString) -> Self {
+        Self { is_unseen: false, cause: cause.to_string() }
+    }
+
+    /// The request may have reached the server, and its deadline has passed.
+    pub fn timed_out() -> Self {
+        Self::lost(NO_RESPONSE)
+    }
 }
 
 /// The root cause of an error, which its `Display` output omits.

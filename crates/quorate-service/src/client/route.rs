@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// through a tunnel.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
-/// Interval at which a client with a lease or a watch learns the members again.
+/// Interval at which a long-lived client learns the members again.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Maximum number of servers to remember.
@@ -16,7 +16,7 @@ const SERVERS_MAX: usize = 64;
 
 /// Known servers, and the one to use next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route {
+pub(super) struct Route {
     servers: Vec<String>,
     /// Number of servers that the user has named. They come first, and stay.
     given: usize,
@@ -30,7 +30,7 @@ pub struct Route {
 }
 
 impl Route {
-    pub fn new(servers: impl IntoIterator<Item = String>) -> Self {
+    pub(super) fn new(servers: impl IntoIterator<Item = String>) -> Self {
         let mut route = Self {
             servers: Vec::new(),
             given: 0,
@@ -48,28 +48,27 @@ impl Route {
     }
 
     /// Creates a route that always uses one server.
-    pub fn pinned(server: &str) -> Self {
+    pub(super) fn pinned(server: &str) -> Self {
         Self { follows: false, ..Self::new([server.to_owned()]) }
     }
 
-    #[expect(clippy::len_without_is_empty, reason = "only the number of servers is of use")]
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.servers.len()
     }
 
     /// Returns the server to use next; empty if none is known.
-    pub fn current(&self) -> String {
+    pub(super) fn current(&self) -> String {
         self.servers.get(self.current).cloned().unwrap_or_default()
     }
 
     /// Returns all servers, starting with the one to use next.
-    pub fn servers(&self) -> Vec<String> {
+    pub(super) fn servers(&self) -> Vec<String> {
         let mut servers = self.servers.clone();
         servers.rotate_left(self.current.min(self.servers.len()));
         servers
     }
 
-    pub fn add(&mut self, server: &str) {
+    pub(super) fn add(&mut self, server: &str) {
         if !server.is_empty()
             && self.servers.len() < SERVERS_MAX
             && !self.servers.iter().any(|known| known == server)
@@ -79,7 +78,7 @@ impl Route {
     }
 
     /// Uses the leader from now on.
-    pub fn follow(&mut self, leader: &str) {
+    pub(super) fn follow(&mut self, leader: &str) {
         if self.follows
             && !self.failed.iter().any(|(failed, at)| failed == leader && at.elapsed() < AVOIDED_FOR)
         {
@@ -91,12 +90,12 @@ impl Route {
     }
 
     /// Forgets a server that belongs to another cluster, unless the user has named it.
-    pub fn forget(&mut self, server: &str) {
+    pub(super) fn forget(&mut self, server: &str) {
         self.retain(|known| known != server);
     }
 
     /// Replaces the learned servers by the present members. Each former member would cost a request one attempt.
-    pub fn set_members(&mut self, members: &[&str]) {
+    pub(super) fn set_members(&mut self, members: &[&str]) {
         if self.follows {
             self.retain(|known| members.contains(&known));
             members.iter().for_each(|member| self.add(member));
@@ -104,7 +103,7 @@ impl Route {
     }
 
     /// Whether the caller should learn the members again. Only one of the callers in each interval is told so.
-    pub fn take_members_due(&mut self) -> bool {
+    pub(super) fn take_members_due(&mut self) -> bool {
         let next = Instant::now() + MEMBERS_INTERVAL;
         let due = self.members_due.get_or_insert(next);
         let is_due = self.follows && *due <= Instant::now();
@@ -125,7 +124,7 @@ impl Route {
     }
 
     /// Notes that a server has responded.
-    pub fn note_response(&mut self, server: &str) {
+    pub(super) fn note_response(&mut self, server: &str) {
         if self.responding.as_deref() != Some(server) {
             self.responding = Some(server.to_owned());
         }
@@ -134,7 +133,7 @@ impl Route {
 
     /// Leaves a server that has not responded, for one that the request has not `tried`: the one that has responded last, or else
     /// the first of the user's. Returns whether there is another one.
-    pub fn leave_silent(&mut self, server: &str, tried: &[String]) -> bool {
+    pub(super) fn leave_silent(&mut self, server: &str, tried: &[String]) -> bool {
         self.failed.retain(|(failed, at)| failed != server && at.elapsed() < AVOIDED_FOR);
         if self.servers.iter().skip(self.given).any(|learned| learned == server) {
             self.failed.push((server.to_owned(), Instant::now()));
@@ -150,12 +149,12 @@ impl Route {
     }
 
     /// The number of the user's servers that a request has not `tried`.
-    pub fn untried(&self, tried: &[String]) -> usize {
+    pub(super) fn untried(&self, tried: &[String]) -> usize {
         self.servers.iter().take(self.given).filter(|given| !tried.contains(given)).count()
     }
 
     /// Switches to the next server, unless another request already did. Returns whether there is another one.
-    pub fn leave(&mut self, server: &str) -> bool {
+    pub(super) fn leave(&mut self, server: &str) -> bool {
         if self.current() == server {
             self.current = self.current.saturating_add(1).checked_rem(self.servers.len()).unwrap_or(0);
         }

@@ -92,7 +92,10 @@ impl<S: StateMachine> Client<S> {
 impl<S> Client<S> {
     /// Sends a request for recent events to each known member until one has them. A member that was restarted has fewer than the
     /// others.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// The error of the first request. Further members are asked only if it has the code `dropped`.
     pub async fn on_any_member<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         ask: impl Fn(Self) -> F,

@@ -65,7 +65,7 @@ pub(super) async fn count(State(app): State<App>, request: Request, next: Next) 
     next.run(request).await.map(|body| ReservedBody::body(body, memory))
 }
 
-/// The first two parts of a path, such as `/v1/kv`. The rest may be a key.
+/// The first two parts of a path, such as `/v1/admin`. The rest may be data of the application.
 fn area(path: &str) -> &str {
     let end = path.match_indices('/').nth(2).map(|(end, _)| end);
     end.and_then(|end| path.get(..end)).unwrap_or(path)

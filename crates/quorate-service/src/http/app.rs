@@ -25,17 +25,18 @@ use crate::backups::Backups;
 #[derive(Clone)]
 pub struct App(Arc<AppInner>);
 
+/// The private fields of an [`App`].
 pub struct AppInner {
-    pub node: Node<()>,
+    pub(crate) node: Node<()>,
     pub(super) hosted: Arc<dyn Hosted>,
     pub(super) profile: &'static Profile,
-    pub authorizer: Authorizer,
+    pub(crate) authorizer: Authorizer,
     pub(super) vouchers: DelegatedAuthorization,
     pub(super) leadership: LeadershipWatch,
     pub(super) memory: Arc<Memory>,
     pub(super) live: Live,
     pub(super) backups: Arc<Backups>,
-    pub closing: Receiver<bool>,
+    pub(crate) closing: Receiver<bool>,
 }
 
 impl App {
@@ -60,6 +61,11 @@ impl App {
             backups,
             closing,
         }))
+    }
+
+    /// Completes when the server begins to close. An endless response must end then.
+    pub fn closed(&self) -> impl Future<Output = ()> + Send + use<> {
+        super::closed(self.closing.clone())
     }
 
     /// Names the leader in a response, so that the client can go there.
@@ -112,7 +118,7 @@ pub fn time_limit(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     }
 }
 
-/// The id that the client gave to a write.
+/// Extracts the id that the client gave to a write, with [`request_id`].
 pub struct Requested(pub Option<RequestId>);
 
 impl FromRequestParts<App> for Requested {
@@ -126,8 +132,10 @@ impl FromRequestParts<App> for Requested {
 
 /// Parses the id of a write.
 ///
-/// A client does not know a log index before its first write. It is told one, and nothing is proposed: later, the write
-/// could not be told from a late copy.
+/// # Errors
+///
+/// If `text` is no id, or names no log index. A client knows no index before its first write, and the error `expired` gives it one. Such
+/// a write must not be proposed: later, it could not be distinguished from a delayed copy.
 pub async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiError> {
     let id: RequestId =
         text.parse().map_err(|error| ApiError::invalid(format!("{REQUEST_HEADER} is {text:?}: {error}")))?;

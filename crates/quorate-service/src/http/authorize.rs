@@ -1,6 +1,6 @@
 //! Whether the access token of a client has the role that its request needs.
 //!
-//! A request is checked when it arrives. The key-value server checks its keys later, against the tokens that exist then.
+//! A request is checked when it arrives. An application with prefixes checks those later, against the tokens that exist then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,7 +34,7 @@ const QUESTIONS_MAX: usize = 16;
 const VOUCH_MAX: Duration = Duration::from_millis(150);
 
 /// Checks the tokens of requests.
-pub struct Authorizer {
+pub(crate) struct Authorizer {
     tokens: TokenSource,
     /// Whether clients wait for the first token.
     is_locked: Arc<AtomicBool>,
@@ -47,7 +47,7 @@ pub struct Authorizer {
 
 /// The token of a request, which was valid when the request arrived. `None` if the cluster had no tokens.
 #[derive(Debug, Clone)]
-pub struct Grant(pub Option<Arc<Token>>);
+pub struct Grant(pub(crate) Option<Arc<Token>>);
 
 /// The node, for a client that may change the cluster.
 pub(super) struct Admin(pub(super) Node<()>);
@@ -120,7 +120,7 @@ impl Authorizer {
             None => self.ask(node, &digest).await?,
         };
         if let Some(token) = &grant.0 {
-            // Keys are checked later.
+            // The application checks the prefix later.
             token.permits(role, &token.prefix)?;
         }
         Ok(grant)
@@ -183,12 +183,18 @@ impl Authorizer {
     }
 
     /// Checks that the token of a stream was not revoked.
-    pub fn check(&self, grant: &Grant) -> Result<(), AccessError> {
+    pub(crate) fn check(&self, grant: &Grant) -> Result<(), AccessError> {
         grant.check(&self.tokens())
     }
 }
 
 impl Grant {
+    /// The token; `None` if the cluster had no tokens.
+    pub fn token(&self) -> Option<&Token> {
+        self.0.as_deref()
+    }
+
+    /// The id of the token.
     pub fn id(&self) -> Option<TokenId> {
         self.0.as_ref().map(|token| token.digest.id())
     }

@@ -41,7 +41,7 @@ impl ApiError {
         }
     }
 
-    #[doc(hidden)]
+    /// The error for a malformed request: 400, `invalid`.
     pub fn invalid(error: impl ToString) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid", error)
     }
@@ -51,7 +51,7 @@ impl ApiError {
         Self::new(StatusCode::MISDIRECTED_REQUEST, "other_cluster", error)
     }
 
-    #[doc(hidden)]
+    /// The error for a body of `size` bytes, where `max` are allowed: 413, `too_large`.
     pub fn too_large(size: impl std::fmt::Display, max: usize) -> Self {
         let error = format!(
             "the request body has {size} bytes, the limit is {max}: split the value or the request into smaller ones"
@@ -59,7 +59,7 @@ impl ApiError {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", error)
     }
 
-    #[doc(hidden)]
+    /// The error that asks the client to retry after a pause: 503, `overloaded`.
     pub fn overloaded(retry_after_ms: u64, error: impl ToString) -> Self {
         let mut this = Self::new(StatusCode::SERVICE_UNAVAILABLE, "overloaded", error);
         this.body.retry_after_ms = Some(retry_after_ms);
@@ -100,7 +100,6 @@ impl ApiError {
     }
 
     /// The error for a write without a result from the node.
-    #[doc(hidden)]
     pub fn no_result() -> Self {
         Self::unknown("outcome unknown: the node returned no result; read the state before trying again")
     }
@@ -112,8 +111,7 @@ impl ApiError {
     }
 
     /// Returns the error of a node that could not do what was asked.
-    #[doc(hidden)]
-    pub fn failed(error: impl ToString) -> Self {
+    pub(crate) fn failed(error: impl ToString) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", error)
     }
 
@@ -129,13 +127,12 @@ impl ApiError {
         Self::unavailable("unreachable", format!("node {id} does not respond to this one, or is no member"))
     }
 
-    #[doc(hidden)]
+    /// The error for a request that this node cannot serve now: 503. The client retries it.
     pub fn unavailable(code: &str, error: impl ToString) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code, error)
     }
 
-    #[doc(hidden)]
-    pub fn conflict(code: &str, error: impl ToString) -> Self {
+    pub(crate) fn conflict(code: &str, error: impl ToString) -> Self {
         Self::new(StatusCode::CONFLICT, code, error)
     }
 
@@ -147,12 +144,12 @@ impl ApiError {
         self
     }
 
-    #[doc(hidden)]
+    /// The HTTP status code.
     pub fn status(&self) -> u16 {
         self.status.as_u16()
     }
 
-    #[doc(hidden)]
+    /// The body of the response.
     pub fn body(self) -> ErrorBody {
         *self.body
     }

@@ -36,10 +36,11 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
 }
 
 /// Reads a body.
-pub async fn whole_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, ApiError> {
+pub(crate) async fn whole_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, ApiError> {
     Ok(Bytes::from_request(request, state).await?)
 }
 
+/// Removes a UTF-8 byte-order mark from the start of a text.
 pub fn without_mark(text: Bytes) -> Bytes {
     if text.starts_with(MARK) { text.slice(MARK.len()..) } else { text }
 }

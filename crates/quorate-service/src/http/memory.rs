@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::RETRY_AFTER_MS;
 use super::error::ApiError;
 use crate::access::TokenId;
-use crate::budget::Buffer;
+use crate::budget::MemoryShare;
 
 /// Maximum memory of all requests in progress and their responses, in bytes.
 const REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
@@ -55,6 +55,8 @@ pub(super) enum ClientId {
 }
 
 /// The memory of one request. It is released when the last reference is dropped.
+///
+/// A handler behind [`guard`](crate::extension::http::guard) extracts it as `Extension<Arc<Reserved>>`.
 #[derive(Debug)]
 pub struct Reserved {
     memory: Arc<Memory>,
@@ -70,7 +72,7 @@ impl Memory {
 
     /// The memory that the budget of this process allows.
     pub(super) fn allowed() -> Arc<Self> {
-        Self::new(Buffer::Requests.bytes(REQUEST_BYTES_MAX))
+        Self::new(MemoryShare::REQUESTS.bytes(REQUEST_BYTES_MAX))
     }
 
     /// Begins the reservation of a request, which has no memory yet.

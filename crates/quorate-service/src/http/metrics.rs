@@ -16,18 +16,8 @@ pub(super) async fn render(State(app): State<App>) -> impl IntoResponse {
         Some(fleet) => fleet.prometheus().await,
         None => app.node.prometheus(),
     };
-    let size = app.hosted.size().into_iter().flat_map(|(keys, revision)| {
-        [
-            ("keys", "gauge", "Keys in the state machine.", Some(keys)),
-            ("revision", "gauge", "The revision of the state machine.", Some(revision)),
-        ]
-    });
-    let expiring = app.hosted.expiring().into_iter().flat_map(|(leases, keys)| {
-        [
-            ("leases", "gauge", "Leases, also those of locks and of their waiters.", Some(leases)),
-            ("expiring_keys", "gauge", "Keys with a time to live or a lease.", Some(keys)),
-        ]
-    });
+    let gauges =
+        app.hosted.gauges().into_iter().map(|gauge| (gauge.name, "gauge", gauge.help, Some(gauge.value)));
     // Zero says that there is none, so that an alert on its age fires.
     let newest_backup = app.backups.is_due().then(|| app.backups.newest().unwrap_or(0));
     let backups = [
@@ -39,7 +29,7 @@ pub(super) async fn render(State(app): State<App>) -> impl IntoResponse {
         ),
         ("backup_failures_total", "counter", "Failed scheduled backups.", Some(app.backups.failures())),
     ];
-    respond(text, [starting(0)].into_iter().chain(size).chain(expiring).chain(backups))
+    respond(text, [starting(0)].into_iter().chain(gauges).chain(backups))
 }
 
 /// The metrics before there is a node. The tokens are not known yet, so they say no more than the health checks.

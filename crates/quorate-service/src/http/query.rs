@@ -28,6 +28,11 @@ impl<S: Send + Sync> FromRequest<S> for Params {
 }
 
 impl Params {
+    /// Parses the query of a URL.
+    ///
+    /// # Errors
+    ///
+    /// If a parameter is repeated or badly encoded, or there are more than 16.
     pub fn of(uri: &Uri) -> Result<Self, ApiError> {
         Self(Vec::new()).with(uri.query().unwrap_or(""))
     }
@@ -41,17 +46,18 @@ impl Params {
                 return Err(ApiError::invalid(error));
             }
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            let name = decode(name, true)?;
+            let name = percent_decode(name, true)?;
             if params.iter().any(|(other, _)| *other == name) {
                 return Err(ApiError::invalid(format!(
                     "the parameter {name:?} is given twice: give it once"
                 )));
             }
-            params.push((name, decode(value, true)?));
+            params.push((name, percent_decode(value, true)?));
         }
         Ok(Self(params))
     }
 
+    /// Takes a parameter as text.
     pub fn take(&mut self, name: &str) -> Option<String> {
         let at = self.0.iter().position(|(other, _)| other == name)?;
         Some(self.0.swap_remove(at).1)
@@ -66,6 +72,11 @@ impl Params {
         }
     }
 
+    /// Takes a parameter as a whole number.
+    ///
+    /// # Errors
+    ///
+    /// If it is something else.
     pub fn number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.take(name) else { return Ok(None) };
         let number = text.parse();
@@ -84,7 +95,7 @@ impl Params {
 }
 
 /// Decodes percent-encoding. In a query, `+` is a space.
-pub fn decode(text: &str, query: bool) -> Result<String, ApiError> {
+pub fn percent_decode(text: &str, query: bool) -> Result<String, ApiError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {

@@ -32,6 +32,7 @@ const NO_DETAILS: &str = "send an access token for the details";
 
 /// What a request needs from its client and from the server.
 #[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
 pub struct Terms {
     /// The role that a token must have. `None` if the request needs no token.
     pub role: Option<TokenRole>,
@@ -145,7 +146,7 @@ pub(crate) fn public(routes: Router, app: &App) -> Router {
     ))
 }
 
-/// For routes that take JSON, and no parameters.
+/// For routes that take JSON: limits the body to [`JSON_BYTES_MAX`], and rejects query parameters, and conditional headers in a POST.
 pub fn strict<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App) -> Router<S> {
     routes
         .layer(DefaultBodyLimit::max(JSON_BYTES_MAX))

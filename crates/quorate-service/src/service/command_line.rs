@@ -94,15 +94,14 @@ impl<S: StateMachine> Service<S> {
         cli::finish(global.json, self.carry_out(global, command))
     }
 
-    /// As [`main`](Self::main), with this console in place of the process. Not a stable API.
+    /// As [`main`](Self::main), with this console in place of the process. For tests.
     #[cfg(feature = "testing")]
-    #[doc(hidden)]
     pub async fn main_on(self, arguments: Vec<String>, console: cli::simulated::Console) -> u8 {
         let arguments: Vec<std::ffi::OsString> =
             [self.name.into()].into_iter().chain(arguments.into_iter().map(Into::into)).collect();
         let parsed = match self.has_groups() {
-            true => cli::parse::parse(self.parser::<WithGroups<NoSubcommand>>(), &arguments),
-            false => cli::parse::parse(self.parser::<NoSubcommand>(), &arguments)
+            true => cli::simulated::parse(self.parser::<WithGroups<NoSubcommand>>(), &arguments),
+            false => cli::simulated::parse(self.parser::<NoSubcommand>(), &arguments)
                 .map(ServiceCli::<NoSubcommand>::widen),
         };
         let parsed = parsed.map(|ServiceCli { global, command }| {
@@ -121,7 +120,7 @@ impl<S: StateMachine> Service<S> {
     fn parser<C: Subcommand>(&self) -> clap::Command {
         let about = C::augment_subcommands(clap::Command::new(self.name)).get_about().cloned();
         let hide = |name| move |command: clap::Command| command.mut_arg(name, |argument| argument.hide(true));
-        // The state has one place, and no keys.
+        // The state has one place, and tokens have no prefix.
         ServiceCli::<C>::command()
             .name(self.name)
             .about(about.unwrap_or_else(|| "A replicated service".into()))
