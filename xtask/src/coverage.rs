@@ -32,7 +32,7 @@ const GROUPS: &[(&str, &str)] = &[
         "family",
         "-p quorate-rt -p quorate-rt-tokio -p quorate-macros -p quorate-memstore -p quorate-legacy -p quorate-multi -p quorate-v09 -p xtask",
     ),
-    ("node", "-p quorate-grpc -p quorate-node"),
+    ("node", "-p quorate-grpc -p quorate-host -p quorate-node"),
     ("server", "-p quorate-server -p quorate-service"),
 ];
 
@@ -42,8 +42,13 @@ const ALWAYS: &[&str] =
 
 /// Paths that count, and exceptions among them: programs that are tests themselves.
 const COUNTED: &[&str] = &["crates/", "openraft/", "proof/", "xtask/src/"];
-const LEFT_OUT: &[&str] =
-    &["openraft/contract/", "proof/quorate-cluster/", "proof/quorate-fuzz/", "proof/quorate-kit/"];
+const LEFT_OUT: &[&str] = &[
+    "openraft/contract/",
+    "openraft/examples/",
+    "proof/quorate-cluster/",
+    "proof/quorate-fuzz/",
+    "proof/quorate-kit/",
+];
 
 /// The minimum coverage of all counted files below a path, in tenths of a percent.
 struct Floor {

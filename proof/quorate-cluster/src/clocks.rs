@@ -279,7 +279,7 @@ impl Sequence {
         }
     }
 
-    /// Wall clocks that differ raise an alarm. It ends when they are set to one date, whatever the cluster's time is.
+    /// Wall clocks that differ raise an alarm. It ends when they are set to one date, regardless of what the cluster's time is.
     fn check_alarm(&mut self) -> Result<(), Violation> {
         self.recover()?;
         self.cluster.ids().into_iter().for_each(|id| self.set_rate(id, 1000));

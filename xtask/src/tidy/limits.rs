@@ -14,16 +14,8 @@ use crate::source::line;
 const TABLE: &str = "crates/quorate-server/docs/limits.md";
 
 /// Beginnings of the paths of files whose maximum sizes and numbers need a row.
-const FACING_USERS: &[&str] = &[
-    "server/",
-    "service/",
-    "node/address.rs",
-    "node/input.rs",
-    "node/show.rs",
-    "node/leader/",
-    "node/tls/",
-    "node/api/",
-];
+const FACING_USERS: &[&str] =
+    &["server/", "service/", "node/address.rs", "node/input.rs", "node/show.rs", "node/tls/", "node/api/"];
 
 /// Beginnings of `path NAME` of the maximums among them at which nothing is refused.
 const INTERNAL: &[&str] = &[
@@ -41,7 +33,6 @@ const INTERNAL: &[&str] = &[
     "service/config.rs COMMAND_BYTES_MAX",
     "service/http/authorize.rs QUESTIONS_MAX",
     "service/http/listener.rs BUFFER_BYTES_MAX",
-    "service/http/listener.rs UNSENT_BYTES_MAX",
     "service/http/reconnect.rs ID_BYTES_MAX",
     "service/http/delegated_auth.rs",
     "service/service/state.rs DISK_QUERIES_MAX",

@@ -32,7 +32,7 @@ const CONNECT_MAX: Duration = Duration::from_millis(2500);
 const HANDSHAKE_MAX: Duration = Duration::from_millis(5500);
 /// Time for which idle groups are watched. It exceeds each election timeout and lease.
 const IDLE: Duration = Duration::from_millis(1200);
-/// Maximum messages that an idle node sends to another one in that time: 13 beats, and 13 responses.
+/// Maximum messages that an idle node sends to another one in that time: 13 coalesced heartbeats, and 13 responses.
 const IDLE_MESSAGES_MAX: u64 = 26;
 /// Number of groups of a crowd that get all checks.
 pub(crate) const SAMPLE: u64 = 40;
@@ -77,31 +77,32 @@ pub(crate) fn unless(holds: bool, why: impl FnOnce() -> String) -> Result<(), St
 }
 
 impl Play<'_> {
-    /// While the faults last, each group with a fit majority accepts a command. It ends its move if all its new nodes are fit.
+    /// While the faults last, each group with a fit majority accepts a command. It ends its move if all its new nodes are healthy.
     pub(crate) async fn serve(&mut self, within_ms: u64) -> Verdict {
-        let (fit, callers) = (self.cluster.fit(), self.cluster.callers());
+        let (healthy, callers) = (self.cluster.healthy(), self.cluster.callers());
         // Without the catalog, a node may not know its replicas.
-        let has_catalog = fit.len() * 2 > self.cluster.ids().len();
+        let has_catalog = healthy.len() * 2 > self.cluster.ids().len();
         let mut probes = Vec::new();
         for (group, placements, moves) in certain_groups().into_iter().filter(|_| has_catalog) {
             let votes = |placed: &Placement| self.dead.is_some_and(|dead| placed.voters.contains(&dead));
             let reachable = moves.iter().filter(|target| !votes(target) || placements.iter().any(votes));
-            let is_fit = |node: &Machine| fit.contains(node) && !is_poisoned(*node, group);
+            let is_healthy = |node: &Machine| healthy.contains(node) && !is_poisoned(*node, group);
             let is_new = record::model(|model| model.group(group).is_new);
-            let has_replica = |node: &Machine| is_fit(node) && (!is_new || callers.contains(node));
+            let has_replica = |node: &Machine| is_healthy(node) && (!is_new || callers.contains(node));
             let has_majority = |placed: &Placement| {
                 placed.voters.iter().copied().filter(has_replica).count() * 2 > placed.voters.len()
             };
-            let node = pick(&mut self.random, &callers.iter().copied().filter(is_fit).collect::<Vec<_>>());
+            let node =
+                pick(&mut self.random, &callers.iter().copied().filter(is_healthy).collect::<Vec<_>>());
             if node != 0 && placements.iter().chain(reachable).all(has_majority) {
-                let target = moves.last().filter(|last| last.nodes().all(|at| is_fit(&at)));
+                let target = moves.last().filter(|last| last.nodes().all(|at| is_healthy(&at)));
                 // A node that reaches only some of the others may go on leading the group or the catalog. A move needs both leaders.
                 let mut nodes = placements.iter().chain(&moves).flat_map(Placement::nodes);
-                let can_move = callers.len() == fit.len() || nodes.all(|node| callers.contains(&node));
+                let can_move = callers.len() == healthy.len() || nodes.all(|node| callers.contains(&node));
                 probes.push((node, group, target.filter(|_| can_move).cloned()));
             }
         }
-        let is_faulty = fit.len() < self.cluster.ids().len();
+        let is_faulty = healthy.len() < self.cluster.ids().len();
         count("groups that served during a fault", if is_faulty { probes.len() as u64 } else { 0 });
         let probe = async |(node, group, target): (Machine, GroupId, Option<Placement>)| {
             let begun = Instant::now();
@@ -116,7 +117,7 @@ impl Play<'_> {
         join_all(probes.into_iter().map(probe)).await.into_iter().collect()
     }
 
-    /// In a calm cluster, each healthy group reads and writes at once: after a pause, and beside ill groups.
+    /// In a calm cluster, each healthy group reads and writes at once: after a pause, and beside unhealthy groups.
     pub(crate) async fn prompt(&mut self) -> Verdict {
         let (nodes, mut probes) = (self.cluster.ids(), Vec::new());
         for (group, placements, _) in certain_groups().into_iter().filter(|_| self.is_calm) {

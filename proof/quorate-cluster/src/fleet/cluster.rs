@@ -223,9 +223,9 @@ impl<'a> Cluster<'a> {
     }
 
     /// Nodes that run on a good disk, and all reach each other.
-    pub(crate) fn fit(&self) -> BTreeSet<Machine> {
-        let fit = self.nodes.iter().filter(|(id, node)| self.works(**id) && !node.is_full);
-        fit.map(|(id, _)| *id).collect()
+    pub(crate) fn healthy(&self) -> BTreeSet<Machine> {
+        let healthy = self.nodes.iter().filter(|(id, node)| self.works(**id) && !node.is_full);
+        healthy.map(|(id, _)| *id).collect()
     }
 
     /// Whether full disks are the only faults.
@@ -235,13 +235,13 @@ impl<'a> Cluster<'a> {
 
     /// The fit nodes that reach each node which the fit ones may follow.
     pub(crate) fn callers(&self) -> Vec<Machine> {
-        let fit = self.fit();
+        let healthy = self.healthy();
         let is_blocked =
             |from, to| record::faults(|faults| faults.is_blocked(from, to)) || self.refuses(from, to);
         let is_cut = |one, other| is_blocked(one, other) || is_blocked(other, one);
         let heard: Vec<_> =
-            self.ids().into_iter().filter(|id| fit.iter().any(|to| !is_cut(*id, *to))).collect();
-        fit.into_iter().filter(|id| !heard.iter().any(|other| is_cut(*id, *other))).collect()
+            self.ids().into_iter().filter(|id| healthy.iter().any(|to| !is_cut(*id, *to))).collect();
+        healthy.into_iter().filter(|id| !heard.iter().any(|other| is_cut(*id, *other))).collect()
     }
 
     /// Whether a running node without file descriptors may refuse all connections with another one, which has started since.

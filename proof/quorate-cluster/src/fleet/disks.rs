@@ -40,7 +40,7 @@ impl Play<'_> {
     /// While disks are full and nothing else is wrong, a group takes one of its ways out behind ordinary commands: 0 is a command that
     /// frees space, 1 a move to the machines with space, 2 its removal.
     pub(crate) async fn escape(&mut self, group: GroupId, way: u64) -> Verdict {
-        let with_space = Vec::from_iter(self.cluster.fit());
+        let with_space = Vec::from_iter(self.cluster.healthy());
         let is_poisoned = record::with(|record| !record.poisoned.is_empty());
         if !self.is_settled || is_poisoned || !self.cluster.is_only_full() || with_space.is_empty() {
             return Ok(());
@@ -195,7 +195,7 @@ impl Play<'_> {
         for group in safe {
             let runs = async || match self.group_status(machine, *group).await?.illness {
                 None | Some(HealthProblem::MemberAway { .. }) => Ok(()),
-                Some(illness) => Err(format!("node {machine} does not repair it: {illness}")),
+                Some(problem) => Err(format!("node {machine} does not repair it: {problem}")),
             };
             self.explained(*group, until(Promise::Copies, runs).await).await?;
         }

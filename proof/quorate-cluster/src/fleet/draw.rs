@@ -33,11 +33,11 @@ pub(crate) fn draw(seed: u64) -> Acts {
     for _ in 0..3 + draw.random.below(3) {
         match draw.random.below(35) {
             0 => draw.change_nodes(),
-            1 | 2 => draw.illness(),
+            1 | 2 => draw.health_problem(),
             3 => draw.crowd(),
             4 => draw.move_onto_dead_node(),
             5..17 => draw.operation(),
-            17..20 => draw.resting_leader(),
+            17..20 => draw.quiesced_leader(),
             20 | 21 => draw.outdated_catalog(),
             _ => draw.faults(),
         }
@@ -55,7 +55,7 @@ pub(crate) fn draw(seed: u64) -> Acts {
 
 impl Draw {
     /// Faults of a leader whose group lives on coalesced heartbeats alone. Their rules matter only around the end of its lease.
-    fn resting_leader(&mut self) {
+    fn quiesced_leader(&mut self) {
         let (leader, group) = (self.node(), self.group());
         let [first, second] = self.lead(leader, group);
         self.add(Verb::Rest, &[]);
@@ -205,7 +205,7 @@ impl Draw {
         }
     }
 
-    fn illness(&mut self) {
+    fn health_problem(&mut self) {
         let (node, poisoned, bloated) = (self.node(), self.group(), self.group());
         self.add(Verb::Check, &[]);
         self.add(Verb::Poison, &[node, poisoned]);

@@ -223,9 +223,9 @@ impl Play<'_> {
     async fn rest(&mut self) {
         self.is_busy.set(false);
         sleep(Duration::from_millis(700)).await;
-        for node in self.cluster.fit() {
-            let resting = self.status(node).await.map_or(0, |status| status.resting);
-            count("replicas that rest before a fault", resting as u64);
+        for node in self.cluster.healthy() {
+            let quiesced = self.status(node).await.map_or(0, |status| status.resting);
+            count("replicas that rest before a fault", quiesced as u64);
         }
         sleep(Duration::from_millis(self.random.below(200))).await;
     }
@@ -248,8 +248,9 @@ impl Play<'_> {
 
     /// Mostly a fit node.
     fn caller(&mut self) -> Machine {
-        let fit = Vec::from_iter(self.cluster.fit());
-        let nodes = if fit.is_empty() || self.random.below(8) == 0 { self.cluster.ids() } else { fit };
+        let healthy = Vec::from_iter(self.cluster.healthy());
+        let nodes =
+            if healthy.is_empty() || self.random.below(8) == 0 { self.cluster.ids() } else { healthy };
         pick(&mut self.random, &nodes)
     }
 

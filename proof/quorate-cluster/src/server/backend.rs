@@ -1,6 +1,6 @@
 //! What machines are made of: time, programs, files, a network and faults. The acts and the checks know only this interface.
 //!
-//! There are two kinds: real processes (`processes.rs`), and simulated sites in virtual time (`simulated.rs`).
+//! There are two kinds: real processes (`processes.rs`), and simulated hosts in virtual time (`simulated.rs`).
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::server::machine::Machine;
 use crate::server::network::Network;
 
 /// Size of a small disk while it is not filled. It takes only the memory that its files need.
-pub(crate) const ROOMY_BYTES: u64 = 2 << 30;
+pub(crate) const PLENTY_BYTES: u64 = 2 << 30;
 
 /// The machines of one sequence, with their clock and their programs.
 pub(crate) trait Backend: Files + Hardware {
@@ -27,7 +27,7 @@ pub(crate) trait Backend: Files + Hardware {
     /// The time since the sequence began.
     fn now(&self) -> Duration;
 
-    /// Whether that time is virtual. Only then can the calendar of one machine be wrong, and rules about time be strict.
+    /// Whether that time is virtual. Only then can the wall clock of one machine be wrong, and rules about time be strict.
     fn is_virtual(&self) -> bool;
 
     fn sleep(&self, time: Duration);

@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::promise::{Promise, Trouble, broken};
-use crate::server::machine::Room;
+use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
 use crate::server::observe::Report;
 use crate::server::world::{ANSWER_MAX, World};
 
-/// How long strangers may look for each other before a cluster counts as undisturbed: longer than the longest pause between
+/// How long foreign nodes may look for each other before a cluster counts as undisturbed: longer than the longest pause between
 /// two attempts to connect.
 const SETTLE: Duration = Duration::from_millis(1500);
 
@@ -27,7 +27,7 @@ const PREFERRED_PAUSE: Duration = Duration::from_millis(50);
 /// Free space below which a node must report a full disk, in bytes.
 const FULL_BYTES: u64 = 1024 * 1024;
 
-/// Alarms that a node must not have while all members are fit.
+/// Alarms that a node must not have while all members are healthy.
 const FALSE_ALARMS: [&str; 7] =
     ["no_leader", "lost_majority", "silent_member", "no_space", "disk_hangs", "repairing", "certificate"];
 
@@ -100,12 +100,12 @@ impl World {
 
     /// The nodes that must serve clients now.
     pub(crate) fn serving(&self) -> BTreeSet<Uid> {
-        self.model.must_serve(&self.fit_uids(Room::Plenty))
+        self.model.must_serve(&self.healthy_uids(FreeSpace::Plenty))
     }
 
     /// A machine whose node repairs a loss, and can.
     fn late_repair(&mut self) -> Result<Late, Trouble> {
-        let healing = self.model.must_heal(&self.fit_uids(Room::Plenty));
+        let healing = self.model.must_heal(&self.healthy_uids(FreeSpace::Plenty));
         for number in self.awake() {
             let late = |what: &str| Ok(Some((Promise::Heals, number, what.to_owned())));
             if self.disk(number).has_only_state && self.report(number)?.is_some_and(|it| it.is_repairing()) {
@@ -137,11 +137,14 @@ impl World {
 
     /// While links are cut: a machine of a quorum of fit nodes that all reach each other.
     fn connected(&mut self) -> Option<u8> {
-        let fit: Vec<u8> =
-            self.awake().into_iter().filter(|number| self.machine(*number).is_fit(Room::Plenty)).collect();
+        let healthy: Vec<u8> = self
+            .awake()
+            .into_iter()
+            .filter(|number| self.machine(*number).is_healthy(FreeSpace::Plenty))
+            .collect();
         let is_partitioned = self.is_partitioned(&self.awake());
-        (1..1_u32 << fit.len()).find_map(|choice| {
-            let chosen = (0..).zip(&fit).filter(|(at, _)| choice >> at & 1 == 1);
+        (1..1_u32 << healthy.len()).find_map(|choice| {
+            let chosen = (0..).zip(&healthy).filter(|(at, _)| choice >> at & 1 == 1);
             let chosen: Vec<u8> = chosen.map(|(_, number)| *number).collect();
             let is_cut = self.is_partitioned(&chosen);
             let uids = chosen.iter().filter_map(|number| self.disk(*number).uid.clone()).collect();
@@ -159,12 +162,12 @@ impl World {
         }
         let uid = self.disk(number).uid.clone().unwrap_or_default();
         // Its other values must stay usable.
-        if self.model.is_alone_with_rot(&uid) && self.machine(number).is_fit(Room::Plenty) {
+        if self.model.is_alone_with_rot(&uid) && self.machine(number).is_healthy(FreeSpace::Plenty) {
             return Some(Promise::Serves);
         }
         let is_new = self.disk(number).joins || self.disk(number).is_added;
-        let is_fit = self.machine(number).is_fit(Room::Plenty) && self.excuse(number).is_none();
-        (is_new && is_fit && !serving.is_empty()).then_some(Promise::Joins)
+        let is_healthy = self.machine(number).is_healthy(FreeSpace::Plenty) && self.excuse(number).is_none();
+        (is_new && is_healthy && !serving.is_empty()).then_some(Promise::Joins)
     }
 
     /// A machine whose readiness, alarms or status are not true.
@@ -180,7 +183,7 @@ impl World {
             let lie = if self.is_mixed {
                 None
             } else if must_answer && !(is_ready && self.has_metrics(number)?) {
-                Some("is fit, but /readyz or /metrics fails".to_owned())
+                Some("is healthy, but /readyz or /metrics fails".to_owned())
             } else if must_answer && self.disk(number).is_log_only && !self.names_leader(number) {
                 Some("is log-only, and does not send clients to the leader".to_owned())
             } else {
@@ -217,7 +220,8 @@ impl World {
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
         let machine = self.machine(number);
         // A node may have freed space since its disk was filled, by purging its log.
-        let is_full = machine.room == Room::None && machine.free().is_some_and(|free| free < FULL_BYTES);
+        let is_full =
+            machine.space == FreeSpace::None && machine.free().is_some_and(|free| free < FULL_BYTES);
         let (kinds, texts): (Vec<&str>, Vec<&str>) =
             report.alarms.iter().map(|(kind, text)| (kind.as_str(), text.as_str())).unzip();
         let lie = if machine.condition().hangs
@@ -236,8 +240,8 @@ impl World {
         } else if must_answer && wants_to_vote && kinds.is_empty() {
             "has joined to vote and stays a learner, and no alarm says why"
         } else if is_calm && kinds.iter().any(|kind| FALSE_ALARMS.contains(kind)) {
-            "has an alarm, although all members are fit"
-        } else if let Some(lie) = self.calendar_lie(report).filter(|_| is_calm) {
+            "has an alarm, although all members are healthy"
+        } else if let Some(lie) = self.wall_clock_lie(report).filter(|_| is_calm) {
             lie
         } else {
             return self.false_hope(number, report);
@@ -257,7 +261,7 @@ impl World {
         let mut working = BTreeSet::new();
         for other in self.awake() {
             // A follower gets nothing to write from a leader that cannot write.
-            if !self.machine(other).condition().hangs || !self.machine(number).is_fit(Room::Plenty) {
+            if !self.machine(other).condition().hangs || !self.machine(number).is_healthy(FreeSpace::Plenty) {
                 working.insert(self.disk(other).uid.clone()?);
             }
         }
@@ -273,7 +277,7 @@ impl World {
             .then(|| "says that another voter can take over, which none can".to_owned())
     }
 
-    /// Whether there is only one cluster, and all nodes that it has ever had run, are fit and vote. `uid` is one of them.
+    /// Whether there is only one cluster, and all nodes that it has ever had run, are healthy and vote. `uid` is one of them.
     pub(crate) fn is_calm(&self, uid: &Uid) -> bool {
         let serving = self.serving();
         self.model.clusters() == 1 && serving.contains(uid) && serving == self.model.nodes() && !self.is_mixed
@@ -281,7 +285,7 @@ impl World {
 
     /// A machine that cannot read a value that was damaged, although the others could give it.
     fn late_value(&mut self) -> Result<Late, Trouble> {
-        let supported = self.model.supported(&self.fit_uids(Room::Plenty));
+        let supported = self.model.supported(&self.healthy_uids(FreeSpace::Plenty));
         for number in self.awake() {
             let Some(uid) = self.disk(number).uid.clone().filter(|uid| supported.contains(uid)) else {
                 continue;
@@ -301,8 +305,10 @@ impl World {
     /// Checks that the preferred node does not get the leadership while it is not fit, and others are. Each time, writes would fail.
     fn check_preferred(&mut self) -> Result<(), Trouble> {
         let preferred = self.machines.iter().max_by_key(|machine| machine.priority);
-        let unfit = preferred.filter(|machine| machine.priority > 0 && !machine.is_fit(Room::Little));
-        let Some(number) = unfit.map(|machine| machine.number).filter(|number| self.awake().contains(number))
+        let unhealthy =
+            preferred.filter(|machine| machine.priority > 0 && !machine.is_healthy(FreeSpace::Little));
+        let Some(number) =
+            unhealthy.map(|machine| machine.number).filter(|number| self.awake().contains(number))
         else {
             return Ok(());
         };

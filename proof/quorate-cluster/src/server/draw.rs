@@ -194,7 +194,7 @@ struct Sketch {
     has_copy: bool,
     is_on_disk: bool,
     is_log_only: bool,
-    /// A guess: the founder leads until it ends, or another node is chosen.
+    /// A guess: the first voter leads until it ends, or another node is chosen.
     leads: bool,
     is_preferred: bool,
     has_fault: bool,

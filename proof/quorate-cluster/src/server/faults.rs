@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::acts::{Act, Verb};
 use crate::promise::Trouble;
 use crate::server::MACHINES;
-use crate::server::backend::{ROOMY_BYTES, Signal};
-use crate::server::machine::Room;
+use crate::server::backend::{PLENTY_BYTES, Signal};
+use crate::server::machine::FreeSpace;
 use crate::server::world::{ANSWER_MAX, Disk, World};
 
 /// Free space that the guide asks for beside an eighth of a state on disk, and some for the log.
@@ -50,19 +50,19 @@ impl World {
     }
 
     /// Another program takes the free space of a disk, or gives it back.
-    pub(crate) fn leave_room(&mut self, number: u8, room: Room) -> Result<bool, Trouble> {
+    pub(crate) fn leave_space(&mut self, number: u8, space: FreeSpace) -> Result<bool, Trouble> {
         let (backend, machine) = (self.backend.clone(), self.machine(number));
-        if machine.free().is_none() || room == Room::Plenty && machine.room == room {
+        if machine.free().is_none() || space == FreeSpace::Plenty && machine.space == space {
             return Ok(false);
         }
         let state: u64 = machine.state_files().iter().map(|(_, size)| size).sum();
-        let free = match room {
-            Room::Plenty => ROOMY_BYTES,
-            Room::Little => state / 8 + CRAMPED_BYTES,
-            Room::None => 0,
+        let free = match space {
+            FreeSpace::Plenty => PLENTY_BYTES,
+            FreeSpace::Little => state / 8 + CRAMPED_BYTES,
+            FreeSpace::None => 0,
         };
         backend.leave(machine, free)?;
-        machine.room = room;
+        machine.space = space;
         Ok(true)
     }
 
@@ -118,12 +118,12 @@ impl World {
         self.start(number, &flags)
     }
 
-    /// An operator is about to change the directory of a machine that is down: the disk works and has room, and everything on it is
+    /// An operator is about to change the directory of a machine that is down: the disk works and has space, and everything on it is
     /// durable.
     pub(crate) fn open_up(&mut self, number: u8) -> Result<(), Trouble> {
         self.fix_disk(number)?;
         self.backend.clone().sync_all(self.machine(number))?;
-        self.leave_room(number, Room::Plenty).map(drop)
+        self.leave_space(number, FreeSpace::Plenty).map(drop)
     }
 
     /// The certificate of a running node expires: it gets one for a day, and then two days pass for all machines.
@@ -176,7 +176,7 @@ impl World {
                 self.power_on(number)?;
             }
             self.machine(number).resume();
-            self.leave_room(number, Room::Plenty)?;
+            self.leave_space(number, FreeSpace::Plenty)?;
             self.renew_certificate(number)?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Locks with leases, wrong calendars, and the rules about time. These rules are strict only in virtual time.
+//! Locks with leases, wrong wall clocks, and the rules about time. These rules are strict only in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::server::world::{ANSWER_MAX, Disk, World};
 /// Leases and keys that last up to this long are awaited.
 const SHORT: u64 = 5 * SECOND;
 
-/// How much later a lease may end in a simulated cluster that is fit, and has always had right calendars.
+/// How much later a lease may end in a simulated cluster that is healthy, and has always had right wall clocks.
 const LATE_MAX: u64 = 3 * SECOND;
 
-/// By how much the time of a cluster may be behind its calendars, because messages were held up. It catches up after a restart.
+/// By how much the time of a cluster may be behind its wall clocks, because messages were held up. It catches up after a restart.
 const LAG_MAX: u64 = SECOND;
 
 /// The same with processes on a busy machine.
@@ -43,10 +43,10 @@ const REAL_SLEEP_MAX: Duration = Duration::from_secs(2);
 
 /// What may have moved the time of a cluster.
 #[derive(Default)]
-pub(crate) struct Calendars {
-    /// The machines whose calendar has ever been wrong.
+pub(crate) struct WallClocks {
+    /// The machines whose wall clock has ever been wrong.
     wrong: BTreeSet<u8>,
-    /// Whether the time may differ from that of the calendars, because too many of them were wrong.
+    /// Whether the time may differ from that of the wall clocks, because too many of them were wrong.
     may_differ: bool,
     /// Whether a node has started since the first cluster was formed.
     pub(crate) has_restarted: bool,
@@ -97,21 +97,21 @@ impl World {
         true
     }
 
-    /// Notes whether half of the voters of a cluster have had wrong calendars.
-    pub(crate) fn note_calendars(&mut self) {
+    /// Notes whether half of the voters of a cluster have had wrong wall clocks.
+    pub(crate) fn note_wall_clocks(&mut self) {
         let wrong = self.machines.iter().filter(|machine| machine.condition().clock_error_ms != 0);
-        self.store.calendars.wrong.extend(wrong.map(|machine| machine.number));
-        let numbers = self.store.calendars.wrong.clone();
+        self.store.wall_clocks.wrong.extend(wrong.map(|machine| machine.number));
+        let numbers = self.store.wall_clocks.wrong.clone();
         let wrong: BTreeSet<Uid> =
             numbers.into_iter().filter_map(|number| self.disk(number).uid.clone()).collect();
-        self.store.calendars.may_differ |=
+        self.store.wall_clocks.may_differ |=
             self.faults.borrow().days_ahead > 0 || self.model.are_half_of_voters(&wrong);
     }
 
     /// How much earlier than its lifetime a lease may end. The time of a cluster jumps only after its voters have restarted.
     pub(crate) fn slack(&self) -> u64 {
-        let Calendars { may_differ, has_restarted, .. } = self.store.calendars;
-        // With some rules, a minority commits without knowing the calendars of a majority.
+        let WallClocks { may_differ, has_restarted, .. } = self.store.wall_clocks;
+        // With some rules, a minority commits without knowing the wall clocks of a majority.
         match (has_restarted, self.backend.is_virtual()) {
             (true, _) if may_differ || self.setup.has_rules => u64::MAX,
             (_, false) => REAL_LAG_MAX,
@@ -123,15 +123,16 @@ impl World {
     /// Waits, without a write, until the keys with a short lifetime have expired. Returns whether there were any.
     pub(crate) fn await_expiry(&mut self) -> Result<bool, Trouble> {
         let (deadline, mut any) = (self.deadline() + Duration::from_micros(SHORT), false);
-        let is_exact = self.backend.is_virtual() && !self.store.calendars.may_differ && !self.setup.has_rules;
+        let is_exact =
+            self.backend.is_virtual() && !self.store.wall_clocks.may_differ && !self.setup.has_rules;
         let (begun, mut serves_since, mut overdue_reads) = (self.note_time(), None, 0);
         while self.store.is_used {
             self.observe()?;
             let Some((number, uid, cluster)) = self.some_server() else { break };
-            // After a restart, the time stands still until a majority of the calendars agree, or all voters respond.
+            // After a restart, the time stands still until a majority of the wall clocks agree, or all voters respond.
             let differ = self.machines.iter().any(|machine| machine.condition().clock_error_ms != 0);
             if differ
-                && self.store.calendars.has_restarted
+                && self.store.wall_clocks.has_restarted
                 && !self.is_calm(&uid)
                 && !self.model.has_voters(&cluster, 1)
             {
@@ -219,8 +220,8 @@ impl World {
         self.send_drawn(number, count, |client, _, _, step| revoke(&client.leases, step)).map(drop)
     }
 
-    /// What is not true about calendars in the report of a leader whose members are all fit.
-    pub(crate) fn calendar_lie(&self, report: &Report) -> Option<&'static str> {
+    /// What is not true about wall clocks in the report of a leader whose members are all healthy.
+    pub(crate) fn wall_clock_lie(&self, report: &Report) -> Option<&'static str> {
         let cluster = report.cluster.as_ref().filter(|_| self.backend.is_virtual() && report.leads())?;
         let uses_time = !self.store.ledgers.get(cluster)?.client.leases.is_empty();
         let has_alarm = report.alarms.iter().any(|(kind, _)| kind == "clock_drift");
@@ -230,11 +231,11 @@ impl World {
             self.machines.iter().zip(&self.disks).filter(|(machine, disk)| machine.runs() && votes(disk));
         let offsets: BTreeSet<i64> = voters.map(|(machine, _)| machine.condition().clock_error_ms).collect();
         if uses_time && offsets.len() > 1 && !has_alarm {
-            return Some("leads voters whose calendars differ, and no alarm says so");
+            return Some("leads voters whose wall clocks differ, and no alarm says so");
         }
         let are_right =
-            offsets == BTreeSet::from([0]) && !self.store.calendars.may_differ && !self.setup.has_rules;
-        (has_alarm && are_right).then_some("has an alarm about calendars, although all are right")
+            offsets == BTreeSet::from([0]) && !self.store.wall_clocks.may_differ && !self.setup.has_rules;
+        (has_alarm && are_right).then_some("has an alarm about wall clocks, although all are right")
     }
 }
 

@@ -18,7 +18,7 @@ const LOG_LINES: usize = 4;
 
 /// The free space of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Room {
+pub(crate) enum FreeSpace {
     None,
     Little,
     #[default]
@@ -37,7 +37,7 @@ pub(crate) struct Machine {
     /// Whether it runs the older program.
     pub(crate) is_older: bool,
     pub(crate) is_halted: bool,
-    pub(crate) room: Room,
+    pub(crate) space: FreeSpace,
     pub(crate) wants_disk: bool,
     pub(crate) wants_log_only: bool,
     pub(crate) priority: u8,
@@ -49,7 +49,7 @@ pub(crate) struct Machine {
     /// The flags that the operator has added to its last start, if there was one.
     pub(crate) started_with: Option<Vec<String>>,
     /// Bytes of the log that [`new_snapshots`](Self::new_snapshots) has returned.
-    told: usize,
+    reported: usize,
     process: Option<Box<dyn Process>>,
     backend: Rc<dyn Backend>,
     faults: Rc<RefCell<Faults>>,
@@ -69,7 +69,7 @@ impl Machine {
             addresses: backend.addresses(number, &[])?,
             is_older: false,
             is_halted: false,
-            room: Room::Plenty,
+            space: FreeSpace::Plenty,
             wants_disk: false,
             wants_log_only: false,
             priority: 0,
@@ -77,7 +77,7 @@ impl Machine {
             has_expired: false,
             loses_power: false,
             started_with: None,
-            told: 0,
+            reported: 0,
             process: None,
             backend: backend.clone(),
             faults: faults.clone(),
@@ -127,13 +127,13 @@ impl Machine {
         self.process.is_some()
     }
 
-    /// Whether its node runs, and nothing on the machine hinders it. It needs at least this much room.
-    pub(crate) fn is_fit(&self, room: Room) -> bool {
+    /// Whether its node runs, and nothing on the machine hinders it. It needs at least this much space.
+    pub(crate) fn is_healthy(&self, space: FreeSpace) -> bool {
         self.runs()
             && !self.is_halted
             && self.condition().has_working_disk()
             && !self.has_expired
-            && self.room >= room
+            && self.space >= space
     }
 
     /// Starts the node with further flags.
@@ -214,14 +214,14 @@ impl Machine {
 
     /// The leaders from which the node has installed a snapshot since the last call.
     pub(crate) fn new_snapshots(&mut self) -> Vec<u64> {
-        if self.log_bytes() == self.told as u64 {
+        if self.log_bytes() == self.reported as u64 {
             return Vec::new();
         }
         let log = self.backend.log(self);
-        let told = std::mem::replace(&mut self.told, log.len());
+        let reported = std::mem::replace(&mut self.reported, log.len());
         let leader =
             |at| log.get(..at)?.rsplit_once("a leader is known leader=")?.1.split(' ').next()?.parse().ok();
-        let installed = log.match_indices("installed a snapshot").filter(|(at, _)| *at >= told);
+        let installed = log.match_indices("installed a snapshot").filter(|(at, _)| *at >= reported);
         installed.map(|(at, _)| leader(at).unwrap_or(0)).collect()
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::backend::Signal;
-use crate::server::machine::Room;
+use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
 use crate::server::observe::{Member, members_of};
 use crate::server::operate::CUT_MAX;
@@ -113,11 +113,11 @@ impl World {
     /// An operator removes the node of a machine from its cluster.
     pub(crate) fn remove(&mut self, number: u8) -> Result<bool, Trouble> {
         let (id, uid) = (self.machine(number).id.to_string(), self.disk(number).uid.clone());
-        // Faults that may end the service during the command, whatever it does.
+        // Faults that may end the service during the command, regardless of what it does.
         let is_disturbed = self.is_at_once()
             || self.model.clusters() > 1
             || self.is_partitioned(&self.awake())
-            || self.machines.iter().any(|machine| machine.loses_power || machine.room != Room::Plenty);
+            || self.machines.iter().any(|machine| machine.loses_power || machine.space != FreeSpace::Plenty);
         let is_serving_leader = !is_disturbed && self.leader(0)? == Some(number) && self.write(number)?;
         let serving = self.serving();
         let is_calm = self.is_among(number, &serving) && serving == self.awake_uids() && !self.is_at_once();
@@ -144,10 +144,10 @@ impl World {
         let is_alone = was_alone && !self.is_at_once() && self.disks.iter().all(|disk| !disk.joins);
         let has_changed = before.is_some() && after.is_some() && before != after;
         // A command of several steps may say that the new node is a learner now.
-        let is_told = done.error.contains("learner");
+        let is_explained = done.error.contains("learner");
         // Older builds add the new node before they look for the old one.
         let is_alone = is_alone && !self.is_mixed;
-        if matches!(done.code, Some(1 | 5)) && is_alone && has_changed && !is_told {
+        if matches!(done.code, Some(1 | 5)) && is_alone && has_changed && !is_explained {
             return broken(
                 Promise::Rejected,
                 format!("`{}` was rejected, and changed the members: {}", arguments.join(" "), done.error),

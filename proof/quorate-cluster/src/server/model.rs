@@ -5,7 +5,7 @@
 //!
 //! **A majority undamaged.** A directory is damaged from the moment at which it lost a part, or was replaced by an older
 //! copy, until its node has answered a linearizable read completely, and repairs nothing: then it has caught up. As long as a majority of the
-//! voters is undamaged, no acknowledged write may be missing from a linearizable read, whatever the damaged ones do. If
+//! voters is undamaged, no acknowledged write may be missing from a linearizable read, regardless of what the damaged ones do. If
 //! fewer are left, nothing is promised for this cluster any more. Its data may live on in a new one, by `restore` or
 //! `recover`, and that one is checked again from its first moment.
 //!
@@ -68,7 +68,7 @@ pub(crate) struct Directory {
     pub(crate) older: Option<u64>,
     /// Its starts since it was put back, except those that ended by themselves.
     pub(crate) starts_as_copy: usize,
-    /// Why its node is no part of the cluster any more, for good.
+    /// Why its node is no part of the cluster any more permanently.
     pub(crate) out: Option<String>,
     /// Whether another node, maybe of another cluster, has taken its place, as far as other members can see.
     pub(crate) is_replaced: bool,
@@ -97,17 +97,17 @@ pub(crate) struct Model {
 
 impl Model {
     /// A cluster begins with one node. `continues` are the cluster and the writes that it begins with.
-    pub(crate) fn begins(&mut self, id: &str, founder: &str, continues: Option<(&str, Writes)>) {
+    pub(crate) fn begins(&mut self, id: &str, first_voter: &str, continues: Option<(&str, Writes)>) {
         let family = continues.as_ref().and_then(|(from, _)| self.clusters.get(*from));
         let family = family.map_or_else(|| id.to_owned(), |from| from.family.clone());
         let writes = continues.map(|(_, writes)| writes).unwrap_or_default();
         let holds = writes.clone();
-        let voters = BTreeSet::from([Quorum::majority([founder.to_owned()])]);
+        let voters = BTreeSet::from([Quorum::majority([first_voter.to_owned()])]);
         let cluster = Cluster { family, writes, voters, ..Cluster::default() };
         self.clusters.insert(id.to_owned(), cluster);
         let directory = Directory { cluster: Some(id.to_owned()), holds, ..Directory::default() };
-        self.directories.insert(founder.to_owned(), directory);
-        self.learners.remove(founder);
+        self.directories.insert(first_voter.to_owned(), directory);
+        self.learners.remove(first_voter);
     }
 
     pub(crate) fn knows(&self, cluster: &str) -> bool {
@@ -436,12 +436,12 @@ impl Model {
             if is_needed && !running.iter().any(|other| *other != uid && has_met(other)) {
                 cluster
                     .given_up
-                    .get_or_insert_with(|| format!("nobody can know that {uid} is an older copy"));
+                    .get_or_insert_with(|| format!("no member can know that {uid} is an older copy"));
             }
         }
     }
 
-    /// A node left its cluster for good.
+    /// A node left its cluster permanently.
     pub(crate) fn leaves(&mut self, uid: &str, why: &str) {
         self.directories.entry(uid.to_owned()).or_default().out.get_or_insert_with(|| why.to_owned());
     }
@@ -498,10 +498,11 @@ impl Model {
                 let known = self.directories.get(*uid);
                 running.contains(*uid) && known.is_some_and(|known| known.cluster.as_ref() == Some(id))
             };
-            let is_fit = |uid: &Uid| runs(&uid) && self.is_healthy(uid);
-            let has_leader = cluster.last_leader.as_ref().is_some_and(is_fit);
-            let has_quorum =
-                |voters: &Quorum| voters.can_elect(&is_fit) || has_leader && voters.can_commit(&is_fit);
+            let is_healthy = |uid: &Uid| runs(&uid) && self.is_healthy(uid);
+            let has_leader = cluster.last_leader.as_ref().is_some_and(is_healthy);
+            let has_quorum = |voters: &Quorum| {
+                voters.can_elect(&is_healthy) || has_leader && voters.can_commit(&is_healthy)
+            };
             if cluster.voters.iter().all(has_quorum) {
                 // A node that is not in all sets may have been removed.
                 let is_certain = |uid: &&Uid| cluster.voters.iter().all(|set| set.has(uid));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::backend::Outcome;
-use crate::server::machine::Room;
+use crate::server::machine::FreeSpace;
 use crate::server::model::{Uid, Writes};
 use crate::server::store::Ledger;
 use crate::server::world::World;
@@ -69,8 +69,8 @@ impl World {
                 return Ok(true);
             }
             self.observe()?;
-            // A backup goes to another disk, so little room is enough.
-            let can = self.model.must_serve(&self.fit_uids(Room::Little)).contains(&uid);
+            // A backup goes to another disk, so little space is enough.
+            let can = self.model.must_serve(&self.healthy_uids(FreeSpace::Little)).contains(&uid);
             if is_hurried || !can || self.disk(number).is_log_only {
                 return Ok(false);
             }
@@ -138,7 +138,7 @@ impl World {
         Ok(true)
     }
 
-    /// Moves the directory of a machine aside, as far as others can see for good.
+    /// Moves the directory of a machine aside, as far as others can see permanently.
     pub(crate) fn give_place(&mut self, number: u8) -> Result<(), Trouble> {
         if let Some(uid) = self.disk(number).uid.clone() {
             self.model.replaced(&uid);

@@ -8,7 +8,7 @@ use crate::server::backend::Signal;
 use crate::server::damage::Part;
 use crate::server::features::pairs;
 use crate::server::http::{Request, Response};
-use crate::server::machine::Room;
+use crate::server::machine::FreeSpace;
 use crate::server::world::{ANSWER_MAX, Haste, World};
 
 /// Acts in which a leader hands over.
@@ -246,9 +246,9 @@ impl World {
             Verb::Clone => self.clone_to(number, other),
             Verb::Rot => self.rot(number),
             Verb::Touch => self.touch(number),
-            Verb::Fill => self.leave_room(number, Room::None),
-            Verb::Cramp => self.leave_room(number, Room::Little),
-            Verb::Free => self.leave_room(number, Room::Plenty),
+            Verb::Fill => self.leave_space(number, FreeSpace::None),
+            Verb::Cramp => self.leave_space(number, FreeSpace::Little),
+            Verb::Free => self.leave_space(number, FreeSpace::Plenty),
             Verb::StateApart => self.move_state_apart(number),
             Verb::PowerFail => self.fail_power(&[number]),
             Verb::PowerFailAll => self.fail_power(&self.numbers()),
@@ -370,7 +370,7 @@ impl World {
         self.backend.copy(&copied.place, &data)?;
         *self.disk(other) = copied.state.clone();
         let uid = copied.state.uid.unwrap_or_default();
-        // Both copies go on, so nobody can tell which start is the later one.
+        // Both copies go on, so no member can tell which start is the later one.
         self.model.older(&uid, u64::MAX, "its directory was copied to another machine");
         self.model.leaves(&uid, "its directory was copied to another machine");
         self.start_as_usual(other)?;

@@ -2,14 +2,14 @@
 
 mod faults;
 mod files;
-mod sites;
+mod hosts;
 
 use std::path::Path;
 use std::rc::Rc;
 
 use quorate_check::{Run, Tally};
 
-use self::sites::{ROOT, Sites};
+use self::hosts::{Hosts, ROOT};
 use super::world::{Terms, World};
 use crate::acts::{Verb, Workload};
 use crate::promise::Trouble;
@@ -24,7 +24,7 @@ const FULL_LOAD_SEEDS: u64 = 64;
 pub(crate) fn simulate(workload: Workload, run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let acts = super::parse(workload, &run.acts).map_err(Trouble::Cannot)?;
     let terms = Terms { workload, has_older: false, slowness: 1 };
-    let mut world = World::new(terms, Rc::new(Sites::new(run.seed, workload)), Path::new(ROOT))?;
+    let mut world = World::new(terms, Rc::new(Hosts::new(run.seed, workload)), Path::new(ROOT))?;
     let is_full = acts.has(&[Verb::Cramp])
         && (acts.0.len() <= FULL_LOAD_ACTS_MAX || run.seed.is_multiple_of(FULL_LOAD_SEEDS));
     world.load_divisor = if is_full { 1 } else { LOAD_DIVISOR };

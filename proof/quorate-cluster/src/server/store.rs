@@ -15,7 +15,7 @@ use crate::promise::{Promise, Trouble, Violation, broken};
 use crate::server::changes::Follower;
 use crate::server::clients::value_of;
 use crate::server::http::{self, Silence};
-use crate::server::leases::Calendars;
+use crate::server::leases::WallClocks;
 use crate::server::model::ClusterId;
 use crate::server::world::{ANSWER_MAX, World};
 
@@ -41,7 +41,7 @@ pub(crate) struct Store {
     /// The ledger of the last backup.
     pub(crate) backup: Ledger,
     pub(crate) follower: Option<Follower>,
-    pub(crate) calendars: Calendars,
+    pub(crate) wall_clocks: WallClocks,
     /// The last time that was noted.
     last_time: u64,
 }

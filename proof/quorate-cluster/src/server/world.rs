@@ -16,7 +16,7 @@ use crate::server::backend::{Backend, Outcome, Process};
 use crate::server::clients::Watch;
 use crate::server::concurrent::Concurrent;
 use crate::server::http::{Request, Response, Silence};
-use crate::server::machine::{Machine, Room};
+use crate::server::machine::{FreeSpace, Machine};
 use crate::server::model::{ClusterId, Directory, Model, Uid, Writes};
 use crate::server::quorum::Quorum;
 use crate::server::setup::Setup;
@@ -234,12 +234,12 @@ impl World {
         awake.filter_map(|(_, disk)| disk.uid.clone()).collect()
     }
 
-    /// The directories of the machines that are fit, with at least this much room. None while links between them are cut.
-    pub(crate) fn fit_uids(&self, room: Room) -> BTreeSet<Uid> {
+    /// The directories of the machines that are healthy, with at least this much space. None while links between them are cut.
+    pub(crate) fn healthy_uids(&self, space: FreeSpace) -> BTreeSet<Uid> {
         let is_cut = self.is_partitioned(&self.awake());
-        let fit =
-            self.machines.iter().zip(&self.disks).filter(|(machine, _)| machine.is_fit(room) && !is_cut);
-        fit.filter_map(|(_, disk)| disk.uid.clone()).collect()
+        let healthy =
+            self.machines.iter().zip(&self.disks).filter(|(machine, _)| machine.is_healthy(space) && !is_cut);
+        healthy.filter_map(|(_, disk)| disk.uid.clone()).collect()
     }
 
     /// Whether some of these machines may not reach each other.
@@ -291,7 +291,7 @@ impl World {
         // A machine whose disk hung was restarted as a whole.
         self.fix_disk(number)?;
         self.model.may_elect();
-        self.store.calendars.has_restarted |= self.model.clusters() > 0;
+        self.store.wall_clocks.has_restarted |= self.model.clusters() > 0;
         self.machine(number).start(&all)?;
         self.machine(number).started_with = Some(flags.to_vec());
         let version = self.next();
@@ -320,9 +320,9 @@ impl World {
     /// Tells the model who runs, and who has met whom.
     pub(crate) fn note_running(&mut self) {
         let (awake, now) = (self.awake_uids(), self.backend.now());
-        let fit = self.fit_uids(Room::Little);
-        self.together.retain(|(one, other), _| fit.contains(one) && fit.contains(other));
-        for (one, other) in fit.iter().flat_map(|one| fit.iter().map(move |other| (one, other))) {
+        let healthy = self.healthy_uids(FreeSpace::Little);
+        self.together.retain(|(one, other), _| healthy.contains(one) && healthy.contains(other));
+        for (one, other) in healthy.iter().flat_map(|one| healthy.iter().map(move |other| (one, other))) {
             let since = self.together.entry((one.clone(), other.clone())).or_insert(now);
             if now - *since > MEET_MAX
                 && let Some(version) = self.latest.get(other)
@@ -331,7 +331,7 @@ impl World {
             }
         }
         self.model.runs(&awake);
-        self.note_calendars();
+        self.note_wall_clocks();
     }
 
     /// Starts a node as its operator always does.
@@ -372,7 +372,8 @@ impl World {
         let is_displaced =
             self.model.directory(&uid).is_replaced && words.contains("removed from the cluster");
         let excuse = excuse.or_else(|| is_displaced.then(|| "a new voter has had its address".to_owned()));
-        let excuse = excuse.or_else(|| self.lacks_room(number, &words).then(|| "it has no space".to_owned()));
+        let excuse =
+            excuse.or_else(|| self.lacks_space(number, &words).then(|| "it has no space".to_owned()));
         // An error of the engine stops its node, and the engine of the server opens files while it runs.
         let has_engine_failed = self.disk(number).is_on_disk && words.contains("Too many open files");
         let excuse = excuse.or_else(|| has_engine_failed.then(|| "its state can open no file".to_owned()));
@@ -394,16 +395,16 @@ impl World {
 
     /// Whether a node rightly refuses to start on a full disk. A repair, a move to disk and a node without a cluster begin with a new log
     /// or a new state. Other starts need no space.
-    fn lacks_room(&mut self, number: u8, words: &str) -> bool {
+    fn lacks_space(&mut self, number: u8, words: &str) -> bool {
         let uid = self.disk(number).uid.clone().unwrap_or_default();
         let Directory { damage, cluster, .. } = self.model.directory(&uid);
         let machine = self.machine(number);
         let states = machine.state_files();
         let has_state =
             states.iter().any(|(file, _)| file.extension().is_some_and(|ending| ending == "whole"));
-        let needs_room =
+        let needs_space =
             damage.is_some() || cluster.is_none() || !has_state && words.contains("state; make space");
-        machine.room != Room::Plenty && needs_room && words.contains("make space on its file system")
+        machine.space != FreeSpace::Plenty && needs_space && words.contains("make space on its file system")
     }
 
     /// Why the node of a machine may end by itself.
@@ -411,10 +412,10 @@ impl World {
         let disk = self.disk(number).clone();
         let known = disk.uid.as_ref().and_then(|uid| self.model.may_stop(uid));
         // Some older builds believe the members of other clusters.
-        let is_stranger = (disk.joins || self.machine(number).is_older) && self.model.clusters() > 1;
+        let is_foreign = (disk.joins || self.machine(number).is_older) && self.model.clusters() > 1;
         let has_expired = self.machine(number).has_expired && disk.unproven.is_some();
         let known = known.or_else(|| has_expired.then(|| "its certificate has expired".to_owned()));
-        disk.excuse.or(known).or_else(|| is_stranger.then(|| "it may meet two clusters".to_owned()))
+        disk.excuse.or(known).or_else(|| is_foreign.then(|| "it may meet two clusters".to_owned()))
     }
 
     pub(crate) fn ask(
@@ -493,9 +494,9 @@ impl World {
     pub(crate) fn arguments(&mut self, arguments: &[&str], servers: &[u8]) -> Vec<String> {
         let token = servers.first().and_then(|number| self.token_of(*number));
         let servers: Vec<String> = servers.iter().map(|number| self.machine(*number).client()).collect();
-        // Most commands fail while no quorum is fit, and waiting for that makes a search slow.
-        let is_hopeless =
-            self.model.clusters() > 0 && self.model.must_serve(&self.fit_uids(Room::Little)).is_empty();
+        // Most commands fail while no quorum is healthy, and waiting for that makes a search slow.
+        let is_hopeless = self.model.clusters() > 0
+            && self.model.must_serve(&self.healthy_uids(FreeSpace::Little)).is_empty();
         let seconds = self.terms.slowness * if is_hopeless { 3 } else { 10 };
         let mut all: Vec<String> = arguments.iter().chain(&["--json"]).map(|&word| word.to_owned()).collect();
         if !servers.is_empty() {

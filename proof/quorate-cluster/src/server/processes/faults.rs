@@ -121,7 +121,7 @@ impl Hardware for Processes {
     fn leave(&self, machine: &Machine, free: u64) -> io::Result<()> {
         let equipment = self.equipment.borrow();
         let mounts = equipment.mounts.get(&machine.number).map_or(&[][..], Vec::as_slice);
-        // Only one of its disks is filled at a time, because the link changes only while both have room.
+        // Only one of its disks is filled at a time, because the link changes only while both have space.
         let mount = if machine.data().join("state").is_symlink() { mounts.last() } else { mounts.first() };
         let Some(mount) = mount else { return Ok(()) };
         let attempts =

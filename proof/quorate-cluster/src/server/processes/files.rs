@@ -65,7 +65,7 @@ impl Files for Processes {
     }
 }
 
-/// The names, sizes and times of all files in a folder. A change of it is a step of whoever writes there.
+/// The names, sizes and times of all files in a folder. A change of it is a step of the process that writes there.
 pub(super) fn footprint(dir: &Path) -> Vec<(std::ffi::OsString, u64, (i64, i64))> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut all = Vec::new();

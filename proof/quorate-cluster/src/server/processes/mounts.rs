@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::preload::run;
-use crate::server::backend::ROOMY_BYTES;
+use crate::server::backend::PLENTY_BYTES;
 
 /// Set in a process that has mounts of its own.
 const OWN_MOUNTS: &str = "QUORATE_CLUSTER_OWN_MOUNTS";
@@ -40,7 +40,7 @@ pub(crate) struct Mount(PathBuf);
 
 impl Mount {
     pub(crate) fn new(folder: &Path) -> Result<Self, String> {
-        let options = format!("size={ROOMY_BYTES},mode=700");
+        let options = format!("size={PLENTY_BYTES},mode=700");
         run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "quorate-cluster"]).arg(folder))?;
         Ok(Self(folder.to_owned()))
     }

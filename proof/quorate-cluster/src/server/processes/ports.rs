@@ -13,7 +13,7 @@ const BLOCK: u16 = 1 + 9 * MACHINE_PORTS;
 /// Ports of one machine: for clients, for members, and for members behind a proxy.
 const MACHINE_PORTS: u16 = 3;
 
-/// The ports of one sequence. While a machine is down, nobody else gets its ports: every sequence of every process holds the
+/// The ports of one sequence. While a machine is down, no other gets its ports: every sequence of every process holds the
 /// first port of its block.
 #[derive(Debug)]
 pub(crate) struct Ports {

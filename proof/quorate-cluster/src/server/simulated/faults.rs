@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use quorate_host::fs::File;
 use quorate_node::testing;
 
-use super::sites::{ROOT, Sites};
+use super::hosts::{Hosts, ROOT};
 use crate::acts::{Acts, Verb};
 use crate::faults::Faults;
-use crate::server::backend::{Files as _, Hardware, ROOMY_BYTES};
+use crate::server::backend::{Files as _, Hardware, PLENTY_BYTES};
 use crate::server::machine::Machine;
 use crate::simulation::{self, OPERATOR, address, events};
 
@@ -29,7 +29,7 @@ pub(super) struct Condition {
     state_disk: Option<PathBuf>,
 }
 
-impl Sites {
+impl Hosts {
     /// Does something on a machine that does not bring its next power failure nearer, and has file descriptors of its own.
     pub(super) fn undisturbed<T>(&self, at: IpAddr, work: impl FnOnce(&testing::SimulatedMachine) -> T) -> T {
         let left = self.set_power_failure(at, None);
@@ -45,14 +45,14 @@ impl Sites {
 
     /// Sets the number of changes that a machine still makes, and returns the number that was left before.
     fn set_power_failure(&self, at: IpAddr, changes: Option<u64>) -> Option<u64> {
-        let site = self.world.machine(at);
-        site.fail_power_after(changes);
+        let host = self.world.machine(at);
+        host.fail_power_after(changes);
         self.condition(at, |condition| {
             let last = std::mem::replace(
                 &mut condition.fails_after,
-                changes.map(|changes| site.changes() + changes),
+                changes.map(|changes| host.changes() + changes),
             );
-            let left = last?.checked_sub(site.changes());
+            let left = last?.checked_sub(host.changes());
             condition.has_failed |= left.is_none();
             left
         })
@@ -65,10 +65,10 @@ impl Sites {
             self.free_at(&machine.volume())?,
             self.world.machine(address(machine.number)).disk(machine.volume()),
         );
-        if let Some(used) = ROOMY_BYTES.checked_sub(free).filter(|used| *used < SMALL_BYTES / 2) {
+        if let Some(used) = PLENTY_BYTES.checked_sub(free).filter(|used| *used < SMALL_BYTES / 2) {
             disk.set_capacity(Some(used + SMALL_BYTES));
             start();
-            disk.set_capacity(Some(ROOMY_BYTES));
+            disk.set_capacity(Some(PLENTY_BYTES));
         }
         Ok(())
     }
@@ -100,8 +100,8 @@ impl Sites {
     }
 
     fn mount(&self, folder: &Path) -> io::Result<()> {
-        let site = self.world.machine(Self::owner(folder));
-        site.mount(folder).map(|()| site.disk(folder).set_capacity(Some(ROOMY_BYTES)))
+        let host = self.world.machine(Self::owner(folder));
+        host.mount(folder).map(|()| host.disk(folder).set_capacity(Some(PLENTY_BYTES)))
     }
 
     fn free_at(&self, folder: &Path) -> io::Result<u64> {
@@ -115,10 +115,10 @@ impl Sites {
     }
 }
 
-impl Hardware for Sites {
+impl Hardware for Hosts {
     fn equip(&self, machines: &[Machine], _: &Acts) -> io::Result<()> {
         for at in machines.iter().map(|machine| address(machine.number)).chain([OPERATOR]) {
-            self.world.machine(at).disk(ROOT).set_capacity(Some(ROOMY_BYTES));
+            self.world.machine(at).disk(ROOT).set_capacity(Some(PLENTY_BYTES));
         }
         self.create_folder(Path::new(ROOT))?;
         machines.iter().try_for_each(|machine| self.mount(&machine.volume()))
@@ -146,8 +146,8 @@ impl Hardware for Sites {
     fn leave(&self, machine: &Machine, free: u64) -> io::Result<()> {
         let folder = self.filled(machine);
         let disk = self.world.machine(address(machine.number)).disk(&folder);
-        disk.set_capacity(Some(ROOMY_BYTES));
-        disk.set_capacity(Some(ROOMY_BYTES.min(ROOMY_BYTES - self.free_at(&folder)? + free)));
+        disk.set_capacity(Some(PLENTY_BYTES));
+        disk.set_capacity(Some(PLENTY_BYTES.min(PLENTY_BYTES - self.free_at(&folder)? + free)));
         Ok(())
     }
 

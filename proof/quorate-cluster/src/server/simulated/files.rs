@@ -1,4 +1,4 @@
-//! The files of the simulated machines, as the operator handles them: whatever the operator changes is durable.
+//! The files of the simulated machines, as the operator handles them: all that the operator changes is durable.
 
 use std::io;
 use std::net::IpAddr;
@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use quorate_host::StoredFile as _;
 use quorate_host::fs::{self, OpenOptions};
 
-use super::sites::Sites;
+use super::hosts::Hosts;
 use crate::server::backend::Files;
 
 /// A file with its content, or a folder with all below it. Paths are relative, and folders come first and have no content.
 type Tree = Vec<(PathBuf, Option<Vec<u8>>)>;
 
-impl Sites {
+impl Hosts {
     /// Copies a file or a folder to the same path on another machine.
     pub(super) fn bring(&self, path: &Path, to: IpAddr) -> io::Result<()> {
         let tree = self.at(path, || load(path))?;
@@ -36,7 +36,7 @@ impl Sites {
     }
 }
 
-impl Files for Sites {
+impl Files for Hosts {
     fn exists(&self, path: &Path) -> bool {
         self.at(path, || fs::exists(path))
     }

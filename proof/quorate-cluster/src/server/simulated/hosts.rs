@@ -40,7 +40,7 @@ const STEP_CHANGES: u64 = 12;
 /// The exit code of a program that panics.
 const PANICKED: u8 = 101;
 
-pub(super) struct Sites {
+pub(super) struct Hosts {
     pub(super) world: Rc<World>,
     pub(super) conditions: RefCell<BTreeMap<IpAddr, Condition>>,
     pub(super) timing: Timing,
@@ -64,7 +64,7 @@ struct Printed {
     code: Option<u8>,
 }
 
-impl Sites {
+impl Hosts {
     pub(super) fn new(seed: u64, workload: Workload) -> Self {
         let (world, mut rng) = (Rc::new(World::new(seed)), SeededRng(seed));
         let delay = Duration::from_millis(rng.pick(&[0, 1, 1, 3]).copied().unwrap_or(0));
@@ -115,7 +115,7 @@ impl Sites {
     }
 }
 
-impl Backend for Sites {
+impl Backend for Hosts {
     fn network(&self) -> Network {
         Network::Simulated(self.world.clone())
     }
@@ -169,11 +169,11 @@ impl Backend for Sites {
             let mut rng = self.rng.borrow_mut();
             ((u64::from(change) * STEP_CHANGES).saturating_sub(1 + rng.below(STEP_CHANGES)), rng.chance(1, 2))
         };
-        self.undisturbed(address(machine.number), |site| {
+        self.undisturbed(address(machine.number), |host| {
             if is_power {
-                site.fail_power_after(Some(changes))
+                host.fail_power_after(Some(changes))
             } else {
-                site.kill_after(Some(changes))
+                host.kill_after(Some(changes))
             }
             let deadline = self.now() + CUT_MAX;
             while !command.has_ended() && self.now() < deadline {
